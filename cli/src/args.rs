@@ -1,5 +1,5 @@
-//! The top of the grammar: the list of nouns, and how usage errors are reported. The verbs of a noun are in the
-//! noun's file.
+//! Top-level command-line definition and usage error reporting. Each object type (noun) defines its
+//! subcommands (verbs) in its own module.
 
 use std::process::ExitCode;
 
@@ -14,13 +14,11 @@ use crate::global_options::Global;
 use crate::output::Format;
 use crate::quickstart;
 
-const AFTER_HELP: &str = "\
-Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 conflict, 5 not authorised, 6 unreachable, 7 timed out.
-Sizes: 10Gi, 500Mi, 1T; bare numbers are bytes.
+const AFTER_HELP: &str = "Exit status: 0 success, 1 failure, 2 usage, 3 not found, 4 conflict, 5 not authorised, 6 unreachable, \
+     7 timed out.\nSizes: 10Gi, 500Mi, 1T; a number without a unit is in bytes.\nStart a local test \
+     cluster:  storctl quickstart";
 
-A cluster to try it on:  storctl quickstart";
-
-/// Control a Stor cluster.
+/// Manage a Stor cluster.
 #[derive(Debug, Parser)]
 #[command(name = "storctl", version, after_help = AFTER_HELP, max_term_width = 110)]
 #[command(
@@ -36,101 +34,102 @@ pub(crate) struct Cli {
     pub(crate) noun: Noun,
 }
 
-/// What a command is about.
+/// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Noun {
-    /// Start a whole cluster on this machine: 3 controllers, 3 storage nodes, 1 client node
+    /// Start a test cluster on this machine: 3 controllers, 3 storage nodes, 1 client node
     Quickstart(quickstart::QuickstartArgs),
-    /// The cluster on one screen: health with reasons, nodes, pools, volumes, running work
+    /// Show a cluster summary: health, nodes, pools, volumes and running operations
     Status,
-    /// Machines of the cluster
+    /// Manage nodes
     Node {
         #[command(subcommand)]
         verb: node::NodeVerb,
     },
-    /// Block devices of the nodes
+    /// List the block devices of nodes
     Disk {
         #[command(subcommand)]
         verb: disk::DiskVerb,
     },
-    /// Space on nodes, from which volumes are carved
+    /// Manage storage pools, which hold the replicas of volumes
     Pool {
         #[command(subcommand)]
         verb: pool::PoolVerb,
     },
-    /// Templates for volumes
+    /// Manage classes (templates for volumes)
     Class {
         #[command(subcommand)]
         verb: class::ClassVerb,
     },
-    /// Replicated block devices
+    /// Manage volumes (replicated block devices)
     Volume {
         #[command(subcommand)]
         verb: volume::VolumeVerb,
     },
-    /// Copies of a volume: add, take away, move to another node or pool
+    /// List, add, remove and move the replicas of volumes
     Replica {
         #[command(subcommand)]
         verb: replica::ReplicaVerb,
     },
-    /// Even out the pools by moving replicas, for example after a node was added
+    /// Balance pool usage by moving replicas, for example after adding a node
     Rebalance(rebalance::RebalanceArgs),
-    /// What volumes held at one moment
+    /// Manage volume snapshots
     Snapshot {
         #[command(subcommand)]
         verb: snapshot::SnapshotVerb,
     },
-    /// The controllers themselves
+    /// Manage controllers, catalogue backups and the cluster CA
     Controller {
         #[command(subcommand)]
         verb: controller::ControllerVerb,
     },
-    /// Client clusters and teams with volumes of their own
+    /// Manage tenants (client clusters or teams with their own volumes)
     Tenant {
         #[command(subcommand)]
         verb: tenant::TenantVerb,
     },
-    /// Who may use the API
+    /// Manage API tokens
     Token {
         #[command(subcommand)]
         verb: token::TokenVerb,
     },
-    /// Who changed what
+    /// Show the audit log
     Audit {
         #[command(subcommand)]
         verb: token::AuditVerb,
     },
-    /// What happened
+    /// Show cluster events
     Event {
         #[command(subcommand)]
         verb: event::EventVerb,
     },
-    /// Print the completion script of a shell
+    /// Print a shell completion script
     Completion {
-        /// The shell
+        /// Shell to generate the script for
         #[arg(value_enum)]
         shell: completion::Shell,
     },
 }
 
-/// Parses the command line; otherwise says what clap says, and with what status the process ends.
+/// Parses the command line. On a usage error or a request for help, prints clap's message and returns the
+/// exit status.
 pub(crate) fn parse() -> Result<Cli, ExitCode> {
     let error = match Cli::try_parse() {
         Ok(cli) => return Ok(cli),
         Err(error) => usage(error, std::env::args_os()),
     };
-    let format = wanted_format(std::env::args().skip(1));
+    let format = requested_format(std::env::args().skip(1));
     if error.use_stderr() && format != Format::Table {
-        return Err(refusal(&error).report(format));
+        return Err(usage_failure(&error).report(format));
     }
     if error.print().is_err() {
-        // Nobody reads it; the exit status still tells.
+        // The output stream is closed. The exit status still reports the result.
     }
     Err(u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// The output format of a command line that is not understood as a whole.
-fn wanted_format(words: impl IntoIterator<Item = String>) -> Format {
+/// Extracts the output format from a command line that could not be parsed.
+fn requested_format(words: impl IntoIterator<Item = String>) -> Format {
     let mut words = words.into_iter().take_while(|word| word != "--");
     let mut found = Format::Table;
     while let Some(word) = words.next() {
@@ -148,39 +147,38 @@ fn wanted_format(words: impl IntoIterator<Item = String>) -> Format {
     found
 }
 
-/// How clap's last line begins.
-const MORE: &str = "For more information, ";
+/// Prefix of the last line of clap's error text.
+const HELP_HINT_PREFIX: &str = "For more information, ";
 
-/// clap's text as a failure: the first line says what, the usage below what to do.
-fn refusal(error: &clap::Error) -> Failure {
+/// Converts a clap error to a [`Failure`]. The first line becomes the title, the usage text the detail.
+fn usage_failure(error: &clap::Error) -> Failure {
     let text = error.to_string();
     let text = text.trim().trim_start_matches("error: ");
-    let (what, rest) = text.split_once('\n').unwrap_or((text, ""));
+    let (title, rest) = text.split_once('\n').unwrap_or((text, ""));
     let rest = rest.trim();
-    // Its last line is what to do.
+    // The last line, if it is clap's hint, becomes the help line.
     match rest.rsplit_once('\n') {
-        Some((why, help)) if help.starts_with(MORE) => Failure::new(Exit::Usage, what)
-            .why(why.trim())
-            .help(help.trim_start_matches(MORE).trim_end_matches('.')),
-        _ if rest.starts_with(MORE) => {
-            Failure::new(Exit::Usage, what).help(rest.trim_start_matches(MORE).trim_end_matches('.'))
-        }
-        _ => Failure::new(Exit::Usage, what).why(rest),
+        Some((why, help)) if help.starts_with(HELP_HINT_PREFIX) => Failure::new(Exit::Usage, title)
+            .detail(why.trim())
+            .help(help.trim_start_matches(HELP_HINT_PREFIX).trim_end_matches('.')),
+        _ if rest.starts_with(HELP_HINT_PREFIX) => Failure::new(Exit::Usage, title)
+            .help(rest.trim_start_matches(HELP_HINT_PREFIX).trim_end_matches('.')),
+        _ => Failure::new(Exit::Usage, title).detail(rest),
     }
 }
 
-/// The same refusal by a grammar that knows no environment: clap takes what comes from there for given, and
-/// would show it in the usage line as if it were required.
+/// Produces the usage error again without reading environment variables. Clap treats values from the
+/// environment as given, and would show those options in the usage line as if they were required.
 fn usage(error: clap::Error, words: impl IntoIterator<Item = std::ffi::OsString>) -> clap::Error {
     if !error.use_stderr() {
         return error;
     }
-    let plain = ["url", "token_file", "ca_file"]
+    let without_env = ["url", "token_file", "ca_file"]
         .into_iter()
         .fold(Cli::command(), |command, id| {
             command.mut_arg(id, |arg| arg.env(clap::builder::Resettable::Reset))
         });
-    plain.try_get_matches_from(words).err().unwrap_or(error)
+    without_env.try_get_matches_from(words).err().unwrap_or(error)
 }
 
 #[cfg(test)]
@@ -188,13 +186,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_grammar_is_sound() {
+    fn command_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn the_format_of_a_line_that_is_wrong() {
-        let format = |line: &str| wanted_format(line.split(' ').map(str::to_owned));
+    fn output_format_is_extracted_from_an_invalid_command_line() {
+        let format = |line: &str| requested_format(line.split(' ').map(str::to_owned));
         for line in [
             "-o json x",
             "x -ojson",
@@ -212,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn every_pinned_line_parses() {
+    fn stable_command_lines_parse() {
         for line in [
             "quickstart --dir d --nodes 3 --once",
             "quickstart --empty",

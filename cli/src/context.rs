@@ -1,4 +1,4 @@
-//! What every command needs: the client, the output, and what the global flags say.
+//! Shared state of a command: the API client, the output settings and the global options.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,15 +10,15 @@ use crate::error::Failure;
 use crate::global_options::Global;
 use crate::output::Output;
 
-/// One call to the API never takes longer, however long the command may wait for what the call began.
+/// Maximum duration of one API call, independent of how long the command waits for the operation to complete.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// The API client, output settings and global options that every command receives.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) out: Output,
-    /// With the token that is shown.
+    /// The file that holds the API token, if one is used.
     pub(crate) token_file: Option<PathBuf>,
     pub(crate) deadline: Instant,
     pub(crate) timeout: Duration,
@@ -44,17 +44,18 @@ impl Context {
         })
     }
 
-    /// With `--dry-run`: shows what `wish` would do. `false` when the wish is to be carried out.
-    pub(crate) async fn planned(&self, wish: &Wish<'_>) -> Result<bool, Failure> {
-        self.all_planned(std::slice::from_ref(wish)).await
+    /// With `--dry-run`, prints the plan for `request` and returns `true`. Otherwise returns `false`, and the
+    /// caller sends the request.
+    pub(crate) async fn handle_dry_run(&self, request: &Wish<'_>) -> Result<bool, Failure> {
+        self.handle_dry_run_all(std::slice::from_ref(request)).await
     }
 
-    /// The same for several, as one plan.
-    pub(crate) async fn all_planned(&self, wishes: &[Wish<'_>]) -> Result<bool, Failure> {
+    /// Like [`Self::handle_dry_run`], but prints one combined plan for several requests.
+    pub(crate) async fn handle_dry_run_all(&self, requests: &[Wish<'_>]) -> Result<bool, Failure> {
         if self.dry_run {
             let (mut steps, mut placement) = (Vec::new(), Vec::new());
-            for wish in wishes {
-                let plan = self.client.plan(wish).await?;
+            for request in requests {
+                let plan = self.client.plan(request).await?;
                 steps.extend(plan.steps);
                 placement.extend(plan.placement);
             }
@@ -64,8 +65,8 @@ impl Context {
     }
 }
 
-/// The client's options as flags and environment say. Empty values are those of an `env` file whose
-/// cluster needs none.
+/// Builds the client options from flags and environment variables. Empty values are ignored, because an `env`
+/// file sets variables that its cluster does not need to empty strings.
 pub(crate) fn options(global: &Global) -> Options {
     let mut urls: Vec<String> = global
         .url

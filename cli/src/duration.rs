@@ -1,8 +1,8 @@
-//! Durations in messages.
+//! Formatting of durations in messages.
 
 use std::time::Duration;
 
-/// A time for people.
+/// Formats a duration as milliseconds or seconds.
 pub(crate) fn seconds(time: Duration) -> String {
     if time < Duration::from_secs(1) {
         format!("{} ms", time.as_millis())

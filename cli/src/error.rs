@@ -1,4 +1,4 @@
-//! How a command fails: what, why, what to do, and the exit status scripts branch on.
+//! The error type of all commands: a title, a detail, a help line and the exit status that scripts branch on.
 
 use stor_api::client::{Error, SetupError};
 use stor_api::objects::PlacementVerdict;
@@ -6,7 +6,7 @@ use stor_api::problem::Problem;
 
 use crate::duration::seconds;
 
-/// The pinned exit statuses, but for 0.
+/// The non-zero exit statuses. Their values are a stable interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
     Failed = 1,
@@ -18,30 +18,30 @@ pub(crate) enum Exit {
     TimedOut = 7,
 }
 
-/// A command that failed.
+/// The error of a failed command.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
-    /// What.
-    pub(crate) what: String,
-    /// Why; may be empty.
-    pub(crate) why: String,
-    /// What to do; may be empty.
+    /// One-line statement of what failed.
+    pub(crate) title: String,
+    /// The cause or further details; may be empty.
+    pub(crate) detail: String,
+    /// The suggested remedy; may be empty.
     pub(crate) help: String,
-    /// For refused placements: every node and its rule.
+    /// For a rejected placement, the decision and reason for each node.
     pub(crate) placement: Vec<PlacementVerdict>,
-    /// The reader of our output is gone: nothing to say.
+    /// Print nothing, because the reader of the output has closed the pipe.
     pub(crate) quiet: bool,
-    /// What a controller answered, when it was one that refused.
+    /// The controller's error response, if a controller rejected the request.
     pub(crate) problem: Option<Box<Problem>>,
 }
 
 impl Failure {
-    pub(crate) fn new(exit: Exit, what: impl Into<String>) -> Self {
+    pub(crate) fn new(exit: Exit, title: impl Into<String>) -> Self {
         Self {
             exit,
-            what: what.into(),
-            why: String::new(),
+            title: title.into(),
+            detail: String::new(),
             help: String::new(),
             placement: Vec::new(),
             quiet: false,
@@ -49,14 +49,14 @@ impl Failure {
         }
     }
 
-    pub(crate) fn failed(what: impl Into<String>) -> Self {
-        Self::new(Exit::Failed, what)
+    pub(crate) fn failed(title: impl Into<String>) -> Self {
+        Self::new(Exit::Failed, title)
     }
 
     #[must_use]
-    pub(crate) fn why(self, why: impl Into<String>) -> Self {
+    pub(crate) fn detail(self, detail: impl Into<String>) -> Self {
         Self {
-            why: why.into(),
+            detail: detail.into(),
             ..self
         }
     }
@@ -69,10 +69,10 @@ impl Failure {
         }
     }
 
-    /// What was being done when it happened, put before the rest.
+    /// Prefixes the title with the operation that was in progress.
     #[must_use]
-    pub(crate) fn during(mut self, doing: &str) -> Self {
-        self.what = format!("{doing}: {}", self.what);
+    pub(crate) fn with_context(mut self, operation: &str) -> Self {
+        self.title = format!("{operation}: {}", self.title);
         self
     }
 }
@@ -82,12 +82,12 @@ impl From<Error> for Failure {
         let exit = match &error {
             Error::NotFound { .. } => Exit::NotFound,
             Error::Conflict(_) => Exit::Conflict,
-            // A placement that no node satisfies is not a mistake in the command's form.
+            // An unsatisfiable placement is not a usage error.
             Error::Invalid(problem) if problem.code() != "no-placement" => Exit::Usage,
             Error::Unauthorized(_) => Exit::Unauthorized,
             Error::Unreachable { .. } => Exit::Unreachable,
-            // The cluster as such is what can't be reached: waiting longer would not have helped.
-            Error::TimedOut { tried, .. } if has_no_majority(tried) => Exit::Unreachable,
+            // Without a quorum the cluster is unreachable, and a longer timeout would not have helped.
+            Error::TimedOut { tried, .. } if reports_no_quorum(tried) => Exit::Unreachable,
             Error::TimedOut { .. } => Exit::TimedOut,
             Error::Invalid(_) | Error::Failed(_) | Error::Answer { .. } | Error::Endless { .. } => {
                 Exit::Failed
@@ -98,9 +98,9 @@ impl From<Error> for Failure {
             failure.help.clone_from(&problem.remedy);
             failure.placement.clone_from(&problem.placement);
             failure.problem = Some(Box::new(problem.clone()));
-            // The detail of a refused placement is the table in one sentence.
+            // The detail of a rejected placement only repeats the placement table.
             if problem.placement.is_empty() {
-                failure.why.clone_from(&problem.detail);
+                failure.detail.clone_from(&problem.detail);
             }
             return failure;
         }
@@ -112,50 +112,56 @@ impl From<Error> for Failure {
                 .join("\n")
         };
         match &error {
-            Error::Unreachable { tried: list } if list.iter().any(|one| one.outcome.contains("certificate")) => {
-                Self::new(exit, "nobody was reached who is known to be a controller")
-                    .why(tried(list))
+            Error::Unreachable { tried: list }
+                if list.iter().any(|attempt| attempt.outcome.contains("certificate")) =>
+            {
+                Self::new(exit, "cannot verify the TLS certificate of any controller")
+                    .detail(tried(list))
                     .help(
-                        "give the token of this cluster with --token-file: it says by what its controllers are known; or \
-                         their certificate with --ca-file",
+                        "use a token issued by this cluster (--token-file), or pass its CA certificate \
+                         with --ca-file",
                     )
             }
-            Error::Unreachable { tried: list } => Self::new(exit, "no controller can be reached")
-                .why(tried(list))
-                .help("check --url or STOR_URL, and that a controller runs there"),
-            // Some were reached, and know why they have no answer.
-            Error::TimedOut { tried: list, .. } if has_no_majority(list) => {
-                Self::new(exit, "the controllers have no majority")
-                    .why(tried(list))
+            Error::Unreachable { tried: list } => Self::new(exit, "cannot reach any controller")
+                .detail(tried(list))
+                .help("check --url or STOR_URL, and that a controller is running at that address"),
+            // At least one controller responded and reported that it has no quorum.
+            Error::TimedOut { tried: list, .. } if reports_no_quorum(list) => {
+                Self::new(exit, "the controllers have no quorum")
+                    .detail(tried(list))
                     .help(
-                        "start the controllers that are down or repair the network between them; if they have new \
-                         addresses, restart them with `stor-controller run --seed NEW-PEER-ADDRESS-OF-ANOTHER` \
-                         (\"Changing addresses\" in docs/operations.md); volumes in use go on meanwhile",
+                        "start the controllers that are down, or repair the network between them. If their \
+                         addresses have changed, restart them with `stor-controller run --seed \
+                         NEW-PEER-ADDRESS-OF-ANOTHER` (see \"Changing addresses\" in docs/operations.md). \
+                         Attached volumes keep working in the meantime",
                     )
             }
             Error::TimedOut {
                 after, tried: list, ..
-            } => Self::new(exit, format!("no answer within {}", seconds(*after)))
-                .why(tried(list))
+            } => Self::new(exit, format!("request timed out after {}", seconds(*after)))
+                .detail(tried(list))
                 .help(
-                    "look at the controllers' logs; `storctl controller list` at each URL shows what it sees",
+                    "check the controller logs; run `storctl controller list` against each URL to see that \
+                     controller's view of the cluster",
                 ),
             other => Self::new(exit, other.to_string())
-                .help("compare `storctl --version` with the controllers' version in `storctl status`"),
+                .help("compare `storctl --version` with the controller version shown by `storctl status`"),
         }
     }
 }
 
-/// A controller was reached that knows it is cut off from the others.
-fn has_no_majority(tried: &[stor_api::client::Tried]) -> bool {
-    tried.iter().any(|one| one.outcome.starts_with("no quorum"))
+/// Whether any controller responded that it has no quorum.
+fn reports_no_quorum(tried: &[stor_api::client::Tried]) -> bool {
+    tried
+        .iter()
+        .any(|attempt| attempt.outcome.starts_with("no quorum"))
 }
 
 impl From<SetupError> for Failure {
     fn from(error: SetupError) -> Self {
         let help = match &error {
             SetupError::NoUrl | SetupError::Url { .. } | SetupError::Plain { .. } => {
-                "give --url or STOR_URL as https://HOST:PORT, one for each controller"
+                "set --url or STOR_URL to https://HOST:PORT, with one URL for each controller"
             }
             SetupError::CaFile { .. } | SetupError::NoCertificate { .. } => "check --ca-file or STOR_CA_FILE",
             SetupError::TokenFile { .. } | SetupError::Token { .. } => {
@@ -167,14 +173,14 @@ impl From<SetupError> for Failure {
     }
 }
 
-/// Writing our own output failed.
+/// Converts an error from writing the command's output.
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Self {
-        // `storctl volume list | head -1`: the reader has what it wanted.
+        // A broken pipe is normal, as in `storctl volume list | head -1`.
         let quiet = error.kind() == std::io::ErrorKind::BrokenPipe;
         Self {
             quiet,
-            ..Self::failed(format!("the answer can't be written: {error}"))
+            ..Self::failed(format!("cannot write the output: {error}"))
         }
     }
 }

@@ -7,12 +7,12 @@ use clap::Args;
 use crate::output::Format;
 use crate::parse;
 
-/// Flags of every command.
+/// Options that apply to every command.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// URL of a controller, https://HOST:PORT; give several and the next is tried when one is gone [default: the
-    /// controller on this machine]
+    /// Controller URL, https://HOST:PORT; if several are given, the next one is tried when one is unreachable
+    /// [default: the controller on this machine]
     #[arg(
         long,
         global = true,
@@ -21,7 +21,7 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) url: Vec<String>,
-    /// File with a token (`storctl token create`)
+    /// File that contains an API token (see `storctl token create`)
     #[arg(
         long,
         global = true,
@@ -30,7 +30,7 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) token_file: Option<String>,
-    /// File with certificates to know controllers by; a token knows those of its cluster itself
+    /// CA bundle for verifying the controllers; not needed with a token, which pins the CA of its cluster
     #[arg(
         long,
         global = true,
@@ -39,7 +39,7 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) ca_file: Option<String>,
-    /// How the answer is printed; json and yaml print the REST object
+    /// Output format; json and yaml print the REST API object
     #[arg(
         short,
         long,
@@ -49,19 +49,19 @@ pub(crate) struct Global {
         value_name = "FORMAT"
     )]
     pub(crate) output: Format,
-    /// No colour, even on a terminal (so does NO_COLOR)
+    /// Disable colour output (same as setting NO_COLOR)
     #[arg(long, global = true)]
     pub(crate) no_color: bool,
-    /// Longest time the command may take, such as 30s, 5m
+    /// Timeout for the whole command, such as 30s or 5m
     #[arg(long, global = true, value_parser = parse::duration, default_value = "2m", value_name = "TIME")]
     pub(crate) timeout: Duration,
-    /// Say what would happen, change nothing
+    /// Show what would be done, without changing anything
     #[arg(long, global = true)]
     pub(crate) dry_run: bool,
     /// Do not ask for confirmation
     #[arg(short, long, global = true)]
     pub(crate) yes: bool,
-    /// Return as soon as the wish is recorded, do not wait until it is done
+    /// Return once the request is accepted, without waiting for it to complete
     #[arg(long, global = true)]
     pub(crate) no_wait: bool,
     /// Print help

@@ -1,7 +1,8 @@
-//! `storctl`, the command line of Stor.
+//! `storctl`, the command-line client of Stor.
 //!
-//! Thin: a command becomes REST calls through `stor_api::client`, then a table, or the REST object as JSON or
-//! YAML. The grammar, the exit statuses and the JSON are pinned, because scripts depend on them.
+//! A thin client: each command makes REST calls through `stor_api::client` and prints a table, or the REST
+//! object as JSON or YAML. The command syntax, the exit statuses and the JSON output are stable, because
+//! scripts depend on them.
 
 use std::process::ExitCode;
 
@@ -26,7 +27,7 @@ fn main() -> ExitCode {
     clap_complete::CompleteEnv::with_factory(Cli::command).complete();
     let cli = match args::parse() {
         Ok(cli) => cli,
-        Err(ended) => return ended,
+        Err(result) => return result,
     };
     let format = cli.global.output;
     if cli.global.no_color {
@@ -39,13 +40,13 @@ fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            return Failure::failed(format!("the async runtime can't start: {error}")).report(format);
+            return Failure::failed(format!("cannot start the async runtime: {error}")).report(format);
         }
     };
-    let ended = runtime.block_on(run(cli));
-    // A thread may hang in a system call on a device that does not answer; the exit does not wait for it.
+    let result = runtime.block_on(run(cli));
+    // A thread may be blocked in a system call on an unresponsive device. Exit without waiting for it.
     runtime.shutdown_background();
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(format),
     }

@@ -1,4 +1,4 @@
-//! Parsers for the values of arguments: times, sizes, names and properties.
+//! Parsers for argument values: durations, sizes, names and properties.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,21 +29,21 @@ pub(crate) fn token_days(text: &str) -> Result<u32, String> {
     }
 }
 
-/// The size a volume gets.
+/// A validated volume size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct VolumeSize {
     pub(crate) bytes: u64,
-    /// What was asked for, where that is no multiple of the block size.
+    /// The requested size, if it was not a multiple of the block size.
     pub(crate) rounded_from: Option<u64>,
 }
 
-/// The size of a volume, rounded up as the cluster would.
+/// Parses a volume size and rounds it up in the same way as the controller.
 pub(crate) fn volume_size(text: &str) -> Result<VolumeSize, String> {
-    let asked = size::parse(text).map_err(|e| e.to_string())?;
-    let bytes = size::check_volume(asked).map_err(|e| e.to_string())?;
+    let requested = size::parse(text).map_err(|e| e.to_string())?;
+    let bytes = size::check_volume(requested).map_err(|e| e.to_string())?;
     Ok(VolumeSize {
         bytes,
-        rounded_from: (bytes != asked).then_some(asked),
+        rounded_from: (bytes != requested).then_some(requested),
     })
 }
 
@@ -69,23 +69,26 @@ pub(crate) fn tag(text: &str) -> Result<String, String> {
     Ok(tag)
 }
 
-/// How many times a pool's capacity may be promised.
+/// Parses an overprovisioning factor: the maximum ratio of provisioned size to pool capacity.
 pub(crate) fn overprovision(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(factor) if (1.0..=1000.0).contains(&factor) => Ok(factor),
-        _ => Err(format!("{text:?} is not a factor between 1 and 1000")),
+        _ => Err(format!(
+            "invalid factor {text:?}; expected a number between 1 and 1000"
+        )),
     }
 }
 
-/// The name of something that is there. Any name may be asked for; none at all would ask for the list.
+/// Parses the name of an existing object. Any non-empty name is accepted; an empty name would request the
+/// list instead.
 pub(crate) fn existing(text: &str) -> Result<String, String> {
     if text.is_empty() {
-        return Err("a name is missing".to_owned());
+        return Err("the name must not be empty".to_owned());
     }
     Ok(text.to_owned())
 }
 
-/// The key of a node property.
+/// Parses the key of a node property.
 pub(crate) fn property_key(text: &str) -> Result<String, String> {
     let text = text.trim();
     name::check_property_key(text).map_err(|e| e.to_string())?;
@@ -121,17 +124,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_property_is_given_once() {
+    fn repeated_property_key_is_rejected() {
         let parsed =
             |arguments: [&str; 2]| properties(arguments.map(|text| property(text).unwrap()).to_vec());
         assert_eq!(parsed(["zone=a,row=2", "rack=a"]).unwrap().len(), 3);
         let twice = parsed(["zone=a,rack=1", "zone=a"]).unwrap_err();
         assert_eq!(twice.exit, Exit::Usage);
-        assert!(twice.what.contains("\"zone\" is given more than once"));
+        assert!(twice.title.contains("\"zone\" is given more than once"));
     }
 
     #[test]
-    fn sizes_say_what_they_were() {
+    fn rounded_size_records_the_requested_size() {
         let rounded = volume_size("10000000").unwrap();
         assert_eq!(
             (rounded.bytes, rounded.rounded_from),
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn times() {
+    fn durations_are_parsed_and_range_checked() {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(duration("30"), Ok(Duration::from_secs(30)));
         assert_eq!(duration("5m"), Ok(Duration::from_mins(5)));

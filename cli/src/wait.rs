@@ -1,5 +1,5 @@
-//! Waiting until what was asked for is done: looks at the cluster again and again, with a spinner on a
-//! terminal, until the command's deadline.
+//! Waiting for asynchronous operations: polls the cluster until the operation completes or the command times
+//! out, with a spinner on a terminal.
 
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
@@ -11,88 +11,95 @@ use crate::duration::seconds;
 use crate::error::{Exit, Failure};
 use crate::output::{Format, note};
 
-/// Time between the first two looks; grows up to [`LONGEST_PAUSE`]. Short, because creating and attaching
-/// take a few tens of milliseconds.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// Initial poll interval, which grows up to [`MAX_POLL_INTERVAL`]. It is short because a create or attach
+/// takes only tens of milliseconds.
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a look found.
+/// The result of one poll.
 #[derive(Debug)]
-pub(crate) enum Look<T> {
-    /// It is done.
+pub(crate) enum PollResult<T> {
+    /// The operation is complete.
     Done(T),
-    /// Not yet; what it is doing, and how much of it is done where that is known (0 to 100).
+    /// The operation is in progress: a status message and, if known, the percentage completed (0 to 100).
     Pending(String, Option<f64>),
 }
 
-/// Calls `look` until it is done, fails, or the time is over. `what` is what the user waits for: "volume db1".
+/// Calls `poll` until the operation completes, fails or times out. `operation` names it in messages, such as
+/// "creation of volume db1".
 pub(crate) async fn until<T>(
     context: &Context,
-    what: &str,
-    mut look: impl AsyncFnMut() -> Result<Look<T>, Failure>,
+    operation: &str,
+    mut poll: impl AsyncFnMut() -> Result<PollResult<T>, Failure>,
 ) -> Result<T, Failure> {
-    let mut shown = Shown::new(context, what);
-    let mut pause = FIRST_PAUSE;
+    let mut display = ProgressDisplay::new(context, operation);
+    let mut interval = INITIAL_POLL_INTERVAL;
     loop {
-        let doing = match look().await {
-            Ok(Look::Done(value)) => {
-                shown.clear();
+        let status = match poll().await {
+            Ok(PollResult::Done(value)) => {
+                display.clear();
                 return Ok(value);
             }
-            Ok(Look::Pending(doing, percent)) => {
-                shown.say(&doing, percent);
-                doing
+            Ok(PollResult::Pending(status, percent)) => {
+                display.update(&status, percent);
+                status
             }
             Err(failure) => {
-                shown.clear();
+                display.clear();
                 return Err(failure);
             }
         };
-        let left = context.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            shown.clear();
+        let remaining = context.deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            display.clear();
             let waited = seconds(context.timeout);
-            return Err(Failure::new(Exit::TimedOut, format!("{what} is not done after {waited}"))
-                .why(doing)
-                .help("the cluster goes on with it: `storctl status` shows how far it is; --timeout waits longer"));
+            return Err(Failure::new(
+                Exit::TimedOut,
+                format!("timed out after {waited} waiting for {operation}"),
+            )
+            .detail(status)
+            .help(
+                "the operation continues in the background; check its progress with `storctl status`, \
+                     or use --timeout to wait longer",
+            ));
         }
-        tokio::time::sleep(pause.min(left)).await;
-        pause = (pause * 3 / 2).min(LONGEST_PAUSE);
+        tokio::time::sleep(interval.min(remaining)).await;
+        interval = (interval * 3 / 2).min(MAX_POLL_INTERVAL);
     }
 }
 
-/// The spinner, or plain lines where there is no terminal.
-struct Shown {
+/// Progress output: a spinner on a terminal, otherwise plain lines.
+struct ProgressDisplay {
     bar: Option<ProgressBar>,
     plain: bool,
-    what: String,
+    operation: String,
     last: String,
     since: Instant,
 }
 
-/// What is done sooner is not announced.
-const QUIET: Duration = Duration::from_millis(700);
+/// Operations that finish within this time print no progress lines.
+const PROGRESS_DELAY: Duration = Duration::from_millis(700);
 
-impl Shown {
-    fn new(context: &Context, what: &str) -> Self {
-        let people = context.out.format == Format::Table;
+impl ProgressDisplay {
+    fn new(context: &Context, operation: &str) -> Self {
+        let human_readable = context.out.format == Format::Table;
         let terminal = std::io::stderr().is_terminal();
         Self {
-            bar: (people && terminal).then(spinner),
-            plain: people && !terminal,
-            what: what.to_owned(),
+            bar: (human_readable && terminal).then(spinner),
+            plain: human_readable && !terminal,
+            operation: operation.to_owned(),
             last: String::new(),
             since: Instant::now(),
         }
     }
 
-    fn say(&mut self, doing: &str, percent: Option<f64>) {
+    fn update(&mut self, status: &str, percent: Option<f64>) {
         let percent = percent.map(|p| format!(" {p:.0} %")).unwrap_or_default();
         if let Some(bar) = &self.bar {
-            bar.set_message(format!("{}: {doing}{percent}", self.what));
-        } else if self.plain && self.last != doing && self.since.elapsed() > QUIET {
-            note(&format!("{}: {doing}", self.what));
-            doing.clone_into(&mut self.last);
+            bar.set_message(format!("{}: {status}{percent}", self.operation));
+        } else if self.plain && self.last != status && self.since.elapsed() > PROGRESS_DELAY {
+            note(&format!("{}: {status}", self.operation));
+            status.clone_into(&mut self.last);
         }
     }
 

@@ -1,4 +1,5 @@
-//! Exit statuses and streams of the real binary against a fake controller: scripts depend on them.
+//! Tests of the exit statuses and output streams of the real binary against a fake controller. Scripts depend
+//! on both.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -17,34 +18,34 @@ use stor_api::objects::{
 };
 use stor_api::problem::Problem;
 
-/// Answers request after request; the last answer is repeated.
+/// A fake controller that returns the given responses in order and then repeats the last one.
 struct Fake {
     url: String,
-    seen: Arc<Mutex<Vec<String>>>,
-    /// What came with the last request.
+    requests: Arc<Mutex<Vec<String>>>,
+    /// The body of the last request.
     body: Arc<Mutex<String>>,
 }
 
-fn fake(answers: Vec<(u16, String)>) -> Fake {
+fn fake(responses: Vec<(u16, String)>) -> Fake {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let seen = Arc::new(Mutex::new(Vec::new()));
-    let log = Arc::clone(&seen);
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&requests);
     let body = Arc::new(Mutex::new(String::new()));
     let sent = Arc::clone(&body);
     std::thread::spawn(move || {
-        for turn in 0_usize.. {
+        for index in 0_usize.. {
             let (mut socket, _) = listener.accept().unwrap();
             let mut text = String::new();
             let mut buffer = [0_u8; 4096];
-            let body_is_whole = |text: &str| {
-                text.split_once("\r\n\r\n").is_some_and(|(head, body)| {
-                    let head = head.to_lowercase();
-                    let length = head.lines().find_map(|l| l.strip_prefix("content-length: "));
+            let body_is_complete = |text: &str| {
+                text.split_once("\r\n\r\n").is_some_and(|(header, body)| {
+                    let header = header.to_lowercase();
+                    let length = header.lines().find_map(|l| l.strip_prefix("content-length: "));
                     body.len() >= length.map_or(0, |l| l.parse().unwrap())
                 })
             };
-            while !body_is_whole(&text) {
+            while !body_is_complete(&text) {
                 let n = socket.read(&mut buffer).unwrap();
                 assert!(n > 0, "the request ended early: {text}");
                 text.push_str(std::str::from_utf8(&buffer[..n]).unwrap());
@@ -54,15 +55,15 @@ fn fake(answers: Vec<(u16, String)>) -> Fake {
                 .unwrap()
                 .1
                 .clone_into(&mut sent.lock().unwrap());
-            let (status, body) = &answers[turn.min(answers.len() - 1)];
-            let head = format!(
+            let (status, body) = &responses[index.min(responses.len() - 1)];
+            let header = format!(
                 "HTTP/1.1 {status} x\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
                 body.len()
             );
-            socket.write_all(format!("{head}{body}").as_bytes()).unwrap();
+            socket.write_all(format!("{header}{body}").as_bytes()).unwrap();
         }
     });
-    Fake { url, seen, body }
+    Fake { url, requests, body }
 }
 
 fn storctl(url: &str, arguments: &str) -> Output {
@@ -95,7 +96,7 @@ fn problem(status: u16) -> Problem {
     }
 }
 
-fn refused(status: u16) -> Vec<(u16, String)> {
+fn rejection(status: u16) -> Vec<(u16, String)> {
     vec![(status, serde_json::to_string(&problem(status)).unwrap())]
 }
 
@@ -136,12 +137,12 @@ fn volume(state: VolumeState) -> Volume {
     }
 }
 
-fn answer(state: VolumeState) -> (u16, String) {
+fn volume_response(state: VolumeState) -> (u16, String) {
     (200, serde_json::to_string(&volume(state)).unwrap())
 }
 
 #[test]
-fn what_the_controller_says_becomes_the_status() {
+fn http_status_maps_to_exit_status() {
     for (http, status) in [
         (404, 3),
         (409, 4),
@@ -152,7 +153,7 @@ fn what_the_controller_says_becomes_the_status() {
         (422, 2),
         (500, 1),
     ] {
-        let fake = fake(refused(http));
+        let fake = fake(rejection(http));
         let output = storctl(&fake.url, "volume describe db1");
         assert_eq!(output.status.code(), Some(status), "{http}");
         assert_eq!(
@@ -164,7 +165,7 @@ fn what_the_controller_says_becomes_the_status() {
 }
 
 #[test]
-fn usage_is_2() {
+fn usage_error_exits_with_2() {
     for line in [
         "volume",
         "volume create DB1 1Gi",
@@ -188,17 +189,21 @@ fn usage_is_2() {
 }
 
 #[test]
-fn an_empty_name_is_none() {
+fn empty_name_is_a_usage_error() {
     let output = Command::new(env!("CARGO_BIN_EXE_storctl"))
         .args(["--url", "http://127.0.0.1:9", "volume", "describe", ""])
         .output()
         .unwrap();
     assert_eq!(output.status.code(), Some(2), "{}", err(&output));
-    assert!(err(&output).contains("a name is missing"), "{}", err(&output));
+    assert!(
+        err(&output).contains("the name must not be empty"),
+        "{}",
+        err(&output)
+    );
 }
 
 #[test]
-fn nobody_there_is_6_and_names_the_url() {
+fn unreachable_controller_exits_with_6_and_names_the_url() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);
@@ -212,15 +217,15 @@ fn nobody_there_is_6_and_names_the_url() {
 }
 
 #[test]
-fn no_majority_is_6_too() {
-    let mut cut_off = problem(503);
-    cut_off.kind = "urn:stor:problem:no-quorum".into();
-    cut_off.title = "no quorum: controller c1 cannot reach c2, c3".into();
-    let fake = fake(vec![(503, serde_json::to_string(&cut_off).unwrap())]);
+fn no_quorum_exits_with_6() {
+    let mut no_quorum = problem(503);
+    no_quorum.kind = "urn:stor:problem:no-quorum".into();
+    no_quorum.title = "no quorum: controller c1 cannot reach c2, c3".into();
+    let fake = fake(vec![(503, serde_json::to_string(&no_quorum).unwrap())]);
     let output = storctl(&fake.url, "status --timeout 20s");
     assert_eq!(output.status.code(), Some(6), "{}", err(&output));
     assert!(
-        err(&output).contains("no majority") && err(&output).contains("cannot reach c2, c3"),
+        err(&output).contains("have no quorum") && err(&output).contains("cannot reach c2, c3"),
         "{}",
         err(&output)
     );
@@ -229,75 +234,75 @@ fn no_majority_is_6_too() {
     assert_eq!(document["type"], "urn:stor:problem:unreachable");
 }
 
-/// The volume is not made and won't be; the deadline is far away.
+/// The command fails as soon as the creation cannot succeed, long before its timeout.
 #[test]
-fn a_replica_that_can_t_be_made_is_1_with_its_reason() {
+fn failed_replica_creation_exits_with_1_and_prints_the_reason() {
     let mut creating = volume(VolumeState::Creating);
     creating.reason = "waits: node s1: the file system of /p is full".into();
     creating.replicas[0].state = ReplicaState::Failed;
     let fake = fake(vec![(200, serde_json::to_string(&creating).unwrap())]);
     let output = storctl(&fake.url, "volume create db1 1Gi --timeout 10m");
     assert_eq!(output.status.code(), Some(1), "{}", err(&output));
-    let said = err(&output);
+    let stderr = err(&output);
     assert!(
-        said.contains("/p is full") && said.contains("storctl volume delete db1"),
-        "{said}"
+        stderr.contains("/p is full") && stderr.contains("storctl volume delete db1"),
+        "{stderr}"
     );
-    assert!(said.contains("0 of 1 there"), "{said}");
+    assert!(stderr.contains("0 of 1 ready"), "{stderr}");
 }
 
 #[test]
-fn waiting_too_long_is_7() {
-    let fake = fake(vec![answer(VolumeState::Creating)]);
+fn timeout_exits_with_7() {
+    let fake = fake(vec![volume_response(VolumeState::Creating)]);
     let output = storctl(&fake.url, "volume create db1 1Gi --timeout 300ms");
     assert_eq!(output.status.code(), Some(7), "{}", err(&output));
     assert!(
-        err(&output).contains("volume db1 is not done after 300 ms"),
+        err(&output).contains("timed out after 300 ms waiting for creation of volume db1"),
         "{}",
         err(&output)
     );
 }
 
 #[test]
-fn create_waits_and_json_is_the_object_alone() {
+fn create_waits_and_json_output_is_only_the_volume() {
     let fake = fake(vec![
-        answer(VolumeState::Creating),
-        answer(VolumeState::Creating),
-        answer(VolumeState::Healthy),
+        volume_response(VolumeState::Creating),
+        volume_response(VolumeState::Creating),
+        volume_response(VolumeState::Healthy),
     ]);
     let output = storctl(&fake.url, "-o json volume create db1 1Gi");
     assert_eq!(output.status.code(), Some(0), "{}", err(&output));
-    let shown: Volume = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(shown, volume(VolumeState::Healthy));
-    assert_eq!(fake.seen.lock().unwrap()[0], "POST /api/v1/volumes HTTP/1.1");
+    let printed: Volume = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(printed, volume(VolumeState::Healthy));
+    assert_eq!(fake.requests.lock().unwrap()[0], "POST /api/v1/volumes HTTP/1.1");
 }
 
 #[test]
-fn a_volume_that_was_there_is_not_called_created() {
-    let fake = fake(vec![answer(VolumeState::Healthy)]);
+fn existing_volume_is_not_reported_as_created() {
+    let fake = fake(vec![volume_response(VolumeState::Healthy)]);
     let output = storctl(&fake.url, "volume create db1 1Gi");
     assert_eq!(output.status.code(), Some(0), "{}", err(&output));
     assert_eq!(
         out(&output),
-        "volume db1 was there already, nothing was changed: 1.0 GiB on s1\n"
+        "volume db1 already exists, nothing was changed: 1.0 GiB on s1\n"
     );
 }
 
 #[test]
-fn no_wait_returns_at_once() {
-    let fake = fake(vec![answer(VolumeState::Creating)]);
+fn no_wait_returns_immediately() {
+    let fake = fake(vec![volume_response(VolumeState::Creating)]);
     let output = storctl(&fake.url, "volume create db1 1Gi --no-wait");
     assert_eq!(output.status.code(), Some(0), "{}", err(&output));
     assert_eq!(out(&output), "volume db1 is being created: 1.0 GiB on s1\n");
-    assert_eq!(fake.seen.lock().unwrap().len(), 1);
+    assert_eq!(fake.requests.lock().unwrap().len(), 1);
 }
 
 #[test]
-fn a_volume_that_fails_is_1_with_its_reason() {
+fn failed_volume_exits_with_1_and_prints_the_reason() {
     let mut failed = volume(VolumeState::Failed);
     failed.reason = "pool sp01 on s1 is full".into();
     let fake = fake(vec![
-        answer(VolumeState::Creating),
+        volume_response(VolumeState::Creating),
         (200, serde_json::to_string(&failed).unwrap()),
     ]);
     let output = storctl(&fake.url, "volume create db1 1Gi");
@@ -310,26 +315,30 @@ fn a_volume_that_fails_is_1_with_its_reason() {
 }
 
 #[test]
-fn a_delete_asks_where_it_can_and_refuses_where_it_cannot() {
-    let fake = fake(vec![answer(VolumeState::Healthy)]);
+fn delete_without_a_terminal_requires_yes() {
+    let fake = fake(vec![volume_response(VolumeState::Healthy)]);
     let output = storctl(&fake.url, "volume delete db1");
     assert_eq!(output.status.code(), Some(2), "{}", err(&output));
     assert!(err(&output).contains("--yes"), "{}", err(&output));
     assert!(
-        fake.seen.lock().unwrap().iter().all(|r| r.starts_with("GET ")),
+        fake.requests
+            .lock()
+            .unwrap()
+            .iter()
+            .all(|r| r.starts_with("GET ")),
         "nothing was deleted"
     );
 
-    let gone = self::fake(vec![
+    let deleting = self::fake(vec![
         (200, "{}".into()),
-        answer(VolumeState::Deleting),
-        refused(404)[0].clone(),
+        volume_response(VolumeState::Deleting),
+        rejection(404)[0].clone(),
     ]);
-    let output = storctl(&gone.url, "volume delete db1 --yes");
+    let output = storctl(&deleting.url, "volume delete db1 --yes");
     assert_eq!(output.status.code(), Some(0), "{}", err(&output));
     assert_eq!(out(&output), "volume db1 deleted\n");
     assert_eq!(
-        gone.seen.lock().unwrap()[0],
+        deleting.requests.lock().unwrap()[0],
         "DELETE /api/v1/volumes/db1 HTTP/1.1"
     );
 }
@@ -354,7 +363,7 @@ fn attached(state: AttachmentState) -> (u16, String) {
 }
 
 #[test]
-fn force_says_who_is_cut_off_and_asks() {
+fn force_names_the_fenced_node_and_requires_confirmation() {
     for line in [
         "volume delete db1 --force",
         "volume detach db1 --force",
@@ -366,59 +375,71 @@ fn force_says_who_is_cut_off_and_asks() {
         for word in ["node k1", "/dev/stor/db1", "is lost", "--force --yes"] {
             assert!(err(&output).contains(word), "{line}: {word}: {}", err(&output));
         }
-        assert!(fake.seen.lock().unwrap().iter().all(|r| r.starts_with("GET ")));
+        assert!(
+            fake.requests
+                .lock()
+                .unwrap()
+                .iter()
+                .all(|r| r.starts_with("GET "))
+        );
     }
 }
 
 #[test]
-fn a_node_that_is_away_is_cut_off_without_a_question() {
+fn offline_node_is_fenced_without_confirmation() {
     let fake = fake(vec![
         attached(AttachmentState::Unknown),
         (200, "{}".into()),
-        answer(VolumeState::Healthy),
+        volume_response(VolumeState::Healthy),
     ]);
     let output = storctl(&fake.url, "volume detach db1 --node k1 --force");
     assert_eq!(output.status.code(), Some(0), "{}", err(&output));
 }
 
 #[test]
-fn controllers_and_classes_are_not_taken_away_unasked() {
+fn removing_controllers_and_classes_requires_confirmation() {
     let class = r#"{"name":"fast","replicas":2,"tags":[],"volumes":3,"revision":1}"#;
     for (line, body, word) in [
-        ("controller remove c1", r#"{"items":[]}"#, "for good"),
+        ("controller remove c1", r#"{"items":[]}"#, "permanently"),
         ("class delete fast", class, "3 volumes"),
     ] {
         let fake = fake(vec![(200, body.into())]);
         let output = storctl(&fake.url, line);
         assert_eq!(output.status.code(), Some(2), "{line}: {}", err(&output));
         assert!(err(&output).contains(word), "{line}: {}", err(&output));
-        assert!(fake.seen.lock().unwrap().iter().all(|r| r.starts_with("GET ")));
+        assert!(
+            fake.requests
+                .lock()
+                .unwrap()
+                .iter()
+                .all(|r| r.starts_with("GET "))
+        );
     }
 }
 
 #[test]
-fn what_is_gone_is_one_document_too() {
-    let gone = refused(404)[0].clone();
-    let deleted = fake(vec![(200, "{}".into()), gone]);
+fn delete_and_detach_print_one_json_document() {
+    let not_found = rejection(404)[0].clone();
+    let deleted = fake(vec![(200, "{}".into()), not_found]);
     let output = storctl(&deleted.url, "volume delete db1 --yes -o json");
-    let shown: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(
-        shown,
+        printed,
         serde_json::json!({"kind": "volume", "name": "db1", "result": "deleted"})
     );
-    let detached = fake(vec![(200, "{}".into()), answer(VolumeState::Healthy)]);
+    let detached = fake(vec![(200, "{}".into()), volume_response(VolumeState::Healthy)]);
     let output = storctl(&detached.url, "volume detach db1 --node k1 -o json");
-    let shown: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(
-        shown,
+        printed,
         serde_json::json!({"kind": "volume", "name": "db1", "node": "k1", "result": "detached"})
     );
 }
 
 #[test]
-fn a_list_of_a_node_that_is_not_there_is_3_and_of_an_empty_one_says_so() {
-    let away = fake(refused(404));
-    let output = storctl(&away.url, "volume list --node nope");
+fn list_distinguishes_unknown_node_from_node_without_volumes() {
+    let not_found = fake(rejection(404));
+    let output = storctl(&not_found.url, "volume list --node nope");
     assert_eq!(output.status.code(), Some(3), "{}", err(&output));
     let node = r#"{"name":"k1","address":"a","kind":"diskless","state":"online","properties":{},"transports":[],"revision":1}"#;
     let empty = fake(vec![(200, node.into()), (200, r#"{"items":[]}"#.into())]);
@@ -430,7 +451,7 @@ fn a_list_of_a_node_that_is_not_there_is_3_and_of_an_empty_one_says_so() {
 }
 
 #[test]
-fn the_usage_line_has_nothing_from_the_environment() {
+fn usage_line_omits_options_set_in_the_environment() {
     let output = storctl("http://127.0.0.1:9", "volume attach");
     assert_eq!(output.status.code(), Some(2));
     assert!(
@@ -442,19 +463,19 @@ fn the_usage_line_has_nothing_from_the_environment() {
 }
 
 #[test]
-fn a_quickstart_has_no_dry_run() {
+fn quickstart_rejects_dry_run() {
     let dir = tempfile::tempdir().unwrap();
-    let place = dir.path().join("q");
+    let cluster_dir = dir.path().join("q");
     let output = storctl(
         "http://127.0.0.1:9",
-        &format!("quickstart --dry-run --dir {}", place.display()),
+        &format!("quickstart --dry-run --dir {}", cluster_dir.display()),
     );
     assert_eq!(output.status.code(), Some(2), "{}", err(&output));
-    assert!(!place.exists());
+    assert!(!cluster_dir.exists());
 }
 
 #[test]
-fn a_dry_run_changes_nothing_and_shows_the_plan() {
+fn dry_run_prints_the_plan_and_changes_nothing() {
     let plan = r#"{"steps":["create volume db1"],"placement":[{"node":"s1","pool":"sp01","chosen":true,"reason":""}]}"#;
     let fake = fake(vec![(200, plan.into())]);
     let output = storctl(&fake.url, "volume create db1 1Gi --dry-run");
@@ -465,13 +486,13 @@ fn a_dry_run_changes_nothing_and_shows_the_plan() {
         out(&output)
     );
     assert_eq!(
-        *fake.seen.lock().unwrap(),
+        *fake.requests.lock().unwrap(),
         ["POST /api/v1/volumes?dry_run=true HTTP/1.1"]
     );
 }
 
 #[test]
-fn a_refused_placement_names_every_node() {
+fn rejected_placement_lists_every_node() {
     let mut problem = problem(422);
     problem.kind = "urn:stor:problem:no-placement".into();
     problem.title = "no room for volume db1".into();
@@ -492,15 +513,15 @@ fn a_refused_placement_names_every_node() {
 }
 
 #[test]
-fn detach_finds_the_node_itself() {
-    let fake = fake(vec![answer(VolumeState::Healthy)]);
+fn detach_without_node_fails_if_volume_is_not_attached() {
+    let fake = fake(vec![volume_response(VolumeState::Healthy)]);
     let output = storctl(&fake.url, "volume detach db1");
     assert_eq!(output.status.code(), Some(3), "{}", err(&output));
     assert_eq!(err(&output), "error: volume db1 is not attached\n");
 }
 
 #[test]
-fn a_list_in_json_is_a_page_and_an_empty_table_is_silent() {
+fn empty_list_prints_a_json_page_or_no_table() {
     let fake = fake(vec![(200, r#"{"items":[]}"#.into())]);
     let output = storctl(&fake.url, "volume list -o json");
     assert_eq!(
@@ -514,7 +535,7 @@ fn a_list_in_json_is_a_page_and_an_empty_table_is_silent() {
 }
 
 #[test]
-fn no_colour_off_a_terminal() {
+fn output_has_no_colour_without_a_terminal() {
     let fake = fake(vec![(
         200,
         serde_json::json!({"items": [volume(VolumeState::Healthy)]}).to_string(),
@@ -525,7 +546,7 @@ fn no_colour_off_a_terminal() {
 }
 
 #[test]
-fn completion_scripts_for_every_shell() {
+fn completion_script_is_printed_for_every_shell() {
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
         let output = storctl("http://127.0.0.1:9", &format!("completion {shell}"));
         assert_eq!(output.status.code(), Some(0), "{}", err(&output));
@@ -534,7 +555,7 @@ fn completion_scripts_for_every_shell() {
 }
 
 #[test]
-fn a_failure_in_json_is_one_document_on_standard_error() {
+fn json_failure_is_one_document_on_standard_error() {
     let mut problem = problem(409);
     problem.kind = "urn:stor:problem:in-use".into();
     problem.title = "volume db1 is in use".into();
@@ -547,16 +568,16 @@ fn a_failure_in_json_is_one_document_on_standard_error() {
         assert_eq!(document["exit_status"], output.status.code().unwrap(), "{line}");
         document
     };
-    let refused = document("volume delete db1 --yes -o json");
+    let rejected = document("volume delete db1 --yes -o json");
     assert_eq!(
-        (&refused["type"], &refused["status"]),
+        (&rejected["type"], &rejected["status"]),
         (&problem.kind.into(), &409.into())
     );
-    assert_eq!(refused["remedy"], "detach it first");
-    assert_eq!(refused["exit_status"], 4);
+    assert_eq!(rejected["remedy"], "detach it first");
+    assert_eq!(rejected["exit_status"], 4);
     let usage = document("volume create -o json db1");
     assert_eq!(usage["type"], "urn:stor:problem:usage");
-    assert!(usage.get("status").is_none(), "nobody was asked: {usage}");
+    assert!(usage.get("status").is_none(), "no request was sent: {usage}");
     assert_eq!(usage["remedy"], "try '--help'", "{usage}");
     let twice = document("node set s1 --property a=1 --property a=2 --output=json");
     assert_eq!(twice["title"], "--property a is given more than once");
@@ -579,27 +600,27 @@ fn disks(in_use: &str) -> (u16, String) {
     )
 }
 
-/// The node may find something by the time it makes the pool.
+/// A disk that was reported empty may contain data by the time the node creates the pool.
 #[test]
-fn where_nothing_was_shown_to_be_lost_nothing_may_be_wiped() {
-    let fake = fake([vec![disks("")], refused(404)].concat());
+fn wipe_is_disabled_if_the_prompt_listed_no_disks() {
+    let fake = fake([vec![disks("")], rejection(404)].concat());
     let given = "pool create fast --node s1 --device /dev/sdb --wipe";
     assert_eq!(storctl(&fake.url, given).status.code(), Some(3));
-    assert!(fake.seen.lock().unwrap().last().unwrap().starts_with("POST"));
+    assert!(fake.requests.lock().unwrap().last().unwrap().starts_with("POST"));
     let body = fake.body.lock().unwrap().clone();
     assert!(body.contains(r#""wipe":false"#), "{body}");
 }
 
 #[test]
-fn the_command_that_confirms_a_wipe_is_the_whole_one() {
+fn wipe_confirmation_hint_repeats_the_full_command() {
     let fake = fake(vec![disks("has a signature (xfs)")]);
     let given = "pool create fast --node s1 --device /dev/sdb --lvm-thin vg/thin --tag nvme --tag gen4 --overprovision 2.5 --wipe";
     let output = storctl(&fake.url, given);
     assert_eq!(output.status.code(), Some(2));
-    let said = err(&output);
-    assert!(said.contains(&format!("storctl {given} --yes")), "{said}");
+    let stderr = err(&output);
+    assert!(stderr.contains(&format!("storctl {given} --yes")), "{stderr}");
     assert!(
-        said.contains("/dev/sdb (1.0 GiB) M S1 has a signature (xfs)"),
-        "{said}"
+        stderr.contains("/dev/sdb (1.0 GiB) M S1 has a signature (xfs)"),
+        "{stderr}"
     );
 }

@@ -1,12 +1,12 @@
-//! Stor's controller: the catalogue of what should be, the planner that places replicas, the sessions of
-//! satellites that make it so, and the REST API over all of it.
+//! The Stor controller: the catalogue of desired state, replica placement, the satellite sessions that apply
+//! that state, and the REST API.
 
 pub mod restore;
 pub mod server;
 pub mod settings;
 
-// Deliberate defects are for tests: nothing that serves data may be built with them.
+// Mutations are deliberate bugs for tests. No binary that serves data may be built with them.
 const _: () = assert!(
-    !stor_replication::DEFECTS,
-    "built with the feature `defects` of stor-replication"
+    !stor_replication::MUTATIONS_ENABLED,
+    "built with the feature `mutations` of stor-replication"
 );

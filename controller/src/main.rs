@@ -13,7 +13,7 @@ use stor_cluster::policy::{Policy, Timeouts};
 use stor_config::Arguments;
 use stor_controller::restore;
 use stor_controller::server::{self, Running};
-use stor_controller::settings::{Addresses, Before, Settings, Wanted};
+use stor_controller::settings::{Addresses, InitialState, Settings, SetupOptions};
 use stor_input::{InvalidValue, address, duration};
 use stor_pki::JoinToken;
 use stor_raft::Timing;
@@ -24,95 +24,96 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 struct Cli {
     #[command(subcommand)]
     command: Commands,
-    /// Settings out of this TOML file: each key is a flag's name; flags and the environment count before it [env:
-    /// STOR_CONFIG]
+    /// Read settings from this TOML file. Each key is the name of a flag; flags and environment variables
+    /// take precedence [env: STOR_CONFIG]
     #[arg(long = "config", global = true, value_name = "FILE")]
     _config: Option<PathBuf>,
-    /// Only say whether the settings are good
+    /// Validate the settings and exit
     #[arg(long, global = true)]
     check_config: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Commands {
-    /// Make a new cluster with this controller as its only member
+    /// Create a new cluster with this controller as its only member
     Init {
         #[command(flatten)]
-        place: Place,
+        storage: StorageArgs,
         #[command(flatten)]
-        who: Who,
-        /// Out of this backup of a cluster whose controllers are lost (`storctl controller backup`)
+        identity: IdentityArgs,
+        /// Restore the cluster from this backup (`storctl controller backup`) after all controllers were lost
         #[arg(long, value_name = "FILE")]
         restore: Option<PathBuf>,
-        /// With --restore: authority.pem of a controller of that cluster, so that its nodes know the new one. Without it
-        /// every node has to join again
+        /// With --restore: the authority.pem of a controller of the old cluster, so that the nodes trust the
+        /// new controller. Without it, every node must join again
         #[arg(long, requires = "restore", value_name = "FILE")]
         authority: Option<PathBuf>,
-        /// With --restore: also while controllers of that cluster still answer
+        /// With --restore: continue even if controllers of the old cluster still respond
         #[arg(long, requires = "restore")]
         force: bool,
-        /// Go on running afterwards
+        /// Keep running afterwards
         #[arg(long)]
         run: bool,
         #[command(flatten)]
-        serving: Serving,
+        serving: ApiArgs,
         #[command(flatten)]
-        tending: Tending,
+        policy: PolicyArgs,
     },
     /// Join this controller to a cluster
     Join {
         #[command(flatten)]
-        place: Place,
+        storage: StorageArgs,
         #[command(flatten)]
-        who: Who,
-        /// Peer address of a controller of the cluster, https://HOST:PORT
+        identity: IdentityArgs,
+        /// Peer address of a controller in the cluster, https://HOST:PORT
         #[arg(long, required = true, value_delimiter = ',', value_parser = address::peer)]
         seed: Vec<String>,
-        /// File that holds the token made by `storctl controller token NAME`; or give it in STOR_JOIN_TOKEN
+        /// File with the join token from `storctl controller token NAME`; alternatively, set STOR_JOIN_TOKEN
         #[arg(long, env = "STOR_CONTROLLER_JOIN_TOKEN_FILE", value_name = "FILE")]
         join_token_file: Option<PathBuf>,
-        /// Go on running afterwards
+        /// Keep running afterwards
         #[arg(long)]
         run: bool,
         #[command(flatten)]
-        serving: Serving,
+        serving: ApiArgs,
         #[command(flatten)]
-        tending: Tending,
+        policy: PolicyArgs,
     },
-    /// Run a controller that was made by init or join
+    /// Run a controller that was set up with init or join
     Run {
         #[command(flatten)]
-        place: Place,
+        storage: StorageArgs,
         #[command(flatten)]
-        network: Network,
+        network: NetworkArgs,
         #[command(flatten)]
-        serving: Serving,
+        serving: ApiArgs,
         #[command(flatten)]
-        tending: Tending,
+        policy: PolicyArgs,
     },
 }
 
 #[derive(Debug, Args)]
-struct Network {
-    /// Listen for controllers and satellites here instead
+struct NetworkArgs {
+    /// Listen for controllers and satellites on this address instead of the stored one
     #[arg(long, env = "STOR_PEER_LISTEN", value_parser = peer_listen)]
     peer_listen: Option<SocketAddr>,
-    /// Listen for the API here instead
+    /// Listen for API requests on this address instead of the stored one
     #[arg(long, env = "STOR_API_LISTEN", value_parser = api_listen)]
     api_listen: Option<SocketAddr>,
-    /// HOST:PORT under which others reach the first from now on, if that is not where it listens
+    /// New advertised HOST:PORT for controllers and satellites, if it differs from --peer-listen
     #[arg(long, env = "STOR_PEER_ADDRESS")]
     peer_address: Option<String>,
-    /// HOST:PORT under which others reach the second from now on, if that is not where it listens
+    /// New advertised HOST:PORT of the API, if it differs from --api-listen
     #[arg(long, env = "STOR_API_ADDRESS")]
     api_address: Option<String>,
-    /// New peer address of another controller, https://HOST:PORT, when all have moved at once; repeatable
+    /// New peer address of another controller, https://HOST:PORT, for when all addresses have changed at
+    /// once; can be repeated
     #[arg(long, value_delimiter = ',', value_parser = address::peer)]
     seed: Vec<String>,
 }
 
-impl From<Network> for Addresses {
-    fn from(network: Network) -> Self {
+impl From<NetworkArgs> for Addresses {
+    fn from(network: NetworkArgs) -> Self {
         Self {
             peer_listen: network.peer_listen,
             api_listen: network.api_listen,
@@ -124,16 +125,17 @@ impl From<Network> for Addresses {
 }
 
 #[derive(Debug, Args)]
-struct Place {
-    /// Directory of this controller's data
+struct StorageArgs {
+    /// Data directory of this controller
     #[arg(long, env = "STOR_CONTROLLER_DIR", default_value = "/var/lib/stor/controller")]
     dir: PathBuf,
 }
 
-/// What the cluster does by itself. The leader's values count: give all controllers the same
+/// Automatic maintenance policy. The leader's values apply, so use the same values on all controllers
 #[derive(Debug, Args)]
-struct Tending {
-    /// Minutes after which a storage node that is away is taken for lost and its replicas are replaced; 0: never
+struct PolicyArgs {
+    /// Minutes after which an offline storage node is declared lost and its replicas are rebuilt; 0 disables
+    /// this
     #[arg(
         long,
         env = "STOR_REPLACE_AFTER",
@@ -142,35 +144,38 @@ struct Tending {
         value_parser = duration::minutes
     )]
     replace_after: u64,
-    /// Not while more than this share of the storage nodes is away, in percent
+    /// Do not rebuild automatically while more than this percentage of the storage nodes is offline
     #[arg(long, env = "STOR_REPLACE_SHARE", value_name = "PERCENT", default_value_t = 34,
         value_parser = stor_input::percent)]
     replace_share: u8,
-    /// Days after which the copies of a volume are compared again, where its class does not say; 0: never
+    /// Days between automatic scrubs of a volume, unless its class sets an interval; 0 disables them
     #[arg(long, env = "STOR_SCRUB_DAYS", value_name = "DAYS", default_value_t = 30, value_parser = duration::days::<u16>)]
     scrub_days: u16,
-    /// MiB a second that a scrub reads of each replica; a quarter of that while clients wait for something
+    /// Rate at which a scrub reads each replica, such as 100Mi; a bare number is MiB/s. It is reduced to a quarter while client I/O is waiting
     #[arg(long, env = "STOR_SCRUB_RATE", value_name = "MIB", default_value = "32", value_parser = scrub_rate)]
     scrub_rate: u64,
-    /// Do not encrypt what engines and replicas send each other: for a storage network that nobody else can reach. Who is
-    /// at the other end is checked all the same
+    /// Do not encrypt the traffic between engines and replicas. Use only on an isolated storage network.
+    /// Peers are still authenticated
     #[arg(long, env = "STOR_PLAIN_DATA", value_parser = clap::builder::FalseyValueParser::new())]
     plain_data: bool,
 }
 
-/// Who may ask how
+/// API access options
 #[derive(Clone, Copy, Debug, Args)]
-struct Serving {
-    /// Take plain HTTP from other machines, too, not only TLS: tokens can be read by whoever hears the network
+struct ApiArgs {
+    /// Accept plain HTTP from other machines in addition to TLS. Tokens are then sent unencrypted over the
+    /// network
     #[arg(long, env = "STOR_API_PLAIN", value_parser = clap::builder::FalseyValueParser::new())]
     api_plain: bool,
 }
 
 impl Commands {
-    /// Whether it would take these settings: what only the machine can say is left out.
+    /// Validates the settings, except for checks that depend on the machine.
     fn check(self) -> anyhow::Result<()> {
         match self {
-            Self::Init { who, .. } | Self::Join { who, .. } => drop(who.wanted()?.addresses()?),
+            Self::Init { identity, .. } | Self::Join { identity, .. } => {
+                drop(identity.into_setup()?.addresses()?)
+            }
             Self::Run { network, .. } => Addresses::from(network).check()?,
         }
         timeouts()?;
@@ -178,8 +183,8 @@ impl Commands {
     }
 }
 
-impl Tending {
-    fn policy(&self, timeouts: Timeouts) -> Policy {
+impl PolicyArgs {
+    fn to_policy(&self, timeouts: Timeouts) -> Policy {
         Policy {
             replace_after: (self.replace_after > 0)
                 .then(|| Duration::from_secs(self.replace_after.saturating_mul(60))),
@@ -193,28 +198,28 @@ impl Tending {
 }
 
 #[derive(Debug, Args)]
-struct Who {
+struct IdentityArgs {
     /// Name of this controller
     #[arg(long, env = "STOR_CONTROLLER_NAME")]
     name: String,
-    /// Where to listen for controllers and satellites
+    /// Address to listen on for controllers and satellites
     #[arg(long, env = "STOR_PEER_LISTEN", default_value = "127.0.0.1:3369", value_parser = peer_listen)]
     peer_listen: SocketAddr,
-    /// Where to listen for the API
+    /// Address to listen on for API requests
     #[arg(long, env = "STOR_API_LISTEN", default_value = "127.0.0.1:3370", value_parser = api_listen)]
     api_listen: SocketAddr,
-    /// HOST:PORT under which others reach the first [default: where it listens]
+    /// Advertised HOST:PORT for controllers and satellites [default: the --peer-listen address]
     #[arg(long, env = "STOR_PEER_ADDRESS")]
     peer_address: Option<String>,
-    /// HOST:PORT under which others reach the second [default: where it listens]
+    /// Advertised HOST:PORT of the API [default: the --api-listen address]
     #[arg(long, env = "STOR_API_ADDRESS")]
     api_address: Option<String>,
 }
 
-impl Who {
-    fn wanted(self) -> anyhow::Result<Wanted> {
+impl IdentityArgs {
+    fn into_setup(self) -> anyhow::Result<SetupOptions> {
         name::check(name::Kind::Controller, &self.name)?;
-        Ok(Wanted {
+        Ok(SetupOptions {
             name: self.name,
             peer_listen: self.peer_listen,
             api_listen: self.api_listen,
@@ -249,22 +254,23 @@ fn main() -> ExitCode {
     let arguments = match Arguments::load(&Cli::command(), std::env::args_os().collect()) {
         Ok(arguments) => arguments,
         Err(error) => {
-            last_word(&error.to_string());
+            report_fatal(&error.to_string());
             return error.exit_code();
         }
     };
     let cli = Cli::parse_from(&arguments.words);
     if cli.check_config {
         if let Err(error) = cli.command.check() {
-            return last_word(&arguments.locate(&error.to_string()));
+            return report_fatal(&arguments.locate(&error.to_string()));
         }
         arguments.report_valid();
         return ExitCode::SUCCESS;
     }
-    // openraft warns several times a second of a member that is down; the status and the events tell it once. One that joins and
-    // ends has errors of its end, which are none. rustls warns of each message it did not expect, and anybody who reaches a port
-    // can send those.
-    let usual = match cli.command {
+    // Silence noisy libraries. openraft warns several times per second about a member that is down, which the
+    // status and the events report once. It also logs harmless errors when the process exits right after
+    // `init` or `join`. rustls warns about every unexpected message, which any client that reaches a port can
+    // send.
+    let default_filter = match cli.command {
         Commands::Init { run: false, .. } | Commands::Join { run: false, .. } => {
             "info,openraft=off,rustls=error"
         }
@@ -272,48 +278,52 @@ fn main() -> ExitCode {
             "info,openraft=error,rustls=error"
         }
     };
-    if let Err(error) = stor_host::logging::init(usual) {
-        return last_word(&error.to_string());
+    if let Err(error) = stor_host::logging::init(default_filter) {
+        return report_fatal(&error.to_string());
     }
-    // Two threads carry a controller of thousands of volumes; more would only cost memory. The API has its own.
+    // Two threads are enough for a controller with thousands of volumes; more would only cost memory. The API
+    // has its own runtime.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(8)
         .enable_all()
         .build()
-        .map_err(|error| anyhow::anyhow!("the runtime does not start: {error}"));
+        .map_err(|error| anyhow::anyhow!("cannot start the async runtime: {error}"));
     let result = runtime.and_then(|runtime| runtime.block_on(execute(cli.command)));
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        // Its causes are in its text.
-        Err(error) => last_word(&arguments.locate(&error.to_string())),
+        // The error message already includes its causes.
+        Err(error) => report_fatal(&arguments.locate(&error.to_string())),
     }
 }
 
-fn last_word(why: &str) -> ExitCode {
-    #[expect(clippy::print_stderr, reason = "the last word of a program")]
+fn report_fatal(message: &str) -> ExitCode {
+    #[expect(
+        clippy::print_stderr,
+        reason = "reports a fatal error before the process exits"
+    )]
     {
-        eprintln!("stor-controller: {why}");
+        eprintln!("stor-controller: {message}");
     }
     ExitCode::FAILURE
 }
 
-/// For tests only: how many times as long as elsewhere heartbeats and elections take, on a slow machine.
+/// For tests only: a factor that lengthens heartbeat and election times on a slow machine.
 const TEST_SLOWNESS: &str = "STOR_TEST_SLOWNESS";
 
 fn slowness() -> anyhow::Result<u32> {
     let Some(text) = std::env::var_os(TEST_SLOWNESS) else {
         return Ok(1);
     };
-    // Zero would be elections without end.
-    let times = text.to_str().and_then(|text| text.parse::<NonZeroU32>().ok());
-    let times = times.with_context(|| {
+    // Zero would cause endless elections.
+    let factor = text.to_str().and_then(|text| text.parse::<NonZeroU32>().ok());
+    let factor = factor.with_context(|| {
         format!(
-            "{TEST_SLOWNESS} has to be a whole number from 1 on, not {}",
+            "{TEST_SLOWNESS} must be an integer of at least 1, not {}",
             text.display()
         )
     })?;
-    Ok(times.get())
+    Ok(factor.get())
 }
 
 /// For tests only: overrides of the control-plane timeouts, in the format of [`Timeouts::parse`].
@@ -336,73 +346,73 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
     let timeouts = timeouts()?;
     match command {
         Commands::Init {
-            place,
-            who,
+            storage,
+            identity,
             restore: file,
             authority,
             force,
             run,
             serving,
-            tending,
+            policy,
         } => {
-            let wanted = who.wanted()?;
+            let setup = identity.into_setup()?;
             if run {
-                server::check_ports(wanted.api_listen, wanted.peer_listen).await?;
+                server::check_ports(setup.api_listen, setup.peer_listen).await?;
             }
             let mut settings = match file {
                 None => {
-                    let settings = Settings::begin(&place.dir, wanted)?;
-                    let settings = server::init(&place.dir, settings, timing).await?;
-                    tracing::info!(name = %settings.name, dir = %place.dir.display(), "a new cluster was made");
+                    let settings = Settings::begin(&storage.dir, setup)?;
+                    let settings = server::init(&storage.dir, settings, timing).await?;
+                    tracing::info!(name = %settings.name, dir = %storage.dir.display(), "created a new cluster");
                     settings
                 }
                 Some(file) => {
-                    let (settings, of) =
-                        restore::restore(&place.dir, wanted, &file, authority.as_deref(), force, timing)
+                    let (settings, backup) =
+                        restore::restore(&storage.dir, setup, &file, authority.as_deref(), force, timing)
                             .await?;
                     tracing::info!(
-                        name = %settings.name, dir = %place.dir.display(), cluster = %of.cluster_id, at = %of.at,
-                        entry = of.applied, "a new cluster was made of the backup"
+                        name = %settings.name, dir = %storage.dir.display(), cluster = %backup.cluster_id, at = %backup.at,
+                        entry = backup.applied, "restored a new cluster from the backup"
                     );
                     settings
                 }
             };
-            settings.policy = tending.policy(timeouts);
+            settings.policy = policy.to_policy(timeouts);
             settings.api_plain = serving.api_plain;
             if run {
-                serve(server::start(&place.dir, &settings, timing).await?).await?;
+                serve(server::start(&storage.dir, &settings, timing).await?).await?;
             }
             Ok(())
         }
         Commands::Join {
-            place,
-            who,
+            storage,
+            identity,
             seed,
             join_token_file,
             run,
             serving,
-            tending,
+            policy,
         } => {
-            let token = JoinToken::given(join_token_file.as_deref())?.ok_or_else(|| {
+            let token = JoinToken::load(join_token_file.as_deref())?.ok_or_else(|| {
                 anyhow::anyhow!(
-                    "a controller joins with a token: make one with `storctl controller token {}` and give it with \
-                     --join-token-file or in STOR_JOIN_TOKEN",
-                    who.name
+                    "a join token is required: create one with `storctl controller token {}` and pass it \
+                     with --join-token-file or in STOR_JOIN_TOKEN",
+                    identity.name
                 )
             })?;
-            let wanted = who.wanted()?;
-            let before = Before::look(&place.dir);
-            let mut settings = Settings::begin(&place.dir, wanted)?;
-            settings.policy = tending.policy(timeouts);
+            let setup = identity.into_setup()?;
+            let before = InitialState::detect(&storage.dir);
+            let mut settings = Settings::begin(&storage.dir, setup)?;
+            settings.policy = policy.to_policy(timeouts);
             settings.api_plain = serving.api_plain;
-            let running = match server::join(&place.dir, settings, &seed, &token, timing).await {
-                Err(error) if error.nobody_heard() => {
-                    before.restore(&place.dir)?;
+            let running = match server::join(&storage.dir, settings, &seed, &token, timing).await {
+                Err(error) if error.is_unknown_to_cluster() => {
+                    before.restore(&storage.dir)?;
                     return Err(error.into());
                 }
                 other => other?,
             };
-            tracing::info!(dir = %place.dir.display(), "joined the cluster");
+            tracing::info!(dir = %storage.dir.display(), "joined the cluster");
             if run {
                 serve(running).await
             } else {
@@ -410,15 +420,15 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
             }
         }
         Commands::Run {
-            place,
+            storage,
             network,
             serving,
-            tending,
+            policy,
         } => {
-            let mut settings = Settings::load(&place.dir)?.at(&network.into())?;
-            settings.policy = tending.policy(timeouts);
+            let mut settings = Settings::load(&storage.dir)?.with_addresses(&network.into())?;
+            settings.policy = policy.to_policy(timeouts);
             settings.api_plain = serving.api_plain;
-            serve(server::start(&place.dir, &settings, timing).await?).await
+            serve(server::start(&storage.dir, &settings, timing).await?).await
         }
     }
 }
@@ -428,18 +438,18 @@ async fn stop(running: Running) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn caught(kind: SignalKind) -> anyhow::Result<Signal> {
-    signal(kind).map_err(|error| anyhow::anyhow!("signals can't be caught: {error}"))
+fn listen_for_signal(kind: SignalKind) -> anyhow::Result<Signal> {
+    signal(kind).map_err(|error| anyhow::anyhow!("cannot install a signal handler: {error}"))
 }
 
-/// Runs until a signal or a failure of the storage.
+/// Runs until a termination signal arrives or the storage fails.
 async fn serve(running: Running) -> anyhow::Result<()> {
-    let mut terminate = caught(SignalKind::terminate())?;
-    let mut interrupt = caught(SignalKind::interrupt())?;
+    let mut terminate = listen_for_signal(SignalKind::terminate())?;
+    let mut interrupt = listen_for_signal(SignalKind::interrupt())?;
     let failure = tokio::select! {
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
-        why = running.failed() => Some(why),
+        reason = running.failed() => Some(reason),
     };
     match failure {
         None => {
@@ -447,9 +457,9 @@ async fn serve(running: Running) -> anyhow::Result<()> {
             running.stop().await;
             Ok(())
         }
-        Some(why) => {
+        Some(reason) => {
             running.stop_now().await;
-            anyhow::bail!("the controller can't go on: {why}")
+            anyhow::bail!("the controller stopped after a fatal error: {reason}")
         }
     }
 }

@@ -1,116 +1,123 @@
-//! `stor-controller init --restore`: a new cluster of one, out of a backup of the catalogue.
+//! Catalogue restore (`stor-controller init --restore`): creates a new single-controller cluster from a
+//! backup.
 //!
-//! Promises: nothing is made of a file that is damaged, of a later version, or of a cluster whose controllers still
-//! answer; the new cluster begins a history of its own, in which every volume is locked until its replicas were
-//! heard; a restore that was cut off is begun anew by repeating it, and no controller runs on a half of one.
+//! Guarantees:
+//! * A backup is rejected if it is corrupt, comes from a newer version, or belongs to a cluster whose
+//!   controllers still respond.
+//! * The new cluster starts a new timeline, in which every volume is locked until its replicas have been
+//!   reported.
+//! * Repeating an interrupted restore starts it from the beginning, and no controller runs on a partial
+//!   restore.
 
 use std::path::Path;
 
 use stor_api::backup::{self, BackupError, Description};
-use stor_catalogue::command::NewHistory;
-use stor_catalogue::{Action, Catalogue, Command, Refused, ca};
-use stor_cluster::cluster::{Trouble, now};
+use stor_catalogue::command::NewTimeline;
+use stor_catalogue::{Action, Catalogue, Command, Rejected, ca};
+use stor_cluster::cluster::{ClusterError, now};
 use stor_cluster::credentials;
-use stor_raft::{Origin, RestoreError, Timing, who_listens};
+use stor_raft::{Origin, RestoreError, Timing, probe_peer};
 use thiserror::Error;
 use uuid::Uuid;
 
 use crate::server::{self, StartError};
-use crate::settings::{Settings, SettingsError, Wanted};
+use crate::settings::{Settings, SettingsError, SetupOptions};
 
-/// The database out of the file, until it is taken.
-const DRAFT: &str = "restore.tmp";
+/// Temporary file that holds the database extracted from the backup until it is installed.
+const TEMP_FILE: &str = "restore.tmp";
 
-/// No cluster was made of a backup.
+/// The reason why a cluster could not be restored from a backup.
 #[derive(Debug, Error)]
 pub enum FailedRestore {
-    /// Its file.
+    /// The backup file is unreadable or invalid.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// Its database, or the directory.
+    /// The backup's database cannot be installed in the directory.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// The directory's settings.
+    /// The directory's settings are unusable.
     #[error(transparent)]
     Settings(#[from] SettingsError),
-    /// The new cluster.
+    /// The new cluster cannot start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// Its catalogue.
+    /// The restored catalogue cannot be read.
     #[error(transparent)]
-    Trouble(#[from] Trouble),
-    /// The catalogue did not take the new history.
-    #[error("the new history was refused: {0}")]
-    Refused(#[from] Refused),
-    /// Its key is not to come back.
+    Catalogue(#[from] ClusterError),
+    /// The catalogue rejected the new timeline.
+    #[error("the catalogue rejected the new timeline: {0}")]
+    Rejected(#[from] Rejected),
+    /// The given CA was retired by a rotation and must not be trusted again.
     #[error(
-        "another authority took the place of the one in --authority, whose key may be in wrong hands: give authority.pem as the \
-         controllers had it last (or the authority-next.pem beside it, but only if that one is refused as well); without \
-         --authority a new one is made, and every node has to join again"
+        "the CA in --authority was replaced by a CA rotation, and its key may be compromised: pass the \
+         controllers' latest authority.pem (or the authority-next.pem next to it, but only if the latest \
+         file is also rejected); without --authority, a new CA is created and every node must join again"
     )]
-    Former,
-    /// The cluster is not lost.
+    RetiredCa,
+    /// Controllers of the original cluster are still running.
     #[error(
-        "controllers of the cluster in the backup still answer: {}. As long as a majority of them lives nothing has to \
-         be restored: remove the others and join new ones. If they are to be given up, stop them first and for good; \
-         with --force this is not looked at, and what they go on to do is lost", names.join(", ")
+        "controllers of the cluster in the backup still respond: {}. While a majority of the controllers \
+         is running, no restore is needed: remove the failed controllers and join new ones. To abandon the \
+         running controllers, stop them permanently first. --force skips this check; any further changes \
+         that they make are lost", names.join(", ")
     )]
     Alive {
-        /// Who.
+        /// Names of the controllers that responded.
         names: Vec<String>,
     },
 }
 
-/// Makes the cluster in `dir`. Not cancel-safe: await it to the end; a repetition begins anew.
+/// Restores the cluster in `dir`. Not cancel-safe: await it to completion. Calling it again restarts the
+/// restore.
 pub async fn restore(
     dir: &Path,
-    wanted: Wanted,
+    setup: SetupOptions,
     file: &Path,
-    authority: Option<&Path>,
+    ca_file: Option<&Path>,
     force: bool,
     timing: Timing,
 ) -> Result<(Settings, Description), FailedRestore> {
-    let whole = file.to_owned();
-    // Reading it all: before anything is touched, and not on a thread that others need.
-    let checked = tokio::task::spawn_blocking(move || backup::check(&whole)).await;
-    let described = checked.map_err(|error| broken(file, std::io::Error::other(error)))??;
-    let settings = Settings::begin_restore(dir, wanted, &mark(&described))?;
+    let path = file.to_owned();
+    // Verify the whole file before anything is modified, and do it off the async worker threads.
+    let checked = tokio::task::spawn_blocking(move || backup::check(&path)).await;
+    let described = checked.map_err(|error| file_error(file, std::io::Error::other(error)))??;
+    let settings = Settings::begin_restore(dir, setup, &backup_id(&described))?;
     stor_raft::discard(dir)?;
-    let draft = dir.join(DRAFT);
-    let description = backup::extract(file, &draft)?;
-    let origin = stor_raft::examine::<Catalogue>(&draft).await?;
+    let temp_path = dir.join(TEMP_FILE);
+    let description = backup::extract(file, &temp_path)?;
+    let origin = stor_raft::examine::<Catalogue>(&temp_path).await?;
     if !force {
-        refuse_alive(&origin).await?;
+        reject_if_running(&origin).await?;
     }
-    stor_raft::restore::<Catalogue>(dir, &settings.peer(), &draft).await?;
-    std::fs::remove_file(&draft).map_err(|error| broken(&draft, error))?;
-    credentials::make_anew(dir, authority).map_err(StartError::from)?;
-    begin(dir, &settings, &description, timing).await?;
+    stor_raft::restore::<Catalogue>(dir, &settings.peer(), &temp_path).await?;
+    std::fs::remove_file(&temp_path).map_err(|error| file_error(&temp_path, error))?;
+    credentials::create_ca(dir, ca_file).map_err(StartError::from)?;
+    begin_timeline(dir, &settings, &description, timing).await?;
     Ok((settings.complete(dir)?, description))
 }
 
-fn broken(path: &Path, source: std::io::Error) -> BackupError {
+fn file_error(path: &Path, source: std::io::Error) -> BackupError {
     BackupError::File {
-        doing: "use",
+        doing: "access",
         path: path.to_owned(),
         source,
     }
 }
 
-/// Names the backup that a directory was begun from.
-fn mark(description: &Description) -> String {
+/// Returns an identifier of the backup, which the settings record while the restore is in progress.
+fn backup_id(description: &Description) -> String {
     format!(
         "{}/{}/{}",
         description.history, description.applied, description.at
     )
 }
 
-async fn refuse_alive(origin: &Origin) -> Result<(), FailedRestore> {
-    let asked = origin.members.iter().map(|member| async move {
-        let answer = who_listens(&member.peer_address).await?;
-        (answer.id == member.id).then(|| member.name.clone())
+async fn reject_if_running(origin: &Origin) -> Result<(), FailedRestore> {
+    let probes = origin.members.iter().map(|member| async move {
+        let peer = probe_peer(&member.peer_address).await?;
+        (peer.id == member.id).then(|| member.name.clone())
     });
-    let names: Vec<String> = futures_util::future::join_all(asked)
+    let names: Vec<String> = futures_util::future::join_all(probes)
         .await
         .into_iter()
         .flatten()
@@ -122,41 +129,41 @@ async fn refuse_alive(origin: &Origin) -> Result<(), FailedRestore> {
     }
 }
 
-/// The first entry of the new history.
-async fn begin(
+/// Commits the first entry of the new timeline.
+async fn begin_timeline(
     dir: &Path,
     settings: &Settings,
-    of: &Description,
+    backup: &Description,
     timing: Timing,
 ) -> Result<(), FailedRestore> {
-    let papers = credentials::open(dir, &settings.subject()).map_err(StartError::from)?;
-    let node = server::open(dir, settings, &papers, timing)
+    let creds = credentials::open(dir, &settings.subject()).map_err(StartError::from)?;
+    let node = server::open(dir, settings, &creds, timing)
         .await
         .map_err(StartError::from)?;
-    let done = async {
-        node.lead_alone().await.map_err(StartError::from)?;
-        let authority = papers.authority().certificate_pem();
-        let mut rows = node.reader().acquire().await.map_err(Trouble::from)?;
-        let former = ca::is_former(&mut rows, &authority).await;
+    let work = async {
+        node.wait_until_leader().await.map_err(StartError::from)?;
+        let ca_pem = creds.authority().certificate_pem();
+        let mut rows = node.reader().acquire().await.map_err(ClusterError::from)?;
+        let is_retired = ca::is_previous(&mut rows, &ca_pem).await;
         drop(rows);
-        if former.map_err(Trouble::from)? {
-            return Err(FailedRestore::Former);
+        if is_retired.map_err(ClusterError::from)? {
+            return Err(FailedRestore::RetiredCa);
         }
         let command = Command {
             at: now(),
-            by: None,
-            action: Action::BeginHistory(NewHistory {
+            principal: None,
+            action: Action::BeginTimeline(NewTimeline {
                 id: Uuid::new_v4(),
-                backup_index: of.applied,
-                backup_at: of.at.clone(),
-                authority,
+                backup_index: backup.applied,
+                backup_at: backup.at.clone(),
+                ca_certificate: ca_pem,
             }),
         };
-        // Without it every row would be trusted as it stands in the backup.
+        // Without this entry, every row from the backup would be trusted without verification.
         node.propose(command).await.map_err(StartError::Init)??;
         Ok::<(), FailedRestore>(())
     };
-    let result = done.await;
+    let result = work.await;
     node.shutdown().await;
     result
 }

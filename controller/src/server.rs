@@ -1,4 +1,4 @@
-//! A controller at work: its listeners, its Raft node, its loops.
+//! Startup and shutdown of a controller: its listeners, its Raft node and its background loops.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stor_catalogue::feature_version;
-use stor_catalogue::{Action, Catalogue, Command, Refused};
+use stor_catalogue::{Action, Catalogue, Command, Rejected};
 use stor_cluster::cluster::{Cluster, now};
-use stor_cluster::credentials::{self, IdentityError, Papers};
+use stor_cluster::credentials::{self, ControllerCredentials, IdentityError};
 use stor_cluster::security::signing_key::{self, SigningKeyError};
 use stor_cluster::security::{ca_rotation, enrollment, signing_key_sync};
 use stor_cluster::{reconcile, session, upgrade};
@@ -16,8 +16,8 @@ use stor_pki::JoinToken;
 use stor_raft::{
     InitializeError, JoinError, Node, OpenError, Options, PeerHandler, ProposeError, ServeError, Timing,
 };
-use stor_rest::Threads;
-use stor_rest::{Entrance, app};
+use stor_rest::ApiRuntime;
+use stor_rest::{ApiListener, app};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -27,86 +27,86 @@ use uuid::Uuid;
 
 use crate::settings::{Settings, SettingsError};
 
-/// Requests under way when the process ends get this long.
-const DRAIN: Duration = Duration::from_secs(3);
-/// A leader that ends hands over first, if somebody takes it in this time.
-const HAND_OVER: Duration = Duration::from_secs(3);
+/// Time that requests in progress get to finish at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time limit for transferring leadership when the leader shuts down.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A controller does not start.
+/// The reason why a controller cannot start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// Its settings.
+    /// The settings are unusable.
     #[error(transparent)]
     Settings(#[from] SettingsError),
-    /// Its storage.
+    /// The Raft storage cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// Who it is.
+    /// The controller's credentials cannot be loaded or obtained.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// Its key for rights.
+    /// The signing key for attach tokens cannot be loaded.
     #[error(transparent)]
     SigningKey(#[from] SigningKeyError),
-    /// The peers' port.
-    #[error("{source}; is another program on it? choose another port with --peer-listen")]
+    /// The peer port cannot be bound.
+    #[error("{source}; if another process uses the port, choose a different one with --peer-listen")]
     Peer {
-        /// Why.
+        /// The underlying error.
         source: ServeError,
     },
-    /// The API's port.
+    /// The API port cannot be bound.
     #[error(
-        "cannot listen for API requests on {address}: {source}; is another program on it? choose another port \
-         with --api-listen"
+        "cannot listen for API requests on {address}: {source}; if another process uses the port, choose a \
+         different one with --api-listen"
     )]
     Api {
-        /// Address.
+        /// The listen address.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The API's threads.
-    #[error("the API's threads do not start: {0}; are there too many processes?")]
+    /// The API runtime cannot start.
+    #[error("cannot start the API threads: {0}; check the limit on the number of processes")]
     Threads(#[source] std::io::Error),
-    /// Raft made no cluster.
-    #[error("no cluster was made: {0}")]
-    Make(#[from] InitializeError),
-    /// The new cluster did not take its identity.
-    #[error("the new cluster does not work: {0}")]
+    /// Raft could not initialize the cluster.
+    #[error("cannot create the cluster: {0}")]
+    RaftInit(#[from] InitializeError),
+    /// An initial command of the new cluster could not be committed.
+    #[error("cannot initialize the catalogue of the new cluster: {0}")]
     Init(#[source] ProposeError),
-    /// The new cluster refused its identity.
-    #[error("no cluster was made: {0}")]
-    Refused(#[from] Refused),
-    /// The cluster did not take it in.
-    #[error("the controller could not join: {0}")]
+    /// The catalogue rejected an initial command of the new cluster.
+    #[error("cannot create the cluster: {0}")]
+    Rejected(#[from] Rejected),
+    /// The controller could not join the existing cluster.
+    #[error("cannot join the cluster: {0}")]
     Join(#[from] JoinError),
 }
 
-/// A controller that runs. Call [`Running::stop`]; dropping it leaves all but the API running.
+/// A running controller. Call [`Running::stop`] to shut it down; dropping it stops only the API.
 #[derive(Debug)]
 pub struct Running {
     cluster: Arc<Cluster>,
     api: SocketAddr,
-    threads: Threads,
+    api_runtime: ApiRuntime,
     stop: CancellationToken,
-    serving: Vec<JoinHandle<()>>,
-    working: Vec<JoinHandle<()>>,
+    servers: Vec<JoinHandle<()>>,
+    workers: Vec<JoinHandle<()>>,
 }
 
 pub(crate) async fn open(
     dir: &Path,
     settings: &Settings,
-    papers: &Papers,
+    creds: &ControllerCredentials,
     timing: Timing,
 ) -> Result<Node<Catalogue>, OpenError> {
-    let trust = papers.trust.clone();
+    let trust = creds.trust.clone();
     let mut options = Options::new(dir, settings.peer_listen, settings.peer(), trust);
     options.timing = timing;
     options.seeds.clone_from(&settings.seeds);
     Node::open(options).await
 }
 
-/// Whether both ports could be listened on. Asked before a cluster is made, which nobody wants to be left with when it
-/// can't run.
+/// Checks that both ports can be bound. Called before a cluster is created, to avoid leaving behind a cluster
+/// that cannot run.
 pub async fn check_ports(api: SocketAddr, peers: SocketAddr) -> Result<(), StartError> {
     let address = api;
     let _api = TcpListener::bind(address)
@@ -122,21 +122,23 @@ pub async fn check_ports(api: SocketAddr, peers: SocketAddr) -> Result<(), Start
 }
 
 impl StartError {
-    /// Whether it can be said for certain that no other controller knows of the one that did not start.
-    pub fn nobody_heard(&self) -> bool {
+    /// Returns true if it is certain that no other controller knows about the controller that failed to
+    /// start.
+    pub fn is_unknown_to_cluster(&self) -> bool {
         matches!(
             self,
             Self::Api { .. }
                 | Self::Peer { .. }
-                | Self::Join(JoinError::Refused { .. })
-                | Self::Identity(IdentityError::Join(stor_pki::JoinError::Refused { .. }))
+                | Self::Join(JoinError::Rejected { .. })
+                | Self::Identity(IdentityError::Join(stor_pki::JoinError::Rejected { .. }))
         )
     }
 }
 
-/// Makes a cluster of one. Continues what an earlier attempt left; not cancel-safe: await it to the end.
+/// Creates a single-controller cluster, or resumes an interrupted attempt. Not cancel-safe: await it to
+/// completion.
 pub async fn init(dir: &Path, settings: Settings, timing: Timing) -> Result<Settings, StartError> {
-    credentials::make(dir)?;
+    credentials::ensure_ca(dir)?;
     let node = open(
         dir,
         &settings,
@@ -144,46 +146,47 @@ pub async fn init(dir: &Path, settings: Settings, timing: Timing) -> Result<Sett
         timing,
     )
     .await?;
-    let done = async {
+    let work = async {
         if !node.is_initialized().await {
             node.initialize().await?;
         }
         let command = Command {
             at: now(),
-            by: None,
+            principal: None,
             action: Action::InitCluster { id: Uuid::new_v4() },
         };
-        // One that is there already is no refusal: an attempt before was cut off.
+        // An existing cluster id is not rejected: it comes from an interrupted earlier attempt.
         node.propose(command).await.map_err(StartError::Init)??;
         let command = Command {
             at: now(),
-            by: None,
-            action: Action::RaiseLevel {
+            principal: None,
+            action: Action::RaiseFeatureVersion {
                 to: feature_version::NEWEST,
             },
         };
         node.propose(command).await.map_err(StartError::Init)??;
         let command = Command {
             at: now(),
-            by: None,
-            action: Action::AddSigner {
+            principal: None,
+            action: Action::AddSigningKey {
                 controller: node.me().id,
                 name: node.me().name.clone(),
                 key: signing_key::open(dir)?.public(),
             },
         };
-        if let Err(refused) = node.propose(command).await.map_err(StartError::Init)? {
-            tracing::warn!(%refused, "the controller's signing key is not registered yet; it is when it runs");
+        if let Err(rejection) = node.propose(command).await.map_err(StartError::Init)? {
+            tracing::warn!(%rejection, "the controller's signing key is not registered yet; it will be registered when the \
+                 controller runs");
         }
         Ok::<(), StartError>(())
     };
-    let result = done.await;
+    let result = work.await;
     node.shutdown().await;
     result?;
     Ok(settings.complete(dir)?)
 }
 
-/// Joins the cluster of `seeds` and goes on running. Not cancel-safe: await it to the end.
+/// Joins the cluster of `seeds` and keeps running. Not cancel-safe: await it to completion.
 pub async fn join(
     dir: &Path,
     settings: Settings,
@@ -191,12 +194,15 @@ pub async fn join(
     token: &JoinToken,
     timing: Timing,
 ) -> Result<Running, StartError> {
-    let seeds: Vec<String> = seeds.iter().map(|seed| stor_pki::bare(seed).to_owned()).collect();
-    // Before the token is used.
+    let seeds: Vec<String> = seeds
+        .iter()
+        .map(|seed| stor_pki::host_and_port(seed).to_owned())
+        .collect();
+    // Check the ports before the single-use token is consumed.
     check_ports(settings.api_listen, settings.peer_listen).await?;
     credentials::join(dir, &settings.subject(), &seeds, token).await?;
     let running = start(dir, &settings, timing).await?;
-    let joined = stor_raft::join(&seeds, &settings.peer(), &running.cluster.papers.trust).await;
+    let joined = stor_raft::join(&seeds, &settings.peer(), &running.cluster.credentials.trust).await;
     let complete = match joined {
         Ok(()) => settings.complete(dir).map(drop).map_err(StartError::from),
         Err(error) => Err(error.into()),
@@ -210,21 +216,21 @@ pub async fn join(
     }
 }
 
-/// Starts a controller. Both ports are bound before anything is opened, so that a second start in the same place
-/// leaves the first alone. Not cancel-safe: await it to the end.
+/// Starts a controller. The API port is bound before any storage is opened, so that a second start with the
+/// same settings does not disturb the first. Not cancel-safe: await it to completion.
 pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Running, StartError> {
     let address = settings.api_listen;
-    let threads = Threads::start().map_err(StartError::Threads)?;
+    let api_runtime = ApiRuntime::start().map_err(StartError::Threads)?;
     let listening = {
-        let _theirs = threads.enter();
+        let _guard = api_runtime.enter();
         stor_rest::listen(address)
     };
     let api = listening.map_err(|source| StartError::Api { address, source })?;
     let api_address = api
         .local_addr()
         .map_err(|source| StartError::Api { address, source })?;
-    let papers = Arc::new(credentials::open(dir, &settings.subject())?);
-    let node = open(dir, settings, &papers, timing).await?;
+    let creds = Arc::new(credentials::open(dir, &settings.subject())?);
+    let node = open(dir, settings, &creds, timing).await?;
     let signer = match signing_key::open(dir) {
         Ok(signer) => signer,
         Err(error) => {
@@ -232,15 +238,15 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
             return Err(error.into());
         }
     };
-    stor_rest::sweep(dir);
+    stor_rest::remove_temp_backups(dir);
     let listening = {
-        let _theirs = threads.enter();
-        stor_rest::local(dir)
+        let _guard = api_runtime.enter();
+        stor_rest::listen_local(dir)
     };
     let local = match listening {
         Ok(local) => Some(local),
         Err(error) => {
-            tracing::warn!(%error, dir = %dir.display(), "there is no local socket for the API; it goes on without");
+            tracing::warn!(%error, dir = %dir.display(), "cannot create the local API socket; continuing without it");
             None
         }
     };
@@ -254,101 +260,110 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
     let cluster = Arc::new(Cluster::new(
         node.clone(),
         signer,
-        Arc::clone(&papers),
+        Arc::clone(&creds),
         settings.policy,
     ));
-    let front = Arc::new(stor_rest::front(Arc::clone(&cluster), threads.handle().clone()));
+    let proxy = Arc::new(stor_rest::new_leader_proxy(
+        Arc::clone(&cluster),
+        api_runtime.handle().clone(),
+    ));
     let stop = cluster.stopping.clone();
-    let handler: Arc<dyn PeerHandler> = Arc::clone(&front) as Arc<dyn PeerHandler>;
-    let satellites = Routes::new(session::Measured::new(Arc::clone(&cluster)))
+    let handler: Arc<dyn PeerHandler> = Arc::clone(&proxy) as Arc<dyn PeerHandler>;
+    let satellites = Routes::new(session::SizeLimitedService::new(Arc::clone(&cluster)))
         .add_service(signing_key_sync::Service::new(Arc::clone(&cluster)))
         .add_service(enrollment::Service::new(Arc::clone(&cluster)));
     let peer_server = tokio::spawn(async move {
         if let Err(error) = node.serve_with(peers, handler, satellites).await {
-            tracing::error!(%error, "peers and satellites are not served any more");
+            tracing::error!(%error, "the server for peers and satellites has stopped");
         }
     });
-    let entrance = Entrance {
-        app: app(front),
-        trust: papers.trust.clone(),
-        plain: settings.api_plain,
+    let api_listener = ApiListener {
+        app: app(proxy),
+        trust: creds.trust.clone(),
+        allow_plaintext: settings.api_plain,
         stop: stop.clone(),
     };
-    let api_server = threads.handle().spawn(entrance.serve(api, local));
-    let working = vec![
-        tokio::spawn(session::follow_desired(Arc::clone(&cluster))),
+    let api_server = api_runtime.handle().spawn(api_listener.serve(api, local));
+    let workers = vec![
+        tokio::spawn(session::watch_desired_state(Arc::clone(&cluster))),
         tokio::spawn(reconcile::run(Arc::clone(&cluster))),
         tokio::spawn(signing_key_sync::run(Arc::clone(&cluster))),
         tokio::spawn(ca_rotation::run(Arc::clone(&cluster))),
         tokio::spawn(stor_cluster::state_space::run(Arc::clone(&cluster))),
         tokio::spawn(upgrade::run(Arc::clone(&cluster))),
     ];
-    tracing::info!(name = %settings.name, api = %api_address, peers = %settings.peer_listen, "controller runs");
+    tracing::info!(name = %settings.name, api = %api_address, peers = %settings.peer_listen, "controller started");
     Ok(Running {
         cluster,
         api: api_address,
-        threads,
+        api_runtime,
         stop,
-        serving: vec![api_server, peer_server],
-        working,
+        servers: vec![api_server, peer_server],
+        workers,
     })
 }
 
 impl Running {
-    /// What it shares.
+    /// Returns the controller's shared state.
     pub fn cluster(&self) -> &Arc<Cluster> {
         &self.cluster
     }
 
-    /// Where the API is served.
+    /// Returns the address on which the API is served.
     pub fn api(&self) -> SocketAddr {
         self.api
     }
 
-    /// Waits until the controller can't go on; says why. Cancel-safe.
+    /// Waits for a fatal error and returns its message. Cancel-safe.
     pub async fn failed(&self) -> String {
         self.cluster.raft.failed().await
     }
 
-    /// Hands over the leadership, lets requests under way end, closes everything. Not cancel-safe.
+    /// Transfers leadership, lets requests in progress finish, and shuts down. Not cancel-safe.
     pub async fn stop(self) {
-        self.hand_over().await;
+        self.transfer_leadership().await;
         self.stop_now().await;
     }
 
-    /// As [`Running::stop`], without handing over: the others have to find out.
+    /// Like [`Running::stop`], but without transferring leadership. The other controllers have to detect the
+    /// shutdown.
     pub async fn stop_now(self) {
         self.stop.cancel();
-        for task in &self.working {
+        for task in &self.workers {
             task.abort();
         }
-        let mut serving = self.serving.into_iter();
-        if let Some(mut api) = serving.next()
-            && tokio::time::timeout(DRAIN, &mut api).await.is_err()
+        let mut servers = self.servers.into_iter();
+        if let Some(mut api) = servers.next()
+            && tokio::time::timeout(DRAIN_TIMEOUT, &mut api).await.is_err()
         {
-            // A stream that its client keeps open.
+            // A client is keeping a stream open.
             api.abort();
         }
         self.cluster.raft.shutdown().await;
-        for task in serving {
+        for task in servers {
             task.abort();
         }
-        drop(self.threads);
+        drop(self.api_runtime);
     }
 
-    async fn hand_over(&self) {
-        if !self.cluster.leads() {
+    async fn transfer_leadership(&self) {
+        if !self.cluster.is_leader() {
             return;
         }
         let members = self.cluster.raft.members();
-        let heir = members
+        let successor = members
             .iter()
-            .find(|member| member.voter && !member.leader && member.heard == Some(true));
-        let Some(heir) = heir else { return };
-        match tokio::time::timeout(HAND_OVER, self.cluster.raft.transfer_leader(heir.peer.id)).await {
-            Ok(Ok(())) => tracing::info!(to = %heir.peer.name, "handed over the leadership"),
-            Ok(Err(error)) => tracing::warn!(%error, "the leadership was not handed over"),
-            Err(_) => tracing::warn!("the leadership was not handed over in time"),
+            .find(|member| member.voter && !member.leader && member.reachable == Some(true));
+        let Some(successor) = successor else { return };
+        match tokio::time::timeout(
+            LEADER_TRANSFER_TIMEOUT,
+            self.cluster.raft.transfer_leader(successor.peer.id),
+        )
+        .await
+        {
+            Ok(Ok(())) => tracing::info!(to = %successor.peer.name, "transferred leadership"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot transfer leadership"),
+            Err(_) => tracing::warn!("the leadership transfer timed out"),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Who a controller is: `controller.json` in its directory, written by `init` and `join`, read by `run`.
+//! A controller's identity and addresses, stored as `controller.json` in its directory. `init` and `join`
+//! write the file, and `run` reads it.
 
 mod addresses;
 
@@ -18,143 +19,149 @@ use uuid::Uuid;
 
 pub use addresses::Addresses;
 
-/// Version of the file this program writes, and the newest it reads.
+/// Format version that this binary writes, and the newest that it reads.
 const FORMAT: u32 = 1;
 const FILE: &str = "controller.json";
-/// The file before it has its name.
-const DRAFT: &str = "controller.json.new";
-/// In every new file system, which may be mounted for a controller alone.
+/// Temporary name of the settings file before it is renamed into place.
+const TEMP_FILE: &str = "controller.json.new";
+/// Directory that exists in every new file system. The controller's directory may be the root of its own file
+/// system.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// What `controller.json` holds.
+/// The contents of `controller.json`, plus the options that are given at each start.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Settings {
-    /// Version of the file.
+    /// Format version of the file.
     format: u32,
-    /// Whether `init` or `join` came to its end; if not, it is continued.
+    /// Whether `init` or `join` has finished. If not, repeating the command resumes it.
     pub complete: bool,
-    /// While `init --restore` is not at its end: which backup it is of. What is in the directory then may be emptied.
+    /// Identifies the backup while `init --restore` is unfinished. During that time, the directory's contents
+    /// may be discarded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restoring: Option<String>,
-    /// Raft id; random, so that it is never used again.
+    /// Raft node id. It is random, so that it is never reused.
     pub id: u64,
-    /// For people.
+    /// Human-readable name.
     pub name: String,
-    /// Where other controllers and satellites are taken.
+    /// Listen address for other controllers and satellites.
     pub peer_listen: SocketAddr,
-    /// Where the REST API is served.
+    /// Listen address of the REST API.
     pub api_listen: SocketAddr,
-    /// `host:port` under which others reach `peer_listen`.
+    /// Advertised `host:port` at which other machines reach `peer_listen`.
     pub peer_address: String,
-    /// `host:port` under which others reach `api_listen`.
+    /// Advertised `host:port` at which other machines reach `api_listen`.
     pub api_address: String,
-    /// Peer addresses at which to look for controllers that have moved; given at each start.
+    /// Peer addresses for finding controllers whose address has changed. Given at each start, not stored.
     #[serde(skip)]
     pub seeds: Vec<String>,
-    /// Whether the API takes plain HTTP from other machines, too; given at each start.
+    /// Whether the API accepts plain HTTP from other machines. Given at each start, not stored.
     #[serde(skip)]
     pub api_plain: bool,
-    /// What the cluster does by itself; given at each start.
+    /// The automatic maintenance policy. Given at each start, not stored.
     #[serde(skip)]
     pub policy: Policy,
 }
 
-/// The settings can't be used.
+/// An error in loading, creating or validating the settings.
 #[derive(Debug, Error)]
 pub enum SettingsError {
-    /// No `init` or `join` before.
+    /// Neither `init` nor `join` has been run.
     #[error(
         "{} is not initialised; run `stor-controller init` (a new cluster) or `stor-controller join` first",
         dir.display()
     )]
     Missing {
-        /// Directory.
+        /// The controller's directory.
         dir: PathBuf,
     },
-    /// An `init` or `join` before.
-    #[error("{} is initialised already, as controller {name}; start it with `stor-controller run`", dir.display())]
+    /// `init` or `join` has already completed.
+    #[error("{} is already initialised as controller {name}; start it with `stor-controller run`", dir.display())]
     Present {
-        /// Directory.
+        /// The controller's directory.
         dir: PathBuf,
-        /// Who it is.
+        /// Name of the existing controller.
         name: String,
     },
-    /// It was begun as somebody else.
+    /// An unfinished setup used a different name or address.
     #[error(
-        "{} was begun as controller {name} on {address}; go on with these values, or empty the directory",
+        "{} contains an unfinished setup of controller {name} on {address}; repeat the command with these \
+         values, or empty the directory",
         dir.display()
     )]
-    Other {
-        /// Directory.
+    Mismatch {
+        /// The controller's directory.
         dir: PathBuf,
-        /// Who it was.
+        /// The name that the unfinished setup used.
         name: String,
-        /// Where.
+        /// The peer address that the unfinished setup used.
         address: String,
     },
-    /// `init` or `join` did not end.
-    #[error("{} was not set up to the end; repeat the `stor-controller init` or `join` that was interrupted", dir.display())]
+    /// `init` or `join` was interrupted.
+    #[error("the setup of {} is incomplete; repeat the interrupted `stor-controller init` or `join`", dir.display())]
     Incomplete {
-        /// Directory.
+        /// The controller's directory.
         dir: PathBuf,
     },
-    /// A restore was begun in it.
+    /// The directory contains an unfinished restore.
     #[error(
-        "in {} a restore from a backup was begun and not ended; repeat it with the same file, or empty the directory",
+        "{} contains an unfinished restore; repeat the restore with the same backup file, or empty the \
+         directory",
         dir.display()
     )]
     Restoring {
-        /// Directory.
+        /// The controller's directory.
         dir: PathBuf,
     },
-    /// Something of a controller is in it.
+    /// The directory contains a controller's database but no settings file.
     #[error(
-        "{} holds {file} of a controller, and not who it was ({FILE}); give an empty directory, or bring that file back",
+        "{} contains the controller file {file} but no {FILE}; use an empty directory, or restore the \
+         missing file",
         dir.display()
     )]
     Occupied {
-        /// Directory.
+        /// The controller's directory.
         dir: PathBuf,
-        /// What was found.
+        /// The database file that was found.
         file: &'static str,
     },
-    /// The directory is somebody else's.
+    /// The directory contains unrelated files.
     #[error(
-        "{} holds other things ({found}); a controller wants a directory of its own: give an empty one, or one that is \
-         not there yet", dir.display()
+        "{} is not empty (it contains {found}); a controller needs its own directory: use an empty or new \
+         one", dir.display()
     )]
     Foreign {
-        /// Directory.
+        /// The controller's directory.
         dir: PathBuf,
-        /// One of them.
+        /// Name of one unrelated file.
         found: String,
     },
-    /// From the future.
+    /// The file was written by a newer version.
     #[error(
-        "{} was written by a newer version (format {found}, this one knows {FORMAT}); start that version", path.display()
+        "{} was written by a newer version (format {found}; this version supports up to {FORMAT}); run the \
+         newer version", path.display()
     )]
     Newer {
-        /// File.
+        /// Path of the settings file.
         path: PathBuf,
-        /// Its format.
+        /// Format version found in the file.
         found: u64,
     },
-    /// Not ours, or damaged.
-    #[error("{} is damaged: {source}; restore it from a backup", path.display())]
-    Damaged {
-        /// File.
+    /// The file is corrupt or is not a settings file.
+    #[error("{} is corrupt: {source}; restore it from a backup", path.display())]
+    Corrupt {
+        /// Path of the settings file.
         path: PathBuf,
-        /// What is wrong.
+        /// The JSON error.
         source: serde_json::Error,
     },
-    /// The file can't be read or written.
-    #[error("{doing} {}: {source}", path.display())]
+    /// A file system operation failed.
+    #[error("{action} {}: {source}", path.display())]
     Io {
-        /// What we were doing.
-        doing: &'static str,
-        /// File or directory.
+        /// Description of the failed operation.
+        action: &'static str,
+        /// The affected file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
     /// Others can't connect to "any address".
@@ -164,15 +171,15 @@ pub enum SettingsError {
         listen_flag: &'static str,
         /// Where it listens.
         listen: SocketAddr,
-        /// Flag to give.
+        /// The flag that sets the advertised address.
         flag: &'static str,
     },
     /// An address that others can't connect to.
     #[error("{flag}: {source}")]
     Address {
-        /// The flag that gave it.
+        /// The flag that set the address.
         flag: &'static str,
-        /// What is wrong.
+        /// The validation error.
         source: InvalidValue,
     },
     /// Both listeners would bind the same port.
@@ -180,23 +187,23 @@ pub enum SettingsError {
     SamePort(u16),
 }
 
-/// What `init` and `join` are told.
+/// The name and addresses that are passed to `init` and `join`.
 #[derive(Clone, Debug)]
-pub struct Wanted {
-    /// Name.
+pub struct SetupOptions {
+    /// Name of the controller.
     pub name: String,
     /// See [`Settings::peer_listen`].
     pub peer_listen: SocketAddr,
     /// See [`Settings::api_listen`].
     pub api_listen: SocketAddr,
-    /// See [`Settings::peer_address`]; absent: `peer_listen`.
+    /// See [`Settings::peer_address`]. Defaults to `peer_listen`.
     pub peer_address: Option<String>,
-    /// See [`Settings::api_address`]; absent: `api_listen`.
+    /// See [`Settings::api_address`]. Defaults to `api_listen`.
     pub api_address: Option<String>,
 }
 
-impl Wanted {
-    /// Under which others reach the controller, for each other and for the API.
+impl SetupOptions {
+    /// Returns the advertised peer and API addresses.
     pub fn addresses(&self) -> Result<(String, String), SettingsError> {
         check_listeners(self.peer_listen, self.api_listen)?;
         let peer = match &self.peer_address {
@@ -240,7 +247,7 @@ impl Settings {
         }
     }
 
-    /// The settings of a directory that was set up to the end.
+    /// Loads the settings of a directory whose setup is complete.
     pub fn load(dir: &Path) -> Result<Self, SettingsError> {
         match Self::read(dir)? {
             None => Err(SettingsError::Missing { dir: dir.to_owned() }),
@@ -249,37 +256,37 @@ impl Settings {
         }
     }
 
-    /// Begins to set up a directory, or goes on where an earlier attempt was cut off: with the same id, since
-    /// others may have heard of it.
-    pub fn begin(dir: &Path, wanted: Wanted) -> Result<Self, SettingsError> {
-        Self::begin_as(dir, wanted, None)
+    /// Starts setting up a directory, or resumes an interrupted setup. A resumed setup keeps its id, because
+    /// other controllers may already know it.
+    pub fn begin(dir: &Path, setup: SetupOptions) -> Result<Self, SettingsError> {
+        Self::begin_as(dir, setup, None)
     }
 
-    /// The same for a restore of the backup that `mark` names.
-    pub fn begin_restore(dir: &Path, wanted: Wanted, mark: &str) -> Result<Self, SettingsError> {
-        Self::begin_as(dir, wanted, Some(mark.to_owned()))
+    /// Like [`Settings::begin`], for a restore of the backup that `backup_id` identifies.
+    pub fn begin_restore(dir: &Path, setup: SetupOptions, backup_id: &str) -> Result<Self, SettingsError> {
+        Self::begin_as(dir, setup, Some(backup_id.to_owned()))
     }
 
-    fn begin_as(dir: &Path, wanted: Wanted, restoring: Option<String>) -> Result<Self, SettingsError> {
-        let (peer_address, api_address) = wanted.addresses()?;
-        if let Some(present) = Self::read(dir)? {
-            if present.complete {
+    fn begin_as(dir: &Path, setup: SetupOptions, restoring: Option<String>) -> Result<Self, SettingsError> {
+        let (peer_address, api_address) = setup.addresses()?;
+        if let Some(existing) = Self::read(dir)? {
+            if existing.complete {
                 return Err(SettingsError::Present {
                     dir: dir.to_owned(),
-                    name: present.name,
+                    name: existing.name,
                 });
             }
-            if present.restoring != restoring {
+            if existing.restoring != restoring {
                 return Err(SettingsError::Restoring { dir: dir.to_owned() });
             }
-            if present.name != wanted.name || present.peer_address != peer_address {
-                return Err(SettingsError::Other {
+            if existing.name != setup.name || existing.peer_address != peer_address {
+                return Err(SettingsError::Mismatch {
                     dir: dir.to_owned(),
-                    name: present.name,
-                    address: present.peer_address,
+                    name: existing.name,
+                    address: existing.peer_address,
                 });
             }
-            return Ok(present);
+            return Ok(existing);
         }
         fs::create_dir_all(dir).map_err(io_error("cannot create", dir))?;
         for file in ["log.db", "catalogue.db"] {
@@ -288,21 +295,22 @@ impl Settings {
                 return Err(SettingsError::Occupied { dir, file });
             }
         }
-        if let Some(found) = foreign(dir).map_err(io_error("cannot look into", dir))? {
+        if let Some(found) = find_foreign_entry(dir).map_err(io_error("cannot list", dir))? {
             let dir = dir.to_owned();
             return Err(SettingsError::Foreign { dir, found });
         }
-        // The catalogue says whose volumes there are, and the log holds every change.
+        // The directory is private: the catalogue shows who owns each volume, and the log contains every
+        // change.
         fs::set_permissions(dir, Permissions::from_mode(0o700))
-            .map_err(io_error("cannot keep others out of", dir))?;
+            .map_err(io_error("cannot restrict the permissions of", dir))?;
         let settings = Self {
             format: FORMAT,
             complete: false,
             restoring,
             id: random_id(),
-            name: wanted.name,
-            peer_listen: wanted.peer_listen,
-            api_listen: wanted.api_listen,
+            name: setup.name,
+            peer_listen: setup.peer_listen,
+            api_listen: setup.api_listen,
             peer_address,
             api_address,
             seeds: Vec::new(),
@@ -313,7 +321,7 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Notes that the directory is set up.
+    /// Marks the setup of the directory as complete.
     pub fn complete(mut self, dir: &Path) -> Result<Self, SettingsError> {
         self.complete = true;
         self.restoring = None;
@@ -321,7 +329,7 @@ impl Settings {
         Ok(self)
     }
 
-    /// This controller as the others know it.
+    /// Returns this controller's peer information for the other controllers.
     pub fn peer(&self) -> PeerInfo {
         PeerInfo {
             id: self.id,
@@ -338,17 +346,17 @@ impl Settings {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => {
                 return Err(SettingsError::Io {
-                    doing: "cannot read",
+                    action: "cannot read",
                     path,
                     source,
                 });
             }
         };
-        let damaged = |source| SettingsError::Damaged {
+        let corrupt = |source| SettingsError::Corrupt {
             path: path.clone(),
             source,
         };
-        let value: serde_json::Value = serde_json::from_slice(&text).map_err(damaged)?;
+        let value: serde_json::Value = serde_json::from_slice(&text).map_err(corrupt)?;
         let found = value
             .get("format")
             .and_then(serde_json::Value::as_u64)
@@ -356,13 +364,13 @@ impl Settings {
         if found > u64::from(FORMAT) {
             return Err(SettingsError::Newer { path, found });
         }
-        serde_json::from_value(value).map(Some).map_err(damaged)
+        serde_json::from_value(value).map(Some).map_err(corrupt)
     }
 
-    /// The old content or the new one after a crash, never a part.
+    /// Writes the file atomically: after a crash, it has either the old or the new content.
     fn store(&self, dir: &Path) -> Result<(), SettingsError> {
         let path = dir.join(FILE);
-        let mut text = serde_json::to_vec_pretty(self).map_err(|source| SettingsError::Damaged {
+        let mut text = serde_json::to_vec_pretty(self).map_err(|source| SettingsError::Corrupt {
             path: path.clone(),
             source,
         })?;
@@ -371,20 +379,20 @@ impl Settings {
     }
 }
 
-/// What a directory held before a controller was set up in it.
+/// The state of a directory before a controller was set up in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Before {
-    /// It was not there.
+pub enum InitialState {
+    /// The directory did not exist.
     Absent,
-    /// Nothing of a controller.
+    /// The directory existed, but had no settings file.
     Empty,
-    /// A controller that was set up, or begun to be.
+    /// The directory contained a complete or unfinished controller setup.
     Controller,
 }
 
-impl Before {
-    /// Looks.
-    pub fn look(dir: &Path) -> Self {
+impl InitialState {
+    /// Determines the current state of `dir`.
+    pub fn detect(dir: &Path) -> Self {
         if dir.join(FILE).exists() {
             Self::Controller
         } else if dir.exists() {
@@ -394,7 +402,8 @@ impl Before {
         }
     }
 
-    /// Takes away what was made since, of a controller that nobody has heard of; what was there before stays.
+    /// Undoes a failed setup that no other controller knows about. A controller that was already in the
+    /// directory is kept.
     pub fn restore(self, dir: &Path) -> Result<(), SettingsError> {
         let removed = match self {
             Self::Controller => return Ok(()),
@@ -418,32 +427,32 @@ impl Before {
     }
 }
 
-/// Something in a directory that is no controller's, nor what every new file system has.
-fn foreign(dir: &Path) -> io::Result<Option<String>> {
+/// Returns the name of a directory entry other than `lost+found` and the temporary settings file.
+fn find_foreign_entry(dir: &Path) -> io::Result<Option<String>> {
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
-        if name != LOST_AND_FOUND && name != DRAFT {
+        if name != LOST_AND_FOUND && name != TEMP_FILE {
             return Ok(Some(name.to_string_lossy().into_owned()));
         }
     }
     Ok(None)
 }
 
-fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SettingsError {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SettingsError {
     let path = path.to_owned();
-    move |source| SettingsError::Io { doing, path, source }
+    move |source| SettingsError::Io { action, path, source }
 }
 
 /// The advertised peer address. Without a port of its own, it has the port of the listener.
 fn peer_address(given: &str, listen_port: u16) -> Result<String, SettingsError> {
     let flag = "--peer-address";
-    stor_input::address::remote(stor_pki::bare(given), listen_port)
+    stor_input::address::remote(stor_pki::host_and_port(given), listen_port)
         .map_err(|source| SettingsError::Address { flag, source })
 }
 
 /// The advertised API address. Without a port it stays as it is, because it may be a proxy on port 443.
 fn api_address(given: &str) -> Result<String, SettingsError> {
-    let (address, flag) = (stor_pki::bare(given), "--api-address");
+    let (address, flag) = (stor_pki::host_and_port(given), "--api-address");
     stor_input::address::host_and_port(address).map_err(|source| SettingsError::Address { flag, source })?;
     Ok(address.to_owned())
 }
@@ -473,7 +482,8 @@ fn check_listeners(peer: SocketAddr, api: SocketAddr) -> Result<(), SettingsErro
     Ok(())
 }
 
-/// 48 random bits: JSON readers keep them exact, and they do not meet twice in one cluster.
+/// Returns a random 48-bit id: small enough for JSON readers to keep it exact, and large enough not to
+/// collide in one cluster.
 fn random_id() -> u64 {
     let random = Uuid::new_v4().as_u64_pair().1;
     (random & ((1 << 48) - 1)).max(1)
@@ -483,8 +493,8 @@ fn random_id() -> u64 {
 mod tests {
     use super::*;
 
-    pub(super) fn wanted(name: &str) -> Wanted {
-        Wanted {
+    pub(super) fn setup_options(name: &str) -> SetupOptions {
+        SetupOptions {
             name: name.into(),
             peer_listen: ([127, 0, 0, 1], 3369).into(),
             api_listen: ([127, 0, 0, 1], 3370).into(),
@@ -494,14 +504,14 @@ mod tests {
     }
 
     #[test]
-    fn a_set_up_that_was_cut_off_goes_on_with_its_id() {
+    fn interrupted_setup_resumes_with_the_same_id() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("new/c1");
         assert!(matches!(Settings::load(&dir), Err(SettingsError::Missing { .. })));
-        let begun = Settings::begin(&dir, wanted("c1")).unwrap();
+        let started = Settings::begin(&dir, setup_options("c1")).unwrap();
         assert_eq!(fs::metadata(&dir).unwrap().permissions().mode() & 0o777, 0o700);
         assert_eq!(
-            (begun.peer_address.as_str(), begun.api_address.as_str()),
+            (started.peer_address.as_str(), started.api_address.as_str()),
             ("127.0.0.1:3369", "c1.example:3370")
         );
         assert!(matches!(
@@ -509,81 +519,84 @@ mod tests {
             Err(SettingsError::Incomplete { .. })
         ));
         assert!(matches!(
-            Settings::begin(&dir, wanted("c2")),
-            Err(SettingsError::Other { .. })
+            Settings::begin(&dir, setup_options("c2")),
+            Err(SettingsError::Mismatch { .. })
         ));
-        let again = Settings::begin(&dir, wanted("c1")).unwrap();
-        assert_eq!(again, begun);
+        let again = Settings::begin(&dir, setup_options("c1")).unwrap();
+        assert_eq!(again, started);
         let complete = again.complete(&dir).unwrap();
         assert_eq!(Settings::load(&dir).unwrap(), complete);
         assert!(matches!(
-            Settings::begin(&dir, wanted("c1")),
+            Settings::begin(&dir, setup_options("c1")),
             Err(SettingsError::Present { .. })
         ));
     }
 
     #[test]
-    fn a_directory_with_other_things_is_no_controllers() {
+    fn non_empty_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         fs::create_dir(dir.join(LOST_AND_FOUND)).unwrap();
-        fs::write(dir.join(DRAFT), "of an attempt that was cut off").unwrap();
+        fs::write(dir.join(TEMP_FILE), "of an attempt that was cut off").unwrap();
         fs::write(dir.join("letters.txt"), "dear").unwrap();
-        let refused = Settings::begin(dir, wanted("c1")).unwrap_err();
-        assert!(refused.to_string().contains("letters.txt"), "{refused}");
-        assert!(!dir.join(FILE).exists(), "nothing was made");
+        let error = Settings::begin(dir, setup_options("c1")).unwrap_err();
+        assert!(error.to_string().contains("letters.txt"), "{error}");
+        assert!(!dir.join(FILE).exists(), "no settings file was created");
         fs::rename(dir.join("letters.txt"), dir.join("log.db")).unwrap();
-        let refused = Settings::begin(dir, wanted("c1")).unwrap_err();
-        assert!(matches!(refused, SettingsError::Occupied { .. }), "{refused}");
+        let error = Settings::begin(dir, setup_options("c1")).unwrap_err();
+        assert!(matches!(error, SettingsError::Occupied { .. }), "{error}");
         fs::remove_file(dir.join("log.db")).unwrap();
-        Settings::begin(dir, wanted("c1")).unwrap();
+        Settings::begin(dir, setup_options("c1")).unwrap();
     }
 
     #[test]
-    fn what_came_to_nothing_is_taken_away_and_nothing_else() {
+    fn undoing_a_failed_setup_removes_only_its_files() {
         let outer = tempfile::tempdir().unwrap();
         let absent = outer.path().join("c1");
-        let before = Before::look(&absent);
-        Settings::begin(&absent, wanted("c1")).unwrap();
+        let before = InitialState::detect(&absent);
+        Settings::begin(&absent, setup_options("c1")).unwrap();
         before.restore(&absent).unwrap();
         assert!(!absent.exists() && outer.path().exists());
 
         let empty = outer.path().join("disk");
         fs::create_dir_all(empty.join(LOST_AND_FOUND)).unwrap();
-        let before = Before::look(&empty);
-        Settings::begin(&empty, wanted("c1")).unwrap();
+        let before = InitialState::detect(&empty);
+        Settings::begin(&empty, setup_options("c1")).unwrap();
         fs::create_dir(empty.join("snapshots")).unwrap();
         before.restore(&empty).unwrap();
-        let left: Vec<_> = fs::read_dir(&empty)
+        let remaining: Vec<_> = fs::read_dir(&empty)
             .unwrap()
             .map(|e| e.unwrap().file_name())
             .collect();
-        assert_eq!(left, [LOST_AND_FOUND]);
+        assert_eq!(remaining, [LOST_AND_FOUND]);
 
-        Settings::begin(&empty, wanted("c1")).unwrap();
-        Before::look(&empty).restore(&empty).unwrap();
-        assert!(empty.join(FILE).exists(), "that one others may have heard of");
+        Settings::begin(&empty, setup_options("c1")).unwrap();
+        InitialState::detect(&empty).restore(&empty).unwrap();
+        assert!(
+            empty.join(FILE).exists(),
+            "an existing setup is kept, because other controllers may know it"
+        );
     }
 
     #[test]
-    fn any_address_is_not_one_to_connect_to() {
+    fn wildcard_listen_address_requires_an_advertised_address() {
         let dir = tempfile::tempdir().unwrap();
-        let listen_anywhere = Wanted {
+        let listen_anywhere = SetupOptions {
             peer_listen: ([0, 0, 0, 0], 3369).into(),
-            ..wanted("c1")
+            ..setup_options("c1")
         };
-        let refused = Settings::begin(dir.path(), listen_anywhere).unwrap_err();
-        assert!(refused.to_string().contains("--peer-address"), "{refused}");
+        let error = Settings::begin(dir.path(), listen_anywhere).unwrap_err();
+        assert!(error.to_string().contains("--peer-address"), "{error}");
     }
 
     #[test]
-    fn damaged_and_newer_files_are_told_apart() {
+    fn corrupt_and_newer_files_give_different_errors() {
         let dir = tempfile::tempdir().unwrap();
         for (text, newer) in [("{\"format\":2}", true), ("{\"format\":1}", false), ("{", false)] {
             fs::write(dir.path().join(FILE), text).unwrap();
             let error = Settings::load(dir.path()).unwrap_err();
             assert_eq!(matches!(error, SettingsError::Newer { .. }), newer, "{error}");
-            assert_eq!(matches!(error, SettingsError::Damaged { .. }), !newer, "{error}");
+            assert_eq!(matches!(error, SettingsError::Corrupt { .. }), !newer, "{error}");
         }
     }
 }

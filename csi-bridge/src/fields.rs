@@ -1,43 +1,43 @@
-//! Fields of requests and answers, as both sides read and write them.
+//! Request and response fields shared by the controller plugin and the node plugin.
 
 use std::path::PathBuf;
 
 use stor_proto::csi::plugin_capability::{Service, Type, VolumeExpansion, service, volume_expansion};
 use tonic::Status;
 
-/// In a volume's context: what to make its file system with. The controller's side writes it, the node's reads it.
+/// Volume context key for the `mkfs` options. The controller plugin writes it and the node plugin reads it.
 pub(crate) const MKFS_OPTIONS: &str = "mkfsOptions";
-/// Kubernetes' label for the zone of a node, and the property that Stor's nodes have for it.
+/// The Kubernetes label for a node's zone, and the corresponding Stor node property.
 pub(crate) const ZONE: (&str, &str) = ("topology.kubernetes.io/zone", "zone");
 
-/// What must be there.
-pub(crate) fn need<'a>(value: &'a str, what: &str) -> Result<&'a str, Status> {
+/// Returns the value of a required field, or `INVALID_ARGUMENT` if it is empty.
+pub(crate) fn required<'a>(value: &'a str, field: &str) -> Result<&'a str, Status> {
     if value.is_empty() {
-        Err(Status::invalid_argument(format!("{what} is missing")))
+        Err(Status::invalid_argument(format!("{field} is missing")))
     } else {
         Ok(value)
     }
 }
 
-/// A path that must be there.
-pub(crate) fn path(value: &str, what: &str) -> Result<PathBuf, Status> {
-    Ok(PathBuf::from(need(value, what)?))
+/// Returns the value of a required path field.
+pub(crate) fn path(value: &str, field: &str) -> Result<PathBuf, Status> {
+    Ok(PathBuf::from(required(value, field)?))
 }
 
-/// The interface has signed numbers.
+/// Converts to the signed integers that CSI uses, saturating at `i64::MAX`.
 pub(crate) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// What a side of the driver has: these services, and volumes that grow while they are used.
+/// Returns the capabilities of a plugin: the given services and online volume expansion.
 pub(crate) fn capabilities(services: &[service::Type]) -> Vec<Type> {
     let service = |kind: &service::Type| {
         let kind = *kind;
         Type::Service(Service { r#type: kind.into() })
     };
-    let grows = VolumeExpansion {
+    let expansion = VolumeExpansion {
         r#type: volume_expansion::Type::Online.into(),
     };
     let services = services.iter().map(service);
-    services.chain([Type::VolumeExpansion(grows)]).collect()
+    services.chain([Type::VolumeExpansion(expansion)]).collect()
 }

@@ -1,39 +1,46 @@
-//! Who the driver is, and whether it is well.
+//! The CSI identity service: driver name, capabilities and readiness probe.
 
 use std::collections::HashMap;
 
 use stor_proto::csi;
 use tonic::{Request, Response, Status};
 
-/// The driver's name, where nothing else is said.
+/// Default driver name.
 pub(crate) const DRIVER: &str = "csi.stor.dev";
 
-/// Longest name of a driver.
-const LONGEST: usize = 63;
+/// Maximum length of a driver name.
+const MAX_DRIVER_NAME_LEN: usize = 63;
 
-/// Checks a driver's name: letters, digits, dots, hyphens and underscores between two letters.
+/// Validates a driver name: letters, digits, dots, hyphens and underscores, starting and ending with a
+/// letter.
 pub(crate) fn driver(text: &str) -> Result<String, String> {
     let letter = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphabetic);
     let bytes = text.as_bytes();
     let inner = |byte: &u8| byte.is_ascii_alphanumeric() || b".-_".contains(byte);
-    if text.len() <= LONGEST && letter(bytes.first()) && letter(bytes.last()) && bytes.iter().all(inner) {
+    if text.len() <= MAX_DRIVER_NAME_LEN
+        && letter(bytes.first())
+        && letter(bytes.last())
+        && bytes.iter().all(inner)
+    {
         return Ok(text.to_owned());
     }
     Err(format!(
-        "expected at most {LONGEST} letters, digits, dots, hyphens and underscores, the first and the last a letter"
+        "expected at most {MAX_DRIVER_NAME_LEN} letters, digits, dots, hyphens and underscores, starting and ending \
+         with a letter"
     ))
 }
 
-/// Whom the driver needs.
+/// The readiness check and the capabilities of a plugin.
 pub(crate) trait Health: Send + Sync + 'static {
-    /// Why it can't work; the call is repeated every few seconds.
+    /// Checks the service that the plugin depends on, and returns the reason if the plugin cannot work.
+    /// Called every few seconds.
     fn check(&self) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// What this side serves beside volumes on nodes.
-    fn serves(&self) -> Vec<csi::plugin_capability::Type>;
+    /// Returns the capabilities that the plugin advertises in addition to the node service.
+    fn plugin_capabilities(&self) -> Vec<csi::plugin_capability::Type>;
 }
 
-/// The service.
+/// The gRPC identity service of a plugin.
 #[derive(Debug)]
 pub(crate) struct Identity<H> {
     driver: String,
@@ -68,7 +75,7 @@ impl<H: Health> csi::identity_server::Identity for Identity<H> {
     ) -> Result<Response<csi::GetPluginCapabilitiesResponse>, Status> {
         let capabilities = self
             .health
-            .serves()
+            .plugin_capabilities()
             .into_iter()
             .map(|kind| csi::PluginCapability { r#type: Some(kind) })
             .collect();
@@ -78,9 +85,10 @@ impl<H: Health> csi::identity_server::Identity for Identity<H> {
     async fn probe(&self, _: Request<csi::ProbeRequest>) -> Result<Response<csi::ProbeResponse>, Status> {
         match self.health.check().await {
             Ok(()) => Ok(Response::new(csi::ProbeResponse { ready: Some(true) })),
-            // Not an error: sidecars would end with it, and begin again later and later.
-            Err(why) => {
-                tracing::warn!(why, "not ready");
+            // Report "not ready" instead of an error: an error would make the sidecars exit and restart with
+            // a growing backoff.
+            Err(reason) => {
+                tracing::warn!(reason, "not ready");
                 Ok(Response::new(csi::ProbeResponse { ready: Some(false) }))
             }
         }
@@ -92,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drivers_name_is_between_letters() {
+    fn driver_name_must_start_and_end_with_a_letter() {
         driver(DRIVER).unwrap();
         for bad in ["", "1csi", "csi.", "csi/stor", &"a".repeat(64)] {
             driver(bad).unwrap_err();

@@ -1,11 +1,11 @@
-//! `stor-csi`: Stor's driver for Kubernetes, by the Container Storage Interface.
+//! `stor-csi`: Stor's Container Storage Interface (CSI) driver for Kubernetes.
 //!
 //! ```text
 //! Kubernetes' sidecars ──► stor-csi controller ──► REST API of the controllers, as one tenant
 //! kubelet ──► stor-csi node ──► the node's satellite (local.sock) ──► the device, which is mounted here
 //! ```
 //!
-//! Neither keeps anything: what is asked for again is answered from what there is.
+//! Both plugins are stateless: a retried call is answered from the current state of the system.
 
 mod controller;
 mod fields;
@@ -29,11 +29,11 @@ use stor_config::Arguments;
 use stor_host::logging;
 use stor_input::duration;
 
-/// Enough for calls that mostly wait.
+/// Number of runtime threads. Two are enough because calls spend most of their time waiting.
 const WORKERS: usize = 2;
 
-/// Of one request to the controllers; calls of Kubernetes take longer and ask again.
-const REQUEST: Duration = Duration::from_secs(15);
+/// Timeout of one request to the controllers. A CSI call may take longer and send several requests.
+const API_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Stor's driver for Kubernetes (CSI).
 #[derive(Parser, Debug)]
@@ -41,29 +41,30 @@ const REQUEST: Duration = Duration::from_secs(15);
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Settings out of this TOML file: each key is a flag's name; flags and the environment count before it [env:
-    /// STOR_CONFIG]
+    /// Read settings from this TOML file. Each key is the name of a flag; flags and environment variables
+    /// take precedence [env: STOR_CONFIG]
     #[arg(long = "config", global = true, value_name = "FILE")]
     _config: Option<PathBuf>,
-    /// Only say whether the settings are good.
+    /// Validate the settings and exit.
     #[arg(long, global = true)]
     check_config: bool,
 }
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Make, attach, grow, snapshot and delete volumes; runs once in a cluster, beside Kubernetes' sidecars.
+    /// Create, attach, expand, snapshot and delete volumes. Runs once per cluster, next to the Kubernetes
+    /// sidecars.
     Controller(ControllerArgs),
-    /// Mount volumes; runs on every node, beside its satellite.
+    /// Mount volumes. Runs on every node, next to the satellite.
     Node(NodeArgs),
 }
 
 #[derive(Args, Debug)]
 struct Common {
-    /// Socket on which Kubernetes asks.
+    /// Unix socket on which to serve CSI calls.
     #[arg(long, env = "CSI_ENDPOINT", value_name = "unix:PATH", default_value = "unix:///csi/csi.sock", value_parser = endpoint)]
     endpoint: PathBuf,
-    /// Name of the driver, as StorageClasses have it.
+    /// Driver name, as used in StorageClasses.
     #[arg(long, env = "STOR_CSI_DRIVER", default_value = identity::DRIVER, value_parser = identity::driver)]
     driver: String,
 }
@@ -72,7 +73,7 @@ struct Common {
 struct ControllerArgs {
     #[command(flatten)]
     common: Common,
-    /// Controller, https://HOST:3370; repeatable.
+    /// Controller URL (https://HOST:3370); can be repeated.
     #[arg(
         long = "url",
         env = "STOR_URL",
@@ -82,22 +83,23 @@ struct ControllerArgs {
         required = true
     )]
     urls: Vec<String>,
-    /// File with the token of this Kubernetes cluster's tenant.
+    /// File that contains the API token of this Kubernetes cluster's tenant.
     #[arg(long, env = "STOR_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// File with certificates of authorities, for controllers behind a proxy.
+    /// CA bundle for verifying controllers behind a proxy.
     #[arg(long, env = "STOR_CA_FILE", value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// Tenant that this Kubernetes cluster is to Stor; names of its volumes begin with it.
+    /// Stor tenant of this Kubernetes cluster. Used as the prefix of its volume names.
     #[arg(long, env = "STOR_TENANT", value_name = "NAME", value_parser = tenant)]
     tenant: String,
-    /// Seconds in which a node has to let go of a volume that Kubernetes says nobody uses there; then it is cut off from it.
+    /// Seconds that a node has to release a volume that Kubernetes detaches from it. After that, the node is
+    /// fenced from the volume.
     #[arg(long, env = "STOR_CUT_OFF_SECONDS", value_name = "N", default_value_t = 60, value_parser = duration::seconds)]
     cut_off_seconds: u64,
-    /// Nodes say in which zone they are: what a class keeps together in one is made in that of its pod.
+    /// Enable zone topology: if a class keeps the replicas in one zone, create them in the zone of the pod.
     #[arg(long, env = "STOR_TOPOLOGY")]
     topology: bool,
-    /// Most volumes on a node, as the nodes are told, too; 0: no limit.
+    /// Maximum number of volumes per node; 0 means no limit. Use the same value for the node plugin.
     #[arg(long, env = "STOR_MAX_VOLUMES", value_name = "N", default_value_t = 0)]
     max_volumes: u32,
 }
@@ -106,7 +108,7 @@ struct ControllerArgs {
 struct NodeArgs {
     #[command(flatten)]
     common: Common,
-    /// Socket of the node's satellite: local.sock in its state directory.
+    /// Socket of the node's satellite (local.sock in its state directory).
     #[arg(
         long,
         env = "STOR_SATELLITE",
@@ -114,13 +116,15 @@ struct NodeArgs {
         default_value = "/var/lib/stor/satellite/local.sock"
     )]
     satellite: PathBuf,
-    /// Most volumes that Kubernetes puts on this node, as its controller's side is told, too; 0: no limit.
+    /// Maximum number of volumes that Kubernetes attaches to this node; 0 means no limit. Use the same value
+    /// for the controller plugin.
     #[arg(long, env = "STOR_MAX_VOLUMES", value_name = "N", default_value_t = 0)]
     max_volumes: u32,
-    /// Seconds for which a pod's end waits for a volume that does not answer; then what the pod had not synced is lost.
+    /// Seconds that pod termination waits for an unresponsive volume. After that, data that the pod has not
+    /// synced is lost.
     #[arg(long, env = "STOR_UNMOUNT_SECONDS", value_name = "N", default_value_t = 300, value_parser = duration::seconds)]
     unmount_seconds: u64,
-    /// Zone that the node is in, if Kubernetes is to know it from the driver.
+    /// Zone of this node, to be reported to Kubernetes by the driver.
     #[arg(long, env = "STOR_ZONE", value_name = "NAME", default_value = "")]
     zone: String,
 }
@@ -133,7 +137,7 @@ fn endpoint(text: &str) -> Result<PathBuf, String> {
     if path.is_absolute() {
         Ok(path)
     } else {
-        Err("expected a unix socket, as in unix:///csi/csi.sock".to_owned())
+        Err("expected a unix socket, for example unix:///csi/csi.sock".to_owned())
     }
 }
 
@@ -162,12 +166,12 @@ fn main() -> ExitCode {
         }
     };
     let cli = Cli::parse_from(&arguments.words);
-    let done = if cli.check_config {
+    let result = if cli.check_config {
         check(&cli.command).map(|()| arguments.report_valid())
     } else {
         run(cli.command)
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("stor-csi: {}", arguments.locate(&format!("{error:#}")));
@@ -176,7 +180,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// What a start would refuse beside what the flags refuse themselves.
+/// Runs the startup checks that argument parsing does not cover.
 fn check(command: &Command) -> anyhow::Result<()> {
     match command {
         Command::Controller(args) => client(args).map(drop),
@@ -189,7 +193,7 @@ fn client(args: &ControllerArgs) -> anyhow::Result<Client> {
         urls: args.urls.clone(),
         token_file: args.token_file.clone(),
         ca_file: args.ca_file.clone(),
-        timeout: REQUEST,
+        timeout: API_REQUEST_TIMEOUT,
     })?)
 }
 
@@ -200,14 +204,14 @@ fn run(command: Command) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
-    let done = runtime.block_on(async {
+    let result = runtime.block_on(async {
         match command {
             Command::Controller(args) => {
                 let client = client(&args)?;
                 let options = controller::Options {
-                    cut_off: Duration::from_secs(args.cut_off_seconds),
+                    fence_timeout: Duration::from_secs(args.cut_off_seconds),
                     topology: args.topology,
-                    most_volumes: Some(args.max_volumes).filter(|most| *most > 0),
+                    max_volumes: Some(args.max_volumes).filter(|max| *max > 0),
                 };
                 let controller = controller::Controller::new(client, args.tenant, options);
                 serve::controller(&args.common.endpoint, &args.common.driver, controller).await
@@ -222,7 +226,8 @@ fn run(command: Command) -> anyhow::Result<()> {
             }
         }
     });
-    // A thread may hang in the kernel, on a file system whose volume does not answer.
+    // Do not wait for blocking threads: one may hang in the kernel on a file system whose volume is
+    // unresponsive.
     runtime.shutdown_background();
-    done
+    result
 }

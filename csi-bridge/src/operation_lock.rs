@@ -1,46 +1,46 @@
-//! One call at a time for each volume, snapshot or name.
+//! Operation locks that allow one call at a time per volume, snapshot or name.
 //!
-//! Kubernetes mostly keeps to that, but may ask again while an earlier call is still at work. The later one is told to
-//! come again (`ABORTED`), which is what the interface has for it.
+//! Kubernetes usually serializes such calls, but it may retry while an earlier call is still running. The
+//! later call then fails with `ABORTED`, as the CSI specification prescribes.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tonic::Status;
 
-/// What is being worked on.
+/// The set of objects that have an operation in progress.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct OneAtATime(Arc<Mutex<BTreeSet<String>>>);
+pub(crate) struct OperationLocks(Arc<Mutex<BTreeSet<String>>>);
 
-/// As long as it lives, nobody else works on the same thing.
+/// Holds the lock on one object until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Turn {
-    all: OneAtATime,
-    what: String,
+pub(crate) struct OperationGuard {
+    locks: OperationLocks,
+    key: String,
 }
 
-impl OneAtATime {
-    /// Begins to work on something.
-    pub(crate) fn begin(&self, what: impl Into<String>) -> Result<Turn, Status> {
-        let what = what.into();
+impl OperationLocks {
+    /// Locks an object, or returns `ABORTED` if it is already locked.
+    pub(crate) fn try_lock(&self, key: impl Into<String>) -> Result<OperationGuard, Status> {
+        let key = key.into();
         let mut busy = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if !busy.insert(what.clone()) {
+        if !busy.insert(key.clone()) {
             return Err(Status::aborted(format!(
-                "an earlier call about {what} is still at work; ask again"
+                "another operation on {key} is still in progress; retry later"
             )));
         }
         drop(busy);
-        Ok(Turn {
-            all: self.clone(),
-            what,
+        Ok(OperationGuard {
+            locks: self.clone(),
+            key,
         })
     }
 }
 
-impl Drop for Turn {
+impl Drop for OperationGuard {
     fn drop(&mut self) {
-        let mut busy = self.all.0.lock().unwrap_or_else(PoisonError::into_inner);
-        busy.remove(&self.what);
+        let mut busy = self.locks.0.lock().unwrap_or_else(PoisonError::into_inner);
+        busy.remove(&self.key);
     }
 }
 
@@ -49,12 +49,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_second_comes_again_when_the_first_is_done() {
-        let all = OneAtATime::default();
-        let first = all.begin("volume a").unwrap();
-        assert_eq!(all.begin("volume a").unwrap_err().code(), tonic::Code::Aborted);
-        all.begin("volume b").unwrap();
+    fn second_operation_is_aborted_until_the_first_finishes() {
+        let locks = OperationLocks::default();
+        let first = locks.try_lock("volume a").unwrap();
+        assert_eq!(
+            locks.try_lock("volume a").unwrap_err().code(),
+            tonic::Code::Aborted
+        );
+        locks.try_lock("volume b").unwrap();
         drop(first);
-        all.begin("volume a").unwrap();
+        locks.try_lock("volume a").unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! The sockets on which Kubernetes asks.
+//! The gRPC servers that Kubernetes calls over unix sockets.
 
 use std::io;
 use std::path::Path;
@@ -19,13 +19,13 @@ use crate::controller::Controller;
 use crate::identity::Identity;
 use crate::node::Node;
 
-/// Calls at work on one connection; the next wait.
-const AT_ONCE: usize = 64;
+/// Maximum number of concurrent calls per connection. Further calls wait.
+const MAX_CONCURRENT_CALLS: usize = 64;
 
-/// Serves what runs once in a cluster. Ends with SIGTERM, when the calls at work are answered.
+/// Serves the controller plugin. On SIGTERM, returns after the calls in progress have completed.
 pub(crate) async fn controller(endpoint: &Path, driver: &str, controller: Controller) -> anyhow::Result<()> {
     let router = Server::builder()
-        .concurrency_limit_per_connection(AT_ONCE)
+        .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
         .add_service(IdentityServer::new(Identity::new(driver, controller.clone())))
         .add_service(GroupControllerServer::new(controller.clone()))
         .add_service(SnapshotMetadataServer::new(controller.clone()))
@@ -33,10 +33,10 @@ pub(crate) async fn controller(endpoint: &Path, driver: &str, controller: Contro
     serve(endpoint, router).await
 }
 
-/// Serves what runs on each node.
+/// Serves the node plugin.
 pub(crate) async fn node(endpoint: &Path, driver: &str, node: Node) -> anyhow::Result<()> {
     let router = Server::builder()
-        .concurrency_limit_per_connection(AT_ONCE)
+        .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
         .add_service(IdentityServer::new(Identity::new(driver, node.clone())))
         .add_service(NodeServer::new(node));
     serve(endpoint, router).await
@@ -47,20 +47,20 @@ async fn serve(endpoint: &Path, router: Router) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     tracing::info!(socket = %endpoint.display(), version = env!("CARGO_PKG_VERSION"), "listening");
-    let end = async move {
+    let shutdown = async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        tracing::info!("ends when the calls at work are answered");
+        tracing::info!("shutting down after the calls in progress complete");
     };
     router
-        .serve_with_incoming_shutdown(UnixListenerStream::new(listener), end)
+        .serve_with_incoming_shutdown(UnixListenerStream::new(listener), shutdown)
         .await?;
     Ok(())
 }
 
-/// The socket of one that was killed is in the way, and nobody listens on it any more.
+/// Binds the socket, after removing any stale socket file left by a killed process.
 fn listen(path: &Path) -> io::Result<UnixListener> {
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory)?;

@@ -1,20 +1,21 @@
-//! What the controllers refuse, in the codes that Kubernetes goes by.
+//! Mapping of Stor API errors to the gRPC status codes that Kubernetes acts on.
 //!
-//! Kubernetes takes most codes for "nothing was done and nothing will be" and forgets what it asked for; only `ABORTED`,
-//! `DEADLINE_EXCEEDED`, `UNAVAILABLE` and `CANCELLED` say that something may still come of it. Where that is not sure, one of
-//! these is answered: a volume that nobody knows of would stay for ever.
+//! Kubernetes treats most codes as "nothing was done and nothing will be" and forgets the request. Only
+//! `ABORTED`, `DEADLINE_EXCEEDED`, `UNAVAILABLE` and `CANCELLED` mean that the operation may still take
+//! effect. One of these is returned whenever the outcome is uncertain; otherwise a volume could be leaked
+//! permanently.
 
 use stor_api::client::Error;
 use stor_api::problem::Problem;
 use tonic::{Code, Status};
 
-/// The answer to a call whose request was refused.
+/// Converts an API error to the status of the CSI call.
 pub(crate) fn status(error: &Error) -> Status {
     let code = match error {
         Error::NotFound { .. } => Code::NotFound,
         Error::Conflict(problem) => conflict(problem.code()),
         Error::Invalid(problem) => match problem.code() {
-            // Another place may do, or another time.
+            // The request may succeed in another location or at a later time.
             "no-placement" => Code::ResourceExhausted,
             "smaller" => Code::OutOfRange,
             _ => Code::InvalidArgument,
@@ -22,22 +23,23 @@ pub(crate) fn status(error: &Error) -> Status {
         Error::Unauthorized(problem) if problem.status == 401 => Code::Unauthenticated,
         Error::Unauthorized(_) => Code::PermissionDenied,
         Error::TimedOut { .. } => Code::DeadlineExceeded,
-        // The change may have been made all the same.
+        // The change may have been applied despite the error.
         Error::Failed(_) | Error::Unreachable { .. } | Error::Answer { .. } | Error::Endless { .. } => {
             Code::Unavailable
         }
     };
-    let words = error.problem().map_or_else(|| error.to_string(), words);
-    Status::new(code, words)
+    let message = error.problem().map_or_else(|| error.to_string(), problem_message);
+    Status::new(code, message)
 }
 
-/// The answer to a growth that was refused. Kubernetes takes `FAILED_PRECONDITION` for "not while a pod uses it", and does not ask
-/// again before the last one ends; nothing here needs that.
-pub(crate) fn not_grown(error: &Error) -> Status {
-    let answer = status(error);
-    match answer.code() {
-        Code::FailedPrecondition => Status::aborted(answer.message()),
-        _ => answer,
+/// Converts the error of a rejected expansion. Kubernetes treats `FAILED_PRECONDITION` as "not possible while
+/// a pod uses the volume" and does not retry until the last pod has stopped. Stor never requires that, so the
+/// code becomes `ABORTED`.
+pub(crate) fn expansion_status(error: &Error) -> Status {
+    let mapped = status(error);
+    match mapped.code() {
+        Code::FailedPrecondition => Status::aborted(mapped.message()),
+        _ => mapped,
     }
 }
 
@@ -48,13 +50,13 @@ fn conflict(code: &str) -> Code {
         "in-use" | "attached" | "catalogue-behind" | "too-few-in-sync" | "too-many" => {
             Code::FailedPrecondition
         }
-        // Somebody else was faster, or an earlier wish is still under way.
+        // A concurrent request won, or an earlier request is still in progress.
         _ => Code::Aborted,
     }
 }
 
-/// All that people need to know, on one line.
-fn words(problem: &Problem) -> String {
+/// Formats the title, detail and remedy of a problem as one line.
+fn problem_message(problem: &Problem) -> String {
     let mut text = problem.title.clone();
     for (mark, more) in [(": ", &problem.detail), ("; ", &problem.remedy)] {
         if !more.is_empty() {
@@ -65,9 +67,9 @@ fn words(problem: &Problem) -> String {
     text
 }
 
-/// What is not there any more was taken away.
-pub(crate) fn gone(done: Result<(), Error>) -> Result<(), Status> {
-    match done {
+/// Converts the result of a deletion, treating "not found" as success.
+pub(crate) fn ignore_not_found(result: Result<(), Error>) -> Result<(), Status> {
+    match result {
         Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
         Err(error) => Err(status(&error)),
     }
@@ -78,8 +80,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_in_use_goes_on_growing_when_its_volume_is_not_in_doubt_any_more() {
-        let refused = |code: &str| {
+    fn expansion_of_a_locked_volume_fails_with_a_retryable_code() {
+        let rejection = |code: &str| {
             Error::Conflict(Box::new(Problem {
                 kind: format!("urn:stor:problem:{code}"),
                 status: 409,
@@ -89,13 +91,16 @@ mod tests {
                 placement: Vec::new(),
             }))
         };
-        let behind = refused("catalogue-behind");
-        assert_eq!(status(&behind).code(), Code::FailedPrecondition);
-        let answer = not_grown(&behind);
+        let stale_catalogue = rejection("catalogue-behind");
+        assert_eq!(status(&stale_catalogue).code(), Code::FailedPrecondition);
+        let mapped = expansion_status(&stale_catalogue);
         assert_eq!(
-            (answer.code(), answer.message()),
+            (mapped.code(), mapped.message()),
             (Code::Aborted, "volume a is locked")
         );
-        assert_eq!(not_grown(&refused("quota")).code(), Code::ResourceExhausted);
+        assert_eq!(
+            expansion_status(&rejection("quota")).code(),
+            Code::ResourceExhausted
+        );
     }
 }

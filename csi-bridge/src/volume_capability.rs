@@ -1,29 +1,29 @@
-//! How a volume is to be used, as Kubernetes says it.
+//! Parsing and validation of CSI volume capabilities (access type and access mode).
 
 use stor_proto::csi;
 use stor_proto::csi::volume_capability::AccessType;
 use stor_proto::csi::volume_capability::access_mode::Mode;
 use tonic::Status;
 
-/// The file system where none is named.
-pub(crate) const USUAL: &str = "ext4";
-/// Those that can be made.
+/// The file system used when the request names none.
+pub(crate) const DEFAULT_FILE_SYSTEM: &str = "ext4";
+/// The file systems that the driver can create.
 pub(crate) const FILE_SYSTEMS: [&str; 2] = ["ext4", "xfs"];
 
-/// A use that is possible.
+/// A validated volume capability.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Access {
-    /// As a file system, or as it is.
+    /// The file system to mount, or `None` for a raw block volume.
     pub(crate) mount: Option<Mount>,
-    /// Nobody writes.
+    /// The volume is used read-only.
     pub(crate) read_only: bool,
-    /// On several nodes at once.
+    /// The volume may be attached on several nodes at once.
     pub(crate) shared: bool,
-    /// By several pods of one node at different places.
-    pub(crate) several_places: bool,
+    /// The volume may be published at several target paths on one node.
+    pub(crate) multiple_targets: bool,
 }
 
-/// How it is mounted.
+/// The file system type and mount options of a volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Mount {
     /// One of [`FILE_SYSTEMS`].
@@ -33,7 +33,7 @@ pub(crate) struct Mount {
 }
 
 impl Mount {
-    /// Whether its options say so.
+    /// Whether the mount options include `ro`.
     fn is_read_only(&self) -> bool {
         let mut options = self.flags.iter().flat_map(|one| one.split(','));
         options.any(|option| option == "ro")
@@ -41,17 +41,20 @@ impl Mount {
 }
 
 impl Access {
-    /// Reads one; a use that no volume allows is refused.
+    /// Parses a capability and rejects it if Stor does not support it.
     pub(crate) fn of(capability: Option<&csi::VolumeCapability>) -> Result<Self, Status> {
-        let capability = capability.ok_or_else(|| {
-            Status::invalid_argument("how the volume is to be used (volume_capability) is missing")
-        })?;
+        let capability =
+            capability.ok_or_else(|| Status::invalid_argument("volume_capability is missing"))?;
         let mode = capability
             .access_mode
             .ok_or_else(|| Status::invalid_argument("the access mode is missing"))?;
         let mode = mode.mode();
         let mount = match &capability.access_type {
-            None => return Err(Status::invalid_argument("neither block nor mount is asked for")),
+            None => {
+                return Err(Status::invalid_argument(
+                    "volume_capability specifies neither block nor mount access",
+                ));
+            }
             Some(AccessType::Block(_)) => None,
             Some(AccessType::Mount(mount)) => Some(Mount {
                 kind: file_system(&mount.fs_type)?,
@@ -69,8 +72,8 @@ impl Access {
         };
         if mount.is_some() && shared && !read_only {
             return Err(Status::invalid_argument(
-                "a file system is written to on one node at a time: ReadWriteMany needs volumeMode: Block, and something on \
-                 it that is made for several writers",
+                "a file system can be mounted read-write on only one node at a time: ReadWriteMany \
+                 requires volumeMode: Block and an application that supports multiple writers",
             ));
         }
         let read_only = read_only || mount.as_ref().is_some_and(Mount::is_read_only);
@@ -78,16 +81,14 @@ impl Access {
             mount,
             read_only,
             shared,
-            several_places: !matches!(mode, Mode::SingleNodeWriter | Mode::SingleNodeSingleWriter),
+            multiple_targets: !matches!(mode, Mode::SingleNodeWriter | Mode::SingleNodeSingleWriter),
         })
     }
 
-    /// Reads all that a volume has to allow; there must be one.
+    /// Parses all capabilities that a volume must support. At least one is required.
     pub(crate) fn all(capabilities: &[csi::VolumeCapability]) -> Result<Vec<Self>, Status> {
         if capabilities.is_empty() {
-            return Err(Status::invalid_argument(
-                "how the volume is to be used (volume_capabilities) is missing",
-            ));
+            return Err(Status::invalid_argument("volume_capabilities is missing"));
         }
         capabilities.iter().map(|one| Self::of(Some(one))).collect()
     }
@@ -95,13 +96,13 @@ impl Access {
 
 fn file_system(name: &str) -> Result<&'static str, Status> {
     if name.is_empty() {
-        return Ok(USUAL);
+        return Ok(DEFAULT_FILE_SYSTEM);
     }
     let found = FILE_SYSTEMS.into_iter().find(|kind| *kind == name);
     found.ok_or_else(|| {
         let name: String = name.chars().take(40).collect();
         Status::invalid_argument(format!(
-            "no {name:?} file systems are made; there are {}",
+            "unsupported file system {name:?}; the supported file systems are {}",
             FILE_SYSTEMS.join(" and ")
         ))
     })
@@ -111,7 +112,7 @@ fn file_system(name: &str) -> Result<&'static str, Status> {
 mod tests {
     use super::*;
 
-    fn asked(block: bool, mode: Mode) -> Result<Access, Status> {
+    fn parse_access(block: bool, mode: Mode) -> Result<Access, Status> {
         let access_type = if block {
             AccessType::Block(csi::volume_capability::BlockVolume {})
         } else {
@@ -124,21 +125,25 @@ mod tests {
     }
 
     #[test]
-    fn many_writers_need_a_block_device() {
-        assert!(asked(true, Mode::MultiNodeMultiWriter).unwrap().shared);
-        assert!(asked(false, Mode::MultiNodeReaderOnly).unwrap().read_only);
+    fn multi_node_writers_require_a_block_volume() {
+        assert!(parse_access(true, Mode::MultiNodeMultiWriter).unwrap().shared);
+        assert!(parse_access(false, Mode::MultiNodeReaderOnly).unwrap().read_only);
         for mode in [
             Mode::MultiNodeMultiWriter,
             Mode::MultiNodeSingleWriter,
             Mode::Unknown,
         ] {
             assert_eq!(
-                asked(false, mode).unwrap_err().code(),
+                parse_access(false, mode).unwrap_err().code(),
                 tonic::Code::InvalidArgument
             );
         }
         assert_eq!(
-            asked(false, Mode::SingleNodeWriter).unwrap().mount.unwrap().kind,
+            parse_access(false, Mode::SingleNodeWriter)
+                .unwrap()
+                .mount
+                .unwrap()
+                .kind,
             "ext4"
         );
     }

@@ -1,29 +1,30 @@
-//! Waiting for what a call began.
+//! Deadlines and polling for operations that a CSI call has started.
 //!
-//! Every call ends before Kubernetes gives it up, and says then what it waits for. It is asked again, and goes on where it
-//! was: so the answer is one that means "not yet" (`ABORTED`), never one that means "nothing was done".
+//! Every call returns before Kubernetes times it out, and reports what it is still waiting for. The retried
+//! call resumes where the previous call stopped, so the status code means "not finished yet" (`ABORTED`),
+//! never "nothing was done".
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
-/// The longest that a call takes. The sidecars are told to wait for longer.
-const LONGEST: Duration = Duration::from_secs(50);
-/// Kept back of the time a caller gives, for the answer's way.
-const MARGIN: Duration = Duration::from_secs(1);
-/// Between looks: at first, and at most.
-const LOOKS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// Maximum duration of a call. The sidecars are configured with a longer timeout.
+const MAX_CALL_DURATION: Duration = Duration::from_secs(50);
+/// Part of the caller's timeout that is reserved for delivering the response.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
+/// Initial and maximum polling interval.
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
-/// Until when a call has to be answered.
+/// Returns the deadline by which the call must respond.
 pub(crate) fn deadline<T>(request: &Request<T>) -> Instant {
     let header = request.metadata().get("grpc-timeout");
     let given = header.and_then(|value| timeout(value.to_str().ok()?));
-    let given = given.map(|given| given.saturating_sub(MARGIN).max(given / 2));
-    Instant::now() + given.unwrap_or(LONGEST).min(LONGEST)
+    let given = given.map(|given| given.saturating_sub(RESPONSE_MARGIN).max(given / 2));
+    Instant::now() + given.unwrap_or(MAX_CALL_DURATION).min(MAX_CALL_DURATION)
 }
 
-/// The header `grpc-timeout`: up to eight digits and a unit.
+/// Parses the `grpc-timeout` header: up to eight digits followed by a unit.
 fn timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let number: u64 = digits.parse().ok()?;
@@ -38,34 +39,35 @@ fn timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// For a loop that looks until something is there.
+/// Backoff and deadline for a polling loop.
 #[derive(Debug)]
-pub(crate) struct Patience {
+pub(crate) struct Poller {
     deadline: Instant,
-    what: String,
-    pause: Duration,
+    subject: String,
+    interval: Duration,
 }
 
-impl Patience {
-    /// Until the deadline, for something that is named in the answer.
-    pub(crate) fn new(deadline: Instant, what: String) -> Self {
+impl Poller {
+    /// Creates a poller that waits until `deadline`. `subject` names the object in the timeout message.
+    pub(crate) fn new(deadline: Instant, subject: String) -> Self {
         Self {
             deadline,
-            what,
-            pause: LOOKS.0,
+            subject,
+            interval: POLL_INTERVALS.0,
         }
     }
 
-    /// Waits a little before the next look; when the time is over, the answer is why it is not there yet.
-    pub(crate) async fn wait(&mut self, why: &str) -> Result<(), Status> {
-        if Instant::now() + self.pause >= self.deadline {
+    /// Sleeps until the next poll. At the deadline, returns `ABORTED` with `reason`, which explains why the
+    /// operation has not finished.
+    pub(crate) async fn wait(&mut self, reason: &str) -> Result<(), Status> {
+        if Instant::now() + self.interval >= self.deadline {
             return Err(Status::aborted(format!(
-                "{}: {why}; it goes on, ask again",
-                self.what
+                "{}: {reason}; the operation is still in progress, retry later",
+                self.subject
             )));
         }
-        tokio::time::sleep(self.pause).await;
-        self.pause = (self.pause * 3 / 2).min(LOOKS.1);
+        tokio::time::sleep(self.interval).await;
+        self.interval = (self.interval * 3 / 2).min(POLL_INTERVALS.1);
         Ok(())
     }
 }
@@ -75,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_callers_time_is_understood() {
+    fn parses_grpc_timeout_header() {
         assert_eq!(timeout("10S"), Some(Duration::from_secs(10)));
         assert_eq!(timeout("59999999u"), Some(Duration::from_micros(59_999_999)));
         assert_eq!(timeout("2M"), Some(Duration::from_mins(2)));

@@ -1,6 +1,6 @@
-//! Decisions taken off the front of an input, so that whatever it holds means something.
+//! Reader that consumes a fuzz input from the front. It never fails, so every input is meaningful.
 
-/// What is left of an input.
+/// The unread part of a fuzz input.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bytes<'a>(pub(crate) &'a [u8]);
 
@@ -9,10 +9,10 @@ impl<'a> Bytes<'a> {
         self.0.is_empty()
     }
 
-    /// Zeroes when there are no more.
+    /// Reads `N` bytes. Pads with zeroes if the input is exhausted.
     pub(crate) fn array<const N: usize>(&mut self) -> [u8; N] {
         let mut array = [0; N];
-        let part = self.some(N);
+        let part = self.take_up_to(N);
         array.iter_mut().zip(part).for_each(|(to, from)| *to = *from);
         array
     }
@@ -30,14 +30,14 @@ impl<'a> Bytes<'a> {
         u64::from_le_bytes(self.array())
     }
 
-    /// At most so many.
-    pub(crate) fn some(&mut self, count: usize) -> &'a [u8] {
+    /// Reads up to `count` bytes.
+    pub(crate) fn take_up_to(&mut self, count: usize) -> &'a [u8] {
         let (part, rest) = self.0.split_at(count.min(self.0.len()));
         self.0 = rest;
         part
     }
 
-    /// A number that is often one of those at which things change.
+    /// Reads a number that is biased towards boundary values for a volume of `size` bytes.
     pub(crate) fn number(&mut self, size: u64) -> u64 {
         match self.byte() {
             0 => 0,

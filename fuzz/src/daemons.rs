@@ -1,4 +1,4 @@
-//! What the daemons of one node say to each other and to the controllers.
+//! Fuzz entries for the messages between the daemons of a node and the controllers, and for `lsblk` output.
 
 use prost::Message as _;
 use stor_cluster::session::wire;
@@ -9,45 +9,56 @@ use stor_satellite::desired::volume_row::Volume;
 use stor_satellite::engine_control::{FromEngine, ToEngine};
 use stor_satellite::pool::disk::lsblk;
 
-/// Between an agent and an engine: JSON.
+/// Fuzzes the JSON messages between an agent and an engine.
 pub(crate) fn control(input: &[u8]) {
     if let Ok(message) = serde_json::from_slice::<ToEngine>(input) {
-        let again = serde_json::to_vec(&message).ok();
-        let same = again.and_then(|bytes| serde_json::from_slice::<ToEngine>(&bytes).ok());
-        assert_eq!(same, Some(message), "a message to an engine does not come back");
+        let encoded = serde_json::to_vec(&message).ok();
+        let decoded = encoded.and_then(|bytes| serde_json::from_slice::<ToEngine>(&bytes).ok());
+        assert_eq!(
+            decoded,
+            Some(message),
+            "a message to an engine does not round-trip"
+        );
     }
     if let Ok(message) = serde_json::from_slice::<FromEngine>(input) {
-        let again = serde_json::to_vec(&message).ok();
-        let same = again.and_then(|bytes| serde_json::from_slice::<FromEngine>(&bytes).ok());
-        assert_eq!(same, Some(message), "a message of an engine does not come back");
+        let encoded = serde_json::to_vec(&message).ok();
+        let decoded = encoded.and_then(|bytes| serde_json::from_slice::<FromEngine>(&bytes).ok());
+        assert_eq!(
+            decoded,
+            Some(message),
+            "a message from an engine does not round-trip"
+        );
     }
 }
 
-/// From a satellite to the leading controller: protobuf.
+/// Fuzzes the protobuf messages from a satellite to the leader.
 pub(crate) fn session(input: &[u8]) {
-    if let Ok(ask) = proto::ChangeView::decode(input) {
-        _ = wire::change(&ask, "s1");
+    if let Ok(request) = proto::ChangeView::decode(input) {
+        _ = wire::change(&request, "s1");
     }
     if let Ok(hello) = proto::Hello::decode(input) {
-        let seen = wire::seen(&hello);
-        assert_eq!(seen.transports.len(), hello.transports.len());
+        let reported = wire::registration_data(&hello);
+        assert_eq!(reported.transports.len(), hello.transports.len());
     }
     _ = proto::FromSatellite::decode(input);
 }
 
-/// From the leading controller to a satellite: protobuf.
+/// Fuzzes the protobuf messages from the leader to a satellite.
 pub(crate) fn desired(input: &[u8]) {
     if let Ok(volume) = proto::Volume::decode(input)
         && let Ok(volume) = Volume::try_from(volume)
     {
-        assert!(volume.row.size <= MAX_VOLUME, "a volume larger than any can be");
+        assert!(
+            volume.row.size <= MAX_VOLUME,
+            "a volume above the maximum size was accepted"
+        );
     }
     if let Ok(desired) = proto::Desired::decode(input) {
         _ = Desired::try_from(desired);
     }
 }
 
-/// What `lsblk` prints.
+/// Fuzzes the parser for `lsblk` output.
 pub(crate) fn disks(input: &[u8]) {
     if let Ok(disks) = lsblk::parse(input) {
         assert!(disks.iter().all(|disk| disk.size > 0));

@@ -1,4 +1,4 @@
-//! An engine whose replicas may answer anything.
+//! Fuzz entry for an engine whose replicas send arbitrary responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use stor_replication::ids::{
     CacheId, ConfigSeq, Epoch, IoId, Loss, Milestone, OpId, ReplicaId, ScrubRun, View,
 };
 use stor_replication::range::ByteRange;
-use stor_replication::scrub::ScrubAsk;
+use stor_replication::scrub::ScrubTask;
 use stor_replication::time::Time;
-use stor_replication::volume_row::{Member, MemberState, VolumeRow};
+use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
 use stor_replication::wire::payloads::Info;
 use stor_replication::wire::{Header, Kind, Status};
 use uuid::Uuid;
@@ -20,17 +20,17 @@ use crate::bytes::Bytes;
 use crate::replica::{LINEAGE, SIZE};
 use crate::wire::VOLUME;
 
-/// Requests of clients that are not answered yet; as a shell would, no more are taken.
-const MOST_IO: usize = 64;
-/// Messages remembered that replicas may answer.
-const MOST_SENT: usize = 256;
+/// Maximum number of client requests in flight. Like the real driver, the harness submits no more than this.
+const MAX_IN_FLIGHT: usize = 64;
+/// Maximum number of sent messages that are remembered so that replicas can respond to them.
+const MAX_SENT_MESSAGES: usize = 256;
 
 fn row() -> VolumeRow {
-    let member = |node: &str| Member {
+    let member = |node: &str| ReplicaEntry {
         node: node.to_owned(),
         joined: Some(ConfigSeq(0)),
-        state: MemberState::InSync,
-        leaving: false,
+        state: SyncState::InSync,
+        pending_removal: false,
         milestone: Milestone(0),
     };
     VolumeRow {
@@ -66,55 +66,55 @@ fn info() -> Info {
     }
 }
 
-struct World {
+struct Harness {
     now: Time,
     links: BTreeMap<ReplicaId, LinkId>,
     sent: Vec<(ReplicaId, LinkId, Header)>,
     proposals: Vec<u64>,
     ios: u64,
-    open: usize,
+    in_flight: usize,
 }
 
-pub(crate) fn answers(input: &[u8]) {
-    let mut world = World {
+pub(crate) fn responses(input: &[u8]) {
+    let mut harness = Harness {
         now: Time::default() + Duration::from_secs(100),
         links: BTreeMap::new(),
         sent: Vec::new(),
         proposals: Vec::new(),
         ios: 0,
-        open: 0,
+        in_flight: 0,
     };
     let start = Start {
         row: row(),
-        guest_alive: false,
+        inherited_client: false,
         local: None,
     };
-    let mut engine = Engine::<u8>::new(world.now, start);
+    let mut engine = Engine::<u8>::new(harness.now, start);
     let mut out = Vec::new();
-    engine.step(world.now, Event::Tick, &mut out);
-    world.carry_out(&mut out);
-    let mut from = Bytes(input);
-    while !from.is_empty() {
-        if let Some(event) = world.event(&mut from) {
-            engine.step(world.now, event, &mut out);
-            world.carry_out(&mut out);
+    engine.step(harness.now, Event::Tick, &mut out);
+    harness.execute(&mut out);
+    let mut reader = Bytes(input);
+    while !reader.is_empty() {
+        if let Some(event) = harness.event(&mut reader) {
+            engine.step(harness.now, event, &mut out);
+            harness.execute(&mut out);
         }
     }
 }
 
-impl World {
-    fn event(&mut self, from: &mut Bytes<'_>) -> Option<Event<u8>> {
-        let replica = ReplicaId(1 + u32::from(from.byte() % 2));
-        Some(match from.byte() % 10 {
+impl Harness {
+    fn event(&mut self, reader: &mut Bytes<'_>) -> Option<Event<u8>> {
+        let replica = ReplicaId(1 + u32::from(reader.byte() % 2));
+        Some(match reader.byte() % 10 {
             0 => {
-                self.now = self.now + Duration::from_millis(from.u16().into());
+                self.now = self.now + Duration::from_millis(reader.u16().into());
                 Event::Tick
             }
             1 => Event::Connected {
                 replica,
                 link: *self.links.get(&replica)?,
             },
-            2 if from.byte() < 32 => Event::Lost {
+            2 if reader.byte() < 32 => Event::Lost {
                 replica,
                 link: self.links.remove(&replica)?,
             },
@@ -123,56 +123,56 @@ impl World {
                 Event::Outcome {
                     proposal,
                     row: row(),
-                    refusal: None,
+                    rejection: None,
                 }
             }
-            4 | 5 if self.open < MOST_IO => {
+            4 | 5 if self.in_flight < MAX_IN_FLIGHT => {
                 self.ios += 1;
-                self.open += 1;
+                self.in_flight += 1;
                 Event::Submit {
                     io: IoId(self.ios),
-                    request: client(from),
+                    request: client_request(reader),
                 }
             }
-            6 if from.byte() < 16 => Event::Scrub((from.byte() < 200).then(|| ScrubAsk {
-                run: ScrubRun(u64::from(from.byte() % 4)),
-                from: from.number(SIZE),
-                reports: u32::from(from.byte() % 4),
+            6 if reader.byte() < 16 => Event::Scrub((reader.byte() < 200).then(|| ScrubTask {
+                run: ScrubRun(u64::from(reader.byte() % 4)),
+                from: reader.number(SIZE),
+                reports: u32::from(reader.byte() % 4),
                 found: 0,
                 rate: 1 << 30,
-                mend: from.byte().is_multiple_of(2),
+                repair: reader.byte().is_multiple_of(2),
                 prefer: None,
             })),
-            _ => self.answer(from)?,
+            _ => self.response(reader)?,
         })
     }
 
-    /// An answer to something that was sent: a good one, or one with anything in it.
-    fn answer(&mut self, from: &mut Bytes<'_>) -> Option<Event<u8>> {
-        let at = usize::from(from.byte()).checked_rem(self.sent.len())?;
-        let (replica, link, request) = self.sent.remove(at);
+    /// Builds a response to a sent message. The response is either valid or has arbitrary fields.
+    fn response(&mut self, reader: &mut Bytes<'_>) -> Option<Event<u8>> {
+        let index = usize::from(reader.byte()).checked_rem(self.sent.len())?;
+        let (replica, link, request) = self.sent.remove(index);
         let mut header = request.reply(Status::Ok);
-        let odd = from.byte();
-        if odd < 64 {
-            header.status = Status::try_from(u16::from(odd % 11)).ok()?;
+        let selector = reader.byte();
+        if selector < 64 {
+            header.status = Status::try_from(u16::from(selector % 11)).ok()?;
         }
-        if odd % 16 == 1 {
-            header.view.epoch = Epoch(from.u64());
+        if selector % 16 == 1 {
+            header.view.epoch = Epoch(reader.u64());
         }
-        if odd % 16 == 2 {
-            header.length = u32::try_from(from.number(SIZE) % (1 << 32)).ok()?;
+        if selector % 16 == 2 {
+            header.length = u32::try_from(reader.number(SIZE) % (1 << 32)).ok()?;
         }
-        if odd % 16 == 3 {
-            header.kind = Kind::try_from(from.byte() % 17).ok()?;
+        if selector % 16 == 3 {
+            header.kind = Kind::try_from(reader.byte() % 17).ok()?;
         }
         let body = match header.kind {
-            Kind::Read => Body::Data(odd),
-            Kind::Open if !odd.is_multiple_of(4) => Body::Bytes(info().encode()),
-            Kind::Open => Body::Bytes(odd_info(from).encode()),
-            Kind::GetMap | Kind::Extents | Kind::Digest => Body::Bytes(from.some(96).to_vec()),
+            Kind::Read => Body::Data(selector),
+            Kind::Open if !selector.is_multiple_of(4) => Body::Bytes(info().encode()),
+            Kind::Open => Body::Bytes(arbitrary_info(reader).encode()),
+            Kind::GetMap | Kind::Extents | Kind::Digest => Body::Bytes(reader.take_up_to(96).to_vec()),
             _ => Body::None,
         };
-        Some(Event::Answer {
+        Some(Event::Response {
             replica,
             link,
             header,
@@ -180,7 +180,7 @@ impl World {
         })
     }
 
-    fn carry_out(&mut self, out: &mut Vec<Command<u8>>) {
+    fn execute(&mut self, out: &mut Vec<Command<u8>>) {
         for command in out.drain(..) {
             match command {
                 Command::Connect { replica, link } => {
@@ -188,7 +188,7 @@ impl World {
                 }
                 Command::Disconnect { replica, .. } => {
                     self.links.remove(&replica);
-                    self.sent.retain(|(of, ..)| *of != replica);
+                    self.sent.retain(|(target, ..)| *target != replica);
                 }
                 Command::Send {
                     replica,
@@ -197,17 +197,17 @@ impl World {
                     ..
                 } => {
                     if matches!(header.kind, Kind::Write | Kind::Read | Kind::Zero | Kind::Extents) {
-                        assert!(header.range().valid_for(SIZE), "{header:?} leaves the volume");
+                        assert!(header.range().valid_for(SIZE), "{header:?} is outside the volume");
                     }
                     self.sent.push((replica, link, header));
-                    if self.sent.len() > MOST_SENT {
+                    if self.sent.len() > MAX_SENT_MESSAGES {
                         self.sent.remove(0);
                     }
                 }
                 Command::Propose { proposal, .. } => self.proposals.push(proposal),
                 Command::Complete { .. } | Command::CompleteExtents { .. } => {
-                    assert!(self.open > 0, "a request was answered twice");
-                    self.open -= 1;
+                    assert!(self.in_flight > 0, "a request was completed twice");
+                    self.in_flight -= 1;
                 }
                 Command::StateChanged => {}
             }
@@ -215,11 +215,11 @@ impl World {
     }
 }
 
-fn client(from: &mut Bytes<'_>) -> Request<u8> {
-    let place = u64::from(from.byte()) * (SIZE / 256);
-    let len = u64::from(from.byte() % 16 + 1) * 4096;
-    let range = ByteRange::new(place, len.min(SIZE - place));
-    match from.byte() % 7 {
+fn client_request(reader: &mut Bytes<'_>) -> Request<u8> {
+    let offset = u64::from(reader.byte()) * (SIZE / 256);
+    let len = u64::from(reader.byte() % 16 + 1) * 4096;
+    let range = ByteRange::new(offset, len.min(SIZE - offset));
+    match reader.byte() % 7 {
         0 => Request::Flush,
         6 => Request::Extents(range),
         1 => Request::Read(range),
@@ -228,29 +228,29 @@ fn client(from: &mut Bytes<'_>) -> Request<u8> {
             discard: true,
             fua: false,
         },
-        odd => Request::Write {
+        selector => Request::Write {
             range,
-            data: odd,
-            fua: odd == 3,
+            data: selector,
+            fua: selector == 3,
         },
     }
 }
 
-fn odd_info(from: &mut Bytes<'_>) -> Info {
+fn arbitrary_info(reader: &mut Bytes<'_>) -> Info {
     Info {
-        cache: CacheId(Uuid::from_u128(from.byte().into())),
+        cache: CacheId(Uuid::from_u128(reader.byte().into())),
         loss: Loss {
-            epoch: Epoch(from.byte().into()),
-            op: OpId(from.byte().into()),
+            epoch: Epoch(reader.byte().into()),
+            op: OpId(reader.byte().into()),
         },
         stored: View {
-            epoch: Epoch(from.number(SIZE)),
-            config: ConfigSeq(from.number(SIZE)),
+            epoch: Epoch(reader.number(SIZE)),
+            config: ConfigSeq(reader.number(SIZE)),
         },
-        in_sync: from.byte().is_multiple_of(2),
-        size: from.number(SIZE),
-        dirty: from.number(SIZE),
-        maps: vec![(ReplicaId(from.byte().into()), ConfigSeq(from.u64()))],
+        in_sync: reader.byte().is_multiple_of(2),
+        size: reader.number(SIZE),
+        dirty: reader.number(SIZE),
+        maps: vec![(ReplicaId(reader.byte().into()), ConfigSeq(reader.u64()))],
         ..info()
     }
 }

@@ -1,15 +1,19 @@
-//! Everything in Stor that reads bytes from outside, as functions that are given any bytes.
+//! Fuzz entry points for all code in Stor that parses external input.
 //!
-//! Each [`Entry`] takes bytes and does with them what a daemon would: a frame of the replication protocol, pages of a
-//! metadata file, what an NBD client or the kernel sends, what a user types. It panics when a promise is broken: what
-//! was decoded and encoded again is the same, a request never leaves its volume, there is an answer for each
-//! request, the work is bounded by the length of the input. Whoever calls it checks that nothing else panics and that
-//! no more memory is asked for than [`Entry::memory`] allows.
+//! Each [`Entry`] processes arbitrary bytes as a daemon would: as a frame of the replication protocol, pages
+//! of a metadata file, requests from an NBD client or the kernel, or user input. An entry panics if one of
+//! these invariants is violated:
 //!
-//! Two callers: `tests/entries.rs` on any compiler, with the committed corpus and bytes made from it, and the targets of
-//! `libfuzzer/` for cargo-fuzz.
+//! * A decoded value survives an encode and decode round trip.
+//! * No request accesses data outside its volume.
+//! * Each request gets a response.
+//! * The work is bounded by the length of the input.
+//!
+//! The caller checks that nothing else panics and that the entry allocates no more than [`Entry::memory`]
+//! allows. There are two callers. `tests/entries.rs` works with any compiler and runs the committed corpus
+//! and mutations of it. `libfuzzer/` has the targets for cargo-fuzz.
 
-#![allow(clippy::panic, reason = "a broken promise is told by a panic, to the fuzzer")]
+#![allow(clippy::panic, reason = "a panic reports a violated invariant to the fuzzer")]
 
 mod bytes;
 #[cfg(feature = "daemons")]
@@ -25,31 +29,32 @@ mod rest;
 mod text;
 mod wire;
 
-/// Something that reads bytes from outside.
+/// A fuzz entry point: a consumer of external input, with its memory limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry {
-    /// Also the name of its corpus.
+    /// The name of the entry and of its corpus directory.
     pub name: &'static str,
-    /// Reads them.
+    /// Processes one input.
     pub run: fn(&[u8]),
-    /// Bytes it may ask the allocator for in all, for each byte of the input.
+    /// Allocation limit in bytes for each byte of the input.
     per_byte: usize,
-    /// And besides.
+    /// Additional allocation limit in bytes that does not depend on the input length.
     fixed: usize,
 }
 
 impl Entry {
-    /// Bytes it may ask the allocator for in all, whatever it gives back, for an input of this length.
+    /// Returns the total number of bytes that the entry may allocate for an input of this length. Memory that
+    /// is freed again still counts.
     pub fn memory(&self, length: usize) -> usize {
         self.fixed + self.per_byte * length
     }
 }
 
-/// Gives an input to the entry of this name.
+/// Runs the named entry on an input.
 pub fn run(name: &str, input: &[u8]) {
     let found = ENTRIES.iter().find(|entry| entry.name == name);
     let Some(entry) = found else {
-        panic!("there is no entry {name}");
+        panic!("fuzz entry {name} not found");
     };
     (entry.run)(input);
 }
@@ -63,14 +68,15 @@ const fn entry(name: &'static str, run: fn(&[u8]), per_byte: usize, fixed: usize
     }
 }
 
-/// All of them. The limits are what they need, with room for another compiler, far below what would hurt.
+/// All entries. Each memory limit is the actual need plus a margin for other compilers, and is far below a
+/// harmful amount.
 pub const ENTRIES: &[Entry] = &[
     entry("frame", wire::frame, 0, 1 << 10),
     entry("payloads", wire::payloads, 16, 4 << 10),
     entry("pages", wire::pages, 8, 64 << 10),
     entry("metadata", replica::metadata, 64, 32 << 20),
     entry("replica", replica::requests, 4 << 10, 4 << 20),
-    entry("engine", engine::answers, 4 << 10, 4 << 20),
+    entry("engine", engine::responses, 4 << 10, 4 << 20),
     entry("nbd-handshake", nbd::handshake, 64, 64 << 10),
     entry("nbd-requests", nbd::requests, 64, 4 << 10),
     entry("fuse", kernel::requests, 64, 64 << 10),
@@ -94,7 +100,7 @@ mod tests {
     use super::ENTRIES;
 
     #[test]
-    fn every_entry_is_a_target_of_cargo_fuzz() {
+    fn every_entry_has_cargo_fuzz_target() {
         let manifest = include_str!("../libfuzzer/Cargo.toml");
         for entry in ENTRIES {
             let path = format!("fuzz_targets/{}.rs", entry.name);
@@ -103,11 +109,11 @@ mod tests {
                 "{} is not in libfuzzer/Cargo.toml",
                 entry.name
             );
-            let place = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("libfuzzer");
-            let target = std::fs::read_to_string(place.join(&path)).unwrap();
+            let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("libfuzzer");
+            let target = std::fs::read_to_string(dir.join(&path)).unwrap();
             assert!(
                 target.contains(&format!("stor_fuzz::run(\"{}\"", entry.name)),
-                "{path} runs another entry"
+                "{path} runs a different entry"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! The kernel's mount table. Unprivileged users choose some of its paths.
+//! Fuzz entry for the parser of the kernel's mount table. Unprivileged users control some of the paths in it.
 
 use std::os::unix::ffi::OsStrExt as _;
 
@@ -10,7 +10,7 @@ pub(crate) fn table(input: &[u8]) {
         let Some(mount) = mounts.next() else {
             continue;
         };
-        assert!(mounts.next().is_none(), "one line gave two mounts");
+        assert!(mounts.next().is_none(), "one line was parsed as two mounts");
         for field in [mount.root, mount.mount_point, mount.source] {
             let path = field.to_path();
             let decoded = path.as_os_str().as_bytes();

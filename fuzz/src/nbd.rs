@@ -1,48 +1,52 @@
-//! What an NBD client sends.
+//! Fuzz entries for the handshake and the requests of an NBD client.
 
 use stor_transport::nbd::{
-    Abort, Command, Export, Handshake, Negotiated, Progress, REQUEST_BYTES, Refusal, parse_request,
+    Abort, Command, Export, Handshake, Negotiated, Progress, REQUEST_BYTES, Rejection, parse_request,
 };
 
 use crate::bytes::Bytes;
 
 const SIZE: u64 = 1 << 30;
-/// The longest answer to one option, generously; an option has at least 16 bytes.
-const MOST_ANSWER: usize = 2 << 10;
+/// Generous upper limit for the reply to one option. An option is at least 16 bytes long.
+const MAX_OPTION_REPLY_BYTES: usize = 2 << 10;
 
 fn export() -> Export {
     Export::new("db1", SIZE)
 }
 
-/// Bytes in any pieces: the pieces must make no difference, and the handshake takes no more than it was given.
+/// Feeds the input to the handshake at once and in chunks. The chunk size must not affect the result, and the
+/// handshake must not consume more bytes than it was given.
 pub(crate) fn handshake(input: &[u8]) {
     let mut from = Bytes(input);
     let step = usize::from(from.byte()).max(1);
-    let (whole, answer) = talk(from.0, usize::MAX);
-    let (pieces, same) = talk(from.0, step);
-    assert_eq!(whole, pieces, "the result depends on the pieces");
-    assert_eq!(answer, same, "the answer depends on the pieces");
+    let (result, reply) = run_handshake(from.0, usize::MAX);
+    let (chunked_result, chunked_reply) = run_handshake(from.0, step);
+    assert_eq!(result, chunked_result, "the result depends on the chunk size");
+    assert_eq!(reply, chunked_reply, "the reply depends on the chunk size");
     assert!(
-        answer.len() <= 18 + (input.len() / 16 + 1) * MOST_ANSWER,
-        "{} bytes of answers to {} bytes",
-        answer.len(),
+        reply.len() <= 18 + (input.len() / 16 + 1) * MAX_OPTION_REPLY_BYTES,
+        "the reply is too long: {} bytes for {} bytes of input",
+        reply.len(),
         input.len()
     );
 }
 
-/// How a handshake ends and what the server says in it.
-fn talk(input: &[u8], step: usize) -> (Option<Progress>, Vec<u8>) {
+/// Runs a handshake with chunks of `step` bytes. Returns its result and the server's output.
+fn run_handshake(input: &[u8], step: usize) -> (Option<Progress>, Vec<u8>) {
     let Ok(mut handshake) = Handshake::new(&export()) else {
-        panic!("the export is refused");
+        panic!("cannot start a handshake for the export");
     };
     let mut out = Vec::new();
     let (mut start, mut end) = (0, 0);
     loop {
         let part = input.get(start..end).unwrap_or_default();
         match handshake.feed(part, &mut out) {
-            Ok((taken, progress)) => {
-                assert!(taken <= part.len(), "it took more than there was");
-                start += taken;
+            Ok((consumed, progress)) => {
+                assert!(
+                    consumed <= part.len(),
+                    "the handshake consumed more bytes than it was given"
+                );
+                start += consumed;
                 match progress {
                     Progress::NeedMore => {}
                     Progress::Ready(_) | Progress::Closed(Abort::ByClient | Abort::UnknownExport) => {
@@ -80,7 +84,7 @@ pub(crate) fn requests(input: &[u8]) {
         let Ok(request) = parse_request(&bytes) else {
             continue;
         };
-        let checked: Result<(), Refusal> = request.check(&export, &negotiated);
+        let checked: Result<(), Rejection> = request.check(&export, &negotiated);
         let end = request.offset.checked_add(request.length.into());
         let inside = end.is_some_and(|end| end <= SIZE);
         let needs_range = matches!(
@@ -89,7 +93,7 @@ pub(crate) fn requests(input: &[u8]) {
         );
         assert!(
             checked.is_err() || inside || !needs_range,
-            "{request:?} leaves the volume and is taken"
+            "{request:?} is outside the volume but was accepted"
         );
         let writes = matches!(
             request.command,
@@ -97,7 +101,7 @@ pub(crate) fn requests(input: &[u8]) {
         );
         assert!(
             checked.is_err() || !writes || !export.read_only,
-            "{request:?} writes"
+            "{request:?} was accepted on a read-only export"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! A replica's metadata file, and a replica under any requests.
+//! Fuzz entries for a replica's metadata file and for its handling of arbitrary requests.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -9,46 +9,49 @@ use stor_replication::digest::Digests;
 use stor_replication::ids::{CacheId, ConnId, Lineage};
 use stor_replication::metadata_format::{PAGE, PageId, Superblock, encode_page};
 use stor_replication::range::{ByteRange, MAX_VOLUME};
-use stor_replication::replica::{Command, Copied, DiskAction, DiskError, Event, Replica, SnapshotError};
+use stor_replication::replica::{
+    Command, DiskAction, DiskError, Event, Replica, SnapshotError, SnapshotProgress,
+};
 use stor_replication::time::Time;
 use stor_replication::wire::{Framed, Kind, SNAPSHOT_ID};
 use uuid::Uuid;
 
 use crate::bytes::Bytes;
-use crate::wire::{REPLICA, VOLUME, mended};
+use crate::wire::{REPLICA, VOLUME, with_valid_checksum};
 
 pub(crate) const SIZE: u64 = 16 << 20;
 const CACHE: CacheId = CacheId(Uuid::from_u128(9));
 pub(crate) const LINEAGE: Lineage = Lineage(Uuid::from_u128(8));
-/// Larger volumes are made smaller here: their maps take memory by right, at most a gigabyte for the largest.
-const LARGEST: u64 = 64 << 30;
-/// Pages that the maps of such a volume take, with a map for every absent replica.
-const MOST_READS: usize = 260;
+/// Larger volume sizes are reduced to this limit, because their maps legitimately need up to a gigabyte of
+/// memory.
+const MAX_FUZZED_SIZE: u64 = 64 << 30;
+/// Number of metadata pages for a volume of that size, with an out-of-sync map for every absent replica.
+const MAX_READS: usize = 260;
 
-/// A file whose pages have right checksums and whatever the input holds in them.
+/// Loads a metadata file that is either the raw input, or pages with valid checksums and arbitrary contents.
 pub(crate) fn metadata(input: &[u8]) {
     let mut from = Bytes(input);
-    let plain = from.byte().is_multiple_of(2);
+    let is_raw = from.byte().is_multiple_of(2);
     let mut reads = 0;
     let mut read = |offset: u64, len: usize| -> Result<Vec<u8>, Infallible> {
         reads += 1;
-        assert!(reads <= MOST_READS, "the metadata is read without end");
-        assert!(len <= 2 * PAGE, "{len} bytes are read at once");
+        assert!(reads <= MAX_READS, "too many metadata reads");
+        assert!(len <= 2 * PAGE, "a metadata read is too large: {len} bytes");
         let mut bytes = Vec::with_capacity(len);
-        if plain {
-            bytes.extend_from_slice(from.some(len));
+        if is_raw {
+            bytes.extend_from_slice(from.take_up_to(len));
         } else if offset == 0 {
             let size = from.u64();
             let size = if size <= MAX_VOLUME {
-                size % (LARGEST + 1)
+                size % (MAX_FUZZED_SIZE + 1)
             } else {
                 size
             };
-            let body = [&size.to_le_bytes()[..], from.some(248)].concat();
+            let body = [&size.to_le_bytes()[..], from.take_up_to(248)].concat();
             bytes.extend_from_slice(&encode_page(PageId::Superblock, VOLUME, REPLICA, 2, &body)[..]);
         } else if !from.is_empty() {
             let page = offset / PAGE as u64;
-            let body = from.some(64);
+            let body = from.take_up_to(64);
             bytes
                 .extend_from_slice(&encode_page(PageId::Dirty((page - 2) / 2), VOLUME, REPLICA, 2, body)[..]);
         }
@@ -57,16 +60,16 @@ pub(crate) fn metadata(input: &[u8]) {
     let loaded = Replica::<()>::load(VOLUME, REPLICA, CACHE, Time::default(), &mut read);
     if let Ok(replica) = loaded {
         let superblock = replica.superblock();
-        let again = Superblock::decode(&superblock.encode());
+        let decoded = Superblock::decode(&superblock.encode());
         assert_eq!(
-            again.as_ref(),
+            decoded.as_ref(),
             Some(superblock),
-            "a superblock does not come back"
+            "a superblock does not round-trip"
         );
     }
 }
 
-/// A replica just made, as a state machine.
+/// Returns the state machine of a newly created replica.
 fn fresh() -> Option<Replica<u8>> {
     let superblock = Superblock::fresh(SIZE, LINEAGE, CACHE, Some(REPLICA));
     let page = encode_page(PageId::Superblock, VOLUME, REPLICA, 0, &superblock.encode());
@@ -76,18 +79,18 @@ fn fresh() -> Option<Replica<u8>> {
     Replica::load(VOLUME, REPLICA, CACHE, Time::default(), &mut read).ok()
 }
 
-/// Requests of two engines, of which one may send anything, and a disk that may fail.
+/// Drives a replica with arbitrary requests on two engine connections, and with a disk that may fail.
 pub(crate) fn requests(input: &[u8]) {
     let Some(mut replica) = fresh() else {
-        panic!("a replica just made can't be opened");
+        panic!("cannot open a newly created replica");
     };
     let mut from = Bytes(input);
     let mut now = Time::default() + Duration::from_secs(10);
-    // Operations under way.
+    // Disk operations in flight.
     let mut disk: VecDeque<(u64, DiskAction<u8>)> = VecDeque::new();
     let mut storing = 0;
-    let mut looks = false;
-    let mut asked = 0;
+    let mut checks_free_space = false;
+    let mut pending_requests = 0;
     let mut out = Vec::new();
     while !from.is_empty() {
         let event = match from.byte() % 8 {
@@ -95,7 +98,7 @@ pub(crate) fn requests(input: &[u8]) {
                 now = now + Duration::from_millis(from.u16().into());
                 Event::Tick
             }
-            1 => Event::Gone {
+            1 => Event::Disconnected {
                 conn: ConnId(u64::from(from.byte() % 2)),
             },
             2 | 3 => match disk.pop_front() {
@@ -111,15 +114,15 @@ pub(crate) fn requests(input: &[u8]) {
                     op,
                     result: match from.byte() % 4 {
                         0 => Err(SnapshotError::Failed),
-                        1 => Ok(Copied::Begun),
-                        _ => Ok(Copied::Whole),
+                        1 => Ok(SnapshotProgress::Started),
+                        _ => Ok(SnapshotProgress::Complete),
                     },
                 },
                 Some((op, _)) => Event::DiskDone {
                     op,
                     result: outcome(from.byte()).map(|()| Some(0)),
                 },
-                None if std::mem::take(&mut looks) => Event::Room,
+                None if std::mem::take(&mut checks_free_space) => Event::SpaceAvailable,
                 None if storing > 0 => {
                     storing -= 1;
                     Event::PagesStored {
@@ -134,7 +137,7 @@ pub(crate) fn requests(input: &[u8]) {
             }
             _ => match request(&mut from) {
                 Some(event) => {
-                    asked += 1;
+                    pending_requests += 1;
                     event
                 }
                 None => continue,
@@ -145,24 +148,27 @@ pub(crate) fn requests(input: &[u8]) {
             match command {
                 Command::Disk { op, action } => {
                     if let Some(range) = range(&action) {
-                        assert!(range.valid_for(SIZE), "{range:?} is outside of the volume");
+                        assert!(range.valid_for(SIZE), "{range:?} is outside the volume");
                     }
                     disk.push_back((op, action));
                 }
                 Command::StorePages(pages) => {
-                    assert_eq!(storing, 0, "two batches of pages at once");
-                    assert!(!pages.is_empty(), "an empty batch");
+                    assert_eq!(storing, 0, "two batches of pages are stored concurrently");
+                    assert!(!pages.is_empty(), "a batch of pages is empty");
                     storing += 1;
                 }
                 Command::Reply { header, .. } => {
                     assert!(header.is_reply());
-                    asked -= 1;
+                    pending_requests -= 1;
                 }
-                Command::LookForRoom => looks = true,
+                Command::CheckFreeSpace => checks_free_space = true,
                 Command::Drop { .. } => {}
             }
         }
-        assert!(asked >= 0, "more answers than requests");
+        assert!(
+            pending_requests >= 0,
+            "the replica sent more responses than it received requests"
+        );
     }
 }
 
@@ -186,7 +192,8 @@ fn range<P>(action: &DiskAction<P>) -> Option<ByteRange> {
     }
 }
 
-/// A request of this replica's volume with anything else in it; `None` when it is none.
+/// Builds a request for this replica with otherwise arbitrary fields. Returns `None` if the header is
+/// invalid.
 fn request(from: &mut Bytes<'_>) -> Option<Event<u8>> {
     let conn = ConnId(u64::from(from.byte() % 2));
     let mut bytes = [0; stor_replication::wire::HEADER];
@@ -207,8 +214,8 @@ fn request(from: &mut Bytes<'_>) -> Option<Event<u8>> {
     let length = u32::try_from(from.number(1 << 16) % (64 << 20)).unwrap_or(0);
     put(56, &length.to_le_bytes());
     put(64, &REPLICA.0.to_le_bytes());
-    let most = if kind >= 14 { SNAPSHOT_ID as usize } else { 96 };
-    let control = from.some(usize::from(kind >= 2) * most).to_vec();
+    let max_len = if kind >= 14 { SNAPSHOT_ID as usize } else { 96 };
+    let control = from.take_up_to(usize::from(kind >= 2) * max_len).to_vec();
     let payload = if kind == Kind::Write as u8 {
         length
     } else if [14, 15].contains(&kind) {
@@ -219,7 +226,7 @@ fn request(from: &mut Bytes<'_>) -> Option<Event<u8>> {
         0
     };
     put(60, &payload.to_le_bytes());
-    let framed = Framed::try_from(&mended(bytes)).ok()?;
+    let framed = Framed::try_from(&with_valid_checksum(bytes)).ok()?;
     let body = match framed.header.kind {
         _ if payload == 0 => Body::None,
         Kind::Write => Body::Data(0),

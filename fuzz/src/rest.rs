@@ -1,14 +1,14 @@
-//! What clients of the REST API send as bodies, as its handlers take them. Which operations take what else, and what
-//! comes of it, is tried on a running controller.
+//! Fuzz entry for REST API request bodies, parsed as the handlers parse them. The other inputs of the
+//! operations, and their effects, are tested against a running controller.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stor_api::objects;
 
-/// Longest that is said about a body, bytes.
-const MOST_SAID: usize = 4 * 512;
+/// Maximum length of the error text for an invalid body, in bytes.
+const MAX_ERROR_BYTES: usize = 4 * 512;
 
-/// As each of the objects that any operation takes.
+/// Parses the input as each body type that an operation accepts.
 pub(crate) fn bodies(input: &[u8]) {
     body::<objects::NodeSpec>(input);
     body::<objects::NodeChange>(input);
@@ -33,14 +33,21 @@ pub(crate) fn bodies(input: &[u8]) {
 fn body<T: DeserializeOwned + Serialize + PartialEq>(input: &[u8]) {
     match stor_rest::body::<T>(input) {
         Ok(object) => {
-            let again = serde_json::to_vec(&object).ok();
-            let same = again.and_then(|bytes| stor_rest::body::<T>(&bytes).ok());
-            assert!(same == Some(object), "a body does not come back");
+            let encoded = serde_json::to_vec(&object).ok();
+            let decoded = encoded.and_then(|bytes| stor_rest::body::<T>(&bytes).ok());
+            assert!(decoded == Some(object), "a request body does not round-trip");
         }
         Err(problem) => {
-            assert!(matches!(problem.status, 400 | 422), "status {}", problem.status);
-            let said = problem.title.len() + problem.detail.len() + problem.remedy.len();
-            assert!((1..=MOST_SAID).contains(&said), "{said} bytes are said");
+            assert!(
+                matches!(problem.status, 400 | 422),
+                "unexpected status {}",
+                problem.status
+            );
+            let text_len = problem.title.len() + problem.detail.len() + problem.remedy.len();
+            assert!(
+                (1..=MAX_ERROR_BYTES).contains(&text_len),
+                "the error text is empty or too long: {text_len} bytes"
+            );
         }
     }
 }

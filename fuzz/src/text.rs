@@ -1,25 +1,25 @@
-//! What users type and clients of the API send as names and sizes.
+//! Fuzz entry for the names and sizes that users type and API clients send.
 
 use stor_api::name::{self, Kind};
 use stor_api::size;
 
-/// Longest text that may be said about an input, for each of its bytes and besides.
-const MOST_SAID: usize = 1 << 10;
+/// Maximum length of an error message in bytes, in addition to 8 bytes for each byte of the input.
+const MAX_ERROR_BYTES: usize = 1 << 10;
 
 pub(crate) fn sizes_and_names(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     match size::parse(&text) {
         Ok(bytes) => {
-            let shown = size::format(bytes);
+            let formatted = size::format(bytes);
             assert!(
-                !shown.is_empty() && shown.len() < 32,
-                "{bytes} is shown as {shown}"
+                !formatted.is_empty() && formatted.len() < 32,
+                "{bytes} is formatted as {formatted}"
             );
             if let Err(error) = size::check_volume(bytes) {
-                short(&error.to_string(), input);
+                assert_bounded(&error.to_string(), input);
             }
         }
-        Err(error) => short(&error.to_string(), input),
+        Err(error) => assert_bounded(&error.to_string(), input),
     }
     let decoded = stor_input::text::decode(input);
     assert!(!stor_input::text::printable(&decoded).contains(char::is_control));
@@ -33,19 +33,22 @@ pub(crate) fn sizes_and_names(input: &[u8]) {
     }
     for kind in [Kind::Node, Kind::Pool, Kind::Class, Kind::Volume] {
         match name::check(kind, &text) {
-            Ok(()) => assert!(text.is_ascii() && !text.is_empty(), "{text:?} is a name"),
-            Err(error) => short(&error.to_string(), input),
+            Ok(()) => assert!(
+                text.is_ascii() && !text.is_empty(),
+                "{text:?} was accepted as a name"
+            ),
+            Err(error) => assert_bounded(&error.to_string(), input),
         }
     }
     if let Err(error) = name::check_tags(&text.split(' ').map(str::to_owned).collect::<Vec<_>>()) {
-        short(&error.to_string(), input);
+        assert_bounded(&error.to_string(), input);
     }
 }
 
-fn short(said: &str, input: &[u8]) {
+fn assert_bounded(message: &str, input: &[u8]) {
     assert!(
-        said.len() <= MOST_SAID + 8 * input.len(),
-        "{} bytes are said",
-        said.len()
+        message.len() <= MAX_ERROR_BYTES + 8 * input.len(),
+        "the error message is too long: {} bytes",
+        message.len()
     );
 }

@@ -1,8 +1,9 @@
-//! Frames and payloads of the replication protocol, and pages of a metadata file.
+//! Fuzz entries for the frames and payloads of the replication protocol, and for the pages of a metadata
+//! file.
 
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::metadata_format::{
-    Copy, PAGE, PageId, Superblock, decode_copy, decode_superblock, encode_page, newest,
+    PAGE, PageCopy, PageId, Superblock, decode_copy, decode_superblock, encode_page, newest,
 };
 use stor_replication::wire::payloads::{Info, Roster};
 use stor_replication::wire::{Features, Framed, HEADER, MAX_PAYLOAD, crc32c};
@@ -13,10 +14,10 @@ use crate::bytes::Bytes;
 pub(crate) const VOLUME: VolumeId = VolumeId(Uuid::from_u128(7));
 pub(crate) const REPLICA: ReplicaId = ReplicaId(1);
 
-/// A header whose magic, version and checksum are right, so that the rest is looked at.
-pub(crate) fn mended(mut bytes: [u8; HEADER]) -> [u8; HEADER] {
-    let right = *b"StW1\x01";
-    bytes.iter_mut().zip(right).for_each(|(to, from)| *to = from);
+/// Sets a valid magic, version and checksum in a header, so that the decoder examines the other fields.
+pub(crate) fn with_valid_checksum(mut bytes: [u8; HEADER]) -> [u8; HEADER] {
+    let prefix = *b"StW1\x01";
+    bytes.iter_mut().zip(prefix).for_each(|(to, from)| *to = from);
     let (before, _) = bytes.split_at(HEADER - 4);
     let sum = crc32c(before).to_le_bytes();
     bytes
@@ -29,37 +30,37 @@ pub(crate) fn mended(mut bytes: [u8; HEADER]) -> [u8; HEADER] {
 
 pub(crate) fn frame(input: &[u8]) {
     let bytes: [u8; HEADER] = Bytes(input).array();
-    for bytes in [bytes, mended(bytes)] {
+    for bytes in [bytes, with_valid_checksum(bytes)] {
         let Ok(framed) = Framed::try_from(&bytes) else {
             continue;
         };
         assert!(framed.payload <= MAX_PAYLOAD, "a payload is too long");
-        let again = framed.header.encode(framed.payload, framed.payload_crc);
+        let encoded = framed.header.encode(framed.payload, framed.payload_crc);
         // A header is always encoded with the features of this version.
         let expected = Framed {
             features: Features::SUPPORTED,
             ..framed
         };
         assert_eq!(
-            Framed::try_from(&again),
+            Framed::try_from(&encoded),
             Ok(expected),
-            "a frame does not come back"
+            "a frame does not round-trip"
         );
     }
 }
 
 pub(crate) fn payloads(input: &[u8]) {
     if let Some(info) = Info::decode(input) {
-        assert_eq!(info.encode(), input, "an info does not come back");
+        assert_eq!(info.encode(), input, "an `Info` payload does not round-trip");
     }
     if let Some(roster) = Roster::decode(input) {
-        assert_eq!(roster.encode(), input, "a roster does not come back");
+        assert_eq!(roster.encode(), input, "a `Roster` payload does not round-trip");
     }
     if let Some(superblock) = Superblock::decode(input) {
         assert_eq!(
             Superblock::decode(&superblock.encode()).as_ref(),
             Some(&superblock),
-            "a superblock does not come back"
+            "a superblock does not round-trip"
         );
     }
 }
@@ -73,27 +74,27 @@ pub(crate) fn pages(input: &[u8]) {
     };
     let seq = from.u64();
     let half = from.0.len() / 2;
-    let first = from.some(half);
-    let made = encode_page(id, VOLUME, REPLICA, seq, first);
-    let Copy::Good { seq: found, .. } = decode_copy(&made[..], id, VOLUME, REPLICA) else {
-        panic!("a page just made is not good");
+    let first = from.take_up_to(half);
+    let page = encode_page(id, VOLUME, REPLICA, seq, first);
+    let PageCopy::Valid { seq: found, .. } = decode_copy(&page[..], id, VOLUME, REPLICA) else {
+        panic!("cannot decode a newly encoded page");
     };
     assert_eq!(found, seq);
-    let mut damaged = made.clone();
+    let mut corrupt = page.clone();
     for (at, byte) in from.0.iter().enumerate().take(16) {
         let at = (at * 257 + usize::from(*byte)) % PAGE;
-        damaged
+        corrupt
             .iter_mut()
             .skip(at)
             .take(1)
-            .for_each(|there| *there ^= byte | 1);
+            .for_each(|target| *target ^= byte | 1);
     }
-    let copy = decode_copy(&damaged[..], id, VOLUME, REPLICA);
+    let copy = decode_copy(&corrupt[..], id, VOLUME, REPLICA);
     assert!(
-        damaged == made || !matches!(copy, Copy::Good { .. }),
-        "damage to a page was not noticed"
+        corrupt == page || !matches!(copy, PageCopy::Valid { .. }),
+        "the corruption of a page was not detected"
     );
-    _ = newest(decode_copy(&made[..], id, VOLUME, REPLICA), copy);
+    _ = newest(decode_copy(&page[..], id, VOLUME, REPLICA), copy);
     _ = decode_copy(input, id, VOLUME, REPLICA);
-    _ = decode_superblock(input, &damaged[..], VOLUME, REPLICA);
+    _ = decode_superblock(input, &corrupt[..], VOLUME, REPLICA);
 }

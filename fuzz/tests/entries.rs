@@ -1,8 +1,10 @@
-//! Every entry with its corpus, with what can be made from it, and with bytes that are nothing at all. Memory is
-//! counted: an entry that asks for more than its limit in all has failed, also when it gave it back. One that does not
-//! come to an end is ended, and named with its input.
+//! Runs every fuzz entry on its corpus, on mutations of the corpus, and on random bytes.
 //!
-//! One test for all: what is counted is the process's, and tests run beside each other.
+//! Allocations are counted. An entry fails if its total exceeds its limit, even if it frees the memory again.
+//! An entry that hangs aborts the process, and its name and input are printed.
+//!
+//! One test covers all entries, because allocations are counted for the whole process and tests run
+//! concurrently.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,46 +30,46 @@ use watchdog::Watchdog;
 mod watchdog;
 
 #[global_allocator]
-static COUNTED: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Inputs per entry of a run that was not told otherwise.
-const INPUTS: u32 = 3000;
-const INPUTS_SET: &str = "STOR_FUZZ_INPUTS";
-const LONGEST: usize = 4096;
-/// CPU time an input may take. The slowest of a run takes 16 ms in a debug build.
-const SLOWEST: Duration = Duration::from_secs(10);
-/// Set for the process that is given an entry without an end.
-const ENDLESS_SET: &str = "STOR_FUZZ_ENDLESS";
+/// Default number of generated inputs for each entry.
+const DEFAULT_INPUTS: u32 = 3000;
+const INPUTS_VAR: &str = "STOR_FUZZ_INPUTS";
+const MAX_INPUT_BYTES: usize = 4096;
+/// CPU time limit for one input. The slowest input of a run takes 16 ms in a debug build.
+const CPU_TIME_LIMIT: Duration = Duration::from_secs(10);
+/// Environment variable that makes the child process run an entry that never returns.
+const ENDLESS_VAR: &str = "STOR_FUZZ_ENDLESS";
 
 fn corpus(entry: &Entry) -> Vec<Vec<u8>> {
-    let place = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+    let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("corpus")
         .join(entry.name);
-    let mut paths: Vec<PathBuf> = fs::read_dir(&place)
-        .unwrap_or_else(|error| panic!("{}: {error}", place.display()))
+    let mut paths: Vec<PathBuf> = fs::read_dir(&dir)
+        .unwrap_or_else(|error| panic!("{}: {error}", dir.display()))
         .map(|file| file.unwrap().path())
         .collect();
     paths.sort();
-    assert!(!paths.is_empty(), "{} is empty", place.display());
+    assert!(!paths.is_empty(), "{} is empty", dir.display());
     paths.iter().map(|path| fs::read(path).unwrap()).collect()
 }
 
-/// Runs one input; what it asked the allocator for.
+/// Runs one input and returns the number of bytes that it allocated.
 fn run(entry: &Entry, input: &[u8], watchdog: &Watchdog) -> usize {
     watchdog.begin(entry.name, input);
-    let region = Region::new(COUNTED);
-    let ended = std::panic::catch_unwind(|| (entry.run)(input));
-    let asked = region.change().bytes_allocated;
+    let region = Region::new(ALLOCATOR);
+    let result = std::panic::catch_unwind(|| (entry.run)(input));
+    let allocated = region.change().bytes_allocated;
     watchdog.end();
     let limit = entry.memory(input.len());
     assert!(
-        ended.is_ok() && asked <= limit,
-        "{}: {} bytes of memory asked for, {limit} allowed, by the input {}",
+        result.is_ok() && allocated <= limit,
+        "{}: panicked or exceeded its memory limit (allocated {} bytes, limit {limit}) on input {}",
         entry.name,
-        asked,
+        allocated,
         hex(input)
     );
-    asked
+    allocated
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -78,8 +80,9 @@ fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// An input of the corpus with some bytes changed, cut out, repeated or put in front of another.
-fn changed(runner: &mut TestRunner, corpus: &[Vec<u8>]) -> Vec<u8> {
+/// Returns a corpus input with some bytes changed, inserted, truncated or repeated, or with a part of another
+/// input appended.
+fn mutate(runner: &mut TestRunner, corpus: &[Vec<u8>]) -> Vec<u8> {
     let any = |runner: &mut TestRunner, limit: usize| (0..limit.max(1)).new_tree(runner).unwrap().current();
     let mut input = corpus[any(runner, corpus.len())].clone();
     for _ in 0..=any(runner, 4) {
@@ -98,7 +101,7 @@ fn changed(runner: &mut TestRunner, corpus: &[Vec<u8>]) -> Vec<u8> {
             }
             _ => input.insert(at, u8::try_from(any(runner, 256)).unwrap()),
         }
-        input.truncate(LONGEST);
+        input.truncate(MAX_INPUT_BYTES);
     }
     input
 }
@@ -115,49 +118,53 @@ fn run_endless() {
     run(&entry, &[0xde, 0xad], &Watchdog::new(Duration::from_millis(100)));
 }
 
-/// This test once more, in a process that has to die of it.
-fn an_endless_entry_is_named() {
-    let ended = Command::new(std::env::current_exe().unwrap())
+/// Runs this test in a child process with an entry that never returns. The watchdog must abort the child and
+/// name the entry and its input.
+fn check_watchdog_reports_hang() {
+    let output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "nothing_panics_or_hangs_and_memory_is_bounded"])
-        .env(ENDLESS_SET, "1")
+        .env(ENDLESS_VAR, "1")
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert!(!ended.status.success(), "an entry without an end has ended");
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        said.contains("endless: ") && said.contains("by the input dead\n"),
-        "not named: {said}"
+        !output.status.success(),
+        "the process with the endless entry exited successfully"
+    );
+    assert!(
+        stderr.contains("endless: ") && stderr.contains("on input dead\n"),
+        "the watchdog did not name the entry and its input: {stderr}"
     );
 }
 
 #[test]
 fn nothing_panics_or_hangs_and_memory_is_bounded() {
-    if std::env::var_os(ENDLESS_SET).is_some() {
+    if std::env::var_os(ENDLESS_VAR).is_some() {
         return run_endless();
     }
-    an_endless_entry_is_named();
-    let watchdog = Watchdog::new(SLOWEST);
-    let count = std::env::var(INPUTS_SET).map_or(INPUTS, |text| text.parse().unwrap());
+    check_watchdog_reports_hang();
+    let watchdog = Watchdog::new(CPU_TIME_LIMIT);
+    let count = std::env::var(INPUTS_VAR).map_or(DEFAULT_INPUTS, |text| text.parse().unwrap());
     for entry in ENTRIES {
         let corpus = corpus(entry);
-        let mut most = corpus
+        let mut max_allocated = corpus
             .iter()
             .map(|input| run(entry, input, &watchdog))
             .max()
             .unwrap_or(0);
-        // The same inputs each time.
+        // A fixed seed gives the same inputs in every run.
         let random = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
         let mut runner = TestRunner::new_with_rng(Config::default(), random);
-        let nothing = proptest::collection::vec(proptest::num::u8::ANY, 0..600);
+        let random_bytes = proptest::collection::vec(proptest::num::u8::ANY, 0..600);
         for number in 0..count {
             let input = match number % 4 {
-                0 => nothing.new_tree(&mut runner).unwrap().current(),
-                _ => changed(&mut runner, &corpus),
+                0 => random_bytes.new_tree(&mut runner).unwrap().current(),
+                _ => mutate(&mut runner, &corpus),
             };
-            most = most.max(run(entry, &input, &watchdog));
+            max_allocated = max_allocated.max(run(entry, &input, &watchdog));
         }
         println!(
-            "{}: {} of the corpus and {count} more, at most {most} bytes of memory",
+            "{}: {} corpus inputs and {count} generated inputs, at most {max_allocated} bytes allocated",
             entry.name,
             corpus.len()
         );

@@ -1,10 +1,11 @@
-//! An engine without replicas, for the tests of the agent: speaks the control protocol and notes what it
-//! hears in `heard` beside its control socket. How it behaves is told by the volume's name:
+//! A fake engine without replicas, for the agent's tests. It implements the control protocol and logs each
+//! received message to the file `heard` next to its control socket. The volume's name selects its behaviour:
 //!
-//! * `deaf…`: hears Stop and goes on.
-//! * `proposer…`: proposes to remove replica 2, once configured, on every connection until it hears the outcome.
-//! * `grown…`: serves twice the bytes that the row says.
-//! * anything else: serves, stops clean.
+//! * `deaf…`: ignores `Stop` and keeps running.
+//! * `proposer…`: once configured, proposes to remove replica 2 on every connection until it receives the
+//!   outcome.
+//! * `grown…`: reports twice the size in the volume's row.
+//! * any other name: serves the volume and stops cleanly.
 
 #![allow(
     clippy::unwrap_used,
@@ -26,30 +27,30 @@ use stor_satellite::engine_control::{Config, Counters, Features, FromEngine, Rep
 struct Engine {
     volume: VolumeId,
     fuse: Option<OwnedFd>,
-    heard: PathBuf,
+    message_log: PathBuf,
     config: Option<Config>,
-    outcome: bool,
+    has_outcome: bool,
 }
 
 fn main() {
     let args: Vec<String> = std::env::args().collect();
-    let after = |name: &str| {
+    let flag_value = |name: &str| {
         args.iter()
             .position(|arg| arg == name)
             .map(|at| args[at + 1].clone())
     };
-    let control = PathBuf::from(after("--control").unwrap());
+    let control = PathBuf::from(flag_value("--control").unwrap());
     let mut engine = Engine {
-        volume: VolumeId(after("--volume").unwrap().parse().unwrap()),
-        fuse: after("--fuse-fd").map(|fd| stor_device::process::inherited(fd.parse().unwrap()).unwrap()),
-        heard: control.with_file_name("heard"),
+        volume: VolumeId(flag_value("--volume").unwrap().parse().unwrap()),
+        fuse: flag_value("--fuse-fd").map(|fd| stor_device::process::inherited(fd.parse().unwrap()).unwrap()),
+        message_log: control.with_file_name("heard"),
         config: None,
-        outcome: false,
+        has_outcome: false,
     };
     let listener = UnixListener::bind(&control).unwrap();
     loop {
         let (stream, _) = listener.accept().unwrap();
-        // The agent went away: the next one will come.
+        // An error means that the agent disconnected. Wait for the next agent.
         drop(engine.serve(&stream));
     }
 }
@@ -70,7 +71,10 @@ impl Engine {
         loop {
             let message = receive(stream)?;
             writeln!(
-                OpenOptions::new().create(true).append(true).open(&self.heard)?,
+                OpenOptions::new()
+                    .create(true)
+                    .append(true)
+                    .open(&self.message_log)?,
                 "{}",
                 serde_json::to_string(&message)?
             )?;
@@ -79,7 +83,7 @@ impl Engine {
                     self.config = Some(*config);
                     self.report(stream)?;
                 }
-                ToEngine::Outcome { .. } => self.outcome = true,
+                ToEngine::Outcome { .. } => self.has_outcome = true,
                 ToEngine::Stop if self.name().starts_with("deaf") => {}
                 ToEngine::Stop => {
                     send(
@@ -108,7 +112,7 @@ impl Engine {
                 0
             },
             reason: String::new(),
-            guests_of: 0,
+            secondaries_revision: 0,
             syncing: Vec::new(),
             counters: Counters::default(),
             snapshot: None,
@@ -118,7 +122,7 @@ impl Engine {
             heartbeat: 0,
         };
         send(stream, &FromEngine::Report(report))?;
-        if self.name().starts_with("proposer") && !self.outcome {
+        if self.name().starts_with("proposer") && !self.has_outcome {
             let expect = self.config.as_ref().unwrap().row.view;
             let members = vec![(ReplicaId(2), EjectReason::Unreachable)];
             let change = Change::Remove {

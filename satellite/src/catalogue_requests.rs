@@ -1,8 +1,7 @@
-//! Questions to the catalogue and their answers.
+//! Requests from the satellite to the catalogue, and their responses.
 //!
-//! A question lives until it is answered or until whoever asked no longer wants to know: the session asks
-//! it again on every new connection. Every question may be asked twice without harm, because a change
-//! names the state it expects.
+//! A request stays pending until it gets a response or the caller cancels it. The session resends it on every
+//! new connection. Resending is safe, because each change names the state that it expects.
 
 use stor_proto::satellite as proto;
 use stor_replication::ids::{Epoch, VolumeId};
@@ -11,58 +10,60 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::desired::volume_row::{self, RowError, Volume};
 
-/// Questions on their way to the session; each volume has a few at most, so that a full queue means that
-/// no controller answers, and waiting is right.
-const QUEUE: usize = 64;
+/// Capacity of the request queue to the session. Each volume has only a few requests, so a full queue means
+/// that no controller is responding, and callers should wait.
+const QUEUE_SIZE: usize = 64;
 
-/// What was answered.
+/// The catalogue's response to a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// Done: the row now.
+    /// The request succeeded. Holds the current row.
     Row(Box<Volume>),
-    /// Not done.
-    Refused {
-        /// Kebab-case.
+    /// The request was rejected.
+    Rejected {
+        /// The reason code, in kebab-case.
         code: String,
-        /// For people.
+        /// A human-readable explanation.
         message: String,
-        /// The row as it is, where there is one.
+        /// The current row, if there is one.
         volume: Option<Box<Volume>>,
     },
 }
 
-/// What is asked.
+/// A request to the catalogue.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Question {
-    /// The change to make.
+pub enum CatalogueRequest {
+    /// Changes the volume's row.
     Change(Change),
-    /// Whether the volume is blank; with `used`, that it is not from now on.
+    /// Queries whether the volume is unformatted. With `used`, also marks it as initialized.
     Contents {
-        /// Of this node's engine.
+        /// The epoch of this node's engine.
         epoch: Epoch,
-        /// Somebody uses it.
+        /// A workload is using the volume.
         used: bool,
     },
 }
 
-/// A question on its way.
+/// A queued request with the channel for its response.
 #[derive(Debug)]
-pub struct Ask {
-    /// About which volume.
+pub struct PendingRequest {
+    /// The volume that the request concerns.
     pub volume: VolumeId,
-    /// What.
-    pub question: Question,
-    /// Where the answer goes.
+    /// The request.
+    pub request: CatalogueRequest,
+    /// Receives the response.
     pub reply: oneshot::Sender<Reply>,
 }
 
-impl Ask {
-    /// The message that asks it.
+impl PendingRequest {
+    /// Encodes the request as a protobuf message.
     pub fn message(&self, id: u64) -> Result<proto::Request, RowError> {
         use proto::request::Kind;
-        let kind = match &self.question {
-            Question::Change(change) => Kind::Change(volume_row::change_message(self.volume, change)?),
-            Question::Contents { epoch, used } => Kind::Contents(proto::Contents {
+        let kind = match &self.request {
+            CatalogueRequest::Change(change) => {
+                Kind::Change(volume_row::change_message(self.volume, change)?)
+            }
+            CatalogueRequest::Contents { epoch, used } => Kind::Contents(proto::Contents {
                 volume_id: self.volume.to_string(),
                 expect_epoch: epoch.0,
                 used: *used,
@@ -72,34 +73,34 @@ impl Ask {
     }
 }
 
-/// The session has ended, and with it the agent.
+/// The session has closed because the agent is shutting down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the agent ends")]
-pub struct Ending;
+#[error("the agent is shutting down")]
+pub struct ShuttingDown;
 
-/// Where questions are asked.
+/// A handle for sending requests to the catalogue.
 #[derive(Clone, Debug)]
-pub struct Asker {
-    queue: mpsc::Sender<Ask>,
+pub struct CatalogueClient {
+    queue: mpsc::Sender<PendingRequest>,
 }
 
-/// Makes an [`Asker`] and the end that answers.
-pub fn channel() -> (Asker, mpsc::Receiver<Ask>) {
-    let (queue, asks) = mpsc::channel(QUEUE);
-    (Asker { queue }, asks)
+/// Creates a [`CatalogueClient`] and the receiver from which the session takes its requests.
+pub fn channel() -> (CatalogueClient, mpsc::Receiver<PendingRequest>) {
+    let (queue, receiver) = mpsc::channel(QUEUE_SIZE);
+    (CatalogueClient { queue }, receiver)
 }
 
-impl Asker {
-    /// Asks and waits for the answer, endlessly: what is asked here cannot be guessed, and whoever asks
-    /// has nothing better to do than to wait. Cancel-safe: the question is withdrawn.
-    pub async fn ask(&self, volume: VolumeId, question: Question) -> Result<Reply, Ending> {
-        let (reply, answer) = oneshot::channel();
-        let ask = Ask {
+impl CatalogueClient {
+    /// Sends a request and waits for the response without a timeout: the outcome cannot be guessed, and the
+    /// caller cannot proceed without it. Cancel-safe: dropping the future withdraws the request.
+    pub async fn request(&self, volume: VolumeId, request: CatalogueRequest) -> Result<Reply, ShuttingDown> {
+        let (reply, response) = oneshot::channel();
+        let pending = PendingRequest {
             volume,
-            question,
+            request,
             reply,
         };
-        self.queue.send(ask).await.map_err(|_| Ending)?;
-        answer.await.map_err(|_| Ending)
+        self.queue.send(pending).await.map_err(|_| ShuttingDown)?;
+        response.await.map_err(|_| ShuttingDown)
     }
 }

@@ -1,27 +1,28 @@
-//! Between a node's agent and its engine processes: a unix socket per engine, which the engine listens
-//! on and the agent dials, so that a restarted agent finds the engines that went on without it.
+//! The control protocol between a node's agent and its engine processes. Each engine listens on a unix socket
+//! and the agent connects to it, so a restarted agent can reconnect to engines that kept running.
 //!
-//! Each message is a little-endian `u32` length (at most [`MAX_MESSAGE`]) and that many bytes of JSON
-//! (`{"kind": content}`: a tag inside the content would make serde refuse the numbers that are keys of a
-//! row's replicas). The
-//! engine's [`FromEngine::Hello`] carries the descriptor of the FUSE connection (`SCM_RIGHTS`) when it has
-//! one, so that the agent can keep it open beyond the engine's end.
+//! Each message is a little-endian `u32` length (at most [`MAX_MESSAGE`]) followed by that many bytes of
+//! JSON. The JSON is externally tagged (`{"kind": content}`), because with an internal tag serde would reject
+//! the numeric keys of a row's replica map. The engine's [`FromEngine::Hello`] carries the descriptor of the
+//! FUSE connection (`SCM_RIGHTS`), if there is one, so that the agent can keep it open after the engine
+//! exits.
 //!
-//! Engines keep running while the agent is upgraded, so the two may be of different releases. Unknown fields are
-//! ignored, but an unknown message ends the connection. Each side therefore announces its [`Features`], the engine in
-//! its hello and the agent in its configuration, and sends a new message only to a side that has announced it.
+//! Engines keep running while the agent is upgraded, so the two may be from different releases. Unknown
+//! fields are ignored, but an unknown message closes the connection. Each side therefore announces its
+//! [`Features`], the engine in its hello and the agent in its configuration, and sends a new message only to
+//! a side that has announced it.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use stor_attach_token::SignedRight;
-use stor_replication::engine::{ReplicaFault, SnapshotAsk, SnapshotStage};
+use stor_attach_token::AttachToken;
+use stor_replication::engine::{ReplicaFault, SnapshotStage, SnapshotTask};
 use stor_replication::ids::{Epoch, Milestone, ReplicaId, ScrubRun, SnapshotId, VolumeId};
-use stor_replication::scrub::ScrubAsk;
-use stor_replication::volume_row::{Change, Refusal, VolumeRow};
+use stor_replication::scrub::ScrubTask;
+use stor_replication::volume_row::{Change, Rejection, VolumeRow};
 
-/// Largest message, bytes.
+/// Maximum message size in bytes.
 pub const MAX_MESSAGE: usize = 1 << 20;
 
 /// An engine with [`Features::HEARTBEAT`] reports at least this often.
@@ -48,109 +49,116 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// How an engine's device is reached.
+/// How clients access an engine's volume.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "transport")]
 pub enum Transport {
     /// NBD on a unix socket.
     Socket {
-        /// Where the engine listens.
+        /// The socket on which the engine listens.
         path: PathBuf,
     },
-    /// The same, with the kernel as the only client.
+    /// NBD on a unix socket, with the kernel's nbd driver as the only client.
     Nbd {
-        /// Where the engine listens.
+        /// The socket on which the engine listens.
         path: PathBuf,
     },
-    /// Requests of a device of the kernel's ublk driver.
+    /// A device of the kernel's ublk driver.
     Ublk {
-        /// Its number.
+        /// The device index.
         device: u32,
-        /// What the kernel says of it if it is the right one.
+        /// The ownership mark that the device must have.
         mark: u64,
     },
-    /// FUSE requests on the descriptor handed over at the engine's start (`--fuse-fd`).
+    /// FUSE requests on the descriptor passed at the engine's start (`--fuse-fd`).
     Fuse,
-    /// No device: the engine only heals.
+    /// No device: the engine runs only for maintenance, such as an offline resync.
     None,
 }
 
-/// Agent to engine.
+/// A message from the agent to the engine.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ToEngine {
-    /// All an engine has to know; the first message, and again whenever any of it changes.
+    /// The engine's complete configuration. Sent first, and again whenever it changes.
     Configure(Box<Config>),
-    /// The outcome of [`FromEngine::Propose`]. No outcome is ever made up: when
-    /// the agent can't learn it, it keeps asking.
+    /// The outcome of a [`FromEngine::Propose`]. The agent never invents an outcome: it retries until the
+    /// catalogue returns one.
     Outcome {
-        /// The proposal's number.
+        /// The proposal's ID.
         id: u64,
-        /// The row after it, or the row as it is when the change was refused.
+        /// The row after the change, or the current row if the change was rejected.
         row: VolumeRow,
-        /// Why it was refused.
-        refusal: Option<Refusal>,
+        /// Why the change was rejected, if it was.
+        #[serde(rename = "refusal")]
+        rejection: Option<Rejection>,
     },
-    /// Drain, flush, tell [`FromEngine::Stopped`] and end.
+    /// Drain, flush, send [`FromEngine::Stopped`] and exit.
     Stop,
 }
 
-/// The most that an engine does for its node's clients in a second; `None`: as much as it can.
+/// Rate limits for an engine's local clients. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Limits {
-    /// Requests.
+    /// Maximum requests per second.
     pub requests: Option<u64>,
-    /// Bytes read and written.
+    /// Maximum bytes read and written per second.
     pub bytes: Option<u64>,
 }
 
-/// See [`ToEngine::Configure`].
+/// An engine's configuration, sent in [`ToEngine::Configure`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Config {
     /// Export name for NBD clients.
     pub name: String,
-    /// The epoch this engine was started for; it never takes another. 0 while it forwards.
+    /// The epoch at which this engine serves, or 0 while it is a secondary. A primary never changes its
+    /// epoch.
     pub epoch: Epoch,
     /// The catalogue's row.
     pub row: VolumeRow,
     /// `host:port` of each replica's server, where known.
     pub addresses: Vec<(ReplicaId, String)>,
-    /// Where the device is served.
+    /// How clients access the volume.
     pub transport: Transport,
-    /// Refuse writes.
+    /// Reject writes.
     pub read_only: bool,
-    /// What clients get.
+    /// The rate limits for local clients.
     #[serde(default)]
     pub limits: Limits,
-    /// The snapshot to be made now.
+    /// The snapshot to create now.
     #[serde(default)]
-    pub snapshot: Option<SnapshotAsk>,
-    /// The scrub that is to go on. Not by the name `scrub`: engines that know that one would choose among two copies that differ.
+    pub snapshot: Option<SnapshotTask>,
+    /// The scrub to run or continue. It is not serialized as `scrub`, because older engines that know that
+    /// key would pick a winner between two differing replicas.
     #[serde(default, rename = "comparison")]
-    pub scrub: Option<ScrubAsk>,
-    /// What replicas are opened with; renewed as long as the volume is attached.
+    pub scrub: Option<ScrubTask>,
+    /// The attach token that opens the replicas. It is renewed as long as the volume is attached.
     #[serde(default)]
-    pub right: SignedRight,
-    /// The file with the key and certificate of the node, which replicas are shown; read again when it changes.
+    #[serde(rename = "right")]
+    pub attach_token: AttachToken,
+    /// The file with the node's key and certificate for connections to replicas. It is reloaded when it
+    /// changes.
     #[serde(default)]
     pub identity: PathBuf,
-    /// What is sent to replicas need not be encrypted.
+    /// Connections to replicas may be unencrypted.
     #[serde(default)]
     pub plain: bool,
-    /// Another node serves the volume: requests go to its engine. An engine that is told otherwise later becomes the volume's, under
-    /// the epoch it is told then.
+    /// This is a secondary engine, which forwards its requests to the primary on another node. If a later
+    /// configuration clears the flag, the engine is promoted to primary at that configuration's epoch.
     #[serde(default)]
     pub forwards: bool,
-    /// Number of the attachment.
+    /// The attachment number.
     #[serde(default)]
     pub attachment: u64,
-    /// Other nodes that have the volume: their requests are done here.
+    /// The secondary attachments whose requests this engine executes.
     #[serde(default)]
-    pub guests: Vec<Guest>,
-    /// Revision of the volume in the catalogue that they are of.
+    #[serde(rename = "guests")]
+    pub secondaries: Vec<SecondaryAttachment>,
+    /// The revision of the volume's row that `secondaries` was taken from.
     #[serde(default)]
-    pub guests_of: u64,
-    /// Names the process to the volume's engine, while it forwards: higher than those of all processes before it.
+    #[serde(rename = "guests_of")]
+    pub secondaries_revision: u64,
+    /// Identifies a secondary's process to the primary. Higher than the session of every earlier process.
     #[serde(default)]
     pub session: u64,
     /// What the agent supports.
@@ -158,44 +166,45 @@ pub struct Config {
     pub features: Features,
 }
 
-/// A node that has a volume beside the one that serves it.
+/// A secondary attachment: a node that shares the volume and forwards its I/O to the primary.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Guest {
-    /// Its name.
+pub struct SecondaryAttachment {
+    /// The node's name.
     pub node: String,
-    /// Number of its attachment.
+    /// The attachment number.
     pub attachment: u64,
-    /// It may not write.
+    /// The attachment may not write.
     pub read_only: bool,
 }
 
-/// Engine to agent.
+/// A message from the engine to the agent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FromEngine {
-    /// First message on every connection, and again when it has become the volume's engine. With the FUSE descriptor attached when there is one.
+    /// The first message on every connection, sent again after a promotion. Carries the FUSE descriptor, if
+    /// there is one.
     Hello {
-        /// Volume.
+        /// The engine's volume.
         volume: VolumeId,
-        /// Epoch it serves, once configured.
+        /// The engine's epoch, once it is configured.
         epoch: Option<Epoch>,
-        /// It forwards, by this attachment.
+        /// The attachment number, if this is a secondary engine.
         #[serde(default)]
         forwards: Option<u64>,
         /// What the engine supports.
         #[serde(default, skip_serializing_if = "is_default")]
         features: Features,
     },
-    /// On every change, and every second while something moves.
+    /// A status report. Sent on every state change, and every second while counters change.
     Report(Report),
-    /// Wants the catalogue changed. Repeated on every new connection until its outcome is known.
+    /// Requests a change in the catalogue. Resent on every new connection until its outcome is known.
     Propose {
-        /// Number, rising.
+        /// The proposal's ID. IDs increase.
         id: u64,
-        /// What; under the engine's view.
+        /// The change, conditional on the engine's view.
         change: Change,
     },
-    /// Ends now. `clean`: drained, flushed, no dirty region.
+    /// The engine is about to exit. `clean` means that it has drained and flushed, and no region is dirty.
     Stopped {
         /// As in [`Change::Detach`].
         clean: bool,
@@ -205,48 +214,50 @@ pub enum FromEngine {
     },
 }
 
-/// What an engine is doing.
+/// The state of an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
-    /// Waits for promises.
+    /// Waiting for promises from the replicas.
     Starting,
-    /// Serves.
+    /// Serving I/O.
     Serving,
-    /// I/O waits.
+    /// I/O is blocked until the engine can serve again.
     Suspended,
-    /// A newer epoch has the volume; ends.
+    /// An engine with a newer epoch serves the volume. This engine exits.
     Fenced,
-    /// Can't go on; answers I/O with errors.
+    /// The engine cannot continue and fails all I/O.
     Failed,
-    /// Drains.
+    /// Draining before exit.
     Stopping,
 }
 
-/// See [`FromEngine::Report`].
+/// An engine's status, sent in [`FromEngine::Report`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Report {
-    /// What it is doing.
+    /// The engine's state.
     pub state: State,
-    /// Why, when not serving.
+    /// The reason, if the engine is not serving.
     pub reason: String,
-    /// Bytes of the volume it serves.
+    /// The size of the served volume in bytes.
     #[serde(default)]
     pub size: u64,
-    /// [`Config::guests_of`], since nobody else's I/O can be done any more but theirs and its own clients'; 0 before.
+    /// Equals [`Config::secondaries_revision`] once only those secondaries and the local clients can still do
+    /// I/O. Zero until then.
     #[serde(default)]
-    pub guests_of: u64,
+    #[serde(rename = "guests_of")]
+    pub secondaries_revision: u64,
     /// Running resyncs.
     pub syncing: Vec<Progress>,
-    /// Since the engine began.
+    /// Totals since the engine started.
     pub counters: Counters,
-    /// The snapshot at hand.
+    /// The snapshot in progress.
     #[serde(default)]
     pub snapshot: Option<(SnapshotId, SnapshotStage)>,
-    /// The scrub at hand.
+    /// The scrub in progress.
     #[serde(default)]
     pub scrub: Option<Scrub>,
-    /// Replicas that hold the volume up.
+    /// Replicas that delay or block the volume's I/O.
     #[serde(default, skip_serializing_if = "is_default")]
     pub faults: Vec<Fault>,
     /// Age of the oldest unanswered client request.
@@ -257,12 +268,13 @@ pub struct Report {
     pub heartbeat: u64,
 }
 
-/// A replica that holds the volume up. A new kind needs a feature, because an older agent cannot decode it.
+/// A replica that delays or blocks the volume's I/O. A new kind needs a feature, because an older agent
+/// cannot decode it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Fault {
-    /// Which.
+    /// The affected replica.
     pub replica: ReplicaId,
-    /// What is wrong with it.
+    /// The kind of fault.
     pub kind: ReplicaFault,
     /// The address that the engine dials.
     pub address: String,
@@ -270,55 +282,56 @@ pub struct Fault {
     pub error: String,
 }
 
-/// How far a scrub is.
+/// The progress of a scrub.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Scrub {
-    /// Which.
+    /// The ID of the scrub run.
     pub run: ScrubRun,
-    /// Everything before is done.
+    /// The offset up to which the volume has been scrubbed.
     pub cursor: u64,
-    /// Why it does not go on; empty when it does.
-    pub waits: String,
+    /// Why the scrub is paused. Empty while it is running.
+    #[serde(rename = "waits")]
+    pub wait_reason: String,
 }
 
 /// A running resync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Progress {
-    /// Who catches up.
+    /// The replica that is being resynced.
     pub replica: ReplicaId,
-    /// Bytes to copy when it began.
+    /// Bytes to copy when the resync started.
     pub total_bytes: u64,
-    /// Bytes done.
+    /// Bytes copied so far.
     pub done_bytes: u64,
 }
 
-/// Totals since the engine began.
+/// Totals since the engine started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Counters {
-    /// Requests.
+    /// Number of read requests.
     pub reads: u64,
-    /// Bytes.
+    /// Bytes read.
     pub read_bytes: u64,
-    /// Requests.
+    /// Number of write requests.
     pub writes: u64,
-    /// Bytes.
+    /// Bytes written.
     pub written_bytes: u64,
-    /// Requests.
+    /// Number of flush requests.
     pub flushes: u64,
     /// Bytes copied to replicas that had missed writes.
     pub resynced_bytes: u64,
-    /// Bytes copied to make members equal after an unclean end.
+    /// Bytes copied to make the in-sync replicas consistent after an unclean shutdown.
     pub repaired_bytes: u64,
-    /// Snapshots made.
+    /// Number of snapshots created.
     #[serde(default)]
     pub snapshots: u64,
-    /// How long writes were held for the last one, made or not: microseconds.
+    /// How long writes were quiesced for the last snapshot attempt, in microseconds.
     #[serde(default)]
     pub held_last_us: u64,
-    /// The longest of these times.
+    /// The longest quiesce time, in microseconds.
     #[serde(default)]
     pub held_longest_us: u64,
-    /// All but one in a hundred of the last 128 of these times were no longer than that.
+    /// The 99th percentile of the last 128 quiesce times, in microseconds.
     #[serde(default)]
     pub held_p99_us: u64,
 }

@@ -1,5 +1,5 @@
-//! Stor's satellite: the agent that makes a node what the catalogue wants, the server of its replicas
-//! and the engines of the volumes attached to it.
+//! Stor's satellite: the agent that reconciles a node with its desired state, the server of its replicas, and
+//! the engines of its attached volumes.
 
 pub mod agent;
 pub mod attach;
@@ -19,8 +19,8 @@ pub mod snapshot;
 pub mod state_dir;
 pub mod state_file;
 
-// Deliberate defects are for tests: nothing that serves data may be built with them.
+// Mutations are deliberate bugs for tests. A binary that serves data must never be built with them.
 const _: () = assert!(
-    !stor_replication::DEFECTS,
-    "built with the feature `defects` of stor-replication"
+    !stor_replication::MUTATIONS_ENABLED,
+    "the satellite must not be built with the `mutations` feature of stor-replication"
 );

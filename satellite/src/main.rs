@@ -1,5 +1,5 @@
-//! `stor-satellite`: the one program on a storage or diskless node. `run` is the node's agent, `engine` the
-//! process of one volume.
+//! `stor-satellite`, the only binary that a storage or diskless node needs. `run` starts the node's agent,
+//! and `engine` serves one volume.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,27 +11,27 @@ use stor_config::Arguments;
 use stor_host::logging;
 use stor_input::address::{self, API_PORT, DATA_PORT, PEER_PORT};
 use stor_replication::ids::VolumeId;
-use stor_satellite::agent::{self, Ending, Options};
+use stor_satellite::agent::{self, Options, ShutdownMode};
 use stor_satellite::attach::transports;
-use stor_satellite::pool::disk::lsblk::Looks;
+use stor_satellite::pool::disk::lsblk::ScanOptions;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-/// Enough for the control path; I/O has threads and processes of its own.
+/// Number of tokio worker threads. They run only the control path: I/O has its own threads and processes.
 const WORKERS: usize = 2;
 
-/// Stor's satellite: makes a node part of the cluster.
+/// Stor's satellite: connects a node to the cluster.
 #[derive(Parser, Debug)]
 #[command(name = "stor-satellite", version)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Settings out of this TOML file: each key is a flag's name; flags and the environment count before it [env:
-    /// STOR_CONFIG]
+    /// Read settings from this TOML file. Keys are flag names; flags and environment variables take
+    /// precedence [env: STOR_CONFIG]
     #[arg(long = "config", global = true, value_name = "FILE")]
     _config: Option<PathBuf>,
-    /// Only say whether the settings are good.
+    /// Validate the settings and exit.
     #[arg(long, global = true)]
     check_config: bool,
 }
@@ -40,20 +40,21 @@ struct Cli {
 enum Command {
     /// Run the satellite of a node.
     ///
-    /// SIGTERM ends it and leaves attached volumes working, for an upgrade. SIGINT (Ctrl-C) takes the
-    /// volumes' devices down first; they stay attached and come back at the next start.
+    /// SIGTERM stops the satellite and leaves attached volumes working; use it for upgrades. SIGINT (Ctrl-C)
+    /// removes the volumes' devices first. The volumes stay attached, and their devices are re-created at the
+    /// next start.
     Run(Run),
-    /// Serve one attached volume. Started by the agent, not by hand.
+    /// Serve one attached volume. The agent starts this command; do not run it manually.
     #[command(hide = true)]
     Engine(Engine),
 }
 
 #[derive(Args, Debug)]
 struct Engine {
-    /// Volume.
+    /// ID of the volume to serve.
     #[arg(long, value_name = "UUID")]
     volume: Uuid,
-    /// Socket on which the agent talks to this engine.
+    /// Path of the control socket that the agent connects to.
     #[arg(long, value_name = "PATH")]
     control: PathBuf,
     /// Inherited descriptor of the volume's FUSE connection.
@@ -63,13 +64,14 @@ struct Engine {
 
 #[derive(Args, Debug)]
 struct Run {
-    /// Name of the node, as given to `storctl node create`; of one with more than 63 characters, its beginning and a hash.
+    /// Name of the node, as given to `storctl node create`. A name longer than 63 characters is shortened to
+    /// a prefix and a hash.
     #[arg(long, env = "STOR_NODE", value_parser = node)]
     node: String,
     /// Directory for the satellite's state.
     #[arg(long, env = "STOR_STATE_DIR", value_name = "DIR")]
     state_dir: PathBuf,
-    /// Address of a controller, https://HOST:PORT; give every one.
+    /// Address of a controller, as https://HOST:PORT. Repeat for every controller.
     #[arg(
         long = "controller",
         value_name = "URL",
@@ -79,13 +81,14 @@ struct Run {
         value_parser = controller
     )]
     controllers: Vec<String>,
-    /// File that holds the token made by `storctl node token NAME`, for the first start; or give it in STOR_JOIN_TOKEN.
+    /// File with the join token from `storctl node token NAME`, needed for the first start. Alternatively,
+    /// set STOR_JOIN_TOKEN.
     #[arg(long, env = "STOR_NODE_JOIN_TOKEN_FILE", value_name = "FILE")]
     join_token_file: Option<PathBuf>,
-    /// Serve replicas on this address (a storage node); leave out on a diskless node.
+    /// Serve replicas on this address. Omit on a diskless node.
     #[arg(long, env = "STOR_DATA_LISTEN", value_name = "IP:PORT", value_parser = |text: &str| address::listen(text, DATA_PORT))]
     data_listen: Option<SocketAddr>,
-    /// Address by which other nodes reach --data-listen; needed when that is 0.0.0.0.
+    /// Address at which other nodes reach --data-listen. Required if that address is 0.0.0.0.
     #[arg(
         long,
         env = "STOR_DATA_ADDRESS",
@@ -94,7 +97,7 @@ struct Run {
         value_parser = |text: &str| address::host_and_port(text).map(|(host, port)| (host.to_owned(), port))
     )]
     data_address: Option<(String, Option<u16>)>,
-    /// Directory for the names of devices.
+    /// Directory for the links to volume devices.
     #[arg(
         long,
         env = "STOR_DEVICE_DIR",
@@ -105,11 +108,12 @@ struct Run {
     /// Use only these transports: ublk, nbd, fuse, socket.
     #[arg(long, env = "STOR_TRANSPORTS", value_name = "LIST", value_parser = transport_list)]
     transports: Option<Vec<TransportList>>,
-    /// Run in this control group, with the engines of attached volumes: in a container that shares the machine's processes, they
-    /// outlive it. Made where it is not there, as in /sys/fs/cgroup/stor.
+    /// Run the satellite and its engines in this cgroup, such as /sys/fs/cgroup/stor. It is created if it
+    /// does not exist. In a container that shares the host's PID namespace, this lets engines outlive the
+    /// container.
     #[arg(long, value_name = "DIR", env = "STOR_CONTROL_GROUP")]
     control_group: Option<PathBuf>,
-    /// List loop devices as disks too, so that pools can be made of them. For tests.
+    /// Also list loop devices as disks, so that pools can be created on them. For testing.
     #[arg(long, env = "STOR_LOOP_DISKS", value_parser = clap::builder::FalseyValueParser::new())]
     loop_disks: bool,
 }
@@ -145,7 +149,8 @@ impl Run {
 #[derive(Clone, Debug)]
 struct TransportList(Vec<String>);
 
-/// Before anything is made: a state directory belongs to the node it was made for.
+/// Validates the node name before anything is created, because a state directory is bound to the node for
+/// which it was created.
 fn node(text: &str) -> Result<String, stor_name::NameError> {
     let name = stor_name::of_machine(text);
     stor_name::check(stor_name::Kind::Node, &name)?;
@@ -168,13 +173,13 @@ fn controller(text: &str) -> Result<String, String> {
 }
 
 fn main() -> ExitCode {
-    let given: Vec<_> = std::env::args_os().collect();
-    // An engine has no settings, and has to start whatever somebody is writing into the file just now.
-    let is_engine = given.get(1).is_some_and(|word| word == "engine");
+    let arguments: Vec<_> = std::env::args_os().collect();
+    // An engine has no settings, and must start even while the configuration file is being edited.
+    let is_engine = arguments.get(1).is_some_and(|word| word == "engine");
     let arguments = if is_engine {
-        Ok(Arguments::without_file(given))
+        Ok(Arguments::without_file(arguments))
     } else {
-        Arguments::load(&Cli::command(), given)
+        Arguments::load(&Cli::command(), arguments)
     };
     let arguments = match arguments {
         Ok(arguments) => arguments,
@@ -212,15 +217,15 @@ fn one_line(error: &anyhow::Error) -> String {
     text
 }
 
-/// No runtime here: see [`stor_satellite::engine`].
+/// Runs an engine without an async runtime. See [`stor_satellite::engine`].
 fn run_engine(engine: &Engine) -> anyhow::Result<()> {
-    // First of all: as long as there is one thread, nobody else can own the descriptor.
+    // Do this first, while the process has one thread and nothing else can own the descriptor.
     let fuse = engine.fuse_fd.map(stor_device::process::inherited).transpose();
-    let fuse = fuse.context("cannot take the FUSE connection over")?;
+    let fuse = fuse.context("cannot take over the inherited FUSE connection")?;
     logging::init(logging::DEFAULT_FILTER)?;
     raise_file_limit();
-    // Started as /proc/self/exe, it would be "exe" in every list of processes.
-    rustix::thread::set_name(c"stor-engine").context("cannot name the process")?;
+    // The engine is started as /proc/self/exe and would otherwise appear as "exe" in process lists.
+    rustix::thread::set_name(c"stor-engine").context("cannot set the process name")?;
     let volume = VolumeId(engine.volume);
     Ok(stor_satellite::engine::run(stor_satellite::engine::Args {
         volume,
@@ -229,11 +234,11 @@ fn run_engine(engine: &Engine) -> anyhow::Result<()> {
     })?)
 }
 
-/// There with version 2 of control groups.
-const CONTROLLERS: &str = "/sys/fs/cgroup/cgroup.controllers";
+/// This file exists only with cgroup v2.
+const CGROUP_V2_FILE: &str = "/sys/fs/cgroup/cgroup.controllers";
 
-/// Whatever is started from then on is in the group, too.
-fn enter(group: &Path) -> std::io::Result<()> {
+/// Moves this process into a cgroup. Processes started afterwards inherit it.
+fn join_cgroup(group: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(group)?;
     std::fs::write(group.join("cgroup.procs"), "0")
 }
@@ -242,10 +247,11 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
     logging::init(logging::DEFAULT_FILTER)?;
     raise_file_limit();
     if let Some(group) = &run.control_group {
-        enter(group).with_context(|| {
+        join_cgroup(group).with_context(|| {
             format!(
-                "cannot enter the control group {}; where the machine has control groups of version 1 (no {CONTROLLERS}), leave \
-                 it out: a restart of this container gives I/O errors to who uses a volume then",
+                "cannot join cgroup {}; if this machine uses cgroup v1 ({CGROUP_V2_FILE} does not exist), \
+                 omit --control-group, but restarting this container will then cause I/O errors on attached \
+                 volumes",
                 group.display()
             )
         })?;
@@ -265,10 +271,10 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
         transports: run
             .transports
             .map(|lists| lists.into_iter().flat_map(|list| list.0).collect()),
-        looks: Looks {
+        scan_options: ScanOptions {
             loops: run.loop_disks,
         },
-        // The same file, even when an upgrade has put another one in its place.
+        // Always refers to the running binary, even after an upgrade has replaced the file.
         engine_program: PathBuf::from("/proc/self/exe"),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -277,28 +283,29 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
         .build()
         .context("cannot start the runtime")?;
     let done = runtime.block_on(async {
-        let (say, ending) = watch::channel(None);
+        let (shutdown_tx, shutdown) = watch::channel(None);
         let (terminate, interrupt) = (
             signals(SignalKind::terminate())?,
             signals(SignalKind::interrupt())?,
         );
-        let listening = tokio::spawn(listen(say, terminate, interrupt));
-        let done = agent::run(options, ending).await;
+        let listening = tokio::spawn(listen(shutdown_tx, terminate, interrupt));
+        let done = agent::run(options, shutdown).await;
         listening.abort();
         anyhow::Ok(done?)
     });
-    // A thread may hang in the kernel on a sick disk: nothing waits for it.
+    // A thread may hang in the kernel on a failing disk, so do not wait for threads.
     runtime.shutdown_background();
     done
 }
 
-/// Every replica has two files and every engine a few connections; the usual 1024 is soon used up.
+/// Raises the open file limit. Each replica uses two files and each engine a few connections, so the usual
+/// limit of 1024 is too low.
 fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!(%error, "the limit of open files could not be raised");
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
 }
 
@@ -306,17 +313,21 @@ fn signals(kind: SignalKind) -> anyhow::Result<Signal> {
     signal(kind).context("cannot listen for signals")
 }
 
-/// The first signal says how the agent ends; the second ends it at once.
-async fn listen(say: watch::Sender<Option<Ending>>, mut terminate: Signal, mut interrupt: Signal) {
+/// Handles signals. The first selects the shutdown mode, and the second exits immediately.
+async fn listen(
+    shutdown_tx: watch::Sender<Option<ShutdownMode>>,
+    mut terminate: Signal,
+    mut interrupt: Signal,
+) {
     loop {
-        let ending = tokio::select! {
-            _ = terminate.recv() => Ending::Leave,
-            _ = interrupt.recv() => Ending::Halt,
+        let shutdown = tokio::select! {
+            _ = terminate.recv() => ShutdownMode::Leave,
+            _ = interrupt.recv() => ShutdownMode::Halt,
         };
-        if say.borrow().is_some() {
-            tracing::warn!("ends at once; what runs is left running");
+        if shutdown_tx.borrow().is_some() {
+            tracing::warn!("received a second signal: exiting immediately and leaving engines running");
             std::process::exit(1);
         }
-        say.send_replace(Some(ending));
+        shutdown_tx.send_replace(Some(shutdown));
     }
 }

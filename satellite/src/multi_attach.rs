@@ -1,31 +1,34 @@
-//! Guests: nodes that have a volume beside the one that serves it.
+//! Multi-attach: limits and timeouts for secondary attachments, which share a volume with the primary that
+//! serves it.
 //!
 //! ```text
-//! guest's engine ---> satellite with a replica <--- serving engine ---> replicas
-//!  (forwards)          (relays)                      (hosts)
+//! secondary engine ---> satellite with a replica <--- primary engine ---> replicas
+//!    (forwards)                 (relays)                (executes)
 //! ```
 //!
-//! Nodes that only attach volumes need not reach each other, but they all reach those with replicas. So both engines connect to one
-//! of these, and it passes messages on between them: those of the replication protocol, with another meaning of a few
-//! fields ([`stor_replication::wire::Kind::Guest`]). What a guest is not answered it asks again, by another way if need
-//! be, and nothing is done twice for that: docs/replication.md, H5.
+//! Nodes that only attach volumes need not reach each other, but they all reach the nodes with replicas. Both
+//! engines therefore connect to such a node, which relays messages between them. The messages are those of
+//! the replication protocol, with a different meaning for a few fields
+//! ([`stor_replication::wire::Kind::Secondary`]). A secondary resends unanswered requests, through another relay
+//! if necessary, and a resent request is not executed twice (docs/replication.md, H5).
 
 use std::time::Duration;
 
-/// Requests of one guest that are on their way at once. The rest waits where it came from. Both sides count on it: the engine knows
-/// by this which answers have arrived.
-pub(crate) const MOST_REQUESTS: usize = 128;
-/// Bytes written and read by them. One request more than this is let through.
-pub(crate) const MOST_BYTES: usize = 8 << 20;
-/// Without a word for so long, the other end is asked for one.
-pub(crate) const QUIET: Duration = Duration::from_millis(500);
-/// Without an answer for so long, the way there is given up.
-pub(crate) const SILENCE: Duration = Duration::from_secs(3);
-/// What the slowest network that is good enough for volumes moves in a second: a sign of life may have to wait behind all that is on
-/// its way. With [`MOST_BYTES`] of that, a node that is gone is noticed after four seconds more.
-const SLOWEST: usize = 2 << 20;
+/// Maximum number of in-flight requests per secondary. Further requests wait on the secondary. Both sides
+/// rely on this limit: the primary uses it to infer which replies have arrived.
+pub(crate) const MAX_FORWARDED_REQUESTS: usize = 128;
+/// Maximum bytes that those requests read and write. The request that crosses the limit is still sent.
+pub(crate) const MAX_FORWARDED_BYTES: usize = 8 << 20;
+/// A keepalive is sent after the peer has been silent for this long.
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+/// A route is abandoned if no response arrives within this time.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Bytes per second of the slowest supported network. A keepalive may be queued behind all in-flight data, so
+/// with [`MAX_FORWARDED_BYTES`] in flight, detecting a failed node takes four seconds longer.
+const MIN_BANDWIDTH: usize = 2 << 20;
 
-/// [`SILENCE`] with so many bytes on their way.
-pub(crate) fn patience(bytes: usize) -> Duration {
-    SILENCE + Duration::from_millis(u64::try_from(bytes / (SLOWEST / 1000)).unwrap_or(u64::MAX))
+/// Returns [`RESPONSE_TIMEOUT`] plus the time to transfer `bytes` of in-flight data.
+pub(crate) fn keepalive_timeout(bytes: usize) -> Duration {
+    RESPONSE_TIMEOUT
+        + Duration::from_millis(u64::try_from(bytes / (MIN_BANDWIDTH / 1000)).unwrap_or(u64::MAX))
 }

@@ -1,7 +1,8 @@
-//! Deliberate defects of the rules of replication that this crate keeps, to show that its tests would notice.
+//! Mutations: deliberate violations of the replication rules that this crate implements, to prove that its
+//! tests detect them.
 
-stor_replication::own_defects! {
-    AnswersForgotten "H5: what was done and not answered is done again";
-    OldWordCounts "H5: a guest's word counts though a later one has come";
-    DeviceOutlives "H6: a guest's device is kept when its attachment has ended";
+stor_replication::own_mutations! {
+    AnswersForgotten "H5: a completed request whose reply was lost is executed again";
+    OldWordCounts "H5: a secondary's stale connection attempt is accepted after a newer one";
+    DeviceOutlives "H6: a secondary's device is kept after its attachment has ended";
 }

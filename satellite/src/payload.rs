@@ -1,11 +1,12 @@
-//! Bytes of a volume on their way through this process.
+//! Payload buffers for volume data that passes through this process.
 
 use std::ops::Range;
 
 use stor_device::Shared;
 use stor_replication::wire::crc32c;
 
-/// A part of a buffer, with its checksum taken once: the same bytes go to several replicas.
+/// A range of a shared buffer with its checksum. The checksum is computed once, because the same bytes go to
+/// several replicas.
 #[derive(Clone, Debug)]
 pub(crate) struct Data {
     pub(crate) buffer: Shared,
@@ -14,13 +15,13 @@ pub(crate) struct Data {
 }
 
 impl Data {
-    /// The part `range` of a buffer nobody changes any more.
+    /// Wraps `range` of a buffer that is no longer modified.
     pub(crate) fn new(buffer: Shared, range: Range<usize>) -> Self {
         let crc = crc32c(buffer.get(range.clone()).unwrap_or_default());
         Self { buffer, range, crc }
     }
 
-    /// A whole buffer.
+    /// Wraps an entire buffer.
     pub(crate) fn whole(buffer: Shared) -> Self {
         let end = buffer.len();
         Self::new(buffer, 0..end)

@@ -1,11 +1,11 @@
-//! Who this node is to others on data connections, and whom it takes them for.
+//! TLS credentials for data connections: this node's identity and the CAs that it trusts.
 //!
 //! ```text
-//! identity.pem --> Trust --> Peers --> Tls of each connection, made when it begins
+//! identity.pem --> Trust --> Peers --> Tls, created for each new connection
 //! ```
 //!
-//! The certificate is renewed and the authority replaced while connections stand: those that are there go on, the next
-//! ones use what is known then. Before a node has joined the cluster it speaks with nobody.
+//! Certificate renewal and CA rotation do not affect open connections. New connections use the credentials
+//! that are current at that time. A node that has not joined the cluster cannot open or accept connections.
 
 use std::fs::Metadata;
 use std::io;
@@ -20,7 +20,8 @@ use thiserror::Error;
 
 use crate::channel::tls::{Tls, TlsError};
 
-/// See the module. All clones are the same.
+/// Creates the TLS state for data connections from the node's current credentials. All clones share their
+/// state.
 #[derive(Clone, Debug, Default)]
 pub struct Peers(Arc<Inner>);
 
@@ -30,38 +31,39 @@ struct Inner {
     plain: AtomicBool,
 }
 
-/// No connection can be made.
+/// An error while setting up TLS for a connection.
 #[derive(Debug, Error)]
 pub(crate) enum PeersError {
-    /// Nothing to show.
-    #[error("this node has no certificate to show: it has to join the cluster (again)")]
-    Stranger,
-    /// TLS does not begin.
+    /// The node has no credentials.
+    #[error("this node has no certificate: it must join or rejoin the cluster")]
+    NoCertificate,
+    /// The TLS session could not be created.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
 
 impl Peers {
-    /// From now on shows and believes what `trust` does, also when that is given new credentials.
-    pub fn show(&self, trust: Trust) {
-        // It is given once; whoever comes second has the same.
+    /// Uses the certificate and trust bundle of `trust` for all new connections, including any later updates
+    /// to it.
+    pub fn set_trust(&self, trust: Trust) {
+        // Only the first call takes effect. Later callers pass the same value.
         drop(self.0.trust.set(trust));
     }
 
-    /// The cluster has chosen not to have data encrypted, or to have it. Counts from the next connection on. A change is said:
-    /// one controller's setting is enough for it.
+    /// Sets whether the cluster allows unencrypted data. Applies to new connections only. A change is logged,
+    /// because one controller's setting is enough to cause it.
     pub fn set_plain(&self, plain: bool) {
         if self.0.plain.swap(plain, Ordering::Relaxed) == plain {
             return;
         }
         if plain {
             tracing::warn!(
-                "the cluster has chosen not to encrypt data (--plain-data of its leading controller): connections made from now \
-                 on are readable to whoever reaches their network"
+                "data encryption is disabled (--plain-data on the leading controller): anyone with access \
+                 to the network can read new data connections"
             );
         } else {
             tracing::info!(
-                "data is encrypted on connections made from now on; those that stand stay as they are"
+                "data encryption is enabled for new connections; existing connections are unchanged"
             );
         }
     }
@@ -71,100 +73,101 @@ impl Peers {
     }
 
     fn trust(&self) -> Result<&Trust, PeersError> {
-        self.0.trust.get().ok_or(PeersError::Stranger)
+        self.0.trust.get().ok_or(PeersError::NoCertificate)
     }
 
-    /// For a connection that came in.
+    /// Creates the TLS state for an accepted connection.
     pub(crate) fn accept(&self) -> Result<Tls, PeersError> {
         Ok(Tls::server(self.trust()?, self.plain())?)
     }
 
-    /// For one to a node.
+    /// Creates the TLS state for a connection to `node`.
     pub(crate) fn dial(&self, node: &str) -> Result<Tls, PeersError> {
         Ok(Tls::client(self.trust()?, node, self.plain())?)
     }
 
-    /// The same for who may block.
+    /// Like [`Peers::dial`], but wraps a blocking stream.
     pub(crate) fn stream(&self, node: &str, stream: TcpStream) -> io::Result<DataStream> {
         let trust = self.trust().map_err(io::Error::other)?;
         DataStream::new(trust, node, self.plain(), stream)
     }
 }
 
-/// The file with a node's certificate, for a process that does not renew it itself: the agent does, and may be away.
+/// Watches the node's identity file, for a process that does not renew the certificate itself. The agent
+/// renews it, but may not be running.
 #[derive(Debug, Default)]
 pub(crate) struct IdentityFile {
     path: PathBuf,
-    /// What was there when it was read last.
-    seen: Option<Mark>,
+    /// The version of the file when it was last read.
+    last_version: Option<FileVersion>,
 }
 
-/// Tells one writing of a file from the next: each makes a new one.
+/// Identifies one version of a file. Each update replaces the file with a new inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Mark {
+enum FileVersion {
     Absent,
-    There { inode: u64, changed: (i64, i64) },
+    Present { inode: u64, changed: (i64, i64) },
 }
 
-impl Mark {
+impl FileVersion {
     fn of(file: &Metadata) -> Self {
-        Self::There {
+        Self::Present {
             inode: file.ino(),
             changed: (file.mtime(), file.mtime_nsec()),
         }
     }
 }
 
-/// It can't be used.
+/// An error while loading the identity file.
 #[derive(Debug, Error)]
 pub(crate) enum IdentityError {
-    /// It can't be looked at.
+    /// The file is missing or its metadata cannot be read.
     #[error("cannot read {}: {source}", path.display())]
-    Look {
-        /// The file.
+    Stat {
+        /// The identity file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// Not what it should be.
+    /// The credentials could not be read or parsed.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The same.
+    /// The credentials cannot be used for TLS.
     #[error(transparent)]
     Trust(#[from] TrustError),
 }
 
 impl IdentityFile {
-    /// Has `peers` show what is in the file now; `path`: which from now on. Whether that is new. The same trouble is told
-    /// once, until the file changes. Blocks on the disk.
-    pub(crate) fn follow(&mut self, path: Option<&Path>, peers: &Peers) -> Result<bool, IdentityError> {
+    /// Loads the file into `peers` if it has changed, and returns whether it did. `path`, if given, replaces
+    /// the watched path. A missing or corrupt file is reported once, until it changes. Blocks on disk I/O.
+    pub(crate) fn reload(&mut self, path: Option<&Path>, peers: &Peers) -> Result<bool, IdentityError> {
         if let Some(path) = path.filter(|path| *path != self.path) {
-            (self.path, self.seen) = (path.to_owned(), None);
+            (self.path, self.last_version) = (path.to_owned(), None);
         }
         if self.path.as_os_str().is_empty() {
             return Ok(false);
         }
-        let trouble = |source| IdentityError::Look {
+        let stat_error = |source| IdentityError::Stat {
             path: self.path.clone(),
             source,
         };
-        let found = std::fs::metadata(&self.path).map_err(trouble);
-        let mark = found.as_ref().map_or(Mark::Absent, Mark::of);
-        if self.seen == Some(mark) {
+        let found = std::fs::metadata(&self.path).map_err(stat_error);
+        let version = found.as_ref().map_or(FileVersion::Absent, FileVersion::of);
+        if self.last_version == Some(version) {
             return Ok(false);
         }
         let credentials = match found.map(|_| Credentials::load(&self.path)) {
-            // The disk may have said no only this once: what was not read is looked at again.
+            // A read error may be transient. The version is not recorded, so the next call retries.
             Ok(Err(error @ CredentialsError::File(_))) => return Err(error.into()),
             other => {
-                self.seen = Some(mark);
+                self.last_version = Some(version);
                 other??
             }
         };
-        let credentials = credentials.ok_or_else(|| trouble(io::ErrorKind::NotFound.into()))?;
+        let credentials = credentials.ok_or_else(|| stat_error(io::ErrorKind::NotFound.into()))?;
         match peers.0.trust.get() {
             Some(trust) => trust.replace(credentials)?,
-            None => peers.show(Trust::new(credentials)?),
+            None => peers.set_trust(Trust::new(credentials)?),
         }
         Ok(true)
     }
@@ -173,11 +176,11 @@ impl IdentityFile {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 impl Peers {
-    /// A node of the cluster that `authority` is of.
-    pub(crate) fn known_as(node: &str, authority: &stor_pki::Authority) -> Self {
-        let who = stor_pki::Identity::node(node);
+    /// Creates credentials for `node`, signed by `ca`.
+    pub(crate) fn for_node(node: &str, ca: &stor_pki::CertificateAuthority) -> Self {
+        let identity = stor_pki::Identity::node(node);
         let peers = Self::default();
-        peers.show(Trust::new(Credentials::issue(authority, &who, &[]).unwrap()).unwrap());
+        peers.set_trust(Trust::new(Credentials::issue(ca, &identity, &[]).unwrap()).unwrap());
         peers
     }
 }
@@ -185,20 +188,20 @@ impl Peers {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use stor_pki::{Authority, Identity};
+    use stor_pki::{CertificateAuthority, Identity};
 
     use super::*;
 
     #[test]
-    fn a_file_that_could_not_be_read_is_read_again_and_a_damaged_one_is_not() {
+    fn unreadable_identity_file_is_retried_but_corrupt_file_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("identity.pem");
         let (peers, mut file) = (Peers::default(), IdentityFile::default());
-        let mut follow = || file.follow(Some(&path), &peers);
-        // It can be looked at, but not read.
+        let mut reload = || file.reload(Some(&path), &peers);
+        // A directory has metadata but cannot be read as a file.
         std::fs::create_dir(&path).unwrap();
         for _ in 0..2 {
-            let unread = follow().unwrap_err();
+            let unread = reload().unwrap_err();
             assert!(
                 matches!(unread, IdentityError::Credentials(CredentialsError::File(_))),
                 "{unread}"
@@ -206,16 +209,16 @@ mod tests {
         }
         std::fs::remove_dir(&path).unwrap();
         std::fs::write(&path, "half").unwrap();
-        let damaged = follow().unwrap_err();
+        let corrupt = reload().unwrap_err();
         assert!(
-            matches!(damaged, IdentityError::Credentials(CredentialsError::Damaged(_))),
-            "{damaged}"
+            matches!(corrupt, IdentityError::Credentials(CredentialsError::Invalid(_))),
+            "{corrupt}"
         );
-        assert!(!follow().unwrap(), "told twice");
-        let authority = Authority::generate().unwrap();
-        let good = Credentials::issue(&authority, &Identity::node("k1"), &[]).unwrap();
+        assert!(!reload().unwrap(), "the error was reported twice");
+        let ca = CertificateAuthority::generate().unwrap();
+        let good = Credentials::issue(&ca, &Identity::node("k1"), &[]).unwrap();
         good.store(&path).unwrap();
-        assert!(follow().unwrap());
-        assert!(!follow().unwrap(), "read twice");
+        assert!(reload().unwrap());
+        assert!(!reload().unwrap(), "an unchanged file was reloaded");
     }
 }

@@ -11,30 +11,30 @@ use thiserror::Error;
 
 use crate::failpoint;
 
-/// Why a file could not be replaced. The old content is still there.
+/// A file could not be replaced. It still has its old content.
 #[derive(Debug, Error)]
 #[error("cannot write {}: {source}", path.display())]
 pub struct ReplaceError {
     /// The file.
     pub path: PathBuf,
-    /// What the system said.
+    /// The underlying I/O error.
     pub source: io::Error,
 }
 
-/// Why a record could not be read.
+/// An error from reading a state file.
 #[derive(Debug)]
-pub enum Unreadable {
-    /// The system refused.
+pub enum StateFileError {
+    /// The file could not be read.
     Read(io::Error),
-    /// Not what was written.
-    Damaged(serde_json::Error),
-    /// Of a later release, with the version it says.
+    /// The file cannot be parsed.
+    Corrupt(serde_json::Error),
+    /// The file was written by a newer release. Holds the file's version.
     Newer(u32),
 }
 
-/// Reads a record that begins with its version; none where there is no file. The version is looked at first: what
-/// else a later one holds says nothing to this release.
-pub fn read_record<T: DeserializeOwned>(path: &Path, newest: u32) -> Result<Option<T>, Unreadable> {
+/// Reads a versioned record, or returns `None` if the file does not exist. The version is checked first,
+/// because this release may not understand the other fields of a newer record.
+pub fn read_record<T: DeserializeOwned>(path: &Path, newest: u32) -> Result<Option<T>, StateFileError> {
     #[derive(Deserialize)]
     struct Version {
         version: u32,
@@ -42,18 +42,18 @@ pub fn read_record<T: DeserializeOwned>(path: &Path, newest: u32) -> Result<Opti
     let text = match fs::read(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(Unreadable::Read(source)),
+        Err(source) => return Err(StateFileError::Read(source)),
     };
-    let Version { version } = serde_json::from_slice(&text).map_err(Unreadable::Damaged)?;
+    let Version { version } = serde_json::from_slice(&text).map_err(StateFileError::Corrupt)?;
     if version > newest {
-        return Err(Unreadable::Newer(version));
+        return Err(StateFileError::Newer(version));
     }
     serde_json::from_slice(&text)
         .map(Some)
-        .map_err(Unreadable::Damaged)
+        .map_err(StateFileError::Corrupt)
 }
 
-/// Replaces the content of `path`. When it returns, the new content is on disk.
+/// Atomically replaces the content of `path`. The new content is durable when this returns.
 pub fn replace(path: &Path, content: &[u8]) -> Result<(), ReplaceError> {
     try_replace(path, content).map_err(|source| ReplaceError {
         path: path.to_owned(),

@@ -1,4 +1,4 @@
-//! Pools of kind `file`: what is refused and why, the marker, the files of replicas, the disks of a node.
+//! Tests of `file` pools: directory validation, the pool marker, replica files, and the node's disk list.
 
 #![allow(
     clippy::unwrap_used,
@@ -16,7 +16,7 @@ use stor_satellite::pool::disk::lsblk;
 use stor_satellite::pool::file::Pool;
 use stor_satellite::pool::file::replica_files::{ReplicaFiles, finish_deletions, has_volumes};
 use stor_satellite::pool::marker::{self, MARKER, Marker, MarkerError};
-use stor_satellite::pool::{Opener, PoolError, PoolSpec};
+use stor_satellite::pool::{OpenContext, PoolError, PoolSpec};
 use stor_test_support::lossy;
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -32,11 +32,11 @@ fn spec(path: &Path) -> PoolSpec {
     }
 }
 
-fn opener() -> Opener {
-    Opener {
+fn opener() -> OpenContext {
+    OpenContext {
         node: "s1".to_owned(),
         pools: vec!["sp01".to_owned()],
-        ..Opener::default()
+        ..OpenContext::default()
     }
 }
 
@@ -44,7 +44,8 @@ fn open(path: &Path) -> Result<Pool, PoolError> {
     Pool::open(&spec(path), &opener())
 }
 
-/// A file system of its own; `None` where mounting is not allowed, and then the test is about nothing.
+/// A separate file system for one test. `new` returns `None` if mounting is not allowed, and the test is then
+/// skipped.
 struct Mounted(PathBuf);
 
 impl Mounted {
@@ -73,14 +74,14 @@ impl Drop for Mounted {
 }
 
 #[test]
-fn a_good_directory_becomes_a_pool_and_stays_the_same_one() {
+fn valid_directory_becomes_a_pool_with_a_stable_identity() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let (id, cache) = {
         let pool = open(directory.path()).unwrap();
         let usage = pool.usage().unwrap();
         assert!(usage.capacity >= usage.free && usage.free > 0, "{usage:?}");
         assert!(pool.obstacle(usage).is_none());
-        (pool.id(), pool.cache("boot"))
+        (pool.id(), pool.write_cache_id("boot"))
     };
     let marker = marker::read(directory.path()).unwrap().unwrap();
     assert_eq!(
@@ -91,31 +92,31 @@ fn a_good_directory_becomes_a_pool_and_stays_the_same_one() {
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
         .collect();
-    assert_eq!(names, [MARKER], "probes must leave nothing behind");
-    let again = Pool::open(
+    assert_eq!(names, [MARKER], "the probes must leave no files behind");
+    let reopened = Pool::open(
         &spec(directory.path()),
-        &Opener {
-            known: Some(id),
+        &OpenContext {
+            known_id: Some(id),
             ..opener()
         },
     )
     .unwrap();
     assert_eq!(
-        again.cache("boot"),
+        reopened.write_cache_id("boot"),
         cache,
-        "the restart of a satellite keeps what the disk has"
+        "a satellite restart must not change the write cache ID"
     );
-    assert_ne!(again.cache("another boot"), cache);
+    assert_ne!(reopened.write_cache_id("another boot"), cache);
 }
 
 #[test]
-fn what_is_no_directory_is_refused() {
+fn path_that_is_not_a_directory_is_rejected() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let missing = directory.path().join("missing");
     assert!(matches!(open(&missing), Err(PoolError::Missing { .. })));
     assert!(
         !missing.exists(),
-        "a missing directory may be a disk that is not mounted: it is not made"
+        "a missing directory may be an unmounted disk, so it must not be created"
     );
     let file = directory.path().join("file");
     fs::write(&file, "x").unwrap();
@@ -131,7 +132,7 @@ fn what_is_no_directory_is_refused() {
 }
 
 #[test]
-fn the_pool_of_another_is_refused_and_said_whose_it_is() {
+fn directory_of_another_pool_is_rejected_with_its_owner() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     marker::write(directory.path(), &Marker::new("s2", "sp01")).unwrap();
     let error = open(directory.path()).unwrap_err();
@@ -140,7 +141,7 @@ fn the_pool_of_another_is_refused_and_said_whose_it_is() {
         "{error}"
     );
     marker::write(directory.path(), &Marker::new("s1", "other")).unwrap();
-    let both = Opener {
+    let both = OpenContext {
         pools: vec!["sp01".to_owned(), "other".to_owned()],
         ..opener()
     };
@@ -152,13 +153,13 @@ fn the_pool_of_another_is_refused_and_said_whose_it_is() {
 }
 
 #[test]
-fn an_empty_pool_that_was_deleted_can_become_another() {
+fn empty_directory_of_a_deleted_pool_can_be_reused() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     marker::write(directory.path(), &Marker::new("s1", "old")).unwrap();
     fs::create_dir(directory.path().join(Uuid::new_v4().to_string())).unwrap();
     assert!(
         matches!(open(directory.path()), Err(PoolError::Used { .. })),
-        "volumes of the old pool are left"
+        "the directory still contains volumes of the old pool"
     );
     fs::remove_dir(directory.path().join(directory_of_volume(directory.path()))).unwrap();
     open(directory.path()).unwrap();
@@ -180,11 +181,11 @@ fn two_satellites_cannot_use_one_directory_at_once() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let pool = open(directory.path()).unwrap();
     assert!(matches!(open(directory.path()), Err(PoolError::Locked { .. })));
-    let stranger = Opener {
+    let other_node = OpenContext {
         node: "s2".to_owned(),
         ..opener()
     };
-    let error = Pool::open(&spec(directory.path()), &stranger).unwrap_err();
+    let error = Pool::open(&spec(directory.path()), &other_node).unwrap_err();
     assert!(
         matches!(&error, PoolError::Used { node, .. } if node == "s1"),
         "{error}"
@@ -194,44 +195,47 @@ fn two_satellites_cannot_use_one_directory_at_once() {
 }
 
 #[test]
-fn an_empty_mount_point_is_not_taken_for_a_new_pool() {
+fn empty_mount_point_is_not_mistaken_for_a_new_pool() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
-    let known = Opener {
-        known: Some(Uuid::new_v4()),
+    let known = OpenContext {
+        known_id: Some(Uuid::new_v4()),
         ..opener()
     };
     assert!(matches!(
         Pool::open(&spec(directory.path()), &known),
-        Err(PoolError::MarkerGone { .. })
+        Err(PoolError::MarkerMissing { .. })
     ));
     assert!(!directory.path().join(MARKER).exists());
     open(directory.path()).unwrap();
     assert!(matches!(
         Pool::open(&spec(directory.path()), &known),
-        Err(PoolError::Exchanged { .. })
+        Err(PoolError::IdMismatch { .. })
     ));
 }
 
 #[test]
-fn a_marker_that_goes_while_the_pool_is_open_is_noticed() {
+fn replaced_or_deleted_marker_of_open_pool_is_detected() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let pool = open(directory.path()).unwrap();
     let usage = pool.usage().unwrap();
     marker::write(directory.path(), &Marker::new("s1", "sp01")).unwrap();
-    assert!(matches!(pool.obstacle(usage), Some(PoolError::Exchanged { .. })));
+    assert!(matches!(pool.obstacle(usage), Some(PoolError::IdMismatch { .. })));
     fs::remove_file(directory.path().join(MARKER)).unwrap();
-    assert!(matches!(pool.obstacle(usage), Some(PoolError::MarkerGone { .. })));
+    assert!(matches!(
+        pool.obstacle(usage),
+        Some(PoolError::MarkerMissing { .. })
+    ));
 }
 
 #[test]
-fn a_damaged_or_newer_marker_is_refused_and_kept() {
+fn corrupt_or_newer_marker_is_rejected_and_preserved() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let path = directory.path().join(MARKER);
     for content in ["", "{", "[]", r#"{"version":1}"#] {
         fs::write(&path, content).unwrap();
         let error = open(directory.path()).unwrap_err();
         assert!(
-            matches!(error, PoolError::Marker(MarkerError::Damaged { .. })),
+            matches!(error, PoolError::Marker(MarkerError::Corrupt { .. })),
             "{content:?}: {error}"
         );
         assert_eq!(fs::read_to_string(&path).unwrap(), content);
@@ -245,7 +249,7 @@ fn a_damaged_or_newer_marker_is_refused_and_kept() {
 }
 
 #[test]
-fn a_directory_inside_a_pool_is_refused() {
+fn directory_inside_a_pool_is_rejected() {
     let outer = TempDir::new_in(ON_DISK).unwrap();
     drop(open(outer.path()).unwrap());
     let inner = outer.path().join("a/b");
@@ -259,13 +263,13 @@ fn a_directory_inside_a_pool_is_refused() {
         assert!(error.to_string().contains("pool sp01 of node s1"), "{error}");
         assert!(!inner.join(MARKER).exists());
     }
-    // One that is used already goes on: its replicas are there.
+    // A nested pool that already exists still opens, because it holds replicas.
     marker::write(&inner, &Marker::new("s1", "sp01")).unwrap();
     open(&inner).unwrap();
 }
 
 #[test]
-fn a_full_file_system_is_refused_for_a_new_pool() {
+fn full_file_system_is_rejected_for_a_new_pool() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let Some(_mounted) = Mounted::new("tmpfs", directory.path(), "size=4m") else {
         return;
@@ -276,7 +280,7 @@ fn a_full_file_system_is_refused_for_a_new_pool() {
 }
 
 #[test]
-fn a_pool_that_became_full_is_opened_and_says_so() {
+fn full_existing_pool_opens_and_reports_it() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let Some(_mounted) = Mounted::new("tmpfs", directory.path(), "size=64m") else {
         return;
@@ -287,8 +291,8 @@ fn a_pool_that_became_full_is_opened_and_says_so() {
     rustix::fs::fallocate(&filled, rustix::fs::FallocateFlags::empty(), 0, 60 << 20).unwrap();
     let pool = Pool::open(
         &spec(directory.path()),
-        &Opener {
-            known: Some(id),
+        &OpenContext {
+            known_id: Some(id),
             ..opener()
         },
     )
@@ -298,7 +302,7 @@ fn a_pool_that_became_full_is_opened_and_says_so() {
 }
 
 #[test]
-fn a_read_only_file_system_is_refused_for_a_new_pool_and_told_of_an_old_one() {
+fn read_only_file_system_rejects_new_pool_and_flags_existing() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let Some(_mounted) = Mounted::new("tmpfs", directory.path(), "size=64m") else {
         return;
@@ -322,7 +326,7 @@ fn a_read_only_file_system_is_refused_for_a_new_pool_and_told_of_an_old_one() {
 }
 
 #[test]
-fn tmpfs_is_refused_for_a_new_pool_and_an_existing_one_opens() {
+fn tmpfs_is_rejected_only_for_a_new_pool() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let Some(_mounted) = Mounted::new("tmpfs", directory.path(), "size=64m") else {
         return;
@@ -338,21 +342,21 @@ fn tmpfs_is_refused_for_a_new_pool_and_an_existing_one_opens() {
 }
 
 #[test]
-fn a_file_system_without_hole_punching_is_refused_for_a_new_pool_and_an_existing_one_opens() {
-    if let Some(why) = lossy::missing() {
-        return stor_test_support::skipped("a file system without fallocate", why);
+fn missing_hole_punching_is_rejected_only_for_a_new_pool() {
+    if let Some(reason) = lossy::missing() {
+        return stor_test_support::skipped("a file system without fallocate", reason);
     }
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let disk = lossy::Disk::mount(directory.path()).unwrap();
     disk.disable_fallocate();
-    let error = open(disk.point()).unwrap_err();
+    let error = open(disk.mount_point()).unwrap_err();
     assert!(error.to_string().contains("cannot punch holes"), "{error}");
-    marker::write(disk.point(), &Marker::new("s1", "sp01")).unwrap();
-    open(disk.point()).unwrap();
+    marker::write(disk.mount_point(), &Marker::new("s1", "sp01")).unwrap();
+    open(disk.mount_point()).unwrap();
 }
 
 #[test]
-fn a_file_system_without_direct_io_is_refused() {
+fn file_system_without_direct_io_is_rejected() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let Some(_mounted) = Mounted::new("ramfs", directory.path(), "") else {
         return;
@@ -374,7 +378,7 @@ fn fill(files: &ReplicaFiles) {
 }
 
 #[test]
-fn the_files_of_a_replica_are_where_the_documentation_says() {
+fn replica_files_have_their_documented_paths() {
     let (files, volume) = files(Path::new("/pool"), 3);
     assert_eq!(
         files.data,
@@ -387,7 +391,7 @@ fn the_files_of_a_replica_are_where_the_documentation_says() {
 }
 
 #[test]
-fn a_replica_is_deleted_whole_and_alone() {
+fn deleting_a_replica_removes_all_and_only_its_files() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let (one, _) = files(directory.path(), 1);
     let (two, _) = files(directory.path(), 2);
@@ -403,11 +407,11 @@ fn a_replica_is_deleted_whole_and_alone() {
 }
 
 #[test]
-fn what_was_left_of_making_a_replica_goes_with_it() {
+fn deleting_a_replica_removes_leftovers_of_its_creation() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let (one, _) = files(directory.path(), 1);
     fill(&one);
-    // As a power cut leaves them that undid the second rename, or came before the first.
+    // Simulate a power failure that undid the second rename or happened before the first.
     for path in [&one.data, &one.meta] {
         fs::write(path.with_added_extension("unfinished"), "half").unwrap();
     }
@@ -416,37 +420,37 @@ fn what_was_left_of_making_a_replica_goes_with_it() {
 }
 
 #[test]
-fn a_deletion_cut_short_is_finished() {
+fn interrupted_deletion_is_completed() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let (one, _) = files(directory.path(), 1);
     let (two, _) = files(directory.path(), 2);
     fill(&one);
     fill(&two);
-    // As a crash after the rename leaves it.
+    // Simulate a crash after the rename.
     fs::rename(&one.meta, format!("{}.deleted", one.meta.display())).unwrap();
     assert_eq!(finish_deletions(directory.path()).unwrap(), 1);
     assert!(!one.data.exists());
     assert!(
         two.data.exists() && two.meta.exists(),
-        "a whole replica was taken away"
+        "an intact replica was deleted"
     );
     assert_eq!(finish_deletions(directory.path()).unwrap(), 0);
 }
 
 #[test]
-fn a_pool_is_given_back_only_when_it_is_empty() {
+fn pool_is_released_only_when_it_is_empty() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let (one, _) = files(directory.path(), 1);
     fill(&one);
-    assert!(!open(directory.path()).unwrap().retire().unwrap());
+    assert!(!open(directory.path()).unwrap().release().unwrap());
     assert!(directory.path().join(MARKER).exists());
     one.delete().unwrap();
-    assert!(open(directory.path()).unwrap().retire().unwrap());
+    assert!(open(directory.path()).unwrap().release().unwrap());
     assert!(!directory.path().join(MARKER).exists());
 }
 
 #[test]
-fn disks_in_use_say_what_for() {
+fn disks_in_use_are_listed_with_the_reason() {
     let listing = r#"{"blockdevices": [
         {"name":"sda","path":"/dev/sda","type":"disk","size":1000,"model":"M ","serial":"S","rota":true,"mountpoints":[null],
          "children":[{"name":"sda1","type":"part"},{"name":"sda2","type":"part"}]},
@@ -459,12 +463,12 @@ fn disks_in_use_say_what_for() {
         {"name":"sdh","type":"disk","size":0},
         {"name":"loop0","type":"loop","size":5},{"name":"zram0","type":"disk","size":5},{"name":"sr0","type":"rom","size":5}]}"#;
     let disks = lsblk::parse(listing.as_bytes()).unwrap();
-    let seen: Vec<_> = disks
+    let usage: Vec<_> = disks
         .iter()
         .map(|disk| (disk.path.as_str(), disk.in_use.as_deref()))
         .collect();
     assert_eq!(
-        seen,
+        usage,
         [
             ("/dev/sda", Some("has 2 partitions")),
             ("/dev/sdb", Some("is mounted on /data")),

@@ -1,4 +1,4 @@
-//! The program itself, `stor-satellite run`, as a storage node under a controller that the test plays.
+//! Tests of the `stor-satellite run` binary as a storage node, against a fake controller.
 
 #![allow(
     clippy::unwrap_used,
@@ -19,12 +19,12 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use crate::fake_controller::{self, Visit, credentials, leader, visit};
+use crate::fake_controller::{self, FakeSession, accept_session, credentials, leader};
 
 const NODE: &str = "s1";
 
-/// Heartbeats come often: a test sees the status soon whatever it waits for.
-const HEARTBEAT: u32 = 100;
+/// The heartbeat interval in milliseconds. It is short so that tests see each status change quickly.
+const HEARTBEAT_MS: u32 = 100;
 
 struct Satellite {
     child: Child,
@@ -32,7 +32,7 @@ struct Satellite {
 
 impl Drop for Satellite {
     fn drop(&mut self) {
-        // Already ended in the tests that end it.
+        // Errors are ignored, because some tests have already stopped the process.
         drop(self.child.kill());
         drop(self.child.wait());
     }
@@ -65,7 +65,7 @@ fn command(state: &Path, node: &str, controller: &str) -> Command {
     command
 }
 
-/// A node that has joined before.
+/// Writes credentials, as if the node had already joined the cluster.
 fn join(state: &Path, node: &str) {
     let identity = state.join("identity.pem");
     if !identity.exists() {
@@ -82,7 +82,7 @@ fn start(state: &Path, controller: &str) -> Satellite {
     }
 }
 
-fn refused(state: &Path, node: &str) -> Output {
+fn run_expecting_failure(state: &Path, node: &str) -> Output {
     join(state, node);
     let output = command(state, node, "https://127.0.0.1:1").output().unwrap();
     assert_eq!(output.status.code(), Some(1));
@@ -92,19 +92,19 @@ fn refused(state: &Path, node: &str) -> Output {
 struct World {
     directory: TempDir,
     controller: String,
-    coming: mpsc::Receiver<Visit>,
+    incoming: mpsc::Receiver<FakeSession>,
     volume: Uuid,
 }
 
 impl World {
     async fn new() -> Self {
-        let (controller, coming) = leader().await;
+        let (controller, incoming) = leader().await;
         let directory = TempDir::new_in("/var/tmp").unwrap();
         fs::create_dir(directory.path().join("pool")).unwrap();
         Self {
             directory,
             controller,
-            coming,
+            incoming,
             volume: Uuid::new_v4(),
         }
     }
@@ -117,10 +117,10 @@ impl World {
         start(&self.state(), &self.controller)
     }
 
-    async fn session(&mut self) -> (Visit, proto::Hello) {
-        let mut visit = visit(&mut self.coming).await;
-        let hello = visit.welcome(&[], HEARTBEAT).await;
-        (visit, hello)
+    async fn session(&mut self) -> (FakeSession, proto::Hello) {
+        let mut connection = accept_session(&mut self.incoming).await;
+        let hello = connection.welcome(&[], HEARTBEAT_MS).await;
+        (connection, hello)
     }
 
     fn pool(&self, name: &str) -> proto::Pool {
@@ -162,11 +162,11 @@ fn desired(revision: u64, pools: Vec<proto::Pool>, replicas: Vec<proto::Replica>
     })
 }
 
-async fn until(visit: &mut Visit, reached: impl Fn(&proto::Status) -> bool) -> proto::Status {
+async fn until(connection: &mut FakeSession, reached: impl Fn(&proto::Status) -> bool) -> proto::Status {
     let mut last = None;
-    let found = tokio::time::timeout(fake_controller::PATIENCE, async {
+    let found = tokio::time::timeout(fake_controller::TEST_TIMEOUT, async {
         loop {
-            let status = visit.hear_status().await;
+            let status = connection.receive_status().await;
             if reached(&status) {
                 return status;
             }
@@ -175,12 +175,12 @@ async fn until(visit: &mut Visit, reached: impl Fn(&proto::Status) -> bool) -> p
     });
     match found.await {
         Ok(status) => status,
-        Err(late) => panic!("{late}; last: {last:#?}"),
+        Err(elapsed) => panic!("{elapsed}; last: {last:#?}"),
     }
 }
 
-async fn replica_is(visit: &mut Visit, state: proto::ReplicaState) -> proto::ReplicaStatus {
-    let status = until(visit, |status| {
+async fn wait_for_replica(connection: &mut FakeSession, state: proto::ReplicaState) -> proto::ReplicaStatus {
+    let status = until(connection, |status| {
         status.replicas.iter().any(|replica| replica.state() == state)
     })
     .await;
@@ -188,10 +188,10 @@ async fn replica_is(visit: &mut Visit, state: proto::ReplicaState) -> proto::Rep
 }
 
 #[tokio::test]
-async fn a_replica_is_made_served_and_deleted() {
+async fn replica_is_created_served_and_deleted() {
     let mut world = World::new().await;
     let _satellite = world.start();
-    let (mut visit, hello) = world.session().await;
+    let (mut connection, hello) = world.session().await;
     assert_eq!((hello.node.as_str(), hello.protocol), (NODE, 1));
     TcpStream::connect(&hello.data_address).unwrap();
     assert!(
@@ -201,72 +201,74 @@ async fn a_replica_is_made_served_and_deleted() {
             .any(|probe| probe.name == "socket" && probe.available)
     );
     let mut replica = world.replica();
-    visit
-        .say(desired(1, vec![world.pool("pool")], vec![replica.clone()]))
+    connection
+        .send(desired(1, vec![world.pool("pool")], vec![replica.clone()]))
         .await;
-    let status = replica_is(&mut visit, proto::ReplicaState::Ready).await;
+    let status = wait_for_replica(&mut connection, proto::ReplicaState::Ready).await;
     assert_eq!(
         (status.volume_id.clone(), status.replica),
         (world.volume.to_string(), 0)
     );
     assert!(world.files().iter().all(|file| file.exists()));
-    let status = until(&mut visit, |status| {
+    let status = until(&mut connection, |status| {
         status.pools.iter().any(|pool| pool.capacity_bytes > 0)
     })
     .await;
     assert_eq!((status.desired_revision, status.pools[0].error.as_str()), (1, ""));
     assert!(status.pools[0].free_bytes > 0 && !status.pools[0].snapshots.is_empty());
     (replica.create, replica.delete) = (false, true);
-    visit
-        .say(desired(2, vec![world.pool("pool")], vec![replica]))
+    connection
+        .send(desired(2, vec![world.pool("pool")], vec![replica]))
         .await;
-    replica_is(&mut visit, proto::ReplicaState::Deleted).await;
+    wait_for_replica(&mut connection, proto::ReplicaState::Deleted).await;
     assert!(world.files().iter().all(|file| !file.exists()));
-    visit.say(desired(3, Vec::new(), Vec::new())).await;
-    until(&mut visit, |status| {
+    connection.send(desired(3, Vec::new(), Vec::new())).await;
+    until(&mut connection, |status| {
         status.desired_revision == 3 && status.pools.is_empty()
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_replica_that_was_there_once_is_not_made_again() {
+async fn lost_replica_is_not_recreated() {
     let mut world = World::new().await;
     let satellite = world.start();
-    let (mut visit, _) = world.session().await;
-    visit
-        .say(desired(1, vec![world.pool("pool")], vec![world.replica()]))
+    let (mut connection, _) = world.session().await;
+    connection
+        .send(desired(1, vec![world.pool("pool")], vec![world.replica()]))
         .await;
-    replica_is(&mut visit, proto::ReplicaState::Ready).await;
+    wait_for_replica(&mut connection, proto::ReplicaState::Ready).await;
     drop(satellite);
     fs::remove_dir_all(world.files()[0].parent().unwrap()).unwrap();
     let _satellite = world.start();
-    let (mut visit, _) = world.session().await;
-    // The controller has not heard that it was ready, and asks for it to be made still.
-    visit
-        .say(desired(1, vec![world.pool("pool")], vec![world.replica()]))
+    let (mut connection, _) = world.session().await;
+    // The controller has not learned that the replica was ready, so it still requests its creation.
+    connection
+        .send(desired(1, vec![world.pool("pool")], vec![world.replica()]))
         .await;
-    replica_is(&mut visit, proto::ReplicaState::Missing).await;
+    wait_for_replica(&mut connection, proto::ReplicaState::Missing).await;
     assert!(world.files().iter().all(|file| !file.exists()));
 }
 
 #[tokio::test]
-async fn nothing_is_made_in_a_mount_point_whose_disk_is_away() {
+async fn nothing_is_created_in_an_unmounted_pool_directory() {
     let mut world = World::new().await;
     let satellite = world.start();
-    let (mut visit, _) = world.session().await;
-    visit.say(desired(1, vec![world.pool("pool")], Vec::new())).await;
-    until(&mut visit, |status| !status.pools.is_empty()).await;
+    let (mut connection, _) = world.session().await;
+    connection
+        .send(desired(1, vec![world.pool("pool")], Vec::new()))
+        .await;
+    until(&mut connection, |status| !status.pools.is_empty()).await;
     drop(satellite);
     let pool = world.directory.path().join("pool");
     fs::rename(&pool, world.directory.path().join("unmounted")).unwrap();
     fs::create_dir(&pool).unwrap();
     let _satellite = world.start();
-    let (mut visit, _) = world.session().await;
-    visit
-        .say(desired(2, vec![world.pool("pool")], vec![world.replica()]))
+    let (mut connection, _) = world.session().await;
+    connection
+        .send(desired(2, vec![world.pool("pool")], vec![world.replica()]))
         .await;
-    let status = replica_is(&mut visit, proto::ReplicaState::Failed).await;
+    let status = wait_for_replica(&mut connection, proto::ReplicaState::Failed).await;
     assert!(
         status.error.contains("is its file system mounted?"),
         "{}",
@@ -276,20 +278,26 @@ async fn nothing_is_made_in_a_mount_point_whose_disk_is_away() {
 }
 
 #[tokio::test]
-async fn one_bad_pool_does_not_stop_the_other() {
+async fn failed_pool_does_not_affect_other_pools() {
     let mut world = World::new().await;
     let _satellite = world.start();
-    let (mut visit, _) = world.session().await;
-    let mut lost = world.replica();
-    (lost.volume_id, lost.pool) = (Uuid::from_u128(1).to_string(), "missing".to_owned());
-    let mut nowhere = world.replica();
-    (nowhere.volume_id, nowhere.pool) = (Uuid::from_u128(2).to_string(), "unheard-of".to_owned());
+    let (mut connection, _) = world.session().await;
+    let mut in_missing_pool = world.replica();
+    (in_missing_pool.volume_id, in_missing_pool.pool) =
+        (Uuid::from_u128(1).to_string(), "missing".to_owned());
+    let mut in_unknown_pool = world.replica();
+    (in_unknown_pool.volume_id, in_unknown_pool.pool) =
+        (Uuid::from_u128(2).to_string(), "unheard-of".to_owned());
     let pools = vec![world.pool("missing"), world.pool("pool")];
-    visit
-        .say(desired(1, pools, vec![lost, nowhere, world.replica()]))
+    connection
+        .send(desired(
+            1,
+            pools,
+            vec![in_missing_pool, in_unknown_pool, world.replica()],
+        ))
         .await;
-    let own = world.volume.to_string();
-    let status = until(&mut visit, |status| {
+    let healthy_volume = world.volume.to_string();
+    let status = until(&mut connection, |status| {
         let ready = status
             .replicas
             .iter()
@@ -305,7 +313,10 @@ async fn one_bad_pool_does_not_stop_the_other() {
             .unwrap();
         (replica.state(), replica.error.clone())
     };
-    assert_eq!(error(&own), (proto::ReplicaState::Ready, String::new()));
+    assert_eq!(
+        error(&healthy_volume),
+        (proto::ReplicaState::Ready, String::new())
+    );
     let (state, text) = error(&Uuid::from_u128(1).to_string());
     assert!(
         state == proto::ReplicaState::Failed && text.contains("does not exist"),
@@ -333,20 +344,22 @@ async fn one_bad_pool_does_not_stop_the_other() {
 async fn replicas_are_served_without_any_controller() {
     let mut world = World::new().await;
     let satellite = world.start();
-    let (mut visit, _) = world.session().await;
-    visit
-        .say(desired(1, vec![world.pool("pool")], vec![world.replica()]))
+    let (mut connection, _) = world.session().await;
+    connection
+        .send(desired(1, vec![world.pool("pool")], vec![world.replica()]))
         .await;
-    replica_is(&mut visit, proto::ReplicaState::Ready).await;
+    wait_for_replica(&mut connection, proto::ReplicaState::Ready).await;
     drop(satellite);
     let satellite = start(&world.state(), "https://127.0.0.1:1");
     let data = world.files()[0].clone();
-    let served = tokio::time::timeout(fake_controller::PATIENCE, async {
+    let served = tokio::time::timeout(fake_controller::TEST_TIMEOUT, async {
         while !has_open(satellite.child.id(), &data) {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     });
-    served.await.expect("the replica is not opened");
+    served
+        .await
+        .expect("timed out waiting for the satellite to open the replica");
 }
 
 fn has_open(pid: u32, file: &Path) -> bool {
@@ -358,7 +371,7 @@ fn has_open(pid: u32, file: &Path) -> bool {
 }
 
 #[tokio::test]
-async fn signals_end_it_in_order() {
+async fn sigterm_and_sigint_shut_down_cleanly() {
     use rustix::process::Signal;
     let mut world = World::new().await;
     for signal in [Signal::TERM, Signal::INT] {
@@ -369,27 +382,27 @@ async fn signals_end_it_in_order() {
 }
 
 #[tokio::test]
-async fn what_cannot_run_says_why() {
+async fn startup_failures_are_reported_with_their_cause() {
     let mut world = World::new().await;
     let satellite = world.start();
     world.session().await;
-    let said = |output: Output| String::from_utf8(output.stderr).unwrap();
-    let text = said(refused(&world.state(), NODE));
+    let stderr_of = |output: Output| String::from_utf8(output.stderr).unwrap();
+    let text = stderr_of(run_expecting_failure(&world.state(), NODE));
     let pid = satellite.child.id();
     assert!(
         text.contains(&format!("is in use by another stor-satellite (pid {pid})")),
         "{text}"
     );
     drop(satellite);
-    let text = said(refused(&world.state(), "s9"));
+    let text = stderr_of(run_expecting_failure(&world.state(), "s9"));
     assert!(
-        text.contains("belongs to node s1, this satellite was started as s9"),
+        text.contains("belongs to node s1, but this satellite was started as node s9"),
         "{text}"
     );
     fs::write(world.state().join("satellite.json"), r#"{"version":7}"#).unwrap();
-    let text = said(refused(&world.state(), NODE));
+    let text = stderr_of(run_expecting_failure(&world.state(), NODE));
     assert!(
-        text.contains("has version 7, this stor-satellite reads up to 1"),
+        text.contains("has format version 7, but this stor-satellite supports only up to 1"),
         "{text}"
     );
     assert_eq!(text.lines().count(), 1, "{text}");

@@ -1,4 +1,4 @@
-//! The session with the controllers, against controllers that do what the test says.
+//! Tests of the satellite's controller session, against fake controllers that each test scripts.
 
 #![allow(
     clippy::unwrap_used,
@@ -16,18 +16,18 @@ use stor_proto::satellite::from_controller::Kind as FromController;
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_replication::volume_row::Change;
 use stor_satellite::agent::controller_selection::Dialer;
-use stor_satellite::agent::session::{Ends, Session, run_apart};
-use stor_satellite::catalogue_requests::{self, Asker, Question, Reply};
+use stor_satellite::agent::session::{Session, SessionChannels, spawn};
+use stor_satellite::catalogue_requests::{self, CatalogueClient, CatalogueRequest, Reply};
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
-use crate::fake_controller::{self, Manner, controller, leader, trust, visit};
+use crate::fake_controller::{self, Behavior, accept_session, controller, leader, trust};
 
-/// The satellite's side.
+/// The satellite's end of the session channels.
 struct Satellite {
-    asker: Asker,
+    client: CatalogueClient,
     status: watch::Sender<Option<Arc<proto::Status>>>,
     desired: mpsc::Receiver<proto::Desired>,
     directory: TempDir,
@@ -36,9 +36,9 @@ struct Satellite {
 impl Satellite {
     fn dial(controllers: &[&str]) -> Self {
         let directory = TempDir::new().unwrap();
-        let (asker, asks) = catalogue_requests::channel();
-        let (status, seen) = watch::channel(None);
-        let (tell, desired) = mpsc::channel(4);
+        let (client, requests) = catalogue_requests::channel();
+        let (status, status_receiver) = watch::channel(None);
+        let (desired_sender, desired) = mpsc::channel(4);
         let given = controllers.iter().map(|&address| address.to_owned()).collect();
         let dialer = Dialer::new(given, directory.path().join("controllers.json"));
         let hello = proto::Hello {
@@ -50,25 +50,25 @@ impl Satellite {
             hello,
             dialer,
             &trust(&Identity::node("s1")),
-            Ends {
-                status: seen,
-                asks,
-                desired: tell,
-                orders: mpsc::channel(1).0,
-                believe: watch::channel(None).0,
-                kept: watch::channel("stored".to_owned()).1,
+            SessionChannels {
+                status: status_receiver,
+                requests,
+                desired: desired_sender,
+                commands: mpsc::channel(1).0,
+                trust_updates: watch::channel(None).0,
+                trust_digest: watch::channel("stored".to_owned()).1,
             },
         );
         tokio::spawn(session.run());
         Self {
-            asker,
+            client,
             status,
             desired,
             directory,
         }
     }
 
-    fn see(&self, revision: u64) {
+    fn publish_status(&self, revision: u64) {
         let status = proto::Status {
             desired_revision: revision,
             ..Default::default()
@@ -100,56 +100,58 @@ fn restart() -> Change {
     }
 }
 
-fn answer(id: u64, epoch: u64) -> FromController {
-    FromController::Answer(proto::Answer {
+fn response(id: u64, epoch: u64) -> FromController {
+    FromController::Reply(proto::Reply {
         id,
-        kind: Some(proto::answer::Kind::Volume(row(epoch))),
+        kind: Some(proto::reply::Kind::Volume(row(epoch))),
     })
 }
 
-fn refuse(id: u64, code: &str, volume: Option<proto::Volume>) -> FromController {
-    let refused = proto::Refused {
+fn rejection(id: u64, code: &str, volume: Option<proto::Volume>) -> FromController {
+    let details = proto::Rejection {
         code: code.to_owned(),
         message: "no".to_owned(),
         volume,
     };
-    FromController::Answer(proto::Answer {
+    FromController::Reply(proto::Reply {
         id,
-        kind: Some(proto::answer::Kind::Refused(refused)),
+        kind: Some(proto::reply::Kind::Rejected(details)),
     })
 }
 
-const QUIET: u32 = 60_000;
+const SLOW_HEARTBEAT_MS: u32 = 60_000;
 
 #[tokio::test]
-async fn the_leader_is_found_through_those_that_do_not_lead() {
-    let (leads, mut coming) = leader().await;
-    let knows = controller(Manner::NameLeader(leads.clone())).await;
-    let lost = controller(Manner::KnowNoLeader).await;
-    // Nothing listens on the first.
+async fn leader_is_found_through_followers() {
+    let (leader_address, mut incoming) = leader().await;
+    let follower = controller(Behavior::Redirect(leader_address.clone())).await;
+    let leaderless = controller(Behavior::NoLeader).await;
+    // No process listens on the first address.
     let dead = "https://127.0.0.1:1";
-    let satellite = Satellite::dial(&[dead, &lost, &knows]);
-    let mut visit = visit(&mut coming).await;
-    let hello = visit.welcome(&[&leads, &knows], QUIET).await;
+    let satellite = Satellite::dial(&[dead, &leaderless, &follower]);
+    let mut connection = accept_session(&mut incoming).await;
+    let hello = connection
+        .welcome(&[&leader_address, &follower], SLOW_HEARTBEAT_MS)
+        .await;
     assert_eq!((hello.protocol, hello.node.as_str()), (1, "s1"));
-    // Known to have been kept once the satellite has said something after Welcome.
-    satellite.see(1);
-    visit.hear_status().await;
-    let kept = std::fs::read_to_string(satellite.directory.path().join("controllers.json")).unwrap();
+    // The first status after `Welcome` proves that the addresses have been stored.
+    satellite.publish_status(1);
+    connection.receive_status().await;
+    let stored = std::fs::read_to_string(satellite.directory.path().join("controllers.json")).unwrap();
     assert_eq!(
-        serde_json::from_str::<Vec<String>>(&kept).unwrap(),
-        [leads, knows]
+        serde_json::from_str::<Vec<String>>(&stored).unwrap(),
+        [leader_address, follower]
     );
 }
 
 #[tokio::test]
-async fn controllers_of_the_last_session_are_dialled_too() {
-    let (leads, mut coming) = leader().await;
+async fn stored_controller_addresses_are_also_dialled() {
+    let (leader_address, mut incoming) = leader().await;
     let directory = TempDir::new().unwrap();
     let file = directory.path().join("controllers.json");
-    std::fs::write(&file, serde_json::to_string(&[&leads]).unwrap()).unwrap();
+    std::fs::write(&file, serde_json::to_string(&[&leader_address]).unwrap()).unwrap();
     let dialer = Dialer::new(vec!["https://127.0.0.1:1".to_owned()], file);
-    let (_asker, asks) = catalogue_requests::channel();
+    let (_client, requests) = catalogue_requests::channel();
     let (_status, status) = watch::channel(None);
     let (desired, _desired) = mpsc::channel(1);
     let hello = proto::Hello::default();
@@ -158,36 +160,37 @@ async fn controllers_of_the_last_session_are_dialled_too() {
             hello,
             dialer,
             &trust(&Identity::node("s1")),
-            Ends {
+            SessionChannels {
                 status,
-                asks,
+                requests,
                 desired,
-                orders: mpsc::channel(1).0,
-                believe: watch::channel(None).0,
-                kept: watch::channel("stored".to_owned()).1,
+                commands: mpsc::channel(1).0,
+                trust_updates: watch::channel(None).0,
+                trust_digest: watch::channel("stored".to_owned()).1,
             },
         )
         .run(),
     );
-    visit(&mut coming).await.hear_hello().await;
+    accept_session(&mut incoming).await.receive_hello().await;
 }
 
-/// What a controller is behind that can hang: connections are taken, and nothing comes through any more.
-async fn hangs_later(controller: &str) -> (String, watch::Sender<bool>, Arc<AtomicUsize>) {
+/// Starts a TCP proxy for a controller that can be made to hang: it then accepts connections but forwards no
+/// data. Returns its address, the switch that makes it hang, and its connection count.
+async fn hanging_proxy(controller: &str) -> (String, watch::Sender<bool>, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("https://{}", listener.local_addr().unwrap());
-    let to = controller.trim_start_matches("https://").to_owned();
+    let upstream = controller.trim_start_matches("https://").to_owned();
     let (hang, hangs) = watch::channel(false);
     let dialled = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&dialled);
     tokio::spawn(async move {
         loop {
-            let (mut near, _) = listener.accept().await.unwrap();
+            let (mut client, _) = listener.accept().await.unwrap();
             count.fetch_add(1, Ordering::SeqCst);
-            let (to, mut hangs) = (to.clone(), hangs.clone());
+            let (upstream, mut hangs) = (upstream.clone(), hangs.clone());
             tokio::spawn(async move {
-                let mut far = TcpStream::connect(&to).await.unwrap();
-                let copied = tokio::io::copy_bidirectional(&mut near, &mut far);
+                let mut server = TcpStream::connect(&upstream).await.unwrap();
+                let copied = tokio::io::copy_bidirectional(&mut client, &mut server);
                 let hung = tokio::select! {
                     _ = copied => false,
                     hangs = hangs.wait_for(|hangs| *hangs) => hangs.is_ok(),
@@ -203,116 +206,120 @@ async fn hangs_later(controller: &str) -> (String, watch::Sender<bool>, Arc<Atom
 }
 
 #[tokio::test]
-async fn a_controller_that_hangs_is_left_for_another_though_it_is_named() {
-    let (leads, mut coming) = leader().await;
-    let (hung, hang, dialled) = hangs_later(&leads).await;
-    let names_it = controller(Manner::NameLeader(hung.clone())).await;
-    let (next, mut coming_next) = leader().await;
-    let satellite = Satellite::dial(&[&hung, &names_it, &next]);
-    let mut first = visit(&mut coming).await;
-    first.welcome(&[], QUIET).await;
+async fn hung_controller_is_skipped_even_if_named_as_leader() {
+    let (leader_address, mut incoming) = leader().await;
+    let (hung, hang, dialled) = hanging_proxy(&leader_address).await;
+    let follower = controller(Behavior::Redirect(hung.clone())).await;
+    let (next, mut next_incoming) = leader().await;
+    let satellite = Satellite::dial(&[&hung, &follower, &next]);
+    let mut first = accept_session(&mut incoming).await;
+    first.welcome(&[], SLOW_HEARTBEAT_MS).await;
     assert_eq!(dialled.load(Ordering::SeqCst), 1);
     hang.send(true).unwrap();
-    let mut second = visit(&mut coming_next).await;
-    second.welcome(&[], QUIET).await;
-    assert_eq!(dialled.load(Ordering::SeqCst), 1, "it was dialled again");
-    satellite.see(1);
-    while second.hear_status().await.desired_revision != 1 {}
+    let mut second = accept_session(&mut next_incoming).await;
+    second.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    assert_eq!(
+        dialled.load(Ordering::SeqCst),
+        1,
+        "the hung controller was dialled again"
+    );
+    satellite.publish_status(1);
+    while second.receive_status().await.desired_revision != 1 {}
 }
 
-/// Whatever else the agent waits for, and with whatever it keeps its threads.
+/// The session must not depend on the agent's runtime, whose threads may be blocked.
 #[test]
-fn a_session_of_its_own_thread_goes_on_while_the_agent_hangs() {
+fn session_thread_keeps_running_while_the_agent_hangs() {
     let controllers = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .unwrap();
-    let (leads, mut coming) = controllers.block_on(leader());
+    let (leader_address, mut incoming) = controllers.block_on(leader());
     let agent = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     agent.block_on(async {
         let directory = TempDir::new().unwrap();
-        let (_asker, asks) = catalogue_requests::channel();
+        let (_client, requests) = catalogue_requests::channel();
         let (_status, status) = watch::channel(Some(Arc::new(proto::Status::default())));
         let (desired, _desired) = mpsc::channel(1);
-        let ends = Ends {
+        let ends = SessionChannels {
             status,
-            asks,
+            requests,
             desired,
-            orders: mpsc::channel(1).0,
-            believe: watch::channel(None).0,
-            kept: watch::channel("stored".to_owned()).1,
+            commands: mpsc::channel(1).0,
+            trust_updates: watch::channel(None).0,
+            trust_digest: watch::channel("stored".to_owned()).1,
         };
-        let dialer = Dialer::new(vec![leads], directory.path().join("controllers.json"));
+        let dialer = Dialer::new(vec![leader_address], directory.path().join("controllers.json"));
         let session = Session::new(
             proto::Hello::default(),
             dialer,
             &trust(&Identity::node("s1")),
             ends,
         );
-        let _apart = run_apart(session).unwrap();
-        // From here on, the only thread of the agent's runtime does not come back.
-        let (tell, told) = std::sync::mpsc::sync_channel(1);
+        let _session_thread = spawn(session).unwrap();
+        // From here on, the only thread of the agent's runtime is blocked.
+        let (done_sender, done) = std::sync::mpsc::sync_channel(1);
         controllers.spawn(async move {
-            let mut visit = visit(&mut coming).await;
-            visit.welcome(&[], 50).await;
+            let mut connection = accept_session(&mut incoming).await;
+            connection.welcome(&[], 50).await;
             for _ in 0..5 {
-                visit.hear_status().await;
+                connection.receive_status().await;
             }
-            tell.send(()).unwrap();
+            done_sender.send(()).unwrap();
         });
-        told.recv_timeout(fake_controller::PATIENCE).unwrap();
+        done.recv_timeout(fake_controller::TEST_TIMEOUT).unwrap();
     });
 }
 
 #[tokio::test]
-async fn a_status_is_told_on_every_change_and_at_every_heartbeat() {
-    let (leads, mut coming) = leader().await;
-    let satellite = Satellite::dial(&[&leads]);
-    let mut visit = visit(&mut coming).await;
-    visit.welcome(&[], QUIET).await;
+async fn status_is_sent_on_every_change_and_heartbeat() {
+    let (leader_address, mut incoming) = leader().await;
+    let satellite = Satellite::dial(&[&leader_address]);
+    let mut connection = accept_session(&mut incoming).await;
+    connection.welcome(&[], SLOW_HEARTBEAT_MS).await;
     for revision in 1..4 {
-        satellite.see(revision);
-        // The one before may come once more: with the first heartbeat, which is at the beginning.
-        while visit.hear_status().await.desired_revision != revision {}
+        satellite.publish_status(revision);
+        // The previous status may arrive once more, because the first heartbeat fires immediately.
+        while connection.receive_status().await.desired_revision != revision {}
     }
-    let mut visit = {
-        drop(visit);
-        let mut visit = fake_controller::visit(&mut coming).await;
-        visit.welcome(&[], 50).await;
-        visit
+    let mut connection = {
+        drop(connection);
+        let mut connection = fake_controller::accept_session(&mut incoming).await;
+        connection.welcome(&[], 50).await;
+        connection
     };
     for _ in 0..3 {
         assert_eq!(
-            visit.hear_status().await.desired_revision,
+            connection.receive_status().await.desired_revision,
             3,
-            "nothing changed, and it is told all the same"
+            "an unchanged status must still be sent with each heartbeat"
         );
     }
 }
 
-/// A certificate that is not on the disk would be gone after a crash.
+/// A certificate that is not yet on disk would be lost in a crash.
 #[tokio::test]
-async fn what_the_node_believes_is_reported_as_it_is_on_its_disk() {
-    let (leads, mut coming) = leader().await;
-    let satellite = Satellite::dial(&[&leads]);
-    let mut visit = visit(&mut coming).await;
-    visit.welcome(&[], QUIET).await;
-    satellite.see(1);
-    assert_eq!(visit.hear_status().await.believed, "stored");
+async fn status_reports_the_trust_bundle_stored_on_disk() {
+    let (leader_address, mut incoming) = leader().await;
+    let satellite = Satellite::dial(&[&leader_address]);
+    let mut connection = accept_session(&mut incoming).await;
+    connection.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    satellite.publish_status(1);
+    assert_eq!(connection.receive_status().await.trust_digest, "stored");
 }
 
 #[tokio::test]
-async fn the_desired_state_arrives() {
-    let (leads, mut coming) = leader().await;
-    let mut satellite = Satellite::dial(&[&leads]);
-    let mut visit = visit(&mut coming).await;
-    visit.welcome(&[], QUIET).await;
-    visit
-        .say(FromController::Desired(proto::Desired {
+async fn desired_state_is_delivered() {
+    let (leader_address, mut incoming) = leader().await;
+    let mut satellite = Satellite::dial(&[&leader_address]);
+    let mut connection = accept_session(&mut incoming).await;
+    connection.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    connection
+        .send(FromController::Desired(proto::Desired {
             revision: 7,
             ..Default::default()
         }))
@@ -321,16 +328,20 @@ async fn the_desired_state_arrives() {
 }
 
 #[tokio::test]
-async fn a_question_is_asked_on_every_session_until_it_is_answered() {
-    let (leads, mut coming) = leader().await;
-    let satellite = Satellite::dial(&[&leads]);
-    let asker = satellite.asker.clone();
-    let asked = tokio::spawn(async move { asker.ask(volume(), Question::Change(restart())).await });
+async fn request_is_resent_on_every_session_until_answered() {
+    let (leader_address, mut incoming) = leader().await;
+    let satellite = Satellite::dial(&[&leader_address]);
+    let client = satellite.client.clone();
+    let pending = tokio::spawn(async move {
+        client
+            .request(volume(), CatalogueRequest::Change(restart()))
+            .await
+    });
     let mut ids = Vec::new();
     for _ in 0..3 {
-        let mut visit = visit(&mut coming).await;
-        visit.welcome(&[], QUIET).await;
-        let request = visit.hear_request().await;
+        let mut connection = accept_session(&mut incoming).await;
+        connection.welcome(&[], SLOW_HEARTBEAT_MS).await;
+        let request = connection.receive_request().await;
         let change = proto::ChangeView {
             volume_id: volume().to_string(),
             change: Some(proto::change_view::Change::Restart(proto::Restart {
@@ -342,87 +353,100 @@ async fn a_question_is_asked_on_every_session_until_it_is_answered() {
     }
     assert!(
         ids.iter().all(|id| *id == ids[0]),
-        "one question, one number: {ids:?}"
+        "a resent request must keep its ID: {ids:?}"
     );
-    let mut visit = visit(&mut coming).await;
-    visit.welcome(&[], QUIET).await;
-    let id = visit.hear_request().await.id;
-    // An answer to nothing, and one that cannot be read, are no answers.
-    visit.say(answer(id + 100, 9)).await;
+    let mut connection = accept_session(&mut incoming).await;
+    connection.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    let id = connection.receive_request().await.id;
+    // A response with an unknown ID and a malformed response are both ignored.
+    connection.send(response(id + 100, 9)).await;
     let mut unreadable = row(9);
     unreadable.lineage = "x".to_owned();
-    let kind = Some(proto::answer::Kind::Volume(unreadable));
-    visit
-        .say(FromController::Answer(proto::Answer { id, kind }))
+    let kind = Some(proto::reply::Kind::Volume(unreadable));
+    connection
+        .send(FromController::Reply(proto::Reply { id, kind }))
         .await;
-    visit.say(answer(id, 5)).await;
-    match asked.await.unwrap().unwrap() {
+    connection.send(response(id, 5)).await;
+    match pending.await.unwrap().unwrap() {
         Reply::Row(volume) => assert_eq!(volume.row.view.epoch, Epoch(5)),
-        other @ Reply::Refused { .. } => panic!("{other:?}"),
+        other @ Reply::Rejected { .. } => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_leader_that_leads_no_more_gives_no_answer() {
-    let (leads, mut coming) = leader().await;
-    let satellite = Satellite::dial(&[&leads]);
-    let asker = satellite.asker.clone();
-    let asked = tokio::spawn(async move { asker.ask(volume(), Question::Change(restart())).await });
-    let mut first = visit(&mut coming).await;
-    first.welcome(&[], QUIET).await;
-    let id = first.hear_request().await.id;
-    first.say(refuse(id, "not-leader", None)).await;
-    let mut second = visit(&mut coming).await;
-    second.welcome(&[], QUIET).await;
-    assert_eq!(second.hear_request().await.id, id);
-    second.say(refuse(id, "not-found", None)).await;
-    let refused = Reply::Refused {
+async fn not_leader_rejection_is_retried_on_the_next_session() {
+    let (leader_address, mut incoming) = leader().await;
+    let satellite = Satellite::dial(&[&leader_address]);
+    let client = satellite.client.clone();
+    let pending = tokio::spawn(async move {
+        client
+            .request(volume(), CatalogueRequest::Change(restart()))
+            .await
+    });
+    let mut first = accept_session(&mut incoming).await;
+    first.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    let id = first.receive_request().await.id;
+    first.send(rejection(id, "not-leader", None)).await;
+    let mut second = accept_session(&mut incoming).await;
+    second.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    assert_eq!(second.receive_request().await.id, id);
+    second.send(rejection(id, "not-found", None)).await;
+    let rejected = Reply::Rejected {
         code: "not-found".to_owned(),
         message: "no".to_owned(),
         volume: None,
     };
-    assert_eq!(asked.await.unwrap(), Ok(refused));
+    assert_eq!(pending.await.unwrap(), Ok(rejected));
 }
 
 #[tokio::test]
-async fn a_question_nobody_waits_for_is_forgotten() {
-    let (leads, mut coming) = leader().await;
-    let satellite = Satellite::dial(&[&leads]);
-    let asker = satellite.asker.clone();
-    let asked = tokio::spawn(async move { asker.ask(volume(), Question::Change(restart())).await });
-    let mut first = visit(&mut coming).await;
-    first.welcome(&[], QUIET).await;
-    let forgotten = first.hear_request().await.id;
-    asked.abort();
-    assert!(asked.await.unwrap_err().is_cancelled());
+async fn cancelled_request_is_not_resent() {
+    let (leader_address, mut incoming) = leader().await;
+    let satellite = Satellite::dial(&[&leader_address]);
+    let client = satellite.client.clone();
+    let pending = tokio::spawn(async move {
+        client
+            .request(volume(), CatalogueRequest::Change(restart()))
+            .await
+    });
+    let mut first = accept_session(&mut incoming).await;
+    first.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    let cancelled_id = first.receive_request().await.id;
+    pending.abort();
+    assert!(pending.await.unwrap_err().is_cancelled());
     drop(first);
-    let mut second = visit(&mut coming).await;
-    second.welcome(&[], QUIET).await;
-    let asker = satellite.asker.clone();
-    tokio::spawn(async move { asker.ask(volume(), Question::Change(restart())).await });
-    assert_ne!(second.hear_request().await.id, forgotten);
+    let mut second = accept_session(&mut incoming).await;
+    second.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    let client = satellite.client.clone();
+    tokio::spawn(async move {
+        client
+            .request(volume(), CatalogueRequest::Change(restart()))
+            .await
+    });
+    assert_ne!(second.receive_request().await.id, cancelled_id);
 }
 
-/// A removal that was taken back while no controller answered would cost the last copy.
+/// Sending a replica removal that was cancelled while no controller was reachable could destroy the last
+/// replica.
 #[tokio::test]
-async fn a_question_taken_back_before_there_was_a_session_is_never_asked() {
-    let (leads, mut coming) = leader().await;
-    let satellite = Satellite::dial(&[&leads]);
+async fn request_cancelled_before_any_session_is_never_sent() {
+    let (leader_address, mut incoming) = leader().await;
+    let satellite = Satellite::dial(&[&leader_address]);
     tokio::select! {
         biased;
-        reply = satellite.asker.ask(volume(), Question::Change(restart())) => panic!("{reply:?}"),
-        // It waits for its answer, and so it is in the queue.
+        reply = satellite.client.request(volume(), CatalogueRequest::Change(restart())) => panic!("{reply:?}"),
+        // The request has been polled once, so it is in the queue.
         () = std::future::ready(()) => {}
     }
-    let asker = satellite.asker.clone();
-    let used = Question::Contents {
+    let client = satellite.client.clone();
+    let used = CatalogueRequest::Contents {
         epoch: Epoch(4),
         used: true,
     };
-    tokio::spawn(async move { asker.ask(volume(), used).await });
-    let mut visit = visit(&mut coming).await;
-    visit.welcome(&[], QUIET).await;
-    let first = visit.hear_request().await.kind;
+    tokio::spawn(async move { client.request(volume(), used).await });
+    let mut connection = accept_session(&mut incoming).await;
+    connection.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    let first = connection.receive_request().await.kind;
     assert!(
         matches!(first, Some(proto::request::Kind::Contents(_))),
         "{first:?}"
@@ -430,17 +454,21 @@ async fn a_question_taken_back_before_there_was_a_session_is_never_asked() {
 }
 
 #[tokio::test]
-async fn a_refusal_comes_with_the_row_as_it_is() {
-    let (leads, mut coming) = leader().await;
-    let satellite = Satellite::dial(&[&leads]);
-    let asker = satellite.asker.clone();
-    let asked = tokio::spawn(async move { asker.ask(volume(), Question::Change(restart())).await });
-    let mut visit = visit(&mut coming).await;
-    visit.welcome(&[], QUIET).await;
-    let id = visit.hear_request().await.id;
-    visit.say(refuse(id, "view-changed", Some(row(6)))).await;
-    match asked.await.unwrap().unwrap() {
-        Reply::Refused {
+async fn rejection_includes_the_current_row() {
+    let (leader_address, mut incoming) = leader().await;
+    let satellite = Satellite::dial(&[&leader_address]);
+    let client = satellite.client.clone();
+    let pending = tokio::spawn(async move {
+        client
+            .request(volume(), CatalogueRequest::Change(restart()))
+            .await
+    });
+    let mut connection = accept_session(&mut incoming).await;
+    connection.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    let id = connection.receive_request().await.id;
+    connection.send(rejection(id, "view-changed", Some(row(6)))).await;
+    match pending.await.unwrap().unwrap() {
+        Reply::Rejected {
             code,
             volume: Some(volume),
             ..

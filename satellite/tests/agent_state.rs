@@ -1,4 +1,4 @@
-//! What the satellite keeps on disk: the state directory, the desired state, what the node has had.
+//! Tests of the satellite's persistent state: the state directory, the desired state and the local inventory.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,10 +13,10 @@ use std::path::Path;
 
 use stor_proto::satellite as proto;
 use stor_replication::ids::{ConfigSeq, Epoch, Milestone, ReplicaId, View, VolumeId};
-use stor_replication::volume_row::{Change, EjectReason, MemberState, Refusal, decide};
-use stor_satellite::agent::inventory::{Known, KnownChange, KnownError, KnownPool};
+use stor_replication::volume_row::{Change, EjectReason, Rejection, SyncState, decide};
+use stor_satellite::agent::inventory::{Inventory, InventoryChange, InventoryError, PoolRecord};
 use stor_satellite::desired::volume_row::{self, RowError, Volume};
-use stor_satellite::desired::{Accepted, Store, StoreError, Wish};
+use stor_satellite::desired::{Accepted, ReplicaAction, Store, StoreError};
 use stor_satellite::state_dir::{MAX_SOCKET_PATH, StateDir, StateDirError};
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -39,7 +39,7 @@ fn volume(number: u128, epoch: u64, revision: u64) -> proto::Volume {
         lineage: id(99),
         min_in_sync: 1,
         members: vec![
-            proto::Member {
+            proto::VolumeReplica {
                 replica: 0,
                 node: "s1".to_owned(),
                 address: "10.0.0.1:3371".to_owned(),
@@ -48,7 +48,7 @@ fn volume(number: u128, epoch: u64, revision: u64) -> proto::Volume {
                 joined_config: 2,
                 ..Default::default()
             },
-            proto::Member {
+            proto::VolumeReplica {
                 replica: 1,
                 node: "s2".to_owned(),
                 ever_in_sync: true,
@@ -58,7 +58,7 @@ fn volume(number: u128, epoch: u64, revision: u64) -> proto::Volume {
                 ..Default::default()
             },
         ],
-        right: vec![7; 9],
+        attach_token: vec![7; 9],
         blank: false,
     }
 }
@@ -115,44 +115,49 @@ fn volume_id(number: u128) -> VolumeId {
 }
 
 #[test]
-fn the_desired_state_survives_a_restart() {
+fn desired_state_survives_a_restart() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("desired");
     let mut store = Store::load(&path).unwrap();
     assert!(
         store.desired().is_none(),
-        "nothing known is not the same as nothing wanted"
+        "an unknown desired state must differ from an empty one"
     );
     accept(&mut store, desired(10));
-    let wanted = store.desired().unwrap().clone();
-    assert_eq!(wanted.revision, 10);
-    assert_eq!(wanted.pools["sp01"].path, Path::new("/data"));
-    assert_eq!(wanted.replicas[&(volume_id(1), ReplicaId(0))].wish, Wish::Serve);
-    let again = Store::load(&path).unwrap();
-    assert_eq!(again.desired(), Some(&wanted));
-    // What a crash in the middle of a replacement leaves does not disturb.
+    let expected = store.desired().unwrap().clone();
+    assert_eq!(expected.revision, 10);
+    assert_eq!(expected.pools["sp01"].path, Path::new("/data"));
+    assert_eq!(
+        expected.replicas[&(volume_id(1), ReplicaId(0))].action,
+        ReplicaAction::Serve
+    );
+    let reloaded = Store::load(&path).unwrap();
+    assert_eq!(reloaded.desired(), Some(&expected));
+    // A temporary file left by a crash during a replacement is ignored.
     fs::write(directory.path().join("desired.new"), "half").unwrap();
-    let mut again = Store::load(&path).unwrap();
-    assert_eq!(again.desired(), Some(&wanted));
-    accept(&mut again, desired(11));
+    let mut reloaded = Store::load(&path).unwrap();
+    assert_eq!(reloaded.desired(), Some(&expected));
+    accept(&mut reloaded, desired(11));
     assert_eq!(Store::load(&path).unwrap().desired().unwrap().revision, 11);
 }
 
 #[test]
-fn a_damaged_file_is_put_aside_and_never_believed() {
+fn corrupt_file_is_moved_aside_and_never_used() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("desired");
     accept(&mut Store::load(&path).unwrap(), desired(10));
-    let good = fs::read(&path).unwrap();
-    let mut damaged: Vec<Vec<u8>> = (0..good.len()).map(|length| good[..length].to_vec()).collect();
-    // Not the version: a higher one is another release's, and that is another test.
-    for at in (0..good.len()).filter(|at| !(8..12).contains(at)) {
-        let mut bytes = good.clone();
+    let intact = fs::read(&path).unwrap();
+    let mut corrupted: Vec<Vec<u8>> = (0..intact.len())
+        .map(|length| intact[..length].to_vec())
+        .collect();
+    // Skip the version field. A higher version means a newer release, which another test covers.
+    for at in (0..intact.len()).filter(|at| !(8..12).contains(at)) {
+        let mut bytes = intact.clone();
         bytes[at] ^= 0x10;
-        damaged.push(bytes);
+        corrupted.push(bytes);
     }
-    damaged.push([good.as_slice(), b"x"].concat());
-    for bytes in damaged {
+    corrupted.push([intact.as_slice(), b"x"].concat());
+    for bytes in corrupted {
         fs::write(&path, &bytes).unwrap();
         let store = Store::load(&path).unwrap();
         assert!(store.desired().is_none());
@@ -160,13 +165,13 @@ fn a_damaged_file_is_put_aside_and_never_believed() {
         assert_eq!(
             fs::read(directory.path().join("desired.damaged")).unwrap(),
             bytes,
-            "nothing is thrown away"
+            "the corrupt file must be preserved"
         );
     }
 }
 
 #[test]
-fn a_file_of_a_newer_release_is_left_as_it_is() {
+fn file_from_a_newer_release_is_left_unchanged() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("desired");
     accept(&mut Store::load(&path).unwrap(), desired(10));
@@ -181,7 +186,7 @@ fn a_file_of_a_newer_release_is_left_as_it_is() {
 }
 
 #[test]
-fn a_message_that_makes_no_sense_changes_nothing() {
+fn invalid_message_leaves_the_desired_state_unchanged() {
     let directory = TempDir::new().unwrap();
     let mut store = Store::load(&directory.path().join("desired")).unwrap();
     accept(&mut store, desired(10));
@@ -192,14 +197,14 @@ fn a_message_that_makes_no_sense_changes_nothing() {
     bad[2].engines[0].volume = None;
     bad[3].engines[0].volume.as_mut().unwrap().members[1].replica = 0;
     for message in bad {
-        let refused = store.accept::<StoreError>(message, |_| Ok(()));
-        assert!(matches!(refused, Err(StoreError::Message(_))), "{refused:?}");
+        let rejected = store.accept::<StoreError>(message, |_| Ok(()));
+        assert!(matches!(rejected, Err(StoreError::Message(_))), "{rejected:?}");
         assert_eq!(store.desired().cloned(), before);
     }
 }
 
 #[test]
-fn an_older_catalogue_takes_nothing_away() {
+fn stale_catalogue_removes_nothing() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("desired");
     let mut store = Store::load(&path).unwrap();
@@ -215,26 +220,26 @@ fn an_older_catalogue_takes_nothing_away() {
     older.engines = vec![engine(1, 4, 40), engine(4, 1, 1), engine(6, 2, 2)];
     older.engines[1].stop = true;
     let accepted = accept(&mut store, older);
-    assert!(accepted.behind);
+    assert!(accepted.stale);
     assert_eq!(
-        accepted.doubtful,
+        accepted.possibly_used,
         [(volume_id(6), Epoch(2))],
-        "it may have been used after the backup"
+        "the epoch may have been used after the backup was taken"
     );
     let now = store.desired().unwrap();
     assert!(now.pools.contains_key("sp01"));
-    let wishes: Vec<_> = now
+    let actions: Vec<_> = now
         .replicas
         .iter()
-        .map(|(key, replica)| (key.0.0.as_u128(), replica.wish))
+        .map(|(key, replica)| (key.0.0.as_u128(), replica.action))
         .collect();
     assert_eq!(
-        wishes,
+        actions,
         [
-            (1, Wish::Serve),
-            (2, Wish::Serve),
-            (3, Wish::Serve),
-            (5, Wish::Serve)
+            (1, ReplicaAction::Serve),
+            (2, ReplicaAction::Serve),
+            (3, ReplicaAction::Serve),
+            (5, ReplicaAction::Serve)
         ]
     );
     let engines: Vec<_> = now
@@ -246,7 +251,7 @@ fn an_older_catalogue_takes_nothing_away() {
         engines,
         [(1, 5, false), (2, 7, false), (4, 1, false), (6, 2, false)]
     );
-    // And so after a restart, until the revisions have passed those seen before.
+    // The same holds after a restart, until the revision reaches the highest one received earlier.
     let mut store = Store::load(&path).unwrap();
     assert!(
         accept(
@@ -256,7 +261,7 @@ fn an_older_catalogue_takes_nothing_away() {
                 ..Default::default()
             }
         )
-        .behind
+        .stale
     );
     assert_eq!(store.desired().unwrap().engines.len(), 4);
     assert!(
@@ -267,40 +272,40 @@ fn an_older_catalogue_takes_nothing_away() {
                 ..Default::default()
             }
         )
-        .behind
+        .stale
     );
     assert_eq!(store.desired().unwrap().engines.len(), 0);
 }
 
 #[test]
-fn a_node_without_memory_trusts_no_epoch() {
+fn node_without_stored_state_trusts_no_epoch() {
     let directory = TempDir::new().unwrap();
     let mut store = Store::load(&directory.path().join("desired")).unwrap();
     let accepted = accept(&mut store, desired(10));
-    assert_eq!(accepted.doubtful, [(volume_id(1), Epoch(5))]);
+    assert_eq!(accepted.possibly_used, [(volume_id(1), Epoch(5))]);
     let mut next = desired(11);
     next.engines.push(engine(2, 1, 1));
-    assert_eq!(accept(&mut store, next).doubtful, []);
+    assert_eq!(accept(&mut store, next).possibly_used, []);
 }
 
 #[test]
-fn what_cannot_be_noted_is_not_accepted() {
+fn desired_state_is_rejected_if_recording_it_fails() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("desired");
     let mut store = Store::load(&path).unwrap();
-    let refused = store.accept(desired(10), |_| {
+    let rejected = store.accept(desired(10), |_| {
         Err(StoreError::Message(RowError::Absent {
-            what: "a disk that can be written",
+            field: "a disk that can be written",
         }))
     });
-    assert!(refused.is_err());
+    assert!(rejected.is_err());
     assert!(store.desired().is_none() && !path.exists());
 }
 
 #[test]
-fn a_row_is_read_with_all_it_says() {
-    let read = Volume::try_from(volume(1, 5, 50)).unwrap();
-    let row = &read.row;
+fn volume_row_is_decoded_with_all_fields() {
+    let decoded = Volume::try_from(volume(1, 5, 50)).unwrap();
+    let row = &decoded.row;
     assert_eq!(
         row.view,
         View {
@@ -312,30 +317,30 @@ fn a_row_is_read_with_all_it_says() {
         (row.owner.as_deref(), row.clean, row.clean_before, row.min_in_sync),
         (Some("k1"), false, true, 1)
     );
-    assert_eq!(read.addresses, [(ReplicaId(0), "10.0.0.1:3371".to_owned())]);
-    assert_eq!(read.right.bytes(), [7; 9]);
+    assert_eq!(decoded.addresses, [(ReplicaId(0), "10.0.0.1:3371".to_owned())]);
+    assert_eq!(decoded.attach_token.bytes(), [7; 9]);
     let (one, two) = (&row.replicas[&ReplicaId(0)], &row.replicas[&ReplicaId(1)]);
-    assert_eq!((one.joined, one.state), (Some(ConfigSeq(2)), MemberState::InSync));
+    assert_eq!((one.joined, one.state), (Some(ConfigSeq(2)), SyncState::InSync));
     let reason = EjectReason::Unreachable;
     assert_eq!(
         (two.joined, two.state),
         (
             Some(ConfigSeq(1)),
-            MemberState::Stale {
+            SyncState::Stale {
                 since: Some(ConfigSeq(3)),
                 reason
             }
         )
     );
-    let mut never = volume(1, 5, 50);
-    never.members[1].ever_in_sync = false;
-    never.members[1].reason = "new".to_owned();
-    let never = Volume::try_from(never).unwrap().row.replicas[&ReplicaId(1)].clone();
+    let mut never_synced = volume(1, 5, 50);
+    never_synced.members[1].ever_in_sync = false;
+    never_synced.members[1].reason = "new".to_owned();
+    let never_synced = Volume::try_from(never_synced).unwrap().row.replicas[&ReplicaId(1)].clone();
     assert_eq!(
-        (never.joined, never.state),
+        (never_synced.joined, never_synced.state),
         (
             None,
-            MemberState::Stale {
+            SyncState::Stale {
                 since: None,
                 reason: EjectReason::New
             }
@@ -344,8 +349,8 @@ fn a_row_is_read_with_all_it_says() {
 }
 
 #[test]
-fn a_row_that_is_none_is_refused() {
-    let broken: [fn(&mut proto::Volume); 7] = [
+fn invalid_volume_row_is_rejected() {
+    let corruptions: [fn(&mut proto::Volume); 7] = [
         |volume| volume.volume_id.clear(),
         |volume| volume.lineage = "x".to_owned(),
         |volume| volume.size_bytes = 4095,
@@ -354,15 +359,18 @@ fn a_row_that_is_none_is_refused() {
         |volume| volume.min_in_sync = 300,
         |volume| volume.members[1].reason = "bored".to_owned(),
     ];
-    for (number, breaks) in broken.iter().enumerate() {
+    for (number, corrupt) in corruptions.iter().enumerate() {
         let mut message = volume(1, 1, 1);
-        breaks(&mut message);
-        assert!(Volume::try_from(message).is_err(), "number {number}");
+        corrupt(&mut message);
+        assert!(
+            Volume::try_from(message).is_err(),
+            "corruption {number} was accepted"
+        );
     }
 }
 
 #[test]
-fn a_refusal_is_told_with_all_its_fields() {
+fn rejection_is_reconstructed_with_all_its_fields() {
     let row = Volume::try_from(volume(1, 5, 50)).unwrap().row;
     let stale = View {
         epoch: Epoch(4),
@@ -396,11 +404,11 @@ fn a_refusal_is_told_with_all_its_fields() {
     ];
     for change in changes {
         assert_eq!(
-            volume_row::refusal(&row, &change),
+            volume_row::rejection(&row, &change),
             decide(&row, &change).unwrap_err()
         );
     }
-    // Judged on an earlier row than the one that came with the answer.
+    // The change was rejected against an earlier row than the one in the response.
     let change = Change::Add {
         expect: row.view,
         member: ReplicaId(1),
@@ -408,8 +416,8 @@ fn a_refusal_is_told_with_all_its_fields() {
     };
     let expected = row.view;
     assert_eq!(
-        volume_row::refusal(&row, &change),
-        Refusal::ViewChanged {
+        volume_row::rejection(&row, &change),
+        Rejection::ViewChanged {
             expected,
             current: row.view
         }
@@ -417,11 +425,11 @@ fn a_refusal_is_told_with_all_its_fields() {
 }
 
 #[test]
-fn a_replica_that_was_there_once_is_remembered() {
+fn inventory_remembers_created_replicas() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("known.json");
-    let mut known = Known::load(&path).unwrap();
-    let pool = KnownPool {
+    let mut inventory = Inventory::load(&path).unwrap();
+    let pool = PoolRecord {
         path: "/data".into(),
         id: Uuid::from_u128(3),
         thin: false,
@@ -429,68 +437,70 @@ fn a_replica_that_was_there_once_is_remembered() {
         revision: 5,
         cache: None,
     };
-    let later = KnownPool {
+    let later = PoolRecord {
         revision: 0,
         ..pool.clone()
     };
     let changes = [
-        KnownChange::Pool("sp01".to_owned(), pool),
-        KnownChange::Made(volume_id(1), ReplicaId(0)),
-        KnownChange::Made(volume_id(2), ReplicaId(1)),
+        InventoryChange::Pool("sp01".to_owned(), pool),
+        InventoryChange::Created(volume_id(1), ReplicaId(0)),
+        InventoryChange::Created(volume_id(2), ReplicaId(1)),
     ];
-    known.change(changes).unwrap();
-    known
-        .change([KnownChange::Deleted(volume_id(2), ReplicaId(1))])
+    inventory.change(changes).unwrap();
+    inventory
+        .change([InventoryChange::Deleted(volume_id(2), ReplicaId(1))])
         .unwrap();
-    let known = Known::load(&path).unwrap();
-    assert!(known.was_made(volume_id(1), ReplicaId(0)));
-    assert!(!known.was_made(volume_id(1), ReplicaId(1)));
-    assert!(!known.was_made(volume_id(2), ReplicaId(1)));
-    let id = known.pool("sp01", Path::new("/data")).map(|known| known.id);
+    let inventory = Inventory::load(&path).unwrap();
+    assert!(inventory.was_created(volume_id(1), ReplicaId(0)));
+    assert!(!inventory.was_created(volume_id(1), ReplicaId(1)));
+    assert!(!inventory.was_created(volume_id(2), ReplicaId(1)));
+    let id = inventory
+        .pool("sp01", Path::new("/data"))
+        .map(|inventory| inventory.id);
     assert_eq!(id, Some(Uuid::from_u128(3)));
-    assert_eq!(known.pool("sp01", Path::new("/elsewhere")), None);
-    // Another pool has its name: that one is to be given up first.
-    let mut known = known;
-    known
-        .change([KnownChange::Pool("sp01".to_owned(), later)])
+    assert_eq!(inventory.pool("sp01", Path::new("/elsewhere")), None);
+    // A new pool has the same name, so the previous pool must be released first.
+    let mut inventory = inventory;
+    inventory
+        .change([InventoryChange::Pool("sp01".to_owned(), later)])
         .unwrap();
-    assert_eq!(known.former("sp01", 0), None);
-    assert_eq!(known.former("sp01", 5), None);
-    let former = known.former("sp01", 9).unwrap();
-    assert_eq!(former.path, Path::new("/data"));
+    assert_eq!(inventory.superseded_pool("sp01", 0), None);
+    assert_eq!(inventory.superseded_pool("sp01", 5), None);
+    let previous = inventory.superseded_pool("sp01", 9).unwrap();
+    assert_eq!(previous.path, Path::new("/data"));
     for (content, newer) in [
         ("{", false),
         ("{\"version\":1}", false),
         ("{\"version\":2}", true),
     ] {
         fs::write(&path, content).unwrap();
-        let error = Known::load(&path).unwrap_err();
+        let error = Inventory::load(&path).unwrap_err();
         assert_eq!(
-            matches!(error, KnownError::Newer { .. }),
+            matches!(error, InventoryError::Newer { .. }),
             newer,
             "{content}: {error}"
         );
         assert_eq!(
-            matches!(error, KnownError::Damaged { .. }),
+            matches!(error, InventoryError::Corrupt { .. }),
             !newer,
             "{content}: {error}"
         );
         assert_eq!(
             fs::read_to_string(&path).unwrap(),
             content,
-            "nothing is thrown away"
+            "the unreadable file must be preserved"
         );
     }
 }
 
 #[test]
-fn one_satellite_has_a_state_directory() {
+fn state_directory_belongs_to_one_satellite() {
     let directory = TempDir::new().unwrap();
     let state = StateDir::open(directory.path(), "s1").unwrap();
     let error = StateDir::open(directory.path(), "s1").unwrap_err();
     let pid = std::process::id().to_string();
     assert!(
-        matches!(&error, StateDirError::InUse { pid: told, .. } if *told == pid),
+        matches!(&error, StateDirError::InUse { pid: reported, .. } if *reported == pid),
         "{error}"
     );
     drop(state);
@@ -503,18 +513,18 @@ fn one_satellite_has_a_state_directory() {
 }
 
 #[test]
-fn the_lock_of_a_satellite_that_is_gone_is_waited_for() {
+fn open_waits_for_the_lock_of_an_exited_satellite() {
     let directory = TempDir::new().unwrap();
     drop(StateDir::open(directory.path(), "s1").unwrap());
-    let mut gone = std::process::Command::new("true").spawn().unwrap();
-    gone.wait().unwrap();
+    let mut exited = std::process::Command::new("true").spawn().unwrap();
+    exited.wait().unwrap();
     let path = directory.path().join("lock");
-    fs::write(&path, format!("{}\n", gone.id())).unwrap();
-    // As a child does that the satellite was just starting when it ended.
+    fs::write(&path, format!("{}\n", exited.id())).unwrap();
+    // Hold the lock like a child that the satellite was starting when it exited.
     let inherited = fs::File::open(&path).unwrap();
     rustix::fs::flock(&inherited, rustix::fs::FlockOperation::NonBlockingLockExclusive).unwrap();
-    let place = directory.path().to_owned();
-    let opening = std::thread::spawn(move || StateDir::open(&place, "s1"));
+    let root = directory.path().to_owned();
+    let opening = std::thread::spawn(move || StateDir::open(&root, "s1"));
     std::thread::sleep(std::time::Duration::from_millis(200));
     drop(inherited);
     opening.join().unwrap().unwrap();
@@ -523,7 +533,7 @@ fn the_lock_of_a_satellite_that_is_gone_is_waited_for() {
 }
 
 #[test]
-fn a_state_directory_of_a_newer_release_is_left_as_it_is() {
+fn newer_or_corrupt_state_directory_is_left_unchanged() {
     let directory = TempDir::new().unwrap();
     let file = directory.path().join("satellite.json");
     for (content, newer) in [
@@ -538,24 +548,24 @@ fn a_state_directory_of_a_newer_release_is_left_as_it_is() {
             newer,
             "{error}"
         );
-        assert_eq!(matches!(error, StateDirError::Damaged { .. }), !newer, "{error}");
+        assert_eq!(matches!(error, StateDirError::Corrupt { .. }), !newer, "{error}");
         assert_eq!(fs::read_to_string(&file).unwrap(), content);
     }
 }
 
 #[test]
-fn sockets_have_paths_the_kernel_takes() {
+fn socket_paths_fit_the_kernel_limit() {
     let directory = TempDir::new().unwrap();
     let volume = volume_id(1);
-    let near = StateDir::open(&directory.path().join("s1"), "s1").unwrap();
+    let shallow = StateDir::open(&directory.path().join("s1"), "s1").unwrap();
     assert_eq!(
-        near.paths().control_socket(volume),
-        near.paths().engine(volume).join("control.sock")
+        shallow.paths().control_socket(volume),
+        shallow.paths().engine(volume).join("control.sock")
     );
     let deep = directory.path().join("d".repeat(80));
     let deep = match StateDir::open(&deep, "s1") {
         Ok(deep) => deep,
-        // Only root can use the short place.
+        // Only root can create the fallback directory under `/run/stor`.
         Err(error) => return assert!(matches!(error, StateDirError::TooLong { .. }), "{error}"),
     };
     for socket in [
@@ -568,21 +578,21 @@ fn sockets_have_paths_the_kernel_takes() {
             socket.display()
         );
     }
-    deep.paths().make_engine(volume).unwrap();
+    deep.paths().create_engine_dirs(volume).unwrap();
     deep.paths().remove_engine(volume).unwrap();
     assert!(!deep.paths().engine_sockets(volume).exists());
     fs::remove_dir(deep.paths().engine_sockets(volume).parent().unwrap()).unwrap();
 }
 
-/// Of a kubelet with its data in /var/lib/k0s the directory is too deep for sockets of engines. The driver knows nothing of the
-/// other place.
+/// If the kubelet keeps its data in /var/lib/k0s, the state directory's path is too long for engine sockets.
+/// The CSI driver does not know the fallback directory, so `local.sock` must stay in the state directory.
 #[test]
-fn programs_of_the_node_ask_in_the_state_directory() {
+fn local_socket_stays_in_a_deep_state_directory() {
     let directory = TempDir::new().unwrap();
     let deep = directory.path().join("d".repeat(50));
     let deep = match StateDir::open(&deep, "s1") {
         Ok(deep) => deep,
-        // Only root can use the short place.
+        // Only root can create the fallback directory under `/run/stor`.
         Err(error) => return assert!(matches!(error, StateDirError::TooLong { .. }), "{error}"),
     };
     let sockets = deep.paths().engine_sockets(volume_id(1));
@@ -601,9 +611,9 @@ fn keys(store: &Store) -> Vec<(u8, bool)> {
         .collect()
 }
 
-/// Replicas of a node that starts while no controller answers have to know whom to let in.
+/// A node that starts while no controller is reachable needs the stored keys to verify attach tokens.
 #[test]
-fn signing_keys_are_kept_and_an_older_catalogue_takes_none_away() {
+fn signing_keys_persist_and_stale_catalogue_removes_none() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("desired");
     let mut store = Store::load(&path).unwrap();
@@ -613,26 +623,26 @@ fn signing_keys_are_kept_and_an_older_catalogue_takes_none_away() {
     };
     accept(&mut store, with(10, &[key(1, true), key(2, false)]));
     assert_eq!(keys(&Store::load(&path).unwrap()), [(1, true), (2, false)]);
-    assert!(accept(&mut store, with(9, &[key(1, false), key(3, false)])).behind);
+    assert!(accept(&mut store, with(9, &[key(1, false), key(3, false)])).stale);
     let merged = [(2, false), (1, true), (3, false)];
     assert_eq!(keys(&store), merged);
     assert_eq!(keys(&Store::load(&path).unwrap()), merged);
-    assert!(!accept(&mut store, with(11, &[key(3, false)])).behind);
+    assert!(!accept(&mut store, with(11, &[key(3, false)])).stale);
     assert_eq!(keys(&store), [(3, false)]);
     let short = proto::SigningKey {
         public: vec![1; 31],
         retired: false,
     };
-    let refused = store
+    let rejected = store
         .accept::<StoreError>(with(12, &[short]), |_| Ok(()))
         .unwrap_err();
-    assert!(refused.to_string().contains("31 bytes"), "{refused}");
+    assert!(rejected.to_string().contains("31 bytes"), "{rejected}");
     assert_eq!(keys(&store), [(3, false)]);
 }
 
-/// Nodes on one kernel may have their state directories at the same path.
+/// Nodes that share a kernel may have their state directories at the same path.
 #[test]
-fn a_mark_has_the_nodes_name_unless_an_earlier_version_began_there() {
+fn device_label_includes_node_name_except_for_legacy_directories() {
     let directory = TempDir::new().unwrap();
     let root = directory.path().canonicalize().unwrap();
     let volume = volume_id(1);
@@ -641,20 +651,21 @@ fn a_mark_has_the_nodes_name_unless_an_earlier_version_began_there() {
         StateDir::open(&root, node).unwrap().paths().clone()
     };
     let (other, paths) = (open("k2"), open("k1"));
-    let marked = format!("{volume}:k1:{}", root.display());
-    assert_eq!(paths.mark(volume), marked);
-    assert_ne!(other.mark(volume), marked);
+    let label = format!("{volume}:k1:{}", root.display());
+    assert_eq!(paths.device_label(volume), label);
+    assert_ne!(other.device_label(volume), label);
     assert_ne!(other.mount_point(volume), paths.mount_point(volume));
-    paths.make_engine(volume).unwrap();
-    assert_eq!(paths.mark(volume), marked);
+    paths.create_engine_dirs(volume).unwrap();
+    assert_eq!(paths.device_label(volume), label);
     paths.remove_engine(volume).unwrap();
 
-    // As earlier versions made it. What they marked is found until the volume leaves the node.
+    // Create the directory as earlier releases did. Their label format stays in use until the volume leaves
+    // the node.
     fs::create_dir(paths.engine(volume)).unwrap();
     for _ in 0..2 {
-        assert_eq!(paths.mark(volume), format!("{volume}:{}", root.display()));
-        paths.make_engine(volume).unwrap();
+        assert_eq!(paths.device_label(volume), format!("{volume}:{}", root.display()));
+        paths.create_engine_dirs(volume).unwrap();
     }
     paths.remove_engine(volume).unwrap();
-    assert_eq!(paths.mark(volume), marked);
+    assert_eq!(paths.device_label(volume), label);
 }

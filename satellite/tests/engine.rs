@@ -1,4 +1,4 @@
-//! An engine process and two replica servers, with the test in the place of agent and catalogue.
+//! Tests of an engine process with up to two replica servers. The test acts as the agent and the catalogue.
 
 #![allow(
     clippy::unwrap_used,
@@ -16,15 +16,15 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use stor_attach_token::{Keyring, Seconds, SignedRight, Signer, Statement, TrustedKey, Use};
-use stor_pki::{Authority, Credentials, Identity, Trust};
+use stor_attach_token::{AttachToken, Claims, Keyring, Scope, Seconds, Signer, TrustedKey};
+use stor_pki::{CertificateAuthority, Credentials, Identity, Trust};
 use stor_replication::ids::{CacheId, ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
-use stor_replication::volume_row::{Member, MemberState, VolumeRow, decide};
+use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow, decide};
 use stor_satellite::engine_control::{
     Config, Features, FromEngine, Limits, Report, State, ToEngine, Transport,
 };
 use stor_satellite::peer_tls::Peers;
-use stor_satellite::pool::backing::Room;
+use stor_satellite::pool::backing::ReplicaStore;
 use stor_satellite::replica_server::{ReplicaSpec, ReplicaState, Server};
 use stor_transport::nbd::client::Client;
 use tempfile::TempDir;
@@ -32,33 +32,33 @@ use uuid::Uuid;
 
 const SIZE: u64 = 64 << 20;
 
-fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + Duration::from_secs(30);
+fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < until, "waited too long for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// Replica servers in this process, each with one replica of the volume.
+/// Replica servers that run in the test process, each with one replica of the volume.
 struct Storage {
     servers: Vec<Server>,
     specs: Vec<ReplicaSpec>,
     volume: VolumeId,
     lineage: Lineage,
     signer: Signer,
-    authority: Authority,
-    /// What each server shows.
+    ca: CertificateAuthority,
+    /// The TLS identity that each server presents.
     trusts: Vec<Trust>,
-    /// The engine is told that it need not encrypt.
-    plain: bool,
+    /// Whether the engine is configured to use plaintext data connections.
+    plaintext: bool,
 }
 
-fn papers(authority: &Authority, node: &str) -> Credentials {
-    Credentials::issue(authority, &Identity::node(node), &[]).unwrap()
+fn issue_credentials(ca: &CertificateAuthority, node: &str) -> Credentials {
+    Credentials::issue(ca, &Identity::node(node), &[]).unwrap()
 }
 
 impl Storage {
@@ -70,9 +70,9 @@ impl Storage {
             volume,
             lineage,
             signer: Signer::generate().unwrap().0,
-            authority: Authority::generate().unwrap(),
+            ca: CertificateAuthority::generate().unwrap(),
             trusts: Vec::new(),
-            plain: false,
+            plaintext: false,
         };
         let trusted = TrustedKey {
             key: storage.signer.public(),
@@ -82,7 +82,7 @@ impl Storage {
             let spec = ReplicaSpec {
                 volume,
                 replica: ReplicaId(number),
-                room: Room::Directory(dir.to_owned()),
+                store: ReplicaStore::Directory(dir.to_owned()),
                 data: dir.join(format!("r{number}.data")),
                 meta: dir.join(format!("r{number}.meta")),
                 size: SIZE,
@@ -93,13 +93,13 @@ impl Storage {
                 snapshots: std::collections::BTreeSet::new(),
             };
             let peers = Peers::default();
-            let trust = Trust::new(papers(&storage.authority, &format!("s{number}"))).unwrap();
-            peers.show(trust.clone());
+            let trust = Trust::new(issue_credentials(&storage.ca, &format!("s{number}"))).unwrap();
+            peers.set_trust(trust.clone());
             storage.trusts.push(trust);
             let server = Server::start("127.0.0.1:0".parse().unwrap(), peers).unwrap();
             server.trust(Keyring::new(vec![trusted]));
             server.set(vec![spec.clone()]);
-            wait_for("the replica", || {
+            wait_for("the replica to be ready", || {
                 let report = server.report();
                 let state = report.first().map(|replica| replica.state.clone());
                 assert!(!matches!(state, Some(ReplicaState::Failed(_))), "{state:?}");
@@ -111,11 +111,11 @@ impl Storage {
         storage
     }
 
-    /// What a controller would sign, `ago` before now.
-    fn right(&self, epoch: Epoch, ago: Duration) -> SignedRight {
+    /// Signs an attach token as a controller would, with an issue time of `ago` before now.
+    fn attach_token(&self, epoch: Epoch, ago: Duration) -> AttachToken {
         let issued = Seconds(Seconds::now().0 - ago.as_secs());
-        self.signer.sign(&Statement {
-            to: Use::Open,
+        self.signer.sign(&Claims {
+            scope: Scope::Open,
             volume: self.volume,
             epoch,
             node: "k1".to_owned(),
@@ -125,7 +125,7 @@ impl Storage {
         })
     }
 
-    /// Ends the connection to a replica.
+    /// Closes and reopens a replica, which drops the engine's connection to it.
     fn reopen(&self, index: usize) {
         let server = &self.servers[index];
         server.set(Vec::new());
@@ -133,7 +133,7 @@ impl Storage {
             server.report().is_empty().then_some(())
         });
         server.set(vec![self.specs[index].clone()]);
-        wait_for("the replica", || {
+        wait_for("the replica to be ready", || {
             let report = server.report();
             report
                 .iter()
@@ -143,11 +143,11 @@ impl Storage {
     }
 
     fn row(&self) -> VolumeRow {
-        let member = |spec: &ReplicaSpec| Member {
+        let member = |spec: &ReplicaSpec| ReplicaEntry {
             node: format!("s{}", spec.replica),
             joined: Some(ConfigSeq(0)),
-            state: MemberState::InSync,
-            leaving: false,
+            state: SyncState::InSync,
+            pending_removal: false,
             milestone: Milestone(0),
         };
         VolumeRow {
@@ -184,11 +184,11 @@ struct Engine {
 
 impl Engine {
     fn start(dir: &Path, storage: &Storage, row: VolumeRow) -> Self {
-        let right = storage.right(row.view.epoch, Duration::ZERO);
-        Self::start_with(dir, storage, row, right)
+        let token = storage.attach_token(row.view.epoch, Duration::ZERO);
+        Self::start_with(dir, storage, row, token)
     }
 
-    fn start_with(dir: &Path, storage: &Storage, row: VolumeRow, right: SignedRight) -> Self {
+    fn start_with(dir: &Path, storage: &Storage, row: VolumeRow, token: AttachToken) -> Self {
         let path = dir.join("control.sock");
         let log = std::fs::File::create(dir.join("engine.log")).unwrap();
         let child = Command::new(env!("CARGO_BIN_EXE_stor-satellite"))
@@ -200,7 +200,7 @@ impl Engine {
         let control = wait_for("the control socket", || UnixStream::connect(&path).ok());
         control.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let (socket, identity) = (dir.join("nbd.sock"), dir.join("identity.pem"));
-        papers(&storage.authority, "k1").store(&identity).unwrap();
+        issue_credentials(&storage.ca, "k1").store(&identity).unwrap();
         let addresses = storage.specs.iter().zip(&storage.servers);
         let config = Config {
             name: "vol".to_owned(),
@@ -214,13 +214,13 @@ impl Engine {
             limits: Limits::default(),
             snapshot: None,
             scrub: None,
-            right,
+            attach_token: token,
             identity,
-            plain: storage.plain,
+            plain: storage.plaintext,
             forwards: false,
             attachment: 0,
-            guests: Vec::new(),
-            guests_of: 0,
+            secondaries: Vec::new(),
+            secondaries_revision: 0,
             session: 0,
             features: Features::SUPPORTED,
         };
@@ -232,36 +232,39 @@ impl Engine {
             socket,
             config: None,
         };
-        engine.tell(&ToEngine::Configure(Box::new(config.clone())));
+        engine.send(&ToEngine::Configure(Box::new(config.clone())));
         engine.config = Some(config);
         engine
     }
 
-    /// The right is renewed.
-    fn renew(&mut self, right: SignedRight) {
+    /// Sends the engine a new attach token.
+    fn renew_token(&mut self, token: AttachToken) {
         let config = self.config.take().unwrap();
-        let config = Config { right, ..config };
-        self.tell(&ToEngine::Configure(Box::new(config.clone())));
+        let config = Config {
+            attach_token: token,
+            ..config
+        };
+        self.send(&ToEngine::Configure(Box::new(config.clone())));
         self.config = Some(config);
     }
 
-    /// Its replica is at another address.
-    fn reach(&mut self, address: SocketAddr) {
+    /// Sends the engine a new address for its only replica.
+    fn set_replica_address(&mut self, address: SocketAddr) {
         let mut config = self.config.take().unwrap();
         config.addresses = vec![(ReplicaId(1), address.to_string())];
-        self.tell(&ToEngine::Configure(Box::new(config.clone())));
+        self.send(&ToEngine::Configure(Box::new(config.clone())));
         self.config = Some(config);
     }
 
-    /// The kernel is its client from now on.
-    fn serve_kernel(&mut self) {
+    /// Switches the engine to the transport for the kernel's NBD client.
+    fn use_kernel_nbd(&mut self) {
         let path = self.socket.clone();
         let config = self.config.take().unwrap();
         let config = Config {
             transport: Transport::Nbd { path },
             ..config
         };
-        self.tell(&ToEngine::Configure(Box::new(config.clone())));
+        self.send(&ToEngine::Configure(Box::new(config.clone())));
         self.config = Some(config);
     }
 
@@ -271,19 +274,19 @@ impl Engine {
         Client::negotiate(stream, "vol").unwrap()
     }
 
-    /// Stops its clock, or lets it go on.
+    /// Stops or resumes the engine process, and waits until the signal has taken effect.
     fn pause(&self, pause: bool) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
         let signal = if pause { Signal::STOP } else { Signal::CONT };
         kill_process(pid, signal).unwrap();
-        wait_for("the engine's clock", || {
+        wait_for("the engine to stop or resume", || {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();
             let state = stat.rsplit_once(')').unwrap().1.trim_start().chars().next();
             ((state == Some('T')) == pause).then_some(())
         });
     }
 
-    fn tell(&mut self, message: &ToEngine) {
+    fn send(&mut self, message: &ToEngine) {
         let text = serde_json::to_vec(message).unwrap();
         self.control
             .write_all(&u32::try_from(text.len()).unwrap().to_le_bytes())
@@ -291,8 +294,8 @@ impl Engine {
         self.control.write_all(&text).unwrap();
     }
 
-    /// Takes the engine's next message; answers its proposals as the catalogue would.
-    fn hear(&mut self) -> FromEngine {
+    /// Receives the engine's next message. Decides a proposal as the catalogue would.
+    fn receive(&mut self) -> FromEngine {
         let mut length = [0; 4];
         self.control.read_exact(&mut length).unwrap();
         let mut text = vec![0; u32::from_le_bytes(length) as usize];
@@ -300,15 +303,15 @@ impl Engine {
         let message: FromEngine = serde_json::from_slice(&text).unwrap();
         match &message {
             FromEngine::Propose { id, change } => {
-                let refusal = match decide(&self.row, change) {
+                let rejection = match decide(&self.row, change) {
                     Ok(row) => {
                         self.row = row;
                         None
                     }
-                    Err(refusal) => Some(refusal),
+                    Err(rejection) => Some(rejection),
                 };
                 let (id, row) = (*id, self.row.clone());
-                self.tell(&ToEngine::Outcome { id, row, refusal });
+                self.send(&ToEngine::Outcome { id, row, rejection });
             }
             FromEngine::Report(report) => self.report = Some(report.clone()),
             FromEngine::Hello { .. } | FromEngine::Stopped { .. } => {}
@@ -318,7 +321,7 @@ impl Engine {
 
     fn wait_serving(&mut self) {
         while self.report.as_ref().map(|report| report.state) != Some(State::Serving) {
-            self.hear();
+            self.receive();
         }
     }
 
@@ -326,7 +329,8 @@ impl Engine {
         format!("nbd+unix:///vol?socket={}", self.socket.display())
     }
 
-    /// Stops it in order; whether it ended clean. No replica may have been removed meanwhile.
+    /// Stops the engine gracefully and returns whether the shutdown was clean. Asserts that all replicas are
+    /// still in sync.
     fn stop(mut self) -> bool {
         assert_eq!(
             self.row.in_sync().count(),
@@ -334,9 +338,9 @@ impl Engine {
             "{:?}",
             self.row
         );
-        self.tell(&ToEngine::Stop);
+        self.send(&ToEngine::Stop);
         let clean = loop {
-            if let FromEngine::Stopped { clean, .. } = self.hear() {
+            if let FromEngine::Stopped { clean, .. } = self.receive() {
                 break clean;
             }
         };
@@ -347,7 +351,7 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        // Ended already where the test went well.
+        // If the test passed, the process has already exited.
         drop(self.child.kill());
         drop(self.child.wait());
     }
@@ -372,7 +376,7 @@ fn directory() -> TempDir {
 }
 
 #[test]
-fn what_a_client_writes_is_on_every_replica_and_reads_back() {
+fn written_data_reaches_every_replica_and_reads_back() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);
     let mut engine = Engine::start(dir.path(), &storage, storage.row());
@@ -382,14 +386,14 @@ fn what_a_client_writes_is_on_every_replica_and_reads_back() {
         .flat_map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15)).to_le_bytes())
         .collect();
     std::fs::write(&image, &bytes).unwrap();
-    let back = dir.path().join("back");
+    let read_back = dir.path().join("back");
     run("nbdcopy", &[image.to_str().unwrap(), &engine.uri()]);
-    run("nbdcopy", &[&engine.uri(), back.to_str().unwrap()]);
+    run("nbdcopy", &[&engine.uri(), read_back.to_str().unwrap()]);
     assert!(
-        std::fs::read(&back).unwrap() == bytes,
-        "what was read back differs"
+        std::fs::read(&read_back).unwrap() == bytes,
+        "the data read back differs from the data written"
     );
-    assert!(engine.stop(), "not clean");
+    assert!(engine.stop(), "the shutdown was not clean");
     for spec in &storage.specs {
         assert!(
             std::fs::read(&spec.data).unwrap() == bytes,
@@ -400,37 +404,41 @@ fn what_a_client_writes_is_on_every_replica_and_reads_back() {
 }
 
 #[test]
-fn requests_of_a_connection_that_the_kernel_has_given_up_are_not_begun() {
+fn requests_on_connection_abandoned_by_kernel_are_not_started() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);
     let mut engine = Engine::start(dir.path(), &storage, storage.row());
-    engine.serve_kernel();
+    engine.use_kernel_nbd();
     engine.wait_serving();
     let mut slow = engine.client();
     slow.write(0, &[1; 4096]).unwrap();
     engine.pause(true);
     slow.send_write(0, &[2; 4096]).unwrap();
-    // What the kernel does when an answer takes too long; it sends the same on another connection then.
+    // The kernel closes the connection when a request times out, and resends the request on another
+    // connection.
     slow.stream().shutdown(Shutdown::Both).unwrap();
     engine.pause(false);
     let mut next = engine.client();
     next.write(4096, &[3; 4096]).unwrap();
     let mut found = [0; 4096];
     next.read(0, &mut found).unwrap();
-    assert_eq!(found[0], 1, "a request was begun that may have been overtaken");
+    assert_eq!(
+        found[0], 1,
+        "the engine executed a stale request from a closed connection"
+    );
     drop((slow, next));
-    assert!(engine.stop(), "not clean");
+    assert!(engine.stop(), "the shutdown was not clean");
 }
 
 #[test]
-fn a_refused_write_is_answered_after_its_payload_and_the_connection_stays_usable() {
+fn rejected_write_consumes_payload_and_keeps_connection_usable() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 1);
     let mut engine = Engine::start(dir.path(), &storage, storage.row());
     engine.wait_serving();
     let (client, mut other) = (engine.client(), engine.client());
     let mut stream = client.into_stream();
-    let mut expect_refusal = |offset: u64, length: u32, error: u32| {
+    let mut expect_rejection = |offset: u64, length: u32, error: u32| {
         let mut request = vec![0x25, 0x60, 0x95, 0x13, 0, 0, 0, 1];
         request.extend(7_u64.to_be_bytes());
         request.extend(offset.to_be_bytes());
@@ -445,7 +453,7 @@ fn a_refused_write_is_answered_after_its_payload_and_the_connection_stays_usable
         assert_eq!(
             early,
             Err(rustix::io::Errno::AGAIN),
-            "answered before the end of the payload"
+            "the engine replied before the end of the payload"
         );
         stream.write_all(&[0x5a]).unwrap();
         stream.read_exact(&mut reply).unwrap();
@@ -453,20 +461,20 @@ fn a_refused_write_is_answered_after_its_payload_and_the_connection_stays_usable
         assert_eq!(reply[8..], 7_u64.to_be_bytes());
     };
     // Past the end, unaligned, longer than the largest payload, and longer than the volume.
-    expect_refusal(SIZE, 4 << 20, 28);
-    expect_refusal(1, 4 << 20, 22);
-    expect_refusal(0, 40 << 20, 22);
-    expect_refusal(0, 80 << 20, 28);
-    expect_refusal(SIZE, 1 << 20, 28);
+    expect_rejection(SIZE, 4 << 20, 28);
+    expect_rejection(1, 4 << 20, 22);
+    expect_rejection(0, 40 << 20, 22);
+    expect_rejection(0, 80 << 20, 28);
+    expect_rejection(SIZE, 1 << 20, 28);
     let mut found = [1; 4096];
     other.read(0, &mut found).unwrap();
     assert_eq!(found, [0; 4096]);
     drop((stream, other));
-    assert!(engine.stop(), "not clean");
+    assert!(engine.stop(), "the shutdown was not clean");
 }
 
 #[test]
-fn fio_verifies_at_depth() {
+fn fio_verifies_data_at_low_and_high_queue_depth() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);
     let mut engine = Engine::start(dir.path(), &storage, storage.row());
@@ -494,7 +502,7 @@ fn fio_verifies_at_depth() {
         args.push("--blockalign=4k");
         run("fio", &args);
     }
-    assert!(engine.stop(), "not clean");
+    assert!(engine.stop(), "the shutdown was not clean");
     let first = std::fs::read(&storage.specs[0].data).unwrap();
     assert!(
         first == std::fs::read(&storage.specs[1].data).unwrap(),
@@ -503,7 +511,7 @@ fn fio_verifies_at_depth() {
 }
 
 #[test]
-fn an_engine_that_was_killed_is_followed_by_one_with_a_new_epoch() {
+fn killed_engine_is_replaced_under_new_epoch() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);
     let mut engine = Engine::start(dir.path(), &storage, storage.row());
@@ -518,18 +526,18 @@ fn an_engine_that_was_killed_is_followed_by_one_with_a_new_epoch() {
     let mut engine = Engine::start(dir.path(), &storage, row);
     engine.wait_serving();
     run("qemu-io", &["-f", "raw", "-c", "read -P 7 0 1M", &engine.uri()]);
-    assert!(engine.stop(), "not clean");
+    assert!(engine.stop(), "the shutdown was not clean");
 }
 
 #[test]
-fn a_replica_is_served_only_when_nobody_else_has_its_files() {
+fn replica_is_not_served_while_another_server_holds_its_files() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 1);
-    let held = storage.servers.into_iter().next().unwrap();
+    let first = storage.servers.into_iter().next().unwrap();
     let spec = storage.specs[0].clone();
     let second = Server::start("127.0.0.1:0".parse().unwrap(), Peers::default()).unwrap();
     second.set(vec![spec.clone()]);
-    // The first one's turn to be looked at has come and gone several times when this long has passed.
+    // This is long enough for the second server to retry opening the replica several times.
     for _ in 0..100 {
         std::thread::sleep(Duration::from_millis(5));
         assert!(
@@ -541,8 +549,8 @@ fn a_replica_is_served_only_when_nobody_else_has_its_files() {
             second.report()
         );
     }
-    held.set(Vec::new());
-    wait_for("the files to be free", || {
+    first.set(Vec::new());
+    wait_for("the second server to open the replica", || {
         second
             .report()
             .iter()
@@ -551,9 +559,9 @@ fn a_replica_is_served_only_when_nobody_else_has_its_files() {
     });
 }
 
-/// What a replica has stored about itself.
+/// Reads the raw superblock pages of a replica.
 fn superblock(spec: &ReplicaSpec) -> Vec<u8> {
-    // Both copies; the rest is holes for a large part.
+    // Read only the two superblock copies. The rest of the file is mostly holes.
     let mut bytes = vec![0; 2 * stor_replication::metadata_format::PAGE];
     std::fs::File::open(&spec.meta)
         .unwrap()
@@ -563,101 +571,109 @@ fn superblock(spec: &ReplicaSpec) -> Vec<u8> {
 }
 
 #[test]
-fn an_engine_without_a_good_right_waits_says_why_and_goes_on_once_it_has_one() {
+fn engine_reports_invalid_token_and_waits_for_valid_one() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);
     let before: Vec<_> = storage.specs.iter().map(superblock).collect();
     let hour = Duration::from_hours(1);
-    let expired = storage.right(Epoch(1), hour);
+    let expired = storage.attach_token(Epoch(1), hour);
     let mut engine = Engine::start_with(dir.path(), &storage, storage.row(), expired);
-    for (right, told) in [
-        (SignedRight::default(), "there is none"),
-        (storage.right(Epoch(2), Duration::ZERO), "it is for another epoch"),
-        (storage.right(Epoch(1), hour), "it has expired"),
+    for (token, expected_reason) in [
+        (AttachToken::default(), "there is none"),
+        (
+            storage.attach_token(Epoch(2), Duration::ZERO),
+            "it is for another epoch",
+        ),
+        (storage.attach_token(Epoch(1), hour), "it has expired"),
     ] {
-        engine.renew(right);
+        engine.renew_token(token);
         while engine
             .report
             .as_ref()
-            .is_none_or(|report| !report.reason.contains(told))
+            .is_none_or(|report| !report.reason.contains(expected_reason))
         {
-            engine.hear();
+            engine.receive();
         }
         let report = engine.report.clone().unwrap();
         assert_eq!(report.state, State::Starting, "{report:?}");
-        // By whichever answered first.
+        // The reason comes from the replica that responded first.
         assert!(
             report.reason.contains("refuses the right to this epoch"),
             "{report:?}"
         );
     }
     let after: Vec<_> = storage.specs.iter().map(superblock).collect();
-    assert!(before == after, "a refused Open was stored");
-    engine.renew(storage.right(Epoch(1), Duration::ZERO));
+    assert!(before == after, "a rejected Open changed a superblock");
+    engine.renew_token(storage.attach_token(Epoch(1), Duration::ZERO));
     engine.wait_serving();
-    assert!(engine.stop(), "not clean");
+    assert!(engine.stop(), "the shutdown was not clean");
 }
 
-/// It has as much time as if nothing had to be shown, and what was said before still counts: a process that begins again
-/// takes connections a moment before it has anything to say.
+/// A peer that accepts the connection gets the same timeout as if there were no TLS handshake, and the
+/// replica's last rejection is still reported. A restarting process accepts connections shortly before it can
+/// respond.
 #[test]
-fn who_takes_a_connection_is_there_before_he_has_shown_who_he_is() {
+fn peer_counts_as_reachable_before_tls_handshake_completes() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 1);
-    let expired = storage.right(Epoch(1), Duration::from_hours(1));
+    let expired = storage.attach_token(Epoch(1), Duration::from_hours(1));
     let mut engine = Engine::start_with(dir.path(), &storage, storage.row(), expired);
-    let refused = |engine: &Engine| {
+    let is_rejected = |engine: &Engine| {
         let report = engine.report.as_ref();
         report.is_some_and(|report| report.reason.contains("refuses the right to this epoch"))
     };
-    while !refused(&engine) {
-        engine.hear();
+    while !is_rejected(&engine) {
+        engine.receive();
     }
-    // At its address there is now somebody who does not get as far as to say anything.
+    // Point the engine at a listener that accepts connections but never sends anything.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
-    engine.reach(listener.local_addr().unwrap());
-    // The pauses between them are longer than that between two reports.
+    engine.set_replica_address(listener.local_addr().unwrap());
+    // The delays between these connection attempts are longer than the engine's report interval.
     for _ in 0..6 {
         drop(wait_for("a connection", || listener.accept().ok()));
     }
-    engine.reach(storage.servers[0].address());
-    engine.renew(storage.right(Epoch(2), Duration::ZERO));
-    let told = |engine: &Engine| engine.report.as_ref().unwrap().reason.clone();
-    while !told(&engine).contains("it is for another epoch") {
-        engine.hear();
-        assert!(refused(&engine), "{:?}", engine.report);
+    engine.set_replica_address(storage.servers[0].address());
+    engine.renew_token(storage.attach_token(Epoch(2), Duration::ZERO));
+    let reason = |engine: &Engine| engine.report.as_ref().unwrap().reason.clone();
+    while !reason(&engine).contains("it is for another epoch") {
+        engine.receive();
+        assert!(is_rejected(&engine), "{:?}", engine.report);
     }
-    engine.renew(storage.right(Epoch(1), Duration::ZERO));
+    engine.renew_token(storage.attach_token(Epoch(1), Duration::ZERO));
     engine.wait_serving();
-    assert!(engine.stop(), "not clean");
+    assert!(engine.stop(), "the shutdown was not clean");
 }
 
-/// Nobody may be there to renew it: what is attached goes on over a restart of a replica's satellite.
+/// No controller may be available to renew the token, and an attached volume must survive a restart of a
+/// replica's satellite.
 #[test]
-fn an_expired_right_opens_the_epoch_it_opened_before() {
+fn expired_token_reopens_previously_opened_epoch() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);
     let mut engine = Engine::start(dir.path(), &storage, storage.row());
     engine.wait_serving();
-    engine.renew(storage.right(Epoch(1), Duration::from_hours(24)));
+    engine.renew_token(storage.attach_token(Epoch(1), Duration::from_hours(24)));
     storage.reopen(0);
     run(
         "qemu-io",
         &["-f", "raw", "-c", "write -P 7 0 1M", "-c", "flush", &engine.uri()],
     );
-    assert!(engine.stop(), "not clean, or a replica was removed");
+    assert!(
+        engine.stop(),
+        "the shutdown was not clean, or a replica was removed"
+    );
 }
 
-/// The agent may be away when that happens: the engine sees to it itself.
+/// The agent may be down during the rotation, so the engine must reload its credentials without it.
 #[test]
-fn a_new_authority_takes_the_place_of_the_old_one_under_an_engine_that_runs() {
+fn running_engine_survives_ca_rotation() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);
     let mut engine = Engine::start(dir.path(), &storage, storage.row());
     engine.wait_serving();
-    let new = Authority::generate().unwrap();
-    papers(&new, "k1")
+    let new_ca = CertificateAuthority::generate().unwrap();
+    issue_credentials(&new_ca, "k1")
         .store(&dir.path().join("identity.pem"))
         .unwrap();
     wait_for("the new certificate to be read", || {
@@ -666,7 +682,7 @@ fn a_new_authority_takes_the_place_of_the_old_one_under_an_engine_that_runs() {
     });
     for (trust, spec) in storage.trusts.iter().zip(&storage.specs) {
         trust
-            .replace(papers(&new, &format!("s{}", spec.replica)))
+            .replace(issue_credentials(&new_ca, &format!("s{}", spec.replica)))
             .unwrap();
     }
     run("qemu-io", &["-f", "raw", "-c", "write -P 6 0 1M", &engine.uri()]);
@@ -676,14 +692,17 @@ fn a_new_authority_takes_the_place_of_the_old_one_under_an_engine_that_runs() {
         "qemu-io",
         &[&["-f", "raw"], &commands[..], &[&engine.uri()]].concat(),
     );
-    assert!(engine.stop(), "not clean, or a replica was removed");
+    assert!(
+        engine.stop(),
+        "the shutdown was not clean, or a replica was removed"
+    );
 }
 
 #[test]
-fn without_encryption_it_is_the_same() {
+fn plaintext_connections_replicate_data() {
     let dir = directory();
     let mut storage = Storage::new(dir.path(), 2);
-    storage.plain = true;
+    storage.plaintext = true;
     for server in &storage.servers {
         server.peers().set_plain(true);
     }
@@ -701,7 +720,7 @@ fn without_encryption_it_is_the_same() {
         "qemu-io",
         &[&["-f", "raw"], &commands[..], &[&engine.uri()]].concat(),
     );
-    assert!(engine.stop(), "not clean");
+    assert!(engine.stop(), "the shutdown was not clean");
     let first = std::fs::read(&storage.specs[0].data).unwrap();
     assert!(first[512..5632].iter().all(|byte| *byte == 8));
     assert!(
@@ -710,37 +729,40 @@ fn without_encryption_it_is_the_same() {
     );
 }
 
-/// Anybody who reaches the port can do that.
+/// Any host that can reach the port can open unauthenticated connections.
 #[test]
-fn strangers_in_numbers_shut_nobody_out() {
-    let is_shown = (0..10).any(|_| only_the_oldest_strangers_are_evicted());
-    assert!(is_shown, "no attempt ended before the handshake timeout");
+fn unauthenticated_connection_flood_does_not_block_engine() {
+    let is_conclusive = (0..10).any(|_| evicts_only_oldest_unauthenticated_connections());
+    assert!(is_conclusive, "no attempt ended before the handshake timeout");
 }
 
-/// Returns `false` if the attempt took so long that the handshake timeout may have closed the connections. Such an
-/// attempt says nothing about eviction.
-fn only_the_oldest_strangers_are_evicted() -> bool {
+/// Returns `false` if the attempt took so long that the handshake timeout may have closed the connections.
+/// Such an attempt proves nothing about eviction.
+fn evicts_only_oldest_unauthenticated_connections() -> bool {
     // The replica server's handshake timeout is 5 s.
     const BEFORE_TIMEOUT: Duration = Duration::from_secs(4);
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);
     let mut engine = Engine::start(dir.path(), &storage, storage.row());
     engine.wait_serving();
-    let stranger = || TcpStream::connect(storage.servers[0].address()).unwrap();
-    let mut strangers: Vec<TcpStream> = (0..300).map(|_| stranger()).collect();
+    let connect = || TcpStream::connect(storage.servers[0].address()).unwrap();
+    let mut connections: Vec<TcpStream> = (0..300).map(|_| connect()).collect();
     let connected = Instant::now();
-    // The first have to go for the last: long before their time is over.
-    strangers[0]
+    // The newest connections evict the oldest ones long before the handshake timeout.
+    connections[0]
         .set_read_timeout(Some(Duration::from_secs(30)))
         .unwrap();
-    assert_eq!(strangers[0].read(&mut [0]).unwrap(), 0);
+    assert_eq!(connections[0].read(&mut [0]).unwrap(), 0);
     let evicted_early = connected.elapsed() < BEFORE_TIMEOUT;
     storage.reopen(0);
     run("qemu-io", &["-f", "raw", "-c", "write -P 7 0 1M", &engine.uri()]);
-    assert!(engine.stop(), "not clean, or a replica was removed");
-    // Some of them are still there.
-    strangers[299].set_nonblocking(true).unwrap();
-    let read = strangers[299].read(&mut [0]).map_err(|error| error.kind());
+    assert!(
+        engine.stop(),
+        "the shutdown was not clean, or a replica was removed"
+    );
+    // The newest connection is still open.
+    connections[299].set_nonblocking(true).unwrap();
+    let read = connections[299].read(&mut [0]).map_err(|error| error.kind());
     let is_open = read == Err(std::io::ErrorKind::WouldBlock);
     assert!(
         is_open || connected.elapsed() >= BEFORE_TIMEOUT,

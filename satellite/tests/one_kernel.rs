@@ -1,4 +1,5 @@
-//! Nodes that are containers of one machine: each has its own files at the same paths, and all see one kernel's devices.
+//! Tests of nodes that run as containers on one machine. Each node has its own files at the same paths, but
+//! all nodes see the devices of one kernel.
 
 #![allow(
     clippy::unwrap_used,
@@ -20,11 +21,11 @@ use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use stor_device::fusemount::{self, MountOptions};
 use stor_device::loopdev::{self, AttachOptions};
 use stor_replication::ids::VolumeId;
-use stor_satellite::attach::device::{Devices as _, Ending, Found};
+use stor_satellite::attach::device::{Devices as _, ExistingDevice, Teardown};
 use stor_satellite::attach::kernel::KernelDevices;
 use stor_satellite::attach::process;
 use stor_satellite::state_dir::{Paths, StateDir};
-use stor_transport::fuse::{self, Answer, Connection, Data};
+use stor_transport::fuse::{self, Action, Connection, Data};
 use uuid::Uuid;
 
 const SIZE: u64 = 1 << 20;
@@ -33,29 +34,29 @@ fn volume() -> VolumeId {
     VolumeId(Uuid::from_u128(7))
 }
 
-/// Answers reads with one byte again and again, until the mount is gone.
+/// Serves a FUSE connection until it is unmounted. Every read returns `byte` repeated.
 fn serve(connection: OwnedFd, byte: u8) {
     let mut device = File::from(connection);
     let mut protocol = Connection::new(SIZE, false);
     let mut buffer = vec![0; fuse::READ_BUFFER];
     while let Ok(read) = device.read(&mut buffer) {
-        let (head, body) = match protocol.answer(&fuse::parse(&buffer[..read]).unwrap()) {
-            Answer::Reply(reply) | Answer::Started(reply, _) | Answer::Refused(reply, _) => (reply, vec![]),
-            Answer::Nothing => continue,
-            Answer::Data(Data::Read { unique, len, .. }) => {
+        let (header, body) = match protocol.handle(&fuse::parse(&buffer[..read]).unwrap()) {
+            Action::Reply(reply) | Action::Started(reply, _) | Action::Rejected(reply, _) => (reply, vec![]),
+            Action::NoReply => continue,
+            Action::Data(Data::Read { unique, len, .. }) => {
                 (fuse::read_header(unique, len).to_vec(), vec![byte; len as usize])
             }
-            Answer::Data(Data::Write { unique, .. }) => (fuse::written(unique, 0).to_vec(), vec![]),
-            Answer::Data(
+            Action::Data(Data::Write { unique, .. }) => (fuse::written(unique, 0).to_vec(), vec![]),
+            Action::Data(
                 Data::Flush { unique } | Data::Discard { unique, .. } | Data::Zero { unique, .. },
             ) => (fuse::done(unique).to_vec(), vec![]),
         };
-        // Whoever asked may be gone.
-        _ = device.write_vectored(&[IoSlice::new(&head), IoSlice::new(&body)]);
+        // The process that sent the request may have exited.
+        _ = device.write_vectored(&[IoSlice::new(&header), IoSlice::new(&body)]);
     }
 }
 
-/// What an agent has.
+/// The parts of an agent that these tests need.
 struct Agent {
     paths: Paths,
     devices: KernelDevices,
@@ -64,37 +65,41 @@ struct Agent {
 type Work = Box<dyn FnOnce(&Agent) + Send>;
 
 impl Agent {
-    fn take_down(&self, how: Ending) {
+    fn take_down(&self, how: Teardown) {
         self.devices.take_down(volume(), "db", how).unwrap();
     }
 }
 
-/// A thread with mounts of its own, in which `place` is its own directory.
+/// A simulated node: a thread with a private mount namespace, in which the node's own directory is
+/// bind-mounted on the common state directory path.
 struct Node {
     work: Option<mpsc::SyncSender<Work>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Node {
-    fn new(name: &'static str, place: &Path) -> Self {
-        let (work, orders) = mpsc::sync_channel::<Work>(1);
-        let place = place.to_owned();
+    fn new(name: &'static str, state_dir: &Path) -> Self {
+        let (work, jobs) = mpsc::sync_channel::<Work>(1);
+        let state_dir = state_dir.to_owned();
         let thread = std::thread::spawn(move || {
-            #[expect(deprecated, reason = "it is unsafe for descriptors, which stay shared")]
+            #[expect(
+                deprecated,
+                reason = "the function is unsafe only for file descriptors, which stay shared here"
+            )]
             rustix::thread::unshare(rustix::thread::UnshareFlags::NEWNS).unwrap();
             mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
-            let own = place.with_file_name(name);
-            fs::create_dir(&own).unwrap();
-            mount_bind(&own, &place).unwrap();
-            let state = StateDir::open(&place, name).unwrap();
+            let private_dir = state_dir.with_file_name(name);
+            fs::create_dir(&private_dir).unwrap();
+            mount_bind(&private_dir, &state_dir).unwrap();
+            let state = StateDir::open(&state_dir, name).unwrap();
             let paths = state.paths().clone();
-            let devices = KernelDevices::new(paths.clone(), place.join("dev"));
+            let devices = KernelDevices::new(paths.clone(), state_dir.join("dev"));
             let agent = Agent { paths, devices };
-            for order in orders {
-                order(&agent);
+            for job in jobs {
+                job(&agent);
             }
-            // However the test ended.
-            agent.take_down(Ending::ByForce);
+            // Clean up whether the test passed or failed.
+            agent.take_down(Teardown::Forced);
         });
         Self {
             work: Some(work),
@@ -102,38 +107,39 @@ impl Node {
         }
     }
 
-    fn ask<T: Send + 'static>(&self, order: impl FnOnce(&Agent) -> T + Send + 'static) -> T {
-        let (answer, answered) = mpsc::sync_channel(1);
-        let order = Box::new(move |agent: &Agent| answer.send(order(agent)).unwrap());
-        self.work.as_ref().unwrap().send(order).unwrap();
-        answered.recv().unwrap()
+    fn call<T: Send + 'static>(&self, job: impl FnOnce(&Agent) -> T + Send + 'static) -> T {
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let job = Box::new(move |agent: &Agent| sender.send(job(agent)).unwrap());
+        self.work.as_ref().unwrap().send(job).unwrap();
+        receiver.recv().unwrap()
     }
 
     fn mount(&self, byte: u8) {
-        let connection = self.ask(|agent| agent.devices.mount(volume()).unwrap());
+        let connection = self.call(|agent| agent.devices.mount(volume()).unwrap());
         std::thread::spawn(move || serve(connection, byte));
     }
 
-    /// The loop device that it has the volume as.
+    /// Attaches the volume and returns the path of its loop device.
     fn attach(&self) -> PathBuf {
-        let link = self.ask(|agent| agent.devices.attach(volume(), "db", false).unwrap());
-        self.ask(move |_| fs::read_link(link)).unwrap()
+        let link = self.call(|agent| agent.devices.attach(volume(), "db", false).unwrap());
+        self.call(move |_| fs::read_link(link)).unwrap()
     }
 
-    fn find(&self) -> Found {
-        self.ask(|agent| agent.devices.find(volume()).unwrap())
+    fn find(&self) -> ExistingDevice {
+        self.call(|agent| agent.devices.find(volume()).unwrap())
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
         drop(self.work.take());
-        let ended = self.thread.take().unwrap().join();
-        assert!(ended.is_ok() || std::thread::panicking());
+        let joined = self.thread.take().unwrap().join();
+        assert!(joined.is_ok() || std::thread::panicking());
     }
 }
 
-/// Two nodes, with the state directory at the same place; `None`, and a word, where this machine cannot.
+/// Starts two nodes with the same state directory path. Records a skip and returns `None` if this machine has
+/// no loop devices or no FUSE.
 fn nodes(directory: &Path) -> Option<[Node; 2]> {
     let missing = loopdev::is_available().map_err(|error| error.to_string());
     let missing = missing.and_then(|()| fusemount::is_available().map_err(|error| error.to_string()));
@@ -141,9 +147,9 @@ fn nodes(directory: &Path) -> Option<[Node; 2]> {
         stor_test_support::skipped("one_kernel", missing);
         return None;
     }
-    let place = directory.join("state");
-    fs::create_dir(&place).unwrap();
-    Some(["k1", "k2"].map(|name| Node::new(name, &place)))
+    let state_dir = directory.join("state");
+    fs::create_dir(&state_dir).unwrap();
+    Some(["k1", "k2"].map(|name| Node::new(name, &state_dir)))
 }
 
 fn first_byte(device: &Path) -> u8 {
@@ -152,66 +158,67 @@ fn first_byte(device: &Path) -> u8 {
     byte[0]
 }
 
-const LOOP: Found = Found::Loop { read_only: false };
+const LOOP: ExistingDevice = ExistingDevice::Loop { read_only: false };
 
 #[test]
-fn nodes_on_one_kernel_leave_each_others_loop_devices_alone() {
+fn nodes_sharing_kernel_ignore_each_others_loop_devices() {
     let directory = tempfile::tempdir().unwrap();
     let Some([one, two]) = nodes(directory.path()) else {
         return;
     };
     one.mount(1);
     let first = one.attach();
-    assert_eq!((one.find(), two.find()), (LOOP, Found::Nothing));
-    two.ask(|agent| agent.take_down(Ending::InOrder(None)));
+    assert_eq!((one.find(), two.find()), (LOOP, ExistingDevice::Nothing));
+    two.call(|agent| agent.take_down(Teardown::Graceful(None)));
     assert_eq!(one.find(), LOOP);
-    // The volume comes to the other node before the first has let go of it.
+    // The volume moves to the second node before the first node has released it.
     two.mount(2);
-    assert_eq!(two.find(), Found::Mount);
+    assert_eq!(two.find(), ExistingDevice::Mount);
     let second = two.attach();
     assert_eq!((first_byte(&first), first_byte(&second)), (1, 2));
-    one.ask(|agent| agent.take_down(Ending::InOrder(None)));
-    assert_eq!((one.find(), two.find()), (Found::Nothing, LOOP));
+    one.call(|agent| agent.take_down(Teardown::Graceful(None)));
+    assert_eq!((one.find(), two.find()), (ExistingDevice::Nothing, LOOP));
     assert_eq!(first_byte(&second), 2);
 }
 
-/// What versions before the node's name was in the path of a mount made goes on, and is taken down as ever.
+/// Earlier versions did not put the node name in the mount path. A device that they created keeps working and
+/// is removed normally.
 #[test]
-fn a_device_of_an_earlier_version_is_its_nodes() {
+fn device_from_earlier_version_belongs_to_its_node() {
     let directory = tempfile::tempdir().unwrap();
     let Some([one, two]) = nodes(directory.path()) else {
         return;
     };
-    let (connection, first) = one.ask(|agent| {
-        let at = agent.paths.old_mount_point(volume());
-        fs::create_dir(&at).unwrap();
-        let connection = fusemount::mount(&at, MountOptions::default()).unwrap();
+    let (connection, first) = one.call(|agent| {
+        let mount_point = agent.paths.legacy_mount_point(volume());
+        fs::create_dir(&mount_point).unwrap();
+        let connection = fusemount::mount(&mount_point, MountOptions::default()).unwrap();
         let served = connection.try_clone().unwrap();
         std::thread::spawn(move || serve(served, 1));
-        let file = at.join("volume");
+        let file = mount_point.join("volume");
         let opened = File::options().read(true).write(true).open(&file).unwrap();
         let device = loopdev::attach(&opened, &file, AttachOptions::default()).unwrap();
         (connection, device.path)
     });
     drop(connection);
-    assert_eq!((one.find(), two.find()), (LOOP, Found::Nothing));
-    assert_eq!(one.attach(), first, "it has one already");
+    assert_eq!((one.find(), two.find()), (LOOP, ExistingDevice::Nothing));
+    assert_eq!(one.attach(), first, "the existing loop device must be reused");
     two.mount(2);
     assert_ne!(two.attach(), first);
-    one.ask(|agent| agent.take_down(Ending::InOrder(None)));
-    assert_eq!((one.find(), two.find()), (Found::Nothing, LOOP));
-    let left = one.ask(|agent| fs::read_dir(agent.paths.fuse()).unwrap().count());
-    assert_eq!(left, 0);
+    one.call(|agent| agent.take_down(Teardown::Graceful(None)));
+    assert_eq!((one.find(), two.find()), (ExistingDevice::Nothing, LOOP));
+    let remaining = one.call(|agent| fs::read_dir(agent.paths.fuse()).unwrap().count());
+    assert_eq!(remaining, 0);
 }
 
-/// Containers may see each other's processes as well, as those of `deploy/systemd` do.
+/// Containers may also see each other's processes, as those of `deploy/systemd` do.
 #[test]
-fn engines_of_other_nodes_are_not_taken_for_left_behind() {
+fn engines_of_other_nodes_are_not_treated_as_leftovers() {
     let directory = tempfile::tempdir().unwrap();
     let Some([one, two]) = nodes(directory.path()) else {
         return;
     };
-    let mut engine = one.ask(|agent| {
+    let mut engine = one.call(|agent| {
         let root = agent.paths.root();
         fs::write(root.join("engine"), "echo runs; read -r end").unwrap();
         let control = agent.paths.control_socket(volume());
@@ -221,9 +228,9 @@ fn engines_of_other_nodes_are_not_taken_for_left_behind() {
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         command.spawn().unwrap()
     });
-    let mut runs = [0; 4];
-    engine.stdout.take().unwrap().read_exact(&mut runs).unwrap();
-    let running = |node: &Node| node.ask(|agent| process::running(&agent.paths).unwrap());
+    let mut output = [0; 4];
+    engine.stdout.take().unwrap().read_exact(&mut output).unwrap();
+    let running = |node: &Node| node.call(|agent| process::running(&agent.paths).unwrap());
     let (of_one, of_two) = (running(&one), running(&two));
     drop(engine.stdin.take());
     engine.wait().unwrap();

@@ -1,4 +1,4 @@
-//! The content of a block that says of itself which write it is of.
+//! Self-describing test blocks. Each block identifies the write that produced it.
 //!
 //! ```text
 //! 0 magic  8 slot u64  16 number u64  24 bytes that depend on slot and number  4088 crc64 of all before
@@ -7,12 +7,13 @@
 use anyhow::{bail, ensure};
 use crc_fast::{CrcAlgorithm, checksum};
 
-/// Bytes of a block.
+/// Block size in bytes.
 pub const BLOCK: usize = 4096;
 const MAGIC: &[u8; 8] = b"stortest";
 const BODY: usize = BLOCK - 8;
 
-/// What write `number` puts into `slot`. Numbers begin at 1: a block of zeroes is number 0.
+/// Returns the block that write `number` stores in `slot`. Write numbers start at 1; a block of zeroes has
+/// number 0.
 pub fn fill(slot: u64, number: u64) -> Vec<u8> {
     let mut block = Vec::with_capacity(BLOCK);
     block.extend_from_slice(MAGIC);
@@ -29,9 +30,14 @@ pub fn fill(slot: u64, number: u64) -> Vec<u8> {
     block
 }
 
-/// Which write a block is of. An error for a block no write has put there.
+/// Returns the number of the write that produced a block. Fails if no write to this slot can have produced
+/// it.
 pub fn number(slot: u64, block: &[u8]) -> anyhow::Result<u64> {
-    ensure!(block.len() == BLOCK, "{} bytes are no block", block.len());
+    ensure!(
+        block.len() == BLOCK,
+        "invalid block length: {} bytes",
+        block.len()
+    );
     if block.iter().all(|byte| *byte == 0) {
         return Ok(0);
     }
@@ -45,15 +51,15 @@ pub fn number(slot: u64, block: &[u8]) -> anyhow::Result<u64> {
     };
     ensure!(
         block.starts_with(MAGIC),
-        "slot {slot} holds something nobody wrote"
+        "slot {slot} contains data that no client wrote"
     );
     if word(8) != slot {
-        bail!("slot {slot} holds what was written to slot {}", word(8));
+        bail!("slot {slot} contains data that was written to slot {}", word(8));
     }
     let number = word(16);
     ensure!(
         block == fill(slot, number),
-        "slot {slot} holds a torn or damaged write {number}"
+        "slot {slot} contains a torn or corrupt write {number}"
     );
     Ok(number)
 }
@@ -64,16 +70,16 @@ mod tests {
 
     #[test]
     #[allow(clippy::unwrap_used, clippy::indexing_slicing)]
-    fn a_block_tells_its_write_and_damage_is_seen() {
+    fn block_identifies_its_write_and_corruption_is_detected() {
         let block = fill(7, 3);
         assert_eq!(block.len(), BLOCK);
         assert_eq!(number(7, &block).unwrap(), 3);
         assert_eq!(number(7, &[0; BLOCK]).unwrap(), 0);
         assert!(number(8, &block).is_err());
         for at in [0, 9, 17, 100, 4095] {
-            let mut damaged = block.clone();
-            damaged[at] ^= 1;
-            assert!(number(7, &damaged).is_err(), "byte {at}");
+            let mut corrupt = block.clone();
+            corrupt[at] ^= 1;
+            assert!(number(7, &corrupt).is_err(), "byte {at}");
         }
         let mut torn = block;
         torn[2048..].copy_from_slice(&fill(7, 2)[2048..]);

@@ -1,17 +1,18 @@
-//! A cluster of real processes on loopback for one test: controller `c1`, storage nodes `s1 s2 s3` and a diskless
-//! node `k1`, as `storctl quickstart` makes them, with programs, ports and a directory of its own. A test that
-//! needs `c2` and `c3` asks for them with [`with_three_controllers`] or [`Setup::THREE_CONTROLLERS`].
+//! Test cluster of real processes on the loopback interface. It has controller `c1`, storage nodes `s1 s2 s3`
+//! and diskless node `k1`, as created by `storctl quickstart`. Each test gets private binaries, ports and a
+//! directory. A test that needs `c2` and `c3` uses [`with_three_controllers`] or
+//! [`Setup::THREE_CONTROLLERS`].
 //!
-//! [`Cluster::start_on_machines`] makes one on machines of its own instead, network namespaces between which the
-//! network can be cut.
+//! [`Cluster::start_on_machines`] instead starts the cluster on simulated machines: network namespaces that
+//! can be partitioned.
 //!
-//! Promises: however the test ends, its processes, mounts and loop devices end too (after a SIGKILL of the test
-//! itself, at the start of the next one). When it failed, or `STOR_TESTS_KEEP_LOGS` is set, its logs are kept and
-//! it is said where.
+//! Guarantees: the cluster's processes, mounts and loop devices are removed however the test ends. If the
+//! test itself gets SIGKILL, the next test removes them when it starts. If the test fails or
+//! `STOR_TESTS_KEEP_LOGS` is set, the logs are kept and their location is printed.
 
-mod breaking;
+mod failpoints;
+mod faults;
 mod machines;
-mod points;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -30,9 +31,9 @@ use crate::network::Network;
 use crate::ports::Ports;
 use crate::{leftovers, process, wait};
 
-pub use machines::{SECOND, machine_of};
+pub use machines::{SECOND_CLIENT, machine_of};
 
-/// The controllers of a cluster that has three. See also [`Cluster::controllers`].
+/// The controllers of a cluster with three controllers. See also [`Cluster::controllers`].
 pub const CONTROLLERS: [&str; 3] = ["c1", "c2", "c3"];
 /// Storage nodes.
 pub const STORAGE: [&str; 3] = ["s1", "s2", "s3"];
@@ -42,12 +43,13 @@ pub const CLIENT: &str = "k1";
 pub const POOL: &str = "sp01";
 
 const DAEMONS: [&str; 3] = ["storctl", "stor-controller", "stor-satellite"];
-/// The directory of other programs than those of this build, such as `target/release`.
-pub const PROGRAMS: &str = "STOR_TESTS_PROGRAMS";
-/// Each call of the API; calls while controllers are down are given up by the tests' own deadlines.
-const CALL: Duration = Duration::from_secs(30);
+/// Environment variable that names a directory with binaries to test instead of this build's, such as
+/// `target/release`.
+pub const BINARIES_VAR: &str = "STOR_TESTS_PROGRAMS";
+/// Timeout of one API call. While controllers are down, the tests' own deadlines limit the retries.
+const API_TIMEOUT: Duration = Duration::from_secs(30);
 /// The variable from which controllers read shortened timeouts.
-const TIMEOUTS: &str = "STOR_TEST_TIMEOUTS";
+const TIMEOUTS_VAR: &str = "STOR_TEST_TIMEOUTS";
 
 /// How many controllers a cluster starts with, and their timeouts.
 #[derive(Clone, Copy, Debug)]
@@ -75,38 +77,38 @@ impl Setup {
         self
     }
 
-    /// The variables that the daemons of the cluster in `root` are started with.
+    /// Returns the environment variables for the daemons of the cluster in `root`.
     fn environment(self, root: &Path) -> impl Iterator<Item = (&'static str, OsString)> {
-        let points = points::environment(root).map(|(name, path)| (name, path.into()));
-        let timeouts = self.timeouts.map(|timeouts| (TIMEOUTS, timeouts.into()));
-        points.into_iter().chain(timeouts)
+        let failpoints = failpoints::environment(root).map(|(name, path)| (name, path.into()));
+        let timeouts = self.timeouts.map(|timeouts| (TIMEOUTS_VAR, timeouts.into()));
+        failpoints.into_iter().chain(timeouts)
     }
 }
 
-/// A running cluster. Dropping it ends its processes and removes its files.
+/// A running cluster. Dropping it stops its processes and removes its files.
 #[derive(Debug)]
 pub struct Cluster {
     setup: Setup,
     runtime: tokio::runtime::Runtime,
     client: Client,
     root: PathBuf,
-    /// None when the cluster is on machines of its own.
+    /// The quickstart process. `None` if the cluster runs on simulated machines.
     quickstart: Option<Child>,
-    /// Of the machines, when it is.
+    /// The network between the simulated machines, if the cluster runs on them.
     network: Option<Network>,
     ports: Ports,
-    /// See [`Cluster::is_given_up`].
-    given_up: bool,
+    /// See [`Cluster::skip_orphan_check`].
+    skips_orphan_check: bool,
 }
 
-/// Runs a test on a cluster of its own, with one controller.
+/// Runs a test on a new cluster with one controller.
 pub fn with(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    on(Cluster::start(Setup::ONE_CONTROLLER)?, test)
+    run_test(Cluster::start(Setup::ONE_CONTROLLER)?, test)
 }
 
-/// Runs a test on a cluster as users get it, with its first volume.
+/// Runs a test on the quickstart cluster as users get it, including the demo volume.
 pub fn with_demo(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    on(
+    run_test(
         Cluster::start_with(&[], Setup::THREE_CONTROLLERS, |_| Ok(()))?,
         test,
     )
@@ -114,37 +116,40 @@ pub fn with_demo(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyho
 
 /// Runs a test on a cluster with three controllers.
 pub fn with_three_controllers(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    on(Cluster::start(Setup::THREE_CONTROLLERS)?, test)
+    run_test(Cluster::start(Setup::THREE_CONTROLLERS)?, test)
 }
 
-/// Runs a test on a cluster of its own whose satellites can be told where to die.
-pub fn with_points(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    on(
-        Cluster::start_prepared(Setup::ONE_CONTROLLER, Cluster::prepare_points)?,
+/// Runs a test on a new cluster whose satellites have failpoints enabled.
+pub fn with_failpoints(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    run_test(
+        Cluster::start_prepared(Setup::ONE_CONTROLLER, Cluster::enable_failpoints)?,
         test,
     )
 }
 
-/// Runs a test on a cluster on machines of its own.
+/// Runs a test on a new cluster on simulated machines.
 pub fn with_machines(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    on(Cluster::start_on_machines()?, test)
+    run_test(Cluster::start_on_machines()?, test)
 }
 
-fn on(mut cluster: Cluster, test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let done = test(&mut cluster).and_then(|()| cluster.leaves_nothing());
-    if done.is_err() || std::env::var_os("STOR_TESTS_KEEP_LOGS").is_some() {
+fn run_test(
+    mut cluster: Cluster,
+    test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let result = test(&mut cluster).and_then(|()| cluster.check_no_orphans());
+    if result.is_err() || std::env::var_os("STOR_TESTS_KEEP_LOGS").is_some() {
         cluster.keep_logs();
     }
-    done
+    result
 }
 
 impl Cluster {
-    /// Starts one and waits until it is healthy.
+    /// Starts a cluster and waits until it is healthy.
     pub fn start(setup: Setup) -> anyhow::Result<Self> {
         Self::start_prepared(setup, |_| Ok(()))
     }
 
-    /// Starts one in a directory that `prepare` has put something into or under.
+    /// Starts a cluster after `prepare` has set up its directory.
     pub fn start_prepared(
         setup: Setup,
         prepare: impl FnOnce(&Path) -> anyhow::Result<()>,
@@ -153,13 +158,13 @@ impl Cluster {
     }
 
     fn start_with(
-        words: &[&str],
+        args: &[&str],
         setup: Setup,
         prepare: impl FnOnce(&Path) -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
         leftovers::sweep();
         let root = leftovers::new_root()?;
-        match Self::start_in(root.clone(), words, setup, prepare) {
+        match Self::start_in(root.clone(), args, setup, prepare) {
             Ok(cluster) => Ok(cluster),
             Err(error) => {
                 leftovers::remove(&root);
@@ -170,13 +175,13 @@ impl Cluster {
 
     fn start_in(
         root: PathBuf,
-        words: &[&str],
+        args: &[&str],
         setup: Setup,
         prepare: impl FnOnce(&Path) -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
-        let dir = put_programs(&root)?;
+        let dir = install_binaries(&root)?;
         prepare(&dir)?;
-        let ports = Ports::take()?;
+        let ports = Ports::reserve()?;
         let controllers = setup.controllers.iter().copied().zip((0..).step_by(2));
         let controllers: BTreeMap<_, _> = controllers
             .map(|(name, port)| {
@@ -194,7 +199,7 @@ impl Cluster {
         });
         fs::write(dir.join("quickstart.json"), record.to_string())?;
         let (client, runtime) = (api(&dir, setup.controllers)?, runtime()?);
-        let quickstart = start_quickstart(&root, setup, words)?;
+        let quickstart = start_quickstart(&root, setup, args)?;
         let mut cluster = Self {
             setup,
             runtime,
@@ -203,17 +208,17 @@ impl Cluster {
             quickstart: Some(quickstart),
             network: None,
             ports,
-            given_up: false,
+            skips_orphan_check: false,
         };
-        cluster.up()?;
+        cluster.wait_ready()?;
         Ok(cluster)
     }
 
-    /// Waits until every daemon is up and the cluster is healthy.
-    fn up(&mut self) -> anyhow::Result<()> {
+    /// Waits until every daemon is running and the cluster is healthy.
+    fn wait_ready(&mut self) -> anyhow::Result<()> {
         let record = self.dir().join("quickstart.json");
         wait::until(wait::LONG, "the quickstart is ready", || {
-            self.quickstart_runs()?;
+            self.ensure_quickstart_running()?;
             let text = fs::read_to_string(&record).unwrap_or_default();
             let set_up = serde_json::from_str::<serde_json::Value>(&text)
                 .ok()
@@ -232,30 +237,30 @@ impl Cluster {
         self.setup.controllers
     }
 
-    /// What the quickstart printed.
-    pub fn said(&self) -> String {
+    /// Returns the output of the quickstart.
+    pub fn quickstart_output(&self) -> String {
         fs::read_to_string(self.root.join("quickstart.log")).unwrap_or_default()
     }
 
-    /// The directory the quickstart was given.
+    /// Returns the quickstart's directory.
     pub fn dir(&self) -> PathBuf {
         self.root.join("d")
     }
 
-    /// A place for the test's own files, removed with the cluster.
+    /// Returns a directory for the test's own files. It is removed with the cluster.
     pub fn scratch(&self) -> PathBuf {
         self.root.clone()
     }
 
-    /// A port that nobody of this cluster uses.
+    /// Returns a reserved port that the cluster does not use.
     pub fn spare_port(&self, index: u16) -> u16 {
         self.ports.get(12 + index % 4)
     }
 
     /// The port of a replica server or of a controller's API.
     pub fn port(&self, name: &str) -> anyhow::Result<u16> {
-        let place = |names: [&str; 3]| names.iter().position(|known| *known == name);
-        let index = match (place(CONTROLLERS), place(STORAGE)) {
+        let index_in = |names: [&str; 3]| names.iter().position(|known| *known == name);
+        let index = match (index_in(CONTROLLERS), index_in(STORAGE)) {
             (Some(number), _) => 2 * number,
             (_, Some(number)) => 6 + number,
             _ => bail!("{name} has no port"),
@@ -263,41 +268,41 @@ impl Cluster {
         Ok(self.ports.get(u16::try_from(index)?))
     }
 
-    /// The port on which a controller listens for others.
+    /// The port on which a controller accepts connections from its peers.
     pub fn peer_port(&self, controller: &str) -> anyhow::Result<u16> {
-        let place = CONTROLLERS.iter().position(|known| *known == controller);
-        let place = place.with_context(|| format!("there is no controller {controller}"))?;
-        Ok(self.ports.get(u16::try_from(2 * place + 1)?))
+        let index = CONTROLLERS.iter().position(|known| *known == controller);
+        let index = index.with_context(|| format!("controller {controller} not found"))?;
+        Ok(self.ports.get(u16::try_from(2 * index + 1)?))
     }
 
     // ---- the API --------------------------------------------------------------------------------
 
-    /// The API of any controller.
+    /// Returns an API client that uses any of the controllers.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Asks these controllers from now on, also such as are not there yet.
-    pub fn ask(&mut self, controllers: &[&str]) -> anyhow::Result<()> {
+    /// Points the client at these controllers. They do not have to exist yet.
+    pub fn use_controllers(&mut self, controllers: &[&str]) -> anyhow::Result<()> {
         self.client = api(&self.dir(), controllers)?;
         Ok(())
     }
 
-    /// The API of one controller only.
+    /// Returns an API client that uses only one controller.
     pub fn client_of(&self, controller: &str) -> anyhow::Result<Client> {
         ensure!(
             CONTROLLERS.contains(&controller),
-            "there is no controller {controller}"
+            "controller {controller} not found"
         );
         api(&self.dir(), &[controller])
     }
 
-    /// The socket on which a controller takes requests without a token.
+    /// Returns the socket on which a controller accepts requests without a token.
     pub fn socket(&self, controller: &str) -> PathBuf {
         socket(&self.dir(), controller)
     }
 
-    /// Runs a call to its end.
+    /// Blocks until a call completes.
     pub fn run<T>(&self, call: impl Future<Output = T>) -> T {
         self.runtime.block_on(call)
     }
@@ -310,7 +315,7 @@ impl Cluster {
         self.runtime.spawn(call)
     }
 
-    /// The cluster's state; `None` while no controller can tell.
+    /// Returns the cluster status, or `None` if no controller can provide it.
     pub fn status(&self) -> anyhow::Result<Option<Status>> {
         match self.run(self.client.status()) {
             Ok(status) => Ok(Some(status)),
@@ -319,12 +324,12 @@ impl Cluster {
         }
     }
 
-    /// Waits until there is nothing to report but, perhaps, that the machine's own disk is rather full: that is no
-    /// fault of the cluster and would fail every test.
+    /// Waits until the cluster is healthy. `POOL_FULL` is ignored, because a nearly full disk on the test
+    /// machine is not a fault of the cluster and would fail every test.
     pub fn wait_healthy(&self) -> anyhow::Result<()> {
         wait::that(wait::LONG, "the cluster is healthy", || {
             Ok(match self.status()? {
-                None => Err("no controller answers".to_owned()),
+                None => Err("no controller responds".to_owned()),
                 Some(status) if status.health == Health::Ok => Ok(()),
                 Some(status) if status.checks.iter().all(|check| check.code == "POOL_FULL") => Ok(()),
                 Some(status) => Err(format!("{:?}", status.checks)),
@@ -341,7 +346,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until a node's satellite is connected, or until it is known to be away.
+    /// Waits until a node has the given state.
     pub fn wait_node(&self, node: &str, state: NodeState) -> anyhow::Result<()> {
         wait::that(wait::LONG, &format!("node {node} is {state:?}"), || {
             Ok(match self.run(self.client.node(node)) {
@@ -352,9 +357,9 @@ impl Cluster {
         })
     }
 
-    /// The controller that leads now.
+    /// Waits for a leader and returns its name.
     pub fn leader(&self) -> anyhow::Result<String> {
-        wait::that(wait::LONG, "a controller leads", || {
+        wait::that(wait::LONG, "a leader is elected", || {
             Ok(match self.run(self.client.controllers()) {
                 Ok(all) => all
                     .iter()
@@ -366,14 +371,14 @@ impl Cluster {
         })
     }
 
-    /// Runs `storctl` against the cluster. Returns its exit status, what it said, and what it complained of.
+    /// Runs `storctl` against the cluster. Returns its exit status, standard output and standard error.
     pub fn storctl(&self, args: &[&str]) -> anyhow::Result<(i32, String, String)> {
         let output = Command::new(self.root.join("bin/storctl"))
             .args(args)
             .env("STOR_URL", self.client.urls().join(","))
             .stdin(Stdio::null())
             .output()
-            .context("running storctl")?;
+            .context("cannot run storctl")?;
         Ok((
             output.status.code().unwrap_or(-1),
             String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -381,12 +386,12 @@ impl Cluster {
         ))
     }
 
-    /// Where a daemon finds the token it joins with.
+    /// Returns the path of a daemon's join token file.
     pub fn token_file(&self, name: &str) -> PathBuf {
         self.dir().join("run").join(format!("{name}.token"))
     }
 
-    /// Makes a token to join with, and puts it there.
+    /// Creates a join token and writes it to the daemon's token file.
     pub fn write_token(&self, role: MemberRole, name: &str) -> anyhow::Result<PathBuf> {
         let spec = JoinTokenSpec {
             role,
@@ -394,11 +399,11 @@ impl Cluster {
         };
         let token = self.run(self.client.create_join_token(&spec))?;
         let path = self.token_file(name);
-        fs::write(&path, token.token).with_context(|| format!("writing {}", path.display()))?;
+        fs::write(&path, token.token).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)
     }
 
-    /// One of the cluster's programs.
+    /// Returns the path of one of the cluster's binaries.
     pub fn program(&self, name: &str) -> PathBuf {
         self.root.join("bin").join(name)
     }
@@ -410,7 +415,7 @@ impl Drop for Cluster {
             self.keep_logs();
         }
         for pid in process::all_of(&self.root) {
-            // What a test has stopped could not end otherwise.
+            // A process that the test has stopped cannot exit until it is resumed.
             _ = process::resume(pid, &self.root);
         }
         self.interrupt();
@@ -430,7 +435,7 @@ fn api(dir: &Path, controllers: &[&str]) -> anyhow::Result<Client> {
             .collect(),
         token_file: None,
         ca_file: None,
-        timeout: CALL,
+        timeout: API_TIMEOUT,
     })?)
 }
 
@@ -441,48 +446,50 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .build()?)
 }
 
-/// Puts the programs where the cluster runs them from, and makes its directory.
-fn put_programs(root: &Path) -> anyhow::Result<PathBuf> {
+/// Installs the binaries under `root` and creates the cluster directory.
+fn install_binaries(root: &Path) -> anyhow::Result<PathBuf> {
     let bin = root.join("bin");
     fs::create_dir(&bin)?;
     for name in DAEMONS {
         let built = built(name)?;
-        // The same file under another name: a build that runs meanwhile puts new files in their places.
+        // A hard link is safe, because a concurrent build replaces its output files instead of modifying
+        // them.
         fs::hard_link(&built, bin.join(name))
             .or_else(|_| fs::copy(&built, bin.join(name)).map(drop))
-            .with_context(|| format!("copying {}", built.display()))?;
+            .with_context(|| format!("cannot copy {}", built.display()))?;
     }
     let dir = root.join("d");
     fs::create_dir(&dir)?;
     Ok(dir)
 }
 
-fn start_quickstart(root: &Path, setup: Setup, words: &[&str]) -> anyhow::Result<Child> {
+fn start_quickstart(root: &Path, setup: Setup, args: &[&str]) -> anyhow::Result<Child> {
     let log = fs::File::create(root.join("quickstart.log"))?;
     Command::new(root.join("bin/storctl"))
         .args(["quickstart", "--dir"])
         .arg(root.join("d"))
-        .args(words)
+        .args(args)
         .envs(setup.environment(root))
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .context("starting storctl quickstart")
+        .context("cannot start storctl quickstart")
 }
 
-/// A program of this build: tests lie in `deps` beside them. Or one of those that [`PROGRAMS`] names.
+/// Returns the path of a binary of this build, or of one in the directory that [`BINARIES_VAR`] names. Test
+/// binaries are in `deps`, one level below the build's binaries.
 pub fn built(name: &str) -> anyhow::Result<PathBuf> {
-    if let Some(programs) = std::env::var_os(PROGRAMS) {
+    if let Some(programs) = std::env::var_os(BINARIES_VAR) {
         let path = Path::new(&programs).join(name);
-        ensure!(path.exists(), "{PROGRAMS}: there is no {}", path.display());
+        ensure!(path.exists(), "{BINARIES_VAR}: {} not found", path.display());
         return Ok(path);
     }
-    let test = std::env::current_exe().context("finding the test's own program")?;
+    let test = std::env::current_exe().context("cannot determine the path of the test binary")?;
     let path = test
         .parent()
         .and_then(Path::parent)
-        .context("the test's program is in no build directory")?
+        .context("the test binary is not in a build directory")?
         .join(name);
     ensure!(
         path.exists(),

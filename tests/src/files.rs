@@ -1,8 +1,8 @@
-//! Files written into a mounted file system one after the other, each made durable before the next, as a program does
-//! that wants to find them again.
+//! File workload for a mounted file system. It writes files sequentially and makes each one durable before it
+//! starts the next.
 //!
-//! There are [`PLACES`] names. What is under one is replaced as a whole: written beside it, synced, renamed, and the
-//! directory synced.
+//! The workload cycles through [`FILE_NAMES`] names. It replaces a file atomically: write a temporary file,
+//! sync it, rename it, and sync the directory.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -16,32 +16,32 @@ use anyhow::{Context as _, bail, ensure};
 
 use crate::wait;
 
-const PLACES: u64 = 128;
-/// The longest file.
-const LENGTH: u64 = 40_000;
-/// Between two files: the load leaves two cores room for the cluster.
-const PAUSE: Duration = Duration::from_millis(5);
+const FILE_NAMES: u64 = 128;
+/// Upper limit for the length of a file's generated data, in bytes.
+const MAX_FILE_LENGTH: u64 = 40_000;
+/// Delay between two files, so that the cluster gets enough CPU time on a machine with two cores.
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Somebody who writes files.
+/// A background thread that writes files.
 #[derive(Debug)]
-pub struct Files {
+pub struct FileWriter {
     stop: Arc<AtomicBool>,
     synced: Arc<AtomicU64>,
     thread: Option<JoinHandle<io::Error>>,
 }
 
-/// How many files were synced; their numbers begin at 1.
+/// The number of files that were synced. Files are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Synced(pub u64);
 
 fn path(tree: &Path, number: u64) -> PathBuf {
-    tree.join(format!("f{}", number % PLACES))
+    tree.join(format!("f{}", number % FILE_NAMES))
 }
 
-/// What is in a file: its number, and bytes that follow from it.
+/// Returns the content of a file: its number, followed by bytes derived from it.
 fn content(number: u64) -> Vec<u8> {
-    let length = number.wrapping_mul(7919) % LENGTH;
-    let bytes = (0..length).map(|place| place.wrapping_mul(number).to_le_bytes()[0]);
+    let length = number.wrapping_mul(7919) % MAX_FILE_LENGTH;
+    let bytes = (0..length).map(|offset| offset.wrapping_mul(number).to_le_bytes()[0]);
     number.to_le_bytes().into_iter().chain(bytes).collect()
 }
 
@@ -54,21 +54,21 @@ fn write(tree: &Path, number: u64) -> io::Result<()> {
     File::open(tree)?.sync_all()
 }
 
-impl Files {
-    /// Begins in `tree`, which must hold none yet.
-    pub fn begin(tree: &Path) -> anyhow::Result<Self> {
+impl FileWriter {
+    /// Starts writing in `tree`, which must not contain files of an earlier run.
+    pub fn start(tree: &Path) -> anyhow::Result<Self> {
         let (stop, synced) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (asked, count, tree) = (Arc::clone(&stop), Arc::clone(&synced), tree.to_owned());
+        let (stop_requested, count, tree) = (Arc::clone(&stop), Arc::clone(&synced), tree.to_owned());
         let thread = thread::Builder::new().name("files".to_owned()).spawn(move || {
             for number in 1.. {
-                if asked.load(Ordering::SeqCst) {
+                if stop_requested.load(Ordering::SeqCst) {
                     break;
                 }
                 if let Err(error) = write(&tree, number) {
                     return error;
                 }
                 count.store(number, Ordering::SeqCst);
-                thread::sleep(PAUSE);
+                thread::sleep(WRITE_INTERVAL);
             }
             io::ErrorKind::Interrupted.into()
         })?;
@@ -79,16 +79,16 @@ impl Files {
         })
     }
 
-    /// Waits until so many more are durable.
+    /// Waits until `more` additional files are durable.
     pub fn wait_for(&self, more: u64) -> anyhow::Result<()> {
         let goal = self.synced.load(Ordering::SeqCst) + more;
         wait::that(wait::LONG, &format!("{more} more files are durable"), || {
-            ensure!(!self.has_ended(), "a file could not be written");
+            ensure!(!self.has_ended(), "the writer failed to write a file");
             let now = self.synced.load(Ordering::SeqCst);
             Ok(if now >= goal {
                 Ok(())
             } else {
-                Err(format!("{} are missing", goal - now))
+                Err(format!("{} files remaining", goal - now))
             })
         })
     }
@@ -97,49 +97,54 @@ impl Files {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    fn end(&mut self) -> anyhow::Result<(Synced, io::Error)> {
-        wait::until(wait::LONG, "the last file is written, or fails", || {
+    fn join(&mut self) -> anyhow::Result<(Synced, io::Error)> {
+        wait::until(wait::LONG, "the last file write has completed or failed", || {
             Ok(self.has_ended())
         })?;
-        let thread = self.thread.take().context("it was ended before")?;
-        let error = thread.join().ok().context("the writer of files panicked")?;
+        let thread = self
+            .thread
+            .take()
+            .context("the file writer was already stopped")?;
+        let error = thread.join().ok().context("the file writer panicked")?;
         Ok((Synced(self.synced.load(Ordering::SeqCst)), error))
     }
 
-    /// Ends it; no file may have failed.
+    /// Stops the writer. Fails if any write has failed.
     pub fn stop(mut self) -> anyhow::Result<Synced> {
         self.stop.store(true, Ordering::SeqCst);
-        match self.end()? {
+        match self.join()? {
             (synced, error) if error.kind() == io::ErrorKind::Interrupted => Ok(synced),
-            (synced, error) => bail!("after {synced:?} a file could not be written: {error}"),
+            (synced, error) => bail!("cannot write the file after {synced:?}: {error}"),
         }
     }
 
-    /// Waits until a file fails, and says how.
-    pub fn fails(mut self) -> anyhow::Result<(Synced, io::Error)> {
-        self.end()
+    /// Waits until a write fails, and returns the error.
+    pub fn wait_for_failure(mut self) -> anyhow::Result<(Synced, io::Error)> {
+        self.join()
     }
 }
 
-impl Drop for Files {
+impl Drop for FileWriter {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
     }
 }
 
 impl Synced {
-    /// Every name holds what was synced there last, or, of the one that was being written then, the file that came next.
-    pub fn are_in(self, tree: &Path) -> anyhow::Result<()> {
+    /// Checks that every name has the content that was last synced under it. The name that was being replaced
+    /// may have the next file instead.
+    pub fn verify(self, tree: &Path) -> anyhow::Result<()> {
         let Self(last) = self;
-        ensure!(last > 0, "nothing was synced");
-        for number in (last + 1).saturating_sub(PLACES).max(1)..=last {
+        ensure!(last > 0, "no file was synced");
+        for number in (last + 1).saturating_sub(FILE_NAMES).max(1)..=last {
             let path = path(tree, number);
-            let found = fs::read(&path).with_context(|| format!("file {number}, {}", path.display()))?;
-            let next = number + PLACES;
+            let found = fs::read(&path)
+                .with_context(|| format!("cannot read file {number} at {}", path.display()))?;
+            let next = number + FILE_NAMES;
             let is_next = next == last + 1 && found == content(next);
             ensure!(
                 found == content(number) || is_next,
-                "{} is not what was synced as file {number}: it has {} bytes and begins with {:?}",
+                "{} does not match synced file {number}: it has {} bytes and starts with {:?}",
                 path.display(),
                 found.len(),
                 found.get(..8)
@@ -154,18 +159,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_synced_is_found_and_what_is_missing_too() -> anyhow::Result<()> {
+    fn verify_accepts_synced_files_and_detects_stale_or_missing_ones() -> anyhow::Result<()> {
         let tree = tempfile::tempdir()?;
-        let files = Files::begin(tree.path())?;
-        files.wait_for(PLACES + 3)?;
+        let files = FileWriter::start(tree.path())?;
+        files.wait_for(FILE_NAMES + 3)?;
         let synced = files.stop()?;
-        synced.are_in(tree.path())?;
+        synced.verify(tree.path())?;
         let Synced(last) = synced;
-        // The file before it under this name.
-        fs::write(path(tree.path(), last), content(last - PLACES))?;
-        ensure!(synced.are_in(tree.path()).is_err(), "an old file passed");
+        // Put back the previous file of this name.
+        fs::write(path(tree.path(), last), content(last - FILE_NAMES))?;
+        ensure!(
+            synced.verify(tree.path()).is_err(),
+            "a stale file passed the check"
+        );
         fs::remove_file(path(tree.path(), last))?;
-        ensure!(synced.are_in(tree.path()).is_err(), "a lost file passed");
+        ensure!(
+            synced.verify(tree.path()).is_err(),
+            "a missing file passed the check"
+        );
         Ok(())
     }
 }

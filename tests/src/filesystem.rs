@@ -1,5 +1,5 @@
-//! A file system on a volume's device: made, mounted, taken away in order or by a power cut, and looked at by its
-//! own checker.
+//! Helpers for a file system on a volume's device: create it, mount it, unmount it cleanly or after a power
+//! loss, and run its checker.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use crate::clients::{run, run_ok};
 use crate::wait;
 
-/// Which.
+/// The file system type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// ext4, checked by `e2fsck -fn`.
@@ -17,62 +17,62 @@ pub enum Kind {
     Xfs,
 }
 
-/// See the module.
+/// A file system with its device and mount point.
 #[derive(Debug)]
 pub struct FileSystem {
     kind: Kind,
     device: PathBuf,
-    tree: PathBuf,
+    mount_point: PathBuf,
 }
 
 impl FileSystem {
-    /// Makes one on `device`, and mounts it on the new directory `tree`.
-    pub fn make(kind: Kind, device: &Path, tree: PathBuf) -> anyhow::Result<Self> {
+    /// Creates a file system on `device` and mounts it on the new directory `mount_point`.
+    pub fn create(kind: Kind, device: &Path, mount_point: PathBuf) -> anyhow::Result<Self> {
         let name = device.to_string_lossy();
         match kind {
-            // Whole at once: what is written later is written by the test.
+            // Disable lazy initialization, so that all later writes come from the test.
             Kind::Ext4 => run_ok("mkfs.ext4", &["-q", "-F", "-E", "lazy_itable_init=0", &name])?,
             Kind::Xfs => run_ok("mkfs.xfs", &["-q", "-f", &name])?,
         };
-        Self::there_is(kind, device, tree)
+        Self::mount_existing(kind, device, mount_point)
     }
 
-    /// Mounts the one that is on `device` on the new directory `tree`.
-    pub fn there_is(kind: Kind, device: &Path, tree: PathBuf) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(&tree)?;
+    /// Mounts the existing file system on `device` on the new directory `mount_point`.
+    pub fn mount_existing(kind: Kind, device: &Path, mount_point: PathBuf) -> anyhow::Result<Self> {
+        std::fs::create_dir_all(&mount_point)?;
         let found = Self {
             kind,
             device: device.to_owned(),
-            tree,
+            mount_point,
         };
         found.mount()?;
         Ok(found)
     }
 
-    /// Where it is mounted.
-    pub fn tree(&self) -> &Path {
-        &self.tree
+    /// Returns the mount point.
+    pub fn mount_point(&self) -> &Path {
+        &self.mount_point
     }
 
-    /// Mounts it, which replays its journal after a power cut.
+    /// Mounts the file system. After a power loss this replays its journal.
     pub fn mount(&self) -> anyhow::Result<()> {
         run_ok(
             "mount",
-            &[self.device.to_string_lossy(), self.tree.to_string_lossy()],
+            &[self.device.to_string_lossy(), self.mount_point.to_string_lossy()],
         )
         .map(drop)
     }
 
-    /// Unmounts it: in order, or what is left of it when its device is gone.
+    /// Unmounts the file system. This also works after its device has been lost.
     pub fn unmount(&self) -> anyhow::Result<()> {
-        // A process that has just ended may hold a file for a moment.
+        // A process that has just exited may hold a file open for a moment.
         wait::that(wait::LONG, "the file system is unmounted", || {
-            let outcome = run("umount", &[self.tree.to_string_lossy()])?;
+            let outcome = run("umount", &[self.mount_point.to_string_lossy()])?;
             Ok(if outcome.ok { Ok(()) } else { Err(outcome.stderr) })
         })
     }
 
-    /// Looks whether all of it hangs together, while it is not mounted.
+    /// Checks the consistency of the unmounted file system.
     pub fn check(&self) -> anyhow::Result<()> {
         let device = self.device.to_string_lossy();
         match self.kind {

@@ -1,4 +1,4 @@
-//! Requests as a stranger sends them: any method, path and body, past the API's own client.
+//! Raw HTTP client for sending any method, path and body, bypassing the regular API client.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -8,33 +8,37 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use stor_api::problem::{CONTENT_TYPE, Problem};
 
-/// Longer than any request may take.
-const DEADLINE: Duration = Duration::from_mins(1);
+/// Default timeout. It is longer than any request may take.
+const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// What a server answered.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Response {
     /// Status code.
     pub status: u16,
-    /// Head, lower case.
-    pub head: String,
-    /// Body.
+    /// The status line and headers, in lower case.
+    pub headers: String,
+    /// The response body.
     pub body: String,
 }
 
 impl Response {
-    /// The problem it is; an error when it is none, or says too little.
+    /// Parses the response as problem details. Fails if it is not a problem response or lacks required
+    /// fields.
     pub fn problem(&self) -> anyhow::Result<Problem> {
         ensure!(
-            self.head.contains(&format!("content-type: {CONTENT_TYPE}")),
-            "not a problem: {self:?}"
+            self.headers.contains(&format!("content-type: {CONTENT_TYPE}")),
+            "not a problem response: {self:?}"
         );
         let problem: Problem = serde_json::from_str(&self.body).with_context(|| format!("{self:?}"))?;
-        ensure!(problem.status == self.status, "another status inside: {self:?}");
-        ensure!(!problem.title.is_empty(), "it does not say what: {self:?}");
+        ensure!(
+            problem.status == self.status,
+            "the status in the body differs from the HTTP status: {self:?}"
+        );
+        ensure!(!problem.title.is_empty(), "the problem has no title: {self:?}");
         ensure!(
             problem.kind.starts_with("urn:stor:problem:"),
-            "of no known type: {self:?}"
+            "the problem has an unknown type: {self:?}"
         );
         Ok(problem)
     }
@@ -42,28 +46,27 @@ impl Response {
 
 /// Sends one request to the API on a controller's socket.
 pub fn request(socket: &Path, method: &str, path: &str, body: &str) -> anyhow::Result<Response> {
-    request_within(DEADLINE, socket, method, path, "", body)
+    request_within(REQUEST_TIMEOUT, socket, method, path, "", body)
 }
 
-/// The same with further lines of the head, each ended by CR LF, and another deadline for a silent
-/// server.
+/// Like [`request`], with a custom timeout and additional header lines. Each line must end with CR LF.
 pub fn request_within(
-    deadline: Duration,
+    timeout: Duration,
     socket: &Path,
     method: &str,
     path: &str,
-    head: &str,
+    headers: &str,
     body: &str,
 ) -> anyhow::Result<Response> {
     let mut stream = UnixStream::connect(socket).with_context(|| format!("{}", socket.display()))?;
-    stream.set_read_timeout(Some(deadline))?;
-    stream.set_write_timeout(Some(deadline))?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     let length = body.len();
-    // Who refuses a body that is too long answers, and reads no more of it.
+    // A server that rejects an oversized body responds without reading the rest of it.
     let sent = write!(
         stream,
         "{method} {path} HTTP/1.1\r\nhost: stor\r\nconnection: close\r\ncontent-type: application/json\r\n\
-         {head}content-length: {length}\r\n\r\n{body}"
+         {headers}content-length: {length}\r\n\r\n{body}"
     );
     match sent {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => return Err(error.into()),
@@ -71,22 +74,27 @@ pub fn request_within(
     }
     let mut bytes = Vec::new();
     let read = stream.read_to_end(&mut bytes);
-    // What was not read of a body that is too long resets the connection behind the answer.
+    // If the server leaves part of an oversized body unread, the connection is reset after the response.
     let reset = |error: &std::io::Error| error.kind() == std::io::ErrorKind::ConnectionReset;
-    let cut = read.as_ref().is_err_and(reset) && !bytes.is_empty();
-    if !cut {
-        read.with_context(|| format!("reading the answer to {method} {path}"))?;
+    let was_reset = read.as_ref().is_err_and(reset) && !bytes.is_empty();
+    if !was_reset {
+        read.with_context(|| format!("cannot read the response to {method} {path}"))?;
     }
     let text = String::from_utf8_lossy(&bytes).into_owned();
-    let (head, body) = text.split_once("\r\n\r\n").context("the answer has no head")?;
-    let status = head.split(' ').nth(1).and_then(|word| word.parse().ok());
-    let head = head.to_lowercase();
+    let (headers, body) = text
+        .split_once("\r\n\r\n")
+        .context("the response has no headers")?;
+    let status = headers.split(' ').nth(1).and_then(|word| word.parse().ok());
+    let headers = headers.to_lowercase();
     let length = format!("content-length: {}", body.len());
-    let whole = head.lines().any(|line| line == length);
-    ensure!(!cut || whole, "the answer to {method} {path} is cut off: {text}");
+    let is_complete = headers.lines().any(|line| line == length);
+    ensure!(
+        !was_reset || is_complete,
+        "the response to {method} {path} is truncated: {text}"
+    );
     Ok(Response {
-        status: status.with_context(|| format!("no status in {head}"))?,
-        head,
+        status: status.with_context(|| format!("no status in {headers}"))?,
+        headers,
         body: body.to_owned(),
     })
 }

@@ -1,4 +1,5 @@
-//! Directories of clusters, and the removal of all that hangs on one: processes, mounts, loop devices, files.
+//! Creation of test cluster directories, and cleanup of everything that uses one: processes, mounts, loop
+//! devices and files.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,48 +12,50 @@ use rustix::process::Signal;
 
 use crate::{network, process};
 
-/// Not /tmp: that may be memory, and the replicas want O_DIRECT.
-const PLACE: &str = "/var/tmp";
+/// Not /tmp, which may be a tmpfs. Replicas need O_DIRECT.
+const BASE_DIR: &str = "/var/tmp";
 const PREFIX: &str = "stor-test-";
-/// Killed processes are gone within this time.
-const GONE: Duration = Duration::from_secs(20);
+/// Time limit for killed processes to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Makes the directory of a new cluster, named after this process.
+/// Creates the directory of a new cluster. Its name contains the id of this process.
 pub fn new_root() -> anyhow::Result<PathBuf> {
     let root = tempfile::Builder::new()
         .prefix(&format!("{PREFIX}{}-", std::process::id()))
-        .tempdir_in(PLACE)
-        .with_context(|| format!("making a directory in {PLACE}"))?
+        .tempdir_in(BASE_DIR)
+        .with_context(|| format!("cannot create a directory in {BASE_DIR}"))?
         .keep();
-    // Replicas and states are the satellites' own business; the directory itself is looked into by people.
+    // Make the directory readable for debugging. The satellites set the permissions of their own replicas and
+    // state.
     fs::set_permissions(&root, fs::Permissions::from_mode(0o755))?;
     Ok(root)
 }
 
-/// What is named `PREFIX`, then the id of a process that is no more.
-pub fn of_the_dead(place: &str, prefix: &str) -> Vec<String> {
-    let entries = fs::read_dir(place).into_iter().flatten().flatten();
+/// Returns the entries of `dir` whose names are `prefix` followed by the id of a process that has exited.
+pub fn stale_entries(dir: &str, prefix: &str) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
     names
         .filter(|name| {
             let pid = name.strip_prefix(prefix).and_then(|rest| rest.split('-').next());
             let pid = pid.and_then(|pid| pid.parse::<i32>().ok());
-            pid.is_some_and(process::is_gone)
+            pid.is_some_and(process::has_exited)
         })
         .collect()
 }
 
-/// Removes what tests left that were killed themselves.
+/// Removes the leftovers of tests that were killed.
 pub fn sweep() {
-    for name in of_the_dead(PLACE, PREFIX) {
-        remove(&Path::new(PLACE).join(name));
+    for name in stale_entries(BASE_DIR, PREFIX) {
+        remove(&Path::new(BASE_DIR).join(name));
     }
     network::sweep();
-    forget_clocks();
+    remove_faketime_files();
 }
 
-/// What libfaketime shares between processes of one owner, and leaves when they are killed.
-fn forget_clocks() {
+/// Removes the shared memory and semaphores that libfaketime leaves behind when the process that owns them is
+/// killed.
+fn remove_faketime_files() {
     for entry in fs::read_dir("/dev/shm").into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let owner = name
@@ -60,28 +63,32 @@ fn forget_clocks() {
             .or_else(|| name.strip_prefix("sem.faketime_sem_"))
             .and_then(|pid| pid.parse::<i32>().ok());
         if let Some(pid) = owner
-            && process::is_gone(pid)
+            && process::has_exited(pid)
         {
-            // Another test may sweep as well.
+            // Another test may remove the file concurrently.
             _ = fs::remove_file(entry.path());
         }
     }
 }
 
-/// Ends everything that names `root`, and removes it. What does not go is told, for nobody can do more.
+/// Kills all processes that refer to `root`, and removes it. Failures are only printed, because the caller
+/// cannot fix them.
 pub fn remove(root: &Path) {
     let start = Instant::now();
     loop {
-        let left = process::all_of(root);
-        if left.is_empty() {
+        let remaining = process::all_of(root);
+        if remaining.is_empty() {
             break;
         }
-        for pid in &left {
-            // It may have ended this moment.
+        for pid in &remaining {
+            // The process may have just exited.
             _ = process::signal(*pid, Signal::KILL, root);
         }
-        if start.elapsed() > GONE {
-            eprintln!("processes {left:?} of {} do not end", root.display());
+        if start.elapsed() > EXIT_TIMEOUT {
+            eprintln!(
+                "timed out waiting for processes {remaining:?} of {} to exit",
+                root.display()
+            );
             break;
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -91,16 +98,16 @@ pub fn remove(root: &Path) {
     if let Err(error) = fs::remove_dir_all(root)
         && root.exists()
     {
-        eprintln!("{} could not be removed: {error}", root.display());
+        eprintln!("cannot remove {}: {error}", root.display());
     }
 }
 
-/// Loop devices over files in `root`.
+/// Detaches the loop devices that are backed by files in `root`.
 fn detach_loops(root: &Path) {
     for entry in fs::read_dir("/sys/block").into_iter().flatten().flatten() {
         let backing = fs::read_to_string(entry.path().join("loop/backing_file")).unwrap_or_default();
         if Path::new(backing.trim()).starts_with(root) {
-            quietly(
+            run_quietly(
                 "losetup",
                 &["-d", &format!("/dev/{}", entry.file_name().to_string_lossy())],
             );
@@ -108,7 +115,7 @@ fn detach_loops(root: &Path) {
     }
 }
 
-/// Mounts in `root`, the innermost first.
+/// Unmounts everything under `root`, innermost first.
 fn unmount(root: &Path) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
@@ -118,11 +125,11 @@ fn unmount(root: &Path) {
         .iter()
         .rev()
     {
-        quietly("umount", &["-l", point]);
+        run_quietly("umount", &["-l", point]);
     }
 }
 
-fn quietly(program: &str, args: &[&str]) {
+fn run_quietly(program: &str, args: &[&str]) {
     let mut command = Command::new(program);
     _ = command
         .args(args)

@@ -1,6 +1,6 @@
-//! End-to-end and fault tests of Stor on real processes, and what they share.
+//! Harness for the end-to-end and fault tests of Stor, which run real processes.
 
-#![expect(clippy::print_stdout, reason = "what a test measured is read in its output")]
+#![expect(clippy::print_stdout, reason = "tests print their measurements")]
 
 pub mod block;
 pub mod cluster;

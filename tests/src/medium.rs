@@ -1,13 +1,13 @@
-//! How a writer reaches a volume: NBD on a unix socket, or the block device.
+//! Uniform I/O access to a volume, either through NBD on a unix socket or through its block device.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
-use crate::nbd::{Cutter, Failure, Nbd};
+use crate::nbd::{Disconnector, Failure, Nbd};
 
-/// Where a volume is used.
+/// The endpoint through which a test accesses a volume.
 #[derive(Clone, Debug)]
 pub enum Medium {
     /// An NBD export.
@@ -17,91 +17,92 @@ pub enum Medium {
         /// The volume's name.
         export: String,
     },
-    /// A block device, used past the page cache.
+    /// A block device, accessed with direct I/O.
     Device(PathBuf),
 }
 
 impl Medium {
-    /// Opens it once more.
-    pub fn open(&self) -> io::Result<Open> {
+    /// Opens a new handle.
+    pub fn open(&self) -> io::Result<VolumeHandle> {
         match self {
-            Self::Socket { path, export } => Nbd::connect(path, export).map(Open::Socket),
+            Self::Socket { path, export } => Nbd::connect(path, export).map(VolumeHandle::Socket),
             Self::Device(path) => OpenOptions::new()
                 .read(true)
                 .write(true)
                 .custom_flags(i32::try_from(rustix::fs::OFlags::DIRECT.bits()).unwrap_or(0))
                 .open(path)
-                .map(|file| Open::Device(file, Aligned::default())),
+                .map(|file| VolumeHandle::Device(file, AlignedBuffer::default())),
         }
     }
 }
 
-/// A volume in use.
+/// An open handle to a volume.
 #[derive(Debug)]
-pub enum Open {
-    /// Over NBD.
+pub enum VolumeHandle {
+    /// An NBD connection.
     Socket(Nbd),
-    /// The device, and memory as it wants it.
-    Device(File, Aligned),
+    /// The device, with an aligned buffer for direct I/O.
+    Device(File, AlignedBuffer),
 }
 
-impl Open {
-    /// Writes, for as long as it takes.
+impl VolumeHandle {
+    /// Writes without a timeout.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Failure> {
         match self {
             Self::Socket(nbd) => nbd.write(offset, bytes),
-            Self::Device(file, memory) => {
-                let memory = memory.of(bytes.len());
-                memory.copy_from_slice(bytes);
-                file.write_all_at(memory, offset).map_err(Failure::Refused)
+            Self::Device(file, buffer) => {
+                let buffer = buffer.slice(bytes.len());
+                buffer.copy_from_slice(bytes);
+                file.write_all_at(buffer, offset).map_err(Failure::Rejected)
             }
         }
     }
 
-    /// Reads, for as long as it takes.
+    /// Reads without a timeout.
     pub fn read(&mut self, offset: u64, bytes: &mut [u8]) -> Result<(), Failure> {
         match self {
             Self::Socket(nbd) => nbd.read(offset, bytes),
-            Self::Device(file, memory) => {
-                let memory = memory.of(bytes.len());
-                file.read_exact_at(memory, offset).map_err(Failure::Refused)?;
-                bytes.copy_from_slice(memory);
+            Self::Device(file, buffer) => {
+                let buffer = buffer.slice(bytes.len());
+                file.read_exact_at(buffer, offset).map_err(Failure::Rejected)?;
+                bytes.copy_from_slice(buffer);
                 Ok(())
             }
         }
     }
 
-    /// Makes zeroes of a range, by a discard or not. Of sockets only.
+    /// Zeroes a range, with a discard if `trim` is set. Supported only over NBD.
     pub fn zero(&mut self, offset: u64, length: usize, trim: bool) -> Result<(), Failure> {
         match self {
             Self::Socket(nbd) => nbd.zero(offset, length, trim),
-            Self::Device(..) => Err(Failure::Refused(io::ErrorKind::Unsupported.into())),
+            Self::Device(..) => Err(Failure::Rejected(io::ErrorKind::Unsupported.into())),
         }
     }
 
-    /// Makes durable what was written.
+    /// Makes all completed writes durable.
     pub fn flush(&mut self) -> Result<(), Failure> {
         match self {
             Self::Socket(nbd) => nbd.flush(),
-            Self::Device(file, _) => file.sync_all().map_err(Failure::Refused),
+            Self::Device(file, _) => file.sync_all().map_err(Failure::Rejected),
         }
     }
 
-    /// Ends a connection from another thread. A device has none: its I/O ends when the device lets it.
-    pub fn cutter(&self) -> Option<Cutter> {
+    /// Returns a handle that closes the connection from another thread. Returns `None` for a device, whose
+    /// I/O cannot be interrupted.
+    pub fn disconnector(&self) -> Option<Disconnector> {
         match self {
-            Self::Socket(nbd) => nbd.cutter().ok(),
+            Self::Socket(nbd) => nbd.disconnector().ok(),
             Self::Device(..) => None,
         }
     }
 }
 
-/// Memory at a multiple of 4096, as O_DIRECT wants it.
+/// A buffer aligned to 4096 bytes, as O_DIRECT requires.
 #[derive(Debug, Default)]
-pub struct Aligned(Vec<u8>);
+pub struct AlignedBuffer(Vec<u8>);
 
-impl Aligned {
-    fn of(&mut self, length: usize) -> &mut [u8] {
+impl AlignedBuffer {
+    fn slice(&mut self, length: usize) -> &mut [u8] {
         const ALIGN: usize = 4096;
         if self.0.len() < length + ALIGN {
             self.0 = vec![0; length + ALIGN];

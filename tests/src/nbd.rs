@@ -1,4 +1,4 @@
-//! A volume over its NBD socket. Waits without a deadline, as the kernel and QEMU do.
+//! NBD client for a volume's socket. Like the kernel and QEMU, it waits without a timeout.
 
 use std::io;
 use std::net::Shutdown;
@@ -14,14 +14,14 @@ pub use stor_transport::nbd::client::{FUA, Failure, NO_HOLE};
 pub struct Nbd(Client<UnixStream>);
 
 impl Nbd {
-    /// Connects and asks for `export`.
+    /// Connects and negotiates `export`.
     pub fn connect(socket: &Path, export: &str) -> io::Result<Self> {
         Client::negotiate(UnixStream::connect(socket)?, export).map(Self)
     }
 
-    /// Something that ends the connection from another thread, whatever it waits for.
-    pub fn cutter(&self) -> io::Result<Cutter> {
-        self.0.stream().try_clone().map(Cutter)
+    /// Returns a handle that closes the connection from another thread, even while a request is blocked.
+    pub fn disconnector(&self) -> io::Result<Disconnector> {
+        self.0.stream().try_clone().map(Disconnector)
     }
 }
 
@@ -39,14 +39,14 @@ impl DerefMut for Nbd {
     }
 }
 
-/// Ends a connection.
+/// A handle that closes a connection from another thread.
 #[derive(Debug)]
-pub struct Cutter(UnixStream);
+pub struct Disconnector(UnixStream);
 
-impl Cutter {
-    /// Ends it; whoever waits on it learns that it is lost.
-    pub fn cut(&self) {
-        // It may have ended by itself.
+impl Disconnector {
+    /// Closes the connection. Blocked requests fail with a lost connection.
+    pub fn disconnect(&self) {
+        // The connection may be closed already.
         _ = self.0.shutdown(Shutdown::Both);
     }
 }

@@ -1,4 +1,5 @@
-//! Machines of a test as network namespaces on one bridge, and cuts between them.
+//! Simulated network: each machine of a test is a network namespace on one bridge, and filters partition
+//! them.
 //!
 //! ```text
 //!   test's own namespace ── veth ──┐
@@ -7,10 +8,11 @@
 //!   k1 ── veth ──┘
 //! ```
 //!
-//! A cut drops frames silently, as a broken switch does: connections hang, nobody is told. The test reaches every
-//! machine whatever is cut. Nothing of the machine's own network is changed but for one veth.
+//! A cut drops frames silently, like a broken switch, so connections hang without an error. The test can
+//! always reach every machine. The only change to the host's network is one veth interface.
 //!
-//! Promises: names carry the test's pid; dropped, or swept by the next test after a SIGKILL, nothing is left.
+//! Guarantees: all names contain the test's pid. Dropping the network removes everything. After a SIGKILL,
+//! the next test removes it.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -25,47 +27,49 @@ use rustix::process::geteuid;
 
 use crate::leftovers;
 
-/// Ports are the same on every machine, so that filters can tell kinds of traffic apart.
+/// The peer port of a controller. Ports are the same on every machine, so that filters can distinguish the
+/// kinds of traffic.
 pub const PEER_PORT: u16 = 3369;
-/// The REST API of a controller.
+/// The REST API port of a controller.
 pub const API_PORT: u16 = 3370;
-/// A replica server.
+/// The port of a replica server.
 pub const DATA_PORT: u16 = 3371;
 
-/// Above the size of a TLS handshake, below that of a write. A veth passes segments on without cutting them to its MTU.
+/// A packet size above that of a TLS handshake and below that of a write. A veth forwards segments without
+/// splitting them at its MTU.
 const LARGE_PACKET: u32 = 3000;
 
 const PREFIX: &str = "stor-test-";
-const PLACE: &str = "/run/netns";
-/// Networks made by this process so far.
-static MADE: AtomicU32 = AtomicU32::new(0);
+const NETNS_DIR: &str = "/run/netns";
+/// Number of networks that this process has created.
+static NETWORK_COUNT: AtomicU32 = AtomicU32::new(0);
 
-/// What a cut drops.
+/// The kind of traffic that a cut drops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Traffic {
-    /// Everything.
+    /// All traffic.
     All,
-    /// What controllers say and are told: Raft, sessions of satellites, the API.
+    /// Traffic to and from controllers: Raft, satellite sessions and the API.
     Control,
-    /// Between engines and replicas.
+    /// Traffic between engines and replicas.
     Data,
-    /// The same, but only large packets: a link whose MTU is too small.
+    /// Only the large packets between engines and replicas, as on a link whose MTU is too small.
     LargeData,
 }
 
-/// Frames of one kind from one machine to another are dropped.
+/// A filter that drops one kind of traffic from one machine to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
-    /// Sender.
+    /// The sending machine.
     pub from: String,
-    /// Receiver; all others when there is none.
+    /// The receiving machine, or `None` for all other machines.
     pub to: Option<String>,
-    /// What.
+    /// The kind of traffic to drop.
     pub traffic: Traffic,
 }
 
 impl Cut {
-    /// From one to another.
+    /// Creates a cut for one direction between two machines.
     pub fn between(from: &str, to: &str, traffic: Traffic) -> Self {
         Self {
             from: from.to_owned(),
@@ -75,24 +79,24 @@ impl Cut {
     }
 
     fn rule(&self) -> Vec<String> {
-        let way = match &self.to {
-            // The test itself keeps its sight.
+        let interfaces = match &self.to {
+            // The test itself must still reach the machine.
             None => format!("iifname \"p-{}\" oifname != \"p-test\"", self.from),
             Some(to) => format!("iifname \"p-{}\" oifname \"p-{to}\"", self.from),
         };
         let ports = match self.traffic {
-            Traffic::All => return vec![format!("{way} drop")],
+            Traffic::All => return vec![format!("{interfaces} drop")],
             Traffic::Control => format!("{{ {PEER_PORT}, {API_PORT} }}"),
             Traffic::Data => DATA_PORT.to_string(),
             Traffic::LargeData => format!("{DATA_PORT} meta length gt {LARGE_PACKET}"),
         };
         ["dport", "sport"]
-            .map(|side| format!("{way} tcp {side} {ports} drop"))
+            .map(|side| format!("{interfaces} tcp {side} {ports} drop"))
             .to_vec()
     }
 }
 
-/// Both ways between two machines.
+/// Returns the cuts for both directions between two machines.
 pub fn both_ways(one: &str, other: &str, traffic: Traffic) -> Vec<Cut> {
     vec![
         Cut::between(one, other, traffic),
@@ -100,7 +104,7 @@ pub fn both_ways(one: &str, other: &str, traffic: Traffic) -> Vec<Cut> {
     ]
 }
 
-/// One machine from all others, both ways.
+/// Returns the cuts that isolate one machine from all others in both directions.
 pub fn isolate(machine: &str, others: &[&str], traffic: Traffic) -> Vec<Cut> {
     let mut cuts = vec![Cut {
         from: machine.to_owned(),
@@ -112,7 +116,7 @@ pub fn isolate(machine: &str, others: &[&str], traffic: Traffic) -> Vec<Cut> {
     cuts
 }
 
-/// See the module.
+/// The network namespaces and the bridge of one test, with the active cuts.
 #[derive(Debug)]
 pub struct Network {
     prefix: String,
@@ -122,7 +126,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// What this machine lacks for one; `None` when it lacks nothing.
+    /// Returns the prerequisite that this machine lacks, or `None` if it can create a network.
     pub fn missing() -> Option<String> {
         if !geteuid().is_root() {
             return Some("root, for network namespaces".to_owned());
@@ -137,20 +141,20 @@ impl Network {
                 return Some(format!("`{tool}` (package {package})"));
             }
         }
-        // A kernel may lack bridges, veths or their filters.
-        let probe = Self::make(None, &["a", "b"]).and_then(|network| {
+        // The kernel may lack support for bridges, veths or bridge filters.
+        let probe = Self::create(None, &["a", "b"]).and_then(|network| {
             network.cut(both_ways("a", "b", Traffic::Data))?;
             network.heal_all()
         });
         probe
             .err()
-            .map(|error| format!("a kernel that can do it: {error:#}"))
+            .map(|error| format!("a kernel with bridges, veths and nftables: {error:#}"))
     }
 
-    /// Makes one with these machines. `subnet` is nobody else's as long as it lives; without one the test itself
-    /// reaches nobody.
-    pub fn make(subnet: Option<u8>, machines: &[&str]) -> anyhow::Result<Self> {
-        let number = MADE.fetch_add(1, Ordering::SeqCst);
+    /// Creates a network with these machines. `subnet` must be reserved for it while it exists. Without a
+    /// subnet, the test itself cannot reach the machines.
+    pub fn create(subnet: Option<u8>, machines: &[&str]) -> anyhow::Result<Self> {
+        let number = NETWORK_COUNT.fetch_add(1, Ordering::SeqCst);
         let network = Self {
             prefix: format!("{PREFIX}{}-{number}-", std::process::id()),
             subnet,
@@ -195,16 +199,16 @@ impl Network {
         format!("{}{machine}", self.prefix)
     }
 
-    /// A machine's address. 198.18.0.0/15 is for tests of networks and nobody's own.
+    /// Returns a machine's address. 198.18.0.0/15 is reserved for network tests.
     pub fn address(&self, machine: &str) -> anyhow::Result<String> {
-        let place = self.machines.iter().position(|known| known == machine);
-        let place = place.with_context(|| format!("there is no machine {machine}"))?;
-        Ok(format!("198.18.{}.{}", self.subnet.unwrap_or(0), 11 + place))
+        let index = self.machines.iter().position(|known| known == machine);
+        let index = index.with_context(|| format!("machine {machine} not found"))?;
+        Ok(format!("198.18.{}.{}", self.subnet.unwrap_or(0), 11 + index))
     }
 
-    /// A machine's namespace, as `nsenter --net=` takes it.
+    /// Returns the path of a machine's namespace, for `nsenter --net=`.
     pub fn namespace(&self, machine: &str) -> PathBuf {
-        Path::new(PLACE).join(self.name(machine))
+        Path::new(NETNS_DIR).join(self.name(machine))
     }
 
     /// Names of all machines.
@@ -212,7 +216,7 @@ impl Network {
         self.machines.iter().map(String::as_str).collect()
     }
 
-    /// Cuts, besides what is cut already. The number heals it.
+    /// Adds cuts to the active ones. Returns an id for [`Network::heal`].
     pub fn cut(&self, cuts: Vec<Cut>) -> anyhow::Result<u32> {
         let mut all = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         let number = all.iter().map(|(number, _)| number + 1).max().unwrap_or(0);
@@ -221,21 +225,21 @@ impl Network {
         Ok(number)
     }
 
-    /// Takes one cut back.
+    /// Removes the cuts with this id.
     pub fn heal(&self, number: u32) -> anyhow::Result<()> {
         let mut all = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|(known, _)| *known != number);
         self.apply(&all)
     }
 
-    /// Takes all cuts back.
+    /// Removes all cuts.
     pub fn heal_all(&self) -> anyhow::Result<()> {
         let mut all = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         all.clear();
         self.apply(&all)
     }
 
-    /// The whole filter in one transaction: there is no moment with half of it.
+    /// Replaces the whole filter in one transaction, so that it is never partially applied.
     fn apply(&self, all: &[(u32, Vec<Cut>)]) -> anyhow::Result<()> {
         let mut text = String::from(
             "table bridge stor\ndelete table bridge stor\ntable bridge stor {\n\
@@ -245,7 +249,7 @@ impl Network {
             writeln!(text, "{rule}")?;
         }
         text.push_str("}\n}\n");
-        let switch = Path::new(PLACE).join(self.name("switch"));
+        let switch = Path::new(NETNS_DIR).join(self.name("switch"));
         let mut child = Command::new("nsenter")
             .arg(format!("--net={}", switch.display()))
             .args(["nft", "-f", "-"])
@@ -253,17 +257,17 @@ impl Network {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
-            .context("running nft")?;
-        // Dropped at once: nft reads to the end.
+            .context("cannot run nft")?;
+        // Standard input is closed after the write, because nft reads until the end of the file.
         child
             .stdin
             .take()
-            .context("nft takes no input")?
+            .context("nft has no standard input")?
             .write_all(text.as_bytes())?;
         let output = child.wait_with_output()?;
         ensure!(
             output.status.success(),
-            "nft refuses\n{text}{}",
+            "nft rejected the rules:\n{text}{}",
             String::from_utf8_lossy(&output.stderr)
         );
         Ok(())
@@ -278,31 +282,31 @@ impl Drop for Network {
 
 /// Removes the networks of tests that were killed.
 pub fn sweep() {
-    for name in leftovers::of_the_dead(PLACE, PREFIX) {
+    for name in leftovers::stale_entries(NETNS_DIR, PREFIX) {
         remove(&name);
     }
 }
 
-/// The namespaces whose names begin so. Their veths go with them.
+/// Removes the namespaces whose names start with `prefix`. This also removes their veths.
 fn remove(prefix: &str) {
-    for entry in fs::read_dir(PLACE).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(NETNS_DIR).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with(prefix)
             && let Err(error) = ip(&format!("netns del {name}"))
         {
-            eprintln!("network namespace {name} stays: {error:#}");
+            eprintln!("cannot remove network namespace {name}: {error:#}");
         }
     }
 }
 
-fn ip(words: &str) -> anyhow::Result<()> {
+fn ip(args: &str) -> anyhow::Result<()> {
     let output = Command::new("ip")
-        .args(words.split(' '))
+        .args(args.split(' '))
         .stdin(Stdio::null())
         .output()
-        .context("running ip")?;
+        .context("cannot run ip")?;
     if !output.status.success() {
-        bail!("ip {words}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!("ip {args}: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }
@@ -342,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_drop_what_they_name_and_nothing_else() {
+    fn cuts_drop_only_matching_traffic() {
         if let Some(missing) = Network::missing() {
             crate::skip::skipped("cuts between network namespaces", &missing);
             return;
@@ -351,23 +355,32 @@ mod tests {
             crate::skip::skipped("cuts between network namespaces", "python3");
             return;
         }
-        let ports = crate::ports::Ports::take().unwrap();
-        let network = Network::make(Some(ports.block()), &["a", "b", "c"]).unwrap();
+        let ports = crate::ports::Ports::reserve().unwrap();
+        let network = Network::create(Some(ports.block()), &["a", "b", "c"]).unwrap();
         assert!(reaches(&network, "a", "b", DATA_PORT));
         let cut = network.cut(both_ways("a", "b", Traffic::Data)).unwrap();
         assert!(!reaches(&network, "a", "b", DATA_PORT));
-        assert!(reaches(&network, "a", "b", PEER_PORT), "not that kind");
-        assert!(reaches(&network, "a", "c", DATA_PORT), "not that machine");
+        assert!(
+            reaches(&network, "a", "b", PEER_PORT),
+            "other kinds of traffic must pass"
+        );
+        assert!(
+            reaches(&network, "a", "c", DATA_PORT),
+            "traffic to other machines must pass"
+        );
         let other = network
             .cut(isolate("c", &["a", "b", "c"], Traffic::Control))
             .unwrap();
         assert!(!reaches(&network, "a", "c", API_PORT));
         network.heal(cut).unwrap();
         assert!(reaches(&network, "a", "b", DATA_PORT));
-        assert!(!reaches(&network, "c", "b", PEER_PORT), "that one was not healed");
+        assert!(
+            !reaches(&network, "c", "b", PEER_PORT),
+            "the second cut must still be active"
+        );
         network.heal(other).unwrap();
         assert!(reaches(&network, "c", "b", PEER_PORT));
-        // One way is enough to keep a connection from being made.
+        // A cut in one direction is enough to prevent a connection.
         network.cut(vec![Cut::between("b", "a", Traffic::All)]).unwrap();
         assert!(!reaches(&network, "a", "b", DATA_PORT));
         let names: Vec<PathBuf> = ["a", "b", "c", "switch"]

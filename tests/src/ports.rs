@@ -1,5 +1,5 @@
-//! Ports of one cluster, kept from other clusters of the machine for as long as the test runs: a killed daemon
-//! has to find its port free when it is started again.
+//! Port reservation for one cluster. The ports stay reserved against other clusters on the machine for the
+//! whole test, because a killed daemon must find its port free when it restarts.
 
 use std::fs::{File, OpenOptions};
 use std::net::{Ipv4Addr, TcpListener};
@@ -8,14 +8,14 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use rustix::fs::{FlockOperation, flock};
 
-/// Ports of a block: three controllers with two each, up to nine replica servers.
-const BLOCK: u16 = 16;
-/// Below the kernel's ephemeral ports, above those that `storctl quickstart` takes by itself.
-const FIRST: u16 = 21_000;
-const BLOCKS: u16 = 256;
-const LOCKS: &str = "/var/tmp/stor-tests-ports";
+/// Ports per block: two for each of three controllers, and one for each of up to nine replica servers.
+const PORTS_PER_BLOCK: u16 = 16;
+/// Below the kernel's ephemeral port range and above the default ports of `storctl quickstart`.
+const FIRST_PORT: u16 = 21_000;
+const BLOCK_COUNT: u16 = 256;
+const LOCK_DIR: &str = "/var/tmp/stor-tests-ports";
 
-/// A block of ports, held until dropped.
+/// A block of ports, reserved until the value is dropped.
 #[derive(Debug)]
 pub struct Ports {
     first: u16,
@@ -23,11 +23,11 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Takes a block nobody has and nobody listens in.
-    pub fn take() -> anyhow::Result<Self> {
-        std::fs::create_dir_all(LOCKS).with_context(|| format!("making {LOCKS}"))?;
-        for number in 0..BLOCKS {
-            let path = Path::new(LOCKS).join(number.to_string());
+    /// Reserves a block that no other test has locked and in which no port is in use.
+    pub fn reserve() -> anyhow::Result<Self> {
+        std::fs::create_dir_all(LOCK_DIR).with_context(|| format!("creating {LOCK_DIR}"))?;
+        for number in 0..BLOCK_COUNT {
+            let path = Path::new(LOCK_DIR).join(number.to_string());
             let lock = OpenOptions::new()
                 .write(true)
                 .create(true)
@@ -41,22 +41,22 @@ impl Ports {
                     return Err(error).with_context(|| format!("locking {}", path.display()));
                 }
             }
-            let first = FIRST + number * BLOCK;
+            let first = FIRST_PORT + number * PORTS_PER_BLOCK;
             let free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-            if (first..first + BLOCK).all(free) {
+            if (first..first + PORTS_PER_BLOCK).all(free) {
                 return Ok(Self { first, _lock: lock });
             }
         }
-        bail!("no {BLOCK} free ports in a row from {FIRST} on")
+        bail!("cannot find {PORTS_PER_BLOCK} consecutive free ports starting at {FIRST_PORT}")
     }
 
-    /// The block's number, nobody else's either as long as it is held.
+    /// The block's number, which is unique on this machine while the block is reserved.
     pub fn block(&self) -> u8 {
-        u8::try_from((self.first - FIRST) / BLOCK).unwrap_or(u8::MAX)
+        u8::try_from((self.first - FIRST_PORT) / PORTS_PER_BLOCK).unwrap_or(u8::MAX)
     }
 
-    /// One of them.
+    /// The port at `index` in the block. The index wraps around.
     pub fn get(&self, index: u16) -> u16 {
-        self.first + index % BLOCK
+        self.first + index % PORTS_PER_BLOCK
     }
 }

@@ -1,5 +1,5 @@
-//! Processes of one cluster, found and signalled by pid. A pid alone may be somebody else's by now: nothing
-//! is signalled whose command line does not name the cluster's directory.
+//! Lookup and signalling of a cluster's processes by pid. A pid may have been reused, so a process is
+//! signalled only if its command line contains the cluster's directory.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -11,23 +11,23 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::wait;
 
-/// The kernel ends a killed process within this time, also when it has to take a device down first.
-const END: Duration = Duration::from_mins(1);
+/// Time limit for a process to exit or stop after a signal. It allows for the kernel removing a device first.
+const SIGNAL_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A process's command line; empty when it is not there or a zombie.
+/// The command line of a process; empty if the process does not exist or is a zombie.
 pub fn command_line(pid: i32) -> Vec<u8> {
     fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()
 }
 
-/// Whether process `pid` lives and names `dir` on its command line.
-pub fn is_of(pid: i32, dir: &Path) -> bool {
+/// Whether process `pid` is alive and has `dir` on its command line.
+pub fn belongs_to(pid: i32, dir: &Path) -> bool {
     let (line, needle) = (command_line(pid), dir.as_os_str().as_bytes());
     !needle.is_empty() && line.windows(needle.len()).any(|piece| piece == needle)
 }
 
-/// Whether nothing is left of process `pid`. Its command line goes first, its sockets and files with its last
-/// thread; a zombie holds none.
-pub fn is_gone(pid: i32) -> bool {
+/// Whether process `pid` has exited completely. Its command line disappears first, but its sockets and files
+/// are closed only when its last thread exits. A zombie has none open.
+pub fn has_exited(pid: i32) -> bool {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
     match state(pid) {
         None => true,
@@ -35,20 +35,20 @@ pub fn is_gone(pid: i32) -> bool {
     }
 }
 
-/// The letter the kernel has for what a process does.
+/// The state letter of a process, from `/proc/PID/stat`.
 fn state(pid: i32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name is in brackets and may hold anything.
+    // The process name is in parentheses and may contain any character.
     stat.rsplit_once(')')?.1.trim_start().chars().next()
 }
 
-/// The process group of a process that is there.
+/// The process group of `pid`; `None` if the process does not exist.
 pub fn group(pid: i32) -> Option<i32> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(')')?.1.split_whitespace().nth(2)?.parse().ok()
 }
 
-/// Whether a process has this file open.
+/// Whether process `pid` has the file `path` open.
 pub fn has_open(pid: i32, path: &Path) -> bool {
     let files = fs::read_dir(format!("/proc/{pid}/fd"))
         .into_iter()
@@ -59,45 +59,47 @@ pub fn has_open(pid: i32, path: &Path) -> bool {
         .any(|target| target == path)
 }
 
-/// Every process that names `dir` on its command line.
+/// All other processes that have `dir` on their command line.
 pub fn all_of(dir: &Path) -> Vec<i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let own = i32::try_from(std::process::id()).unwrap_or(0);
     entries
         .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
-        .filter(|pid| *pid != own && is_of(*pid, dir))
+        .filter(|pid| *pid != own && belongs_to(*pid, dir))
         .collect()
 }
 
-/// Sends a signal to a process of the cluster in `dir`. An error when it is not there.
+/// Sends a signal to a process of the cluster in `dir`. Fails if the cluster has no such process.
 pub fn signal(pid: i32, signal: Signal, dir: &Path) -> anyhow::Result<()> {
     ensure!(
-        is_of(pid, dir),
-        "process {pid} is not one of {}, or not there",
+        belongs_to(pid, dir),
+        "process {pid} does not exist or does not belong to {}",
         dir.display()
     );
-    let known = Pid::from_raw(pid).context("0 is no pid")?;
-    kill_process(known, signal).with_context(|| format!("signalling process {pid}"))
+    let target = Pid::from_raw(pid).context("0 is not a valid pid")?;
+    kill_process(target, signal).with_context(|| format!("signalling process {pid}"))
 }
 
-/// Kills a process as a power cut would, and waits until it is gone.
+/// Kills a process with SIGKILL and waits until it has exited.
 pub fn kill(pid: i32, dir: &Path) -> anyhow::Result<()> {
     signal(pid, Signal::KILL, dir)?;
-    wait::until(END, &format!("process {pid} is gone after SIGKILL"), || {
-        Ok(is_gone(pid))
-    })
+    wait::until(
+        SIGNAL_TIMEOUT,
+        &format!("process {pid} has exited after SIGKILL"),
+        || Ok(has_exited(pid)),
+    )
 }
 
-/// Stops a process's clock, and waits until the kernel says so.
+/// Pauses a process with SIGSTOP and waits until the kernel reports it as stopped.
 pub fn pause(pid: i32, dir: &Path) -> anyhow::Result<()> {
     signal(pid, Signal::STOP, dir)?;
-    wait::until(END, &format!("process {pid} is stopped"), || {
-        let state = state(pid).with_context(|| format!("process {pid} is gone"))?;
+    wait::until(SIGNAL_TIMEOUT, &format!("process {pid} is stopped"), || {
+        let state = state(pid).with_context(|| format!("process {pid} has exited"))?;
         Ok(state == 'T')
     })
 }
 
-/// Lets a paused process go on.
+/// Resumes a paused process.
 pub fn resume(pid: i32, dir: &Path) -> anyhow::Result<()> {
     signal(pid, Signal::CONT, dir)
 }

@@ -1,4 +1,4 @@
-//! Everything that is secret in a cluster, and whether it is somewhere where it does not belong.
+//! Leak detection: collects the secrets of a cluster and searches for them where they must not appear.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,17 +10,17 @@ use std::{fs, io};
 
 use anyhow::{Context as _, bail, ensure};
 
-/// Between looks at the machine's processes. Most commands live longer.
-const LOOK: Duration = Duration::from_millis(50);
+/// Interval between scans of the machine's processes. Most commands run longer than this.
+const SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What is looked for: a name, and the bytes.
+/// The secrets to search for, each with a name and its bytes.
 #[derive(Debug, Default)]
 pub struct Secrets(Vec<(String, Vec<u8>)>);
 
 impl Secrets {
-    /// A token: the part that proves it, as text and as it travels.
+    /// Adds the secret part of a token, both as text and in its binary wire form.
     pub fn add_token(&mut self, name: &str, text: &str) -> anyhow::Result<()> {
-        let secret = text.trim().split('-').nth(2).context("no token")?;
+        let secret = text.trim().split('-').nth(2).context("invalid token format")?;
         let digits = secret.as_bytes().chunks(2);
         let raw: Result<Vec<u8>, _> = digits
             .map(|pair| u8::from_str_radix(&String::from_utf8_lossy(pair), 16))
@@ -30,69 +30,70 @@ impl Secrets {
         Ok(())
     }
 
-    /// A file with a private key in PEM: a line out of the middle of it, and the key as it is.
+    /// Adds the private key in a PEM file, both as its second Base64 line and as raw bytes.
     pub fn add_key(&mut self, path: &Path) -> anyhow::Result<()> {
         let text = fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
         let (_, key) = text
             .split_once("PRIVATE KEY-----\n")
             .with_context(|| format!("no key in {}", path.display()))?;
-        let line = key.lines().nth(1).context("a key of one line")?;
+        let line = key.lines().nth(1).context("the key has only one line")?;
         self.add(&path.display().to_string(), line.as_bytes());
         let text = key.split_once("-----END").map_or(key, |(text, _)| text);
-        // PKCS #8 of P-256: the key is the 32 bytes behind a head of 36.
-        let raw = decoded(text);
-        let raw = raw.get(36..68).context("a key that is too short")?;
+        // In a PKCS #8 encoding of a P-256 key, the 32 key bytes follow a 36-byte header.
+        let raw = decode_base64(text);
+        let raw = raw.get(36..68).context("the key is too short")?;
         self.add(&format!("{}, raw", path.display()), raw);
         Ok(())
     }
 
-    /// Every right to a volume, as it travels and as numbers in text: each begins in the same way, and names the volume.
-    pub fn add_rights(&mut self, volume: uuid::Uuid) {
-        self.add("a right", volume.as_bytes());
-        self.add("a right, as it is printed", b"83, 116, 82, 49, 1, ");
-        self.add("a right, as JSON", b"83,116,82,49,1,0");
+    /// Adds patterns that match every attach token for a volume, in wire form and printed as numbers. All
+    /// tokens start with the same prefix and contain the volume id.
+    pub fn add_attach_tokens(&mut self, volume: uuid::Uuid) {
+        self.add("an attach token", volume.as_bytes());
+        self.add("an attach token (debug format)", b"83, 116, 82, 49, 1, ");
+        self.add("an attach token (JSON)", b"83,116,82,49,1,0");
     }
 
-    /// Bytes as they are.
+    /// Adds a literal byte sequence.
     pub fn add(&mut self, name: &str, bytes: &[u8]) {
         self.0.push((name.to_owned(), bytes.to_vec()));
     }
 
-    /// An error when one of them is in `bytes`. One pass for all of them, and little at each byte: logs are long, and test
-    /// builds slow.
-    pub fn not_in(&self, place: &str, bytes: &[u8]) -> anyhow::Result<()> {
-        let mut begins = vec![false; 1 << 16];
+    /// Fails if `bytes` contains any of the secrets. Uses a single pass with little work per byte, because
+    /// logs are long and test builds are slow.
+    pub fn check_not_in(&self, location: &str, bytes: &[u8]) -> anyhow::Result<()> {
+        let mut prefixes = vec![false; 1 << 16];
         for (name, secret) in &self.0 {
-            ensure!(secret.len() >= 16, "{name} is too short to be found for certain");
-            let begin = secret.first_chunk().copied().unwrap_or_default();
-            if let Some(place) = begins.get_mut(usize::from(u16::from_le_bytes(begin))) {
-                *place = true;
+            ensure!(secret.len() >= 16, "{name} is too short to search for reliably");
+            let prefix = secret.first_chunk().copied().unwrap_or_default();
+            if let Some(location) = prefixes.get_mut(usize::from(u16::from_le_bytes(prefix))) {
+                *location = true;
             }
         }
         for (at, pair) in bytes.windows(2).enumerate() {
-            let begin = pair.first_chunk().copied().unwrap_or_default();
-            if begins.get(usize::from(u16::from_le_bytes(begin))) != Some(&true) {
+            let prefix = pair.first_chunk().copied().unwrap_or_default();
+            if prefixes.get(usize::from(u16::from_le_bytes(prefix))) != Some(&true) {
                 continue;
             }
             let rest = bytes.get(at..).unwrap_or_default();
             let found = self.0.iter().find(|(_, secret)| rest.starts_with(secret));
             if let Some((name, _)) = found {
-                bail!("the secret of {name} is in {place}, at byte {at}");
+                bail!("the secret of {name} was found in {location} at byte {at}");
             }
         }
         Ok(())
     }
 
-    /// The same for each file below a directory that `wanted` takes; how many bytes were looked through.
-    pub fn not_below(&self, dir: &Path, wanted: &dyn Fn(&Path) -> bool) -> anyhow::Result<usize> {
+    /// Checks every file below `dir` that `filter` accepts. Returns the number of bytes scanned.
+    pub fn check_not_below(&self, dir: &Path, filter: &dyn Fn(&Path) -> bool) -> anyhow::Result<usize> {
         let mut bytes = 0;
         for entry in fs::read_dir(dir).with_context(|| format!("listing {}", dir.display()))? {
             let path = entry?.path();
             if path.is_dir() {
-                bytes += self.not_below(&path, wanted)?;
-            } else if path.is_file() && wanted(&path) {
+                bytes += self.check_not_below(&path, filter)?;
+            } else if path.is_file() && filter(&path) {
                 let content = fs::read(&path)?;
-                self.not_in(&path.display().to_string(), &content)?;
+                self.check_not_in(&path.display().to_string(), &content)?;
                 bytes += content.len();
             }
         }
@@ -100,8 +101,8 @@ impl Secrets {
     }
 }
 
-/// The bytes of a text in base 64.
-fn decoded(text: &str) -> Vec<u8> {
+/// Decodes Base64 text.
+fn decode_base64(text: &str) -> Vec<u8> {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let digits = text
         .bytes()
@@ -113,47 +114,51 @@ fn decoded(text: &str) -> Vec<u8> {
     bits.chunks_exact(8).map(byte).collect()
 }
 
-/// Notes the command lines of all processes of the machine, until it is asked for them.
+/// Background collector of the command lines of all processes on the machine.
 #[derive(Debug)]
 pub struct Processes {
     stop: Arc<AtomicBool>,
-    seen: Arc<Mutex<BTreeSet<Vec<u8>>>>,
+    command_lines: Arc<Mutex<BTreeSet<Vec<u8>>>>,
     thread: JoinHandle<()>,
 }
 
 impl Processes {
-    /// Begins.
+    /// Starts collecting.
     pub fn watch() -> Self {
-        let (stop, seen) = (Arc::new(AtomicBool::new(false)), Arc::default());
-        let (ended, all) = (Arc::clone(&stop), Arc::clone(&seen));
+        let (stop, command_lines) = (Arc::new(AtomicBool::new(false)), Arc::default());
+        let (ended, all) = (Arc::clone(&stop), Arc::clone(&command_lines));
         let thread = thread::spawn(move || {
             while !ended.load(Ordering::SeqCst) {
-                // A process may end while it is looked at.
-                _ = note(&all);
-                thread::sleep(LOOK);
+                // A process may exit during the scan.
+                _ = scan(&all);
+                thread::sleep(SCAN_INTERVAL);
             }
         });
-        Self { stop, seen, thread }
+        Self {
+            stop,
+            command_lines,
+            thread,
+        }
     }
 
-    /// What was seen, each once.
+    /// Stops collecting and returns the distinct command lines.
     pub fn end(self) -> anyhow::Result<Vec<Vec<u8>>> {
         self.stop.store(true, Ordering::SeqCst);
-        self.thread
-            .join()
-            .ok()
-            .context("the look at processes panicked")?;
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(std::mem::take(&mut *seen).into_iter().collect())
+        self.thread.join().ok().context("the process scan panicked")?;
+        let mut command_lines = self.command_lines.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(std::mem::take(&mut *command_lines).into_iter().collect())
     }
 }
 
-fn note(seen: &Mutex<BTreeSet<Vec<u8>>>) -> io::Result<()> {
+fn scan(command_lines: &Mutex<BTreeSet<Vec<u8>>>) -> io::Result<()> {
     for entry in fs::read_dir("/proc")? {
         if let Ok(line) = fs::read(entry?.path().join("cmdline"))
             && !line.is_empty()
         {
-            seen.lock().unwrap_or_else(PoisonError::into_inner).insert(line);
+            command_lines
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(line);
         }
     }
     Ok(())
@@ -164,19 +169,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_there_is_found() {
+    fn token_is_detected_in_text_and_binary_form() {
         let mut secrets = Secrets::default();
         secrets
             .add_token("t", "stor1-aa-000102030405060708090a0b0c0d0e0f-bb")
             .unwrap();
         let raw: Vec<u8> = [9, 9, 0, 0].into_iter().chain(1..16).collect();
-        assert!(secrets.not_in("here", &raw).is_err());
+        assert!(secrets.check_not_in("here", &raw).is_err());
         assert!(
             secrets
-                .not_in("here", b"x000102030405060708090a0b0c0d0e0fx")
+                .check_not_in("here", b"x000102030405060708090a0b0c0d0e0fx")
                 .is_err()
         );
-        assert!(secrets.not_in("here", &raw[..18]).is_ok());
-        assert_eq!(decoded("AAEC\n/v8="), [0, 1, 2, 254, 255]);
+        assert!(secrets.check_not_in("here", &raw[..18]).is_ok());
+        assert_eq!(decode_base64("AAEC\n/v8="), [0, 1, 2, 254, 255]);
     }
 }

@@ -1,4 +1,4 @@
-//! Somebody who speaks the data protocol and is not an engine: what he may not do.
+//! Helpers for access control tests: a client that speaks the data protocol but is not an engine.
 
 use std::fs::DirEntry;
 use std::io::{Read as _, Write as _};
@@ -18,41 +18,42 @@ use crate::cluster::Cluster;
 use crate::volume::Volume;
 use crate::wait;
 
-/// Somebody who can reach the port, speaks the protocol, and has the papers of a node.
+/// A data protocol client that has a node's credentials and sends hand-built requests.
 #[derive(Debug)]
-pub struct Stranger(DataStream);
+pub struct RawDataClient(DataStream);
 
-impl Stranger {
-    /// Comes to the data port of `node` with the papers in `state`, another node's directory. `plain`: need not be encrypted.
+impl RawDataClient {
+    /// Connects to the data port of `node` with the credentials in `state`, another node's state directory.
+    /// `plain` permits a plaintext connection.
     pub fn connect(cluster: &Cluster, node: &str, state: &Path, plain: bool) -> anyhow::Result<Self> {
-        let stream = reach(cluster, node)?;
-        let papers = state.join("identity.pem");
-        let trust = Trust::new(Credentials::load(&papers)?.context("the node has no papers")?)?;
+        let stream = connect_data_port(cluster, node)?;
+        let identity_file = state.join("identity.pem");
+        let trust = Trust::new(Credentials::load(&identity_file)?.context("the node has no credentials")?)?;
         Ok(Self(DataStream::new(&trust, node, plain, stream)?))
     }
 
     /// Whether the connection is encrypted.
-    pub fn is_sealed(&self) -> bool {
-        self.0.is_sealed()
+    pub fn is_encrypted(&self) -> bool {
+        self.0.is_encrypted()
     }
 
-    /// Asks; `None` when the connection is ended instead of an answer.
-    pub fn ask(&mut self, header: &Header, payload: &[u8]) -> anyhow::Result<Option<Header>> {
-        let head = header.encode(u32::try_from(payload.len())?, crc32c(payload));
-        self.0.write_all(&[&head, payload].concat())?;
+    /// Sends a request and returns the response header; `None` if the server closes the connection instead.
+    pub fn request(&mut self, header: &Header, payload: &[u8]) -> anyhow::Result<Option<Header>> {
+        let encoded = header.encode(u32::try_from(payload.len())?, crc32c(payload));
+        self.0.write_all(&[&encoded, payload].concat())?;
         loop {
-            let mut answer = [0; HEADER];
-            match self.0.read_exact(&mut answer) {
+            let mut response = [0; HEADER];
+            match self.0.read_exact(&mut response) {
                 Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(None),
                 other => other?,
             }
-            let framed = Framed::try_from(&answer)?;
+            let framed = Framed::try_from(&response)?;
             ensure!(
                 framed.payload == 0,
-                "an answer with {} bytes to a stranger",
+                "an unauthorized client received a response with {} bytes of payload",
                 framed.payload
             );
-            // An engine that ends asks questions of its own.
+            // Skip requests that the peer sends, as an engine does when it shuts down.
             if framed.header.is_reply() {
                 return Ok(Some(framed.header));
             }
@@ -60,7 +61,8 @@ impl Stranger {
     }
 }
 
-/// The head of a request about a replica, as its engine of this epoch would send it; nothing in it is about any bytes.
+/// Builds a request header for a replica, as the engine of `epoch` would send it, with zero offset and
+/// length.
 pub fn header(kind: Kind, volume: VolumeId, replica: u32, epoch: u64) -> Header {
     Header {
         kind,
@@ -78,8 +80,10 @@ pub fn header(kind: Kind, volume: VolumeId, replica: u32, epoch: u64) -> Header 
     }
 }
 
-/// Every unix socket below a directory, and what becomes of a connection to it by a user of the machine who has no rights.
-pub fn sockets_for_nobody(dir: &Path) -> anyhow::Result<Vec<(PathBuf, std::io::Result<UnixStream>)>> {
+/// Finds every unix socket below `dir` and returns the result of connecting to each as an unprivileged user.
+pub fn connect_sockets_unprivileged(
+    dir: &Path,
+) -> anyhow::Result<Vec<(PathBuf, std::io::Result<UnixStream>)>> {
     let (mut folders, mut sockets) = (vec![dir.to_owned()], Vec::new());
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder)? {
@@ -97,49 +101,56 @@ pub fn sockets_for_nobody(dir: &Path) -> anyhow::Result<Vec<(PathBuf, std::io::R
             }
         }
     }
-    // Who a thread is ends with the thread.
-    let tried = std::thread::spawn(move || {
-        let nobody = Uid::from_raw(65534);
-        set_thread_res_uid(nobody, nobody, nobody)?;
-        let tried = |path: PathBuf| {
+    // The user id is changed only for this thread, so the change ends when the thread exits.
+    let attempt = std::thread::spawn(move || {
+        let uid = Uid::from_raw(65534);
+        set_thread_res_uid(uid, uid, uid)?;
+        let attempt = |path: PathBuf| {
             let outcome = UnixStream::connect(&path);
             (path, outcome)
         };
-        anyhow::Ok(sockets.into_iter().map(tried).collect())
+        anyhow::Ok(sockets.into_iter().map(attempt).collect())
     });
-    tried.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?
+    attempt.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?
 }
 
 /// Connects to a node's data port.
-pub fn reach(cluster: &Cluster, node: &str) -> anyhow::Result<TcpStream> {
+pub fn connect_data_port(cluster: &Cluster, node: &str) -> anyhow::Result<TcpStream> {
     let stream = TcpStream::connect(("127.0.0.1", cluster.port(node)?))?;
     stream.set_read_timeout(Some(wait::LONG))?;
     Ok(stream)
 }
 
-/// The rights a node was given last, by their magic, in what its agent keeps on disk.
-fn rights_in(state: &Path) -> anyhow::Result<Vec<(uuid::Uuid, Vec<u8>)>> {
+/// The attach tokens that a node last received, located by their magic number in the agent's stored desired
+/// state.
+fn stored_attach_tokens(state: &Path) -> anyhow::Result<Vec<(uuid::Uuid, Vec<u8>)>> {
     let desired = std::fs::read(state.join("desired"))?;
     let mut found = Vec::new();
     for at in 0..desired.len() {
         let Some(rest) = desired.get(at..).filter(|rest| rest.starts_with(b"StR1")) else {
             continue;
         };
-        let node = usize::from(*rest.get(56).context("a right that is cut off")?);
-        let right = rest.get(..57 + node + 64).context("a right that is cut off")?;
+        let node = usize::from(*rest.get(56).context("truncated attach token")?);
+        let token = rest.get(..57 + node + 64).context("truncated attach token")?;
         found.push((
-            uuid::Uuid::from_slice(right.get(16..32).unwrap_or_default())?,
-            right.to_vec(),
+            uuid::Uuid::from_slice(token.get(16..32).unwrap_or_default())?,
+            token.to_vec(),
         ));
     }
     Ok(found)
 }
 
-/// The right to a volume that the node has whose directory this is.
-pub fn right_of(state: &Path, volume: &Volume<'_>) -> anyhow::Result<Vec<u8>> {
-    let id: uuid::Uuid = volume.shown()?.id.parse()?;
-    wait::that(wait::LONG, "the node has the right to its volume on disk", || {
-        let found = rights_in(state)?.into_iter().find(|(of, _)| *of == id);
-        Ok(found.map(|(_, right)| right).ok_or_else(|| "not yet".to_owned()))
-    })
+/// Waits for the attach token for `volume` to appear in the node's state directory `state`, and returns it.
+pub fn attach_token_of(state: &Path, volume: &Volume<'_>) -> anyhow::Result<Vec<u8>> {
+    let id: uuid::Uuid = volume.get()?.id.parse()?;
+    wait::that(
+        wait::LONG,
+        "the node has stored the volume's attach token",
+        || {
+            let found = stored_attach_tokens(state)?
+                .into_iter()
+                .find(|(volume_id, _)| *volume_id == id);
+            Ok(found.map(|(_, token)| token).ok_or_else(|| "not yet".to_owned()))
+        },
+    )
 }

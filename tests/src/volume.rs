@@ -1,4 +1,5 @@
-//! A volume of a test's cluster: where its copies are, who serves it, and what both hold.
+//! Test helpers for a volume: creation, attachment, and verification of the data in the volume and its
+//! replicas.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use stor_api::objects::{
-    Attachment, AttachmentSpec, AttachmentState, PoolChange, ReplicaState, Volume as Shown, VolumeSpec,
+    Attachment, AttachmentSpec, AttachmentState, PoolChange, ReplicaState, Volume as ApiVolume, VolumeSpec,
     VolumeState,
 };
 
@@ -18,32 +19,32 @@ use crate::history::History;
 use crate::medium::Medium;
 use crate::{process, wait};
 
-/// Bytes of a volume of tests that don't ask for another size.
+/// Default size of a test volume in bytes.
 pub const SIZE: u64 = 64 << 20;
 
-/// Bytes of copies that are compared at a time.
-const PIECE: usize = 1 << 20;
+/// Number of bytes read at a time when replicas are compared.
+const COMPARE_CHUNK_BYTES: usize = 1 << 20;
 
-/// A volume by its name.
+/// A handle to a volume of a test cluster, identified by name.
 #[derive(Clone, Copy, Debug)]
 pub struct Volume<'a> {
     cluster: &'a Cluster,
-    /// Its name.
+    /// The volume's name.
     pub name: &'a str,
 }
 
 impl<'a> Volume<'a> {
-    /// A volume that is there.
+    /// Returns a handle to an existing volume.
     pub fn of(cluster: &'a Cluster, name: &'a str) -> Self {
         Self { cluster, name }
     }
 
-    /// Makes a volume with a replica on each of `nodes`, and waits until it is there.
+    /// Creates a volume with a replica on each of `nodes`, and waits until all replicas are in sync.
     pub fn create(cluster: &'a Cluster, name: &'a str, size: u64, nodes: &[&str]) -> anyhow::Result<Self> {
         let tag = format!("for-{name}");
         for node in nodes {
             let mut tags = cluster.run(cluster.client().pool(POOL, node))?.tags;
-            // There already, if a volume of this name was deleted.
+            // The tag already exists if a volume with this name was created and deleted earlier.
             if tags.contains(&tag) {
                 continue;
             }
@@ -63,88 +64,85 @@ impl<'a> Volume<'a> {
         cluster.run(cluster.client().create_volume(&spec))?;
         let volume = Self { cluster, name };
         volume.wait_in_sync()?;
-        let mut on: Vec<String> = volume.shown()?.replicas.into_iter().map(|r| r.node).collect();
-        on.sort();
+        let mut actual: Vec<String> = volume.get()?.replicas.into_iter().map(|r| r.node).collect();
+        actual.sort();
         ensure!(
-            on == nodes,
-            "replicas were asked for on {nodes:?} and are on {on:?}"
+            actual == nodes,
+            "replicas were requested on {nodes:?} but placed on {actual:?}"
         );
         Ok(volume)
     }
 
-    /// As the API shows it.
-    pub fn shown(&self) -> anyhow::Result<Shown> {
+    /// Fetches the volume from the API.
+    pub fn get(&self) -> anyhow::Result<ApiVolume> {
         let call = self.cluster.client().volume(self.name);
         self.cluster
             .run(call)
-            .with_context(|| format!("asking for volume {}", self.name))
+            .with_context(|| format!("fetching volume {}", self.name))
     }
 
-    /// As [`Volume::shown`], while controllers may be away.
-    fn seen(&self) -> Result<Shown, String> {
+    /// Like [`Volume::get`], but returns the error as text, for polling while controllers may be offline.
+    fn try_get(&self) -> Result<ApiVolume, String> {
         self.cluster
             .run(self.cluster.client().volume(self.name))
             .map_err(|error| error.to_string())
     }
 
     /// Waits until every replica is in sync.
-    pub fn wait_in_sync(&self) -> anyhow::Result<Shown> {
+    pub fn wait_in_sync(&self) -> anyhow::Result<ApiVolume> {
         wait::that(
             wait::LONG,
             &format!("every replica of {} is in sync", self.name),
             || {
-                Ok(self.seen().and_then(|shown| {
-                    let all = shown.replicas.iter().all(|r| r.state == ReplicaState::InSync);
-                    if all && shown.state == VolumeState::Healthy {
-                        Ok(shown)
+                Ok(self.try_get().and_then(|info| {
+                    let all = info.replicas.iter().all(|r| r.state == ReplicaState::InSync);
+                    if all && info.state == VolumeState::Healthy {
+                        Ok(info)
                     } else {
-                        Err(format!(
-                            "{:?} {:?} {:?}",
-                            shown.state, shown.reason, shown.replicas
-                        ))
+                        Err(format!("{:?} {:?} {:?}", info.state, info.reason, info.replicas))
                     }
                 }))
             },
         )
     }
 
-    /// Waits until the replica on `node` is in the in-sync set, or is not.
-    pub fn wait_member(&self, node: &str, member: bool) -> anyhow::Result<Shown> {
-        let what = if member { "in" } else { "out of" };
-        let what = format!("{} has {node} {what} the in-sync set", self.name);
-        wait::that(wait::LONG, &what, || {
-            Ok(self.seen().and_then(|shown| {
-                if shown
+    /// Waits until the replica on `node` is in the in-sync set (`in_sync` is true) or out of it (false).
+    pub fn wait_membership(&self, node: &str, in_sync: bool) -> anyhow::Result<ApiVolume> {
+        let label = if in_sync { "in" } else { "out of" };
+        let label = format!("{} has {node} {label} the in-sync set", self.name);
+        wait::that(wait::LONG, &label, || {
+            Ok(self.try_get().and_then(|info| {
+                if info
                     .replicas
                     .iter()
-                    .any(|r| r.node == node && r.in_sync == member)
+                    .any(|r| r.node == node && r.in_sync == in_sync)
                 {
-                    Ok(shown)
+                    Ok(info)
                 } else {
-                    Err(format!("{:?}", shown.replicas))
+                    Err(format!("{:?}", info.replicas))
                 }
             }))
         })
     }
 
-    /// Attaches it and waits until it is served.
+    /// Attaches the volume on `node` and waits until it is served.
     pub fn attach(&self, node: &str, transport: &str, force: bool) -> anyhow::Result<Attachment> {
         self.cluster
             .run(
                 self.cluster
                     .client()
-                    .attach(self.name, &wish(node, transport, force)),
+                    .attach(self.name, &attachment_spec(node, transport, force)),
             )
             .with_context(|| format!("attaching {} on {node}", self.name))?;
         self.wait_attached(node)
     }
 
-    /// Waits until it is served on `node`.
+    /// Waits until the volume is served on `node`.
     pub fn wait_attached(&self, node: &str) -> anyhow::Result<Attachment> {
-        let what = format!("{} is attached on {node}", self.name);
-        wait::that(wait::LONG, &what, || {
-            Ok(self.seen().and_then(|shown| {
-                let found = shown.attachments.iter().find(|a| a.node == node);
+        let label = format!("{} is attached on {node}", self.name);
+        wait::that(wait::LONG, &label, || {
+            Ok(self.try_get().and_then(|info| {
+                let found = info.attachments.iter().find(|a| a.node == node);
                 match found {
                     Some(a) if a.state == AttachmentState::Attached => Ok(a.clone()),
                     other => Err(format!("{other:?}")),
@@ -153,36 +151,37 @@ impl<'a> Volume<'a> {
         })
     }
 
-    /// Attaches it on the diskless node with NBD on a unix socket.
+    /// Attaches the volume on the diskless node, with NBD over a unix socket.
     pub fn attach_socket(&self) -> anyhow::Result<Medium> {
         self.medium(&self.attach(CLIENT, "socket", false)?)
     }
 
-    /// Asks for it on a node where it must not be served, and watches for a while. Returns why it is not.
-    pub fn is_not_served(&self, node: &str, while_: Duration) -> anyhow::Result<String> {
-        let wish = wish(node, "socket", false);
-        if let Err(error) = self.cluster.run(self.cluster.client().attach(self.name, &wish)) {
+    /// Requests an attachment on `node` and checks that the volume is not served for `duration`. Returns the
+    /// reported reason.
+    pub fn check_not_served(&self, node: &str, duration: Duration) -> anyhow::Result<String> {
+        let spec = attachment_spec(node, "socket", false);
+        if let Err(error) = self.cluster.run(self.cluster.client().attach(self.name, &spec)) {
             return Ok(error.to_string());
         }
         let start = Instant::now();
         loop {
-            let shown = self.shown()?;
-            if shown
+            let info = self.get()?;
+            if info
                 .attachments
                 .iter()
                 .any(|a| a.state == AttachmentState::Attached)
             {
-                bail!("{} is served on {node}: {shown:?}", self.name);
+                bail!("{} is unexpectedly served on {node}: {info:?}", self.name);
             }
-            if start.elapsed() > while_ {
-                let reasons: Vec<String> = shown.attachments.into_iter().map(|a| a.reason).collect();
-                return Ok(format!("{:?} {} {reasons:?}", shown.state, shown.reason));
+            if start.elapsed() > duration {
+                let reasons: Vec<String> = info.attachments.into_iter().map(|a| a.reason).collect();
+                return Ok(format!("{:?} {} {reasons:?}", info.state, info.reason));
             }
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
-    /// How clients of an attachment reach the volume.
+    /// The device or socket through which clients access an attachment.
     pub fn medium(&self, attachment: &Attachment) -> anyhow::Result<Medium> {
         if !attachment.device.is_empty() {
             return Ok(Medium::Device(PathBuf::from(&attachment.device)));
@@ -191,46 +190,46 @@ impl<'a> Volume<'a> {
         let path = attachment
             .nbd_uri
             .strip_prefix(&prefix)
-            .with_context(|| format!("the nbd_uri is not of the form pinned: {attachment:?}"))?;
+            .with_context(|| format!("nbd_uri has an unexpected format: {attachment:?}"))?;
         Ok(Medium::Socket {
             path: path.into(),
             export: self.name.to_owned(),
         })
     }
 
-    /// The attachment on a node.
+    /// The volume's attachment on `node`.
     pub fn attachment(&self, node: &str) -> anyhow::Result<Attachment> {
-        let shown = self.shown()?;
-        let found = shown.attachments.iter().find(|a| a.node == node);
+        let info = self.get()?;
+        let found = info.attachments.iter().find(|a| a.node == node);
         found
             .cloned()
-            .with_context(|| format!("{} is not attached on {node}: {shown:?}", self.name))
+            .with_context(|| format!("{} is not attached on {node}: {info:?}", self.name))
     }
 
-    /// Detaches it and waits until nobody has it.
+    /// Detaches the volume from `node` and waits until it has no attachments.
     pub fn detach(&self, node: &str) -> anyhow::Result<()> {
         self.cluster
             .run(self.cluster.client().detach(self.name, node, false))?;
         wait::that(wait::LONG, &format!("{} is detached", self.name), || {
-            Ok(self.seen().and_then(|shown| match shown.attachments.as_slice() {
+            Ok(self.try_get().and_then(|info| match info.attachments.as_slice() {
                 [] => Ok(()),
                 some => Err(format!("{some:?}")),
             }))
         })
     }
 
-    /// The process of its engine on a node.
+    /// The pid of the volume's engine on `node`. Fails unless there is exactly one.
     pub fn engine(&self, node: &str) -> anyhow::Result<i32> {
         let found = self.engines(node)?;
         match found.as_slice() {
             [pid] => Ok(*pid),
-            other => bail!("{} has engines {other:?} on {node}", self.name),
+            other => bail!("expected one engine for {}, found {other:?} on {node}", self.name),
         }
     }
 
-    /// All processes of its engines on a node.
+    /// The pids of all of the volume's engines on `node`.
     pub fn engines(&self, node: &str) -> anyhow::Result<Vec<i32>> {
-        let id = self.shown()?.id;
+        let id = self.get()?.id;
         let dir = self.cluster.dir().join(node);
         let is_engine = |pid: &i32| {
             let line = process::command_line(*pid);
@@ -240,44 +239,44 @@ impl<'a> Volume<'a> {
         Ok(process::all_of(&dir).into_iter().filter(is_engine).collect())
     }
 
-    // ---- what the copies hold -------------------------------------------------------------------
+    // ---- replica contents -----------------------------------------------------------------------
 
-    /// The files of the replica on a node: data and metadata.
+    /// The data file and the metadata file of the replica on `node`.
     pub fn files(&self, node: &str) -> anyhow::Result<(PathBuf, PathBuf)> {
-        let shown = self.shown()?;
-        let replica = shown
+        let info = self.get()?;
+        let replica = info
             .replicas
             .iter()
             .find(|r| r.node == node)
             .with_context(|| format!("{} has no replica on {node}", self.name))?;
-        let place = self.cluster.dir().join(node).join("pool").join(&shown.id);
+        let dir = self.cluster.dir().join(node).join("pool").join(&info.id);
         Ok((
-            place.join(format!("r{}.data", replica.id)),
-            place.join(format!("r{}.meta", replica.id)),
+            dir.join(format!("r{}.data", replica.id)),
+            dir.join(format!("r{}.meta", replica.id)),
         ))
     }
 
-    /// Compares all copies of a volume that is not attached.
-    pub fn copies_are_equal(&self) -> anyhow::Result<()> {
-        let shown = self.shown()?;
-        ensure!(shown.attachments.is_empty(), "{} is attached", self.name);
-        // One that was still to be brought up to date may differ.
-        let in_sync = shown.replicas.iter().all(|replica| replica.in_sync);
-        ensure!(in_sync, "not all are in sync: {:?}", shown.replicas);
+    /// Checks that all replicas are identical. The volume must be detached.
+    pub fn check_replicas_identical(&self) -> anyhow::Result<()> {
+        let info = self.get()?;
+        ensure!(info.attachments.is_empty(), "{} is attached", self.name);
+        // A replica that still needs a resync may legitimately differ.
+        let in_sync = info.replicas.iter().all(|replica| replica.in_sync);
+        ensure!(in_sync, "not all replicas are in sync: {:?}", info.replicas);
         let open = |node: &String| {
             let (data, _) = self.files(node)?;
             File::open(&data).with_context(|| format!("opening {}", data.display()))
         };
-        let nodes: Vec<_> = shown.replicas.iter().map(|replica| &replica.node).collect();
+        let nodes: Vec<_> = info.replicas.iter().map(|replica| &replica.node).collect();
         let Some((first, others)) = nodes.split_first() else {
             return Ok(());
         };
         for node in others {
             let (expected, found) = (open(first)?, open(node)?);
             let (mut differ, mut at) = (0, None);
-            // In pieces: a whole copy is more than a small machine has room for.
-            for offset in (0..shown.size_bytes).step_by(PIECE) {
-                let (a, b) = (piece(&expected, offset)?, piece(&found, offset)?);
+            // Compare in chunks, because a whole replica does not fit in the memory of a small machine.
+            for offset in (0..info.size_bytes).step_by(COMPARE_CHUNK_BYTES) {
+                let (a, b) = (read_chunk(&expected, offset)?, read_chunk(&found, offset)?);
                 if a != b {
                     let blocks = a.chunks(BLOCK).zip(b.chunks(BLOCK));
                     differ += blocks.filter(|(a, b)| a != b).count();
@@ -287,7 +286,7 @@ impl<'a> Volume<'a> {
             }
             if let Some(at) = at {
                 bail!(
-                    "the copies of {} on {first} and {node} differ in {differ} blocks, first at byte {at}",
+                    "the replicas of {} on {first} and {node} differ in {differ} blocks, first at byte {at}",
                     self.name
                 );
             }
@@ -295,9 +294,9 @@ impl<'a> Volume<'a> {
         Ok(())
     }
 
-    /// Checks every copy of a volume that is not attached against what was acknowledged.
-    pub fn copies_hold(&self, history: &History) -> anyhow::Result<()> {
-        for replica in self.shown()?.replicas {
+    /// Checks that every replica contains all acknowledged writes. The volume must be detached.
+    pub fn verify_replicas(&self, history: &History) -> anyhow::Result<()> {
+        for replica in self.get()?.replicas {
             let (data, _) = self.files(&replica.node)?;
             let file = File::open(&data)?;
             let length = file.metadata()?.len();
@@ -308,18 +307,18 @@ impl<'a> Volume<'a> {
                 Ok(file.read_exact_at(part, offset)?)
             };
             let written = history.clone().check(read);
-            written.with_context(|| format!("the copy of {} on {}", self.name, replica.node))?;
+            written.with_context(|| format!("verifying the replica of {} on {}", self.name, replica.node))?;
         }
         Ok(())
     }
 
-    /// Writes the first `slots` blocks, once each, many in a request, and flushes.
+    /// Writes each of the first `slots` blocks once, in batches, and flushes.
     pub fn fill(&self, medium: &Medium, slots: usize) -> anyhow::Result<History> {
-        const AT_ONCE: usize = 64;
+        const BLOCKS_PER_WRITE: usize = 64;
         let mut history = History::new(0, slots);
         let mut open = medium.open()?;
         let all: Vec<u64> = history.slots().collect();
-        for slots in all.chunks(AT_ONCE) {
+        for slots in all.chunks(BLOCKS_PER_WRITE) {
             let mut bytes = Vec::new();
             let mut numbers = Vec::new();
             for slot in slots {
@@ -343,28 +342,28 @@ impl<'a> Volume<'a> {
         Ok(history)
     }
 
-    /// Reads all that was acknowledged through an attachment.
-    pub fn holds(&self, medium: &Medium, history: &mut History) -> anyhow::Result<()> {
+    /// Reads the volume through an attachment and checks that it contains all acknowledged writes.
+    pub fn verify(&self, medium: &Medium, history: &mut History) -> anyhow::Result<()> {
         let mut open = medium.open()?;
         let written = history.check(|offset, into| Ok(open.read(offset, into)?))?;
-        println!("{}: {written} slots hold what was acknowledged", self.name);
+        println!("{}: {written} slots contain the acknowledged data", self.name);
         Ok(())
     }
 
-    /// Waits until all copies are in sync, reads everything back, detaches, and compares the copies with each
-    /// other and with what was acknowledged.
-    pub fn closes_well(&self, node: &str, medium: &Medium, mut history: History) -> anyhow::Result<()> {
+    /// Waits until all replicas are in sync, reads all data back, detaches, and compares the replicas with
+    /// each other and with the acknowledged writes.
+    pub fn verify_and_detach(&self, node: &str, medium: &Medium, mut history: History) -> anyhow::Result<()> {
         self.wait_in_sync()?;
-        self.holds(medium, &mut history)?;
+        self.verify(medium, &mut history)?;
         self.detach(node)?;
-        self.copies_are_equal()?;
-        self.copies_hold(&history)
+        self.check_replicas_identical()?;
+        self.verify_replicas(&history)
     }
 }
 
-/// A piece of a copy; what is beyond its end reads as zeroes.
-fn piece(file: &File, offset: u64) -> anyhow::Result<Vec<u8>> {
-    let mut bytes = vec![0; PIECE];
+/// Reads one chunk of a replica. Bytes beyond the end of the file read as zeroes.
+fn read_chunk(file: &File, offset: u64) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = vec![0; COMPARE_CHUNK_BYTES];
     let mut filled = 0;
     while let Some(rest) = bytes.get_mut(filled..).filter(|rest| !rest.is_empty()) {
         match file.read_at(rest, offset + filled as u64)? {
@@ -375,7 +374,7 @@ fn piece(file: &File, offset: u64) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A volume like others.
+/// A volume spec with default settings.
 pub fn spec(name: &str, size: u64) -> VolumeSpec {
     VolumeSpec {
         name: name.to_owned(),
@@ -392,8 +391,8 @@ pub fn spec(name: &str, size: u64) -> VolumeSpec {
     }
 }
 
-/// The wish for an attachment.
-pub fn wish(node: &str, transport: &str, force: bool) -> AttachmentSpec {
+/// An attachment spec for `node` and `transport`.
+pub fn attachment_spec(node: &str, transport: &str, force: bool) -> AttachmentSpec {
     AttachmentSpec {
         node: node.to_owned(),
         transport: Some(transport.to_owned()),

@@ -1,7 +1,8 @@
-//! A client that never stops writing and reading back. Every block says which write it is of, and what was
-//! acknowledged is kept outside of the volume, so that a lost, torn, misplaced or stale block is seen.
+//! Continuous write and read-back workload. Every block identifies the write that produced it, and
+//! acknowledged writes are recorded outside the volume, so lost, torn, misdirected and stale blocks are
+//! detected.
 //!
-//! Requests wait without a deadline. The longest wait is told, never judged.
+//! Requests have no timeout. The maximum latency is reported but never checked.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,31 +13,31 @@ use anyhow::{Context as _, bail, ensure};
 
 use crate::block::{self, BLOCK};
 use crate::history::History;
-use crate::medium::{Medium, Open};
-use crate::nbd::{Cutter, Failure};
+use crate::medium::{Medium, VolumeHandle};
+use crate::nbd::{Disconnector, Failure};
 use crate::wait;
 
-/// Requests at the same time, each by a thread with a connection of its own.
+/// Number of concurrent requests. Each comes from a thread with its own connection.
 const THREADS: usize = 4;
-/// Slots of a writer that was not told otherwise: 8 MiB.
+/// Default number of slots that a writer uses: 8 MiB.
 pub const SLOTS: usize = 2048;
-/// One request in so many is a read of something written before.
+/// Every nth request reads a slot back.
 const READ_EVERY: u64 = 4;
-/// One request in so many is a flush.
+/// Every nth request is a flush.
 const FLUSH_EVERY: u64 = 64;
-/// Between requests of a thread: a steady load that leaves the machine room for the cluster.
-const PAUSE: Duration = Duration::from_millis(2);
-/// Between attempts to reach a server that is not there.
-const AGAIN: Duration = Duration::from_millis(20);
+/// Delay between the requests of a thread. It gives a steady load and leaves CPU time for the cluster.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
+/// Delay between attempts to connect to an unreachable server.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a lost connection means.
+/// How the writer handles a lost connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnLoss {
-    /// A failure of the test.
+    /// Fail the test.
     Fail,
-    /// Connect again to the same place, and go on.
+    /// Reconnect to the same address and continue.
     Reconnect,
-    /// The end, as for a client whose server was fenced. So is an error.
+    /// Stop without failing, as a client of a fenced engine would. A request error also stops the thread.
     End,
 }
 
@@ -53,9 +54,9 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     failures: Vec<String>,
-    longest: Duration,
+    max_latency: Duration,
     since: [Option<Instant>; THREADS],
-    cutters: [Option<Cutter>; THREADS],
+    cutters: [Option<Disconnector>; THREADS],
 }
 
 impl Shared {
@@ -64,7 +65,7 @@ impl Shared {
     }
 }
 
-/// A writer that runs. Dropping it ends it.
+/// A running writer workload. Dropping it stops the writer.
 #[derive(Debug)]
 pub struct Writer {
     shared: Arc<Shared>,
@@ -72,17 +73,17 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Begins on a volume never written.
+    /// Starts writing to a volume that has never been written.
     pub fn start(medium: &Medium, on_loss: OnLoss) -> anyhow::Result<Self> {
-        Self::go_on(medium, on_loss, History::new(0, SLOTS))
+        Self::resume(medium, on_loss, History::new(0, SLOTS))
     }
 
-    /// Begins on a volume that holds this.
-    pub fn go_on(medium: &Medium, on_loss: OnLoss, history: History) -> anyhow::Result<Self> {
+    /// Starts writing to a volume whose current contents are described by `history`.
+    pub fn resume(medium: &Medium, on_loss: OnLoss, history: History) -> anyhow::Result<Self> {
         let shared = Arc::new(Shared::default());
         let mut threads = Vec::new();
         for (number, history) in history.split(THREADS).into_iter().enumerate() {
-            let one = One {
+            let worker = Worker {
                 shared: Arc::clone(&shared),
                 number,
                 medium: medium.clone(),
@@ -94,23 +95,23 @@ impl Writer {
             threads.push(
                 thread::Builder::new()
                     .name(format!("writer-{number}"))
-                    .spawn(move || one.run())?,
+                    .spawn(move || worker.run())?,
             );
         }
         Ok(Self { shared, threads })
     }
 
-    /// Writes acknowledged.
+    /// Number of acknowledged writes so far.
     pub fn acknowledged(&self) -> u64 {
         self.shared.acknowledged.load(Ordering::SeqCst)
     }
 
-    /// Times a connection was made again.
+    /// Number of reconnections so far.
     pub fn reconnects(&self) -> u64 {
         self.shared.reconnects.load(Ordering::SeqCst)
     }
 
-    /// An error as soon as anything went wrong.
+    /// Fails if any thread has failed.
     pub fn healthy(&self) -> anyhow::Result<()> {
         let state = self.shared.state();
         if let Some(first) = state.failures.first() {
@@ -119,7 +120,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Waits for `more` acknowledged writes from now on.
+    /// Waits until `more` further writes have been acknowledged.
     pub fn wait_for(&self, more: u64) -> anyhow::Result<()> {
         let goal = self.acknowledged() + more;
         wait::that(
@@ -131,61 +132,62 @@ impl Writer {
                 Ok(if now >= goal {
                     Ok(())
                 } else {
-                    Err(format!("{} are missing", goal - now))
+                    Err(format!("{} remaining", goal - now))
                 })
             },
         )
     }
 
-    /// Watches it for a while: I/O has to wait, without an answer of any kind.
-    pub fn has_to_wait(&self, while_: Duration) -> anyhow::Result<()> {
+    /// Checks that I/O is suspended for `duration`: no write is acknowledged, no request fails, and every
+    /// thread has a request pending.
+    pub fn check_suspended(&self, duration: Duration) -> anyhow::Result<()> {
         let before = self.acknowledged();
-        thread::sleep(while_);
+        thread::sleep(duration);
         self.healthy()?;
         let after = self.acknowledged();
         ensure!(
             before == after,
-            "{} writes were acknowledged by nobody",
+            "{} writes were acknowledged while I/O should be suspended",
             after - before
         );
         ensure!(
             self.shared.state().since.iter().all(Option::is_some),
-            "not every thread waits for an answer"
+            "not every thread has a request pending"
         );
         Ok(())
     }
 
-    /// The longest a request took since the last call, those under way included.
-    pub fn longest(&self) -> Duration {
+    /// The maximum request latency since the last call, including requests in flight.
+    pub fn max_latency(&self) -> Duration {
         let mut state = self.shared.state();
         let waiting = state.since.iter().flatten().map(Instant::elapsed).max();
-        let longest = std::mem::take(&mut state.longest);
-        longest.max(waiting.unwrap_or_default())
+        let max_latency = std::mem::take(&mut state.max_latency);
+        max_latency.max(waiting.unwrap_or_default())
     }
 
-    /// Ends it after the requests under way, and tells what the volume must hold.
+    /// Stops the writer after the requests in flight, and returns the history that the volume must match.
     pub fn stop(mut self) -> anyhow::Result<History> {
         self.shared.stop.store(true, Ordering::SeqCst);
-        let ended = wait::until(wait::LONG, "the writer's last requests are answered", || {
+        let ended = wait::until(wait::LONG, "the writer's last requests have completed", || {
             self.healthy()?;
             Ok(self.threads.iter().all(JoinHandle::is_finished))
         });
         if ended.is_err() {
-            self.cut();
+            self.abort();
         }
         ended.and_then(|()| self.join())
     }
 
-    /// Waits until every thread has lost its server or had an error ([`OnLoss::End`]). What was under way stays
-    /// unknown.
-    pub fn ended(mut self) -> anyhow::Result<History> {
+    /// Waits until every thread has lost its connection or received an error ([`OnLoss::End`]). The outcome
+    /// of requests that were in flight remains unknown.
+    pub fn wait_disconnected(mut self) -> anyhow::Result<History> {
         let goal = self.threads.len() as u64;
-        let ended = wait::until(wait::LONG, "the writer's server is gone", || {
+        let ended = wait::until(wait::LONG, "the writer has lost its server", || {
             self.healthy()?;
             Ok(self.shared.ended.load(Ordering::SeqCst) == goal)
         });
         if ended.is_err() {
-            self.cut();
+            self.abort();
         }
         ended.and_then(|()| self.join())
     }
@@ -205,43 +207,43 @@ impl Writer {
         Ok(History::join(parts))
     }
 
-    fn cut(&self) {
+    fn abort(&self) {
         self.shared.stop.store(true, Ordering::SeqCst);
         for cutter in self.shared.state().cutters.iter().flatten() {
-            cutter.cut();
+            cutter.disconnect();
         }
     }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.cut();
+        self.abort();
     }
 }
 
-/// One thread: one request at a time, on slots of its own.
-struct One {
+/// One thread of the writer. It sends one request at a time, to slots that no other thread uses.
+struct Worker {
     shared: Arc<Shared>,
     number: usize,
     medium: Medium,
     on_loss: OnLoss,
-    open: Option<Open>,
+    open: Option<VolumeHandle>,
     history: History,
     random: u64,
 }
 
 enum Step {
-    GoOn,
+    Continue,
     End,
 }
 
-impl One {
+impl Worker {
     fn run(mut self) -> History {
         let mut count = 0;
         while !self.shared.stop.load(Ordering::SeqCst) {
             count += 1;
             match self.step(count) {
-                Ok(Step::GoOn) => thread::sleep(PAUSE),
+                Ok(Step::Continue) => thread::sleep(REQUEST_INTERVAL),
                 Ok(Step::End) => break,
                 Err(error) => {
                     self.shared.state().failures.push(format!("{error:#}"));
@@ -255,55 +257,55 @@ impl One {
 
     fn step(&mut self, count: u64) -> anyhow::Result<Step> {
         if self.open.is_none() && !self.connect()? {
-            return Ok(Step::GoOn);
+            return Ok(Step::Continue);
         }
         let Some(mut open) = self.open.take() else {
-            bail!("there is no connection");
+            bail!("not connected");
         };
         let done = self.request(count, &mut open);
         match done {
             Ok(()) => {
                 self.open = Some(open);
-                Ok(Step::GoOn)
+                Ok(Step::Continue)
             }
-            Err(Trouble::Wrong(error)) => Err(error),
-            Err(Trouble::Medium(failure)) => match (self.on_loss, failure) {
+            Err(RequestError::Verification(error)) => Err(error),
+            Err(RequestError::Medium(failure)) => match (self.on_loss, failure) {
                 (OnLoss::End, _) => Ok(Step::End),
                 (OnLoss::Reconnect, Failure::Lost(_)) => {
                     self.shared.reconnects.fetch_add(1, Ordering::SeqCst);
-                    Ok(Step::GoOn)
+                    Ok(Step::Continue)
                 }
-                // Cut by us at the end.
+                // The writer closed the connection itself while stopping.
                 (_, Failure::Lost(_)) if self.shared.stop.load(Ordering::SeqCst) => Ok(Step::End),
                 (_, failure) => bail!("a request failed: {failure}"),
             },
         }
     }
 
-    /// `false`: not yet.
+    /// Opens a connection. Returns `false` if the server is not reachable yet and the caller should retry.
     fn connect(&mut self) -> anyhow::Result<bool> {
         match self.medium.open() {
             Ok(open) => {
                 let mut state = self.shared.state();
-                if let Some(place) = state.cutters.get_mut(self.number) {
-                    *place = open.cutter();
+                if let Some(slot) = state.cutters.get_mut(self.number) {
+                    *slot = open.disconnector();
                 }
                 drop(state);
                 self.open = Some(open);
                 Ok(true)
             }
             Err(_) if self.on_loss == OnLoss::Reconnect => {
-                thread::sleep(AGAIN);
+                thread::sleep(RECONNECT_INTERVAL);
                 Ok(false)
             }
             Err(error) => Err(error).with_context(|| format!("opening {:?}", self.medium)),
         }
     }
 
-    fn request(&mut self, count: u64, open: &mut Open) -> Result<(), Trouble> {
+    fn request(&mut self, count: u64, open: &mut VolumeHandle) -> Result<(), RequestError> {
         self.begin();
         let done = if count.is_multiple_of(FLUSH_EVERY) {
-            open.flush().map_err(Trouble::Medium)
+            open.flush().map_err(RequestError::Medium)
         } else if count.is_multiple_of(READ_EVERY) {
             self.read(open)
         } else {
@@ -313,22 +315,22 @@ impl One {
         done
     }
 
-    fn write(&mut self, open: &mut Open) -> Result<(), Trouble> {
+    fn write(&mut self, open: &mut VolumeHandle) -> Result<(), RequestError> {
         let slot = self.slot();
         let number = self.history.send(slot)?;
         open.write(slot * BLOCK as u64, &block::fill(slot, number))
-            .map_err(Trouble::Medium)?;
+            .map_err(RequestError::Medium)?;
         self.history.acknowledged(slot, number)?;
         self.shared.acknowledged.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 
-    fn read(&mut self, open: &mut Open) -> Result<(), Trouble> {
+    fn read(&mut self, open: &mut VolumeHandle) -> Result<(), RequestError> {
         let slot = self.slot();
         let mut bytes = [0; BLOCK];
         open.read(slot * BLOCK as u64, &mut bytes)
-            .map_err(Trouble::Medium)?;
-        self.history.seen(slot, &bytes)?;
+            .map_err(RequestError::Medium)?;
+        self.history.check_read(slot, &bytes)?;
         self.shared.reads.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
@@ -349,24 +351,24 @@ impl One {
 
     fn end(&self) {
         let mut state = self.shared.state();
-        let took = state
+        let latency = state
             .since
             .get_mut(self.number)
             .and_then(Option::take)
             .map(|since| since.elapsed());
-        state.longest = state.longest.max(took.unwrap_or_default());
+        state.max_latency = state.max_latency.max(latency.unwrap_or_default());
     }
 }
 
-enum Trouble {
-    /// The request was not done.
+enum RequestError {
+    /// The request failed.
     Medium(Failure),
-    /// It was done, and the volume is wrong.
-    Wrong(anyhow::Error),
+    /// The request succeeded, but verification of the data failed.
+    Verification(anyhow::Error),
 }
 
-impl From<anyhow::Error> for Trouble {
+impl From<anyhow::Error> for RequestError {
     fn from(error: anyhow::Error) -> Self {
-        Self::Wrong(error)
+        Self::Verification(error)
     }
 }

@@ -1,7 +1,8 @@
-//! Real clients on a replicated volume of a real cluster: NBD clients on the socket, file systems on the device.
+//! Real clients on a replicated volume of a real cluster: NBD clients on the socket, and file systems on the
+//! device.
 //!
-//! Every client is tried, whatever became of the ones before it, each on a volume of its own, whose copies have to be
-//! equal byte for byte at the end.
+//! Every client runs even if an earlier one failed. Each has its own volume, whose replicas must be
+//! byte-for-byte identical at the end.
 
 #![allow(
     clippy::unwrap_used,
@@ -24,7 +25,7 @@ use stor_tests::volume::{self, SIZE, Volume};
 
 const NODES: [&str; 2] = ["s1", "s2"];
 
-/// A client's name, which is its volume's as well, and its check.
+/// A client's name, which is also the name of its volume, and its check function.
 type Client = (&'static str, fn(&Export, &Path) -> anyhow::Result<()>);
 
 const CLIENTS: [Client; 6] = [
@@ -49,20 +50,26 @@ fn export_of(name: &str, medium: Medium) -> anyhow::Result<Export> {
             name: export,
             size: SIZE,
         }),
-        Medium::Device(path) => bail!("{name} was attached as {} and not as a socket", path.display()),
+        Medium::Device(path) => bail!(
+            "{name} was attached as device {} instead of a socket",
+            path.display()
+        ),
     }
 }
 
-fn on_a_volume(cluster: &Cluster, (name, check): Client) -> anyhow::Result<()> {
+fn run_client(cluster: &Cluster, (name, check): Client) -> anyhow::Result<()> {
     let volume = Volume::create(cluster, name, SIZE, &NODES)?;
     let export = export_of(name, volume.attach_socket()?)?;
     check(&export, &cluster.scratch())?;
     volume.detach(CLIENT)?;
-    volume.copies_are_equal()
+    volume.check_replicas_identical()
 }
 
-/// Does all of `work` and tells all that failed.
-fn all<T>(work: impl IntoIterator<Item = T>, each: impl Fn(T) -> anyhow::Result<()>) -> anyhow::Result<()> {
+/// Runs `each` on every item of `work` and reports all failures together.
+fn run_all<T>(
+    work: impl IntoIterator<Item = T>,
+    each: impl Fn(T) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let failures: Vec<String> = work
         .into_iter()
         .filter_map(|one| each(one).err())
@@ -80,21 +87,21 @@ fn all<T>(work: impl IntoIterator<Item = T>, each: impl Fn(T) -> anyhow::Result<
 #[test]
 fn nbd_clients_work_on_a_replicated_volume() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        all(CLIENTS, |client| {
-            on_a_volume(cluster, client).with_context(|| client.0.to_owned())
+        run_all(CLIENTS, |client| {
+            run_client(cluster, client).with_context(|| client.0.to_owned())
         })
     })
 }
 
-/// Clients are told of holes, and a copy of a volume with little in it costs little.
+/// Holes are reported to clients, so copying a mostly empty volume reads little data.
 #[test]
-fn what_is_not_there_is_a_hole_and_is_not_read() -> anyhow::Result<()> {
+fn holes_are_reported_and_skipped_by_sparse_copy() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "sparse", SIZE, &NODES)?;
         let export = export_of("sparse", volume.attach_socket()?)?;
         let written = clients::check_holes(&export)?;
         let read = || -> anyhow::Result<u64> {
-            // Counters are told once a second.
+            // Counters are reported once per second.
             std::thread::sleep(Duration::from_secs(3));
             Ok(volume.attachment(CLIENT)?.counters.read_bytes)
         };
@@ -107,12 +114,12 @@ fn what_is_not_there_is_a_hole_and_is_not_read() -> anyhow::Result<()> {
             "{copied} bytes were read to copy {written} of {SIZE}"
         );
         volume.detach(CLIENT)?;
-        volume.copies_are_equal()
+        volume.check_replicas_identical()
     })
 }
 
 #[test]
-fn what_one_attachment_wrote_another_may_read_and_not_write() -> anyhow::Result<()> {
+fn read_only_attachment_reads_earlier_data_and_rejects_writes() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "image", SIZE, &NODES)?;
         let export = export_of("image", volume.attach_socket()?)?;
@@ -120,22 +127,22 @@ fn what_one_attachment_wrote_another_may_read_and_not_write() -> anyhow::Result<
         clients::run_ok("qemu-io", &[&pattern[..], &[&export.uri()]].concat())?;
         volume.detach(CLIENT)?;
 
-        // A storage node that has no copy.
-        let wish = AttachmentSpec {
+        // Attach on a storage node that has no replica of the volume.
+        let spec = AttachmentSpec {
             read_only: true,
-            ..volume::wish("s3", "socket", false)
+            ..volume::attachment_spec("s3", "socket", false)
         };
-        cluster.run(cluster.client().attach("image", &wish))?;
+        cluster.run(cluster.client().attach("image", &spec))?;
         let export = export_of("image", volume.medium(&volume.wait_attached("s3")?)?)?;
         let pattern = ["-r", "-f", "raw", "-c", "read -P 0x42 1M 64k"];
         clients::run_ok("qemu-io", &[&pattern[..], &[&export.uri()]].concat())?;
         clients::check_read_only(&export)?;
         volume.detach("s3")?;
-        volume.copies_are_equal()
+        volume.check_replicas_identical()
     })
 }
 
-/// What was discarded on the device is given back by every copy.
+/// Checks that every replica releases the space that is discarded on the device.
 fn check_discard(volume: Volume<'_>, device: &str) -> anyhow::Result<()> {
     let target = format!("of={device}");
     clients::run_ok(
@@ -149,26 +156,26 @@ fn check_discard(volume: Volume<'_>, device: &str) -> anyhow::Result<()> {
     let before = used()?;
     ensure!(
         before.iter().all(|bytes| *bytes >= 64 << 20),
-        "64 MiB were written, the copies have {before:?}"
+        "64 MiB were written, but the replicas use {before:?} bytes"
     );
     clients::check_discard(device)?;
     let after = used()?;
     ensure!(
         after.iter().all(|bytes| *bytes < 1 << 20),
-        "all was discarded, the copies keep {after:?}"
+        "the whole device was discarded, but the replicas still use {after:?} bytes"
     );
     Ok(())
 }
 
 #[test]
-fn file_systems_live_on_the_device_of_a_replicated_volume() -> anyhow::Result<()> {
-    if let Err(why) = clients::has_devices() {
-        stor_tests::skip::skipped("file_systems_live_on_the_device_of_a_replicated_volume", why);
+fn file_systems_work_on_replicated_volume_device() -> anyhow::Result<()> {
+    if let Err(reason) = clients::has_devices() {
+        stor_tests::skip::skipped("file_systems_work_on_replicated_volume_device", reason);
         return Ok(());
     }
     cluster::with(|cluster| {
-        all(["ext4", "xfs", "fio", "discard"], |name| {
-            // xfs wants 300 MiB and more.
+        run_all(["ext4", "xfs", "fio", "discard"], |name| {
+            // XFS needs at least 300 MiB.
             let volume = Volume::create(cluster, name, 5 * SIZE, &NODES)?;
             let device = volume.attach(CLIENT, "fuse", false)?.device;
             let scratch = cluster.scratch();
@@ -179,7 +186,7 @@ fn file_systems_live_on_the_device_of_a_replicated_volume() -> anyhow::Result<()
             }
             .with_context(|| name.to_owned())?;
             volume.detach(CLIENT)?;
-            volume.copies_are_equal()
+            volume.check_replicas_identical()
         })
     })
 }

@@ -37,7 +37,7 @@ fn crate_folders() -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The folders of the crates that make up the programs.
+/// The folders of the crates that make up the product binaries.
 fn product_folders() -> BTreeSet<String> {
     let all = crate_folders()
         .into_values()
@@ -81,7 +81,7 @@ fn top_level_modules_have_no_dependency_cycle() {
 
 /// nextest accepts a filter that matches nothing, so a renamed test would leave the default tier unnoticed.
 #[test]
-fn the_tests_that_the_tiers_name_exist() {
+fn tests_named_in_nextest_config_exist() {
     let listed = Command::new(std::env::current_exe().unwrap())
         .arg("--list")
         .output()
@@ -97,13 +97,13 @@ fn the_tests_that_the_tiers_name_exist() {
     for name in named {
         assert!(
             listed.contains(&format!("{name}: test")),
-            ".config/nextest.toml names {name}, which is no test"
+            ".config/nextest.toml names {name}, but no such test exists"
         );
     }
 }
 
 #[test]
-fn a_cycle_is_found() {
+fn dependency_cycle_is_detected() {
     let graph = |sources: [(&str, &str); 3]| -> Graph {
         let edges = |(name, source): (&str, &str)| (name.to_owned(), names_from_root(source, 1));
         sources.into_iter().map(edges).collect()
@@ -113,22 +113,24 @@ fn a_cycle_is_found() {
     assert_eq!(on_a_cycle(&graph([a, b, ("c", "use crate::a::A;")])).len(), 3);
 }
 
-/// What remains after repeatedly removing the modules that use none of the remaining ones, or that none uses.
+/// The modules that are part of a cycle. Repeatedly removes each module that has no incoming or no outgoing
+/// edge among the remaining ones.
 fn on_a_cycle(graph: &Graph) -> Graph {
-    let mut left = graph.clone();
+    let mut remaining = graph.clone();
     loop {
-        let before = left.clone();
-        left.retain(|name, uses| {
+        let before = remaining.clone();
+        remaining.retain(|name, uses| {
             uses.retain(|other| other != name && before.contains_key(other));
             !uses.is_empty() && before.values().any(|others| others.contains(name))
         });
-        if left == before {
-            return left;
+        if remaining == before {
+            return remaining;
         }
     }
 }
 
-/// The other top-level modules that each one uses outside its tests, directly or through a re-export of the root.
+/// Maps each top-level module to the top-level modules that it uses outside its tests, directly or through a
+/// re-export of the crate root.
 fn module_graph(src: &Path) -> Graph {
     let crate_root = fs::read_to_string(src.join("lib.rs")).unwrap_or_default();
     let mut exported_from = BTreeMap::new();
@@ -163,7 +165,8 @@ fn module_graph(src: &Path) -> Graph {
     graph
 }
 
-/// The names that a source file, `depth` modules below the crate root, takes from that root.
+/// The names that a source file imports from the crate root. `depth` is the file's module depth below that
+/// root.
 fn names_from_root(source: &str, depth: usize) -> BTreeSet<String> {
     let lines = source.lines().take_while(|line| !line.ends_with("mod tests {"));
     let code: Vec<&str> = lines.map(|line| line.split("//").next().unwrap()).collect();

@@ -1,4 +1,4 @@
-//! `storctl class …`
+//! The `storctl class` commands.
 
 use clap::Subcommand;
 use stor_api::client::Wish;
@@ -11,24 +11,25 @@ use crate::output::table::{Column, Fields, Table};
 use crate::output::{Done, confirm};
 use crate::parse;
 
-/// Verbs.
+/// Subcommands of `storctl class`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClassVerb {
-    /// Make a template for volumes
+    /// Create a class (a template for volumes)
     Create {
-        /// Its name
+        /// Class name
         #[arg(value_parser = parse::class_name)]
         name: String,
-        /// Copies of each volume [default: 2]
+        /// Number of replicas for each volume [default: 2]
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
         replicas: Option<u8>,
-        /// Pool to carve from [default: any]
+        /// Pool to allocate replicas from [default: any]
         #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Option<String>,
-        /// Tag the pool must have; repeatable
+        /// Tag that the pool must have; repeatable
         #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
         tag: Vec<String>,
-        /// How devices are reached: fuse or socket [default: the best the node has]
+        /// How nodes access the volumes: ublk, nbd or fuse (block device), or socket (NBD on a unix socket)
+        /// [default: the best available on the node]
         #[arg(long, value_parser = ["ublk", "nbd", "fuse", "socket"])]
         transport: Option<String>,
         /// Node property, such as zone, that must differ between replicas
@@ -37,27 +38,27 @@ pub(crate) enum ClassVerb {
         /// Node property that must be the same for all replicas
         #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
         together: Option<String>,
-        /// Days between scrubs of its volumes; 0: none but those asked for [default: as the cluster does]
+        /// Days between automatic scrubs; 0 disables them [default: the cluster setting]
         #[arg(long, value_name = "DAYS", value_parser = stor_input::duration::days::<u16>)]
         scrub_days: Option<u16>,
     },
-    /// All classes
+    /// List classes
     List,
-    /// Everything about one class
+    /// Show the details of a class
     Describe {
-        /// Its name
+        /// Class name
         #[arg(add = completion::classes(), value_parser = parse::existing)]
         name: String,
     },
-    /// Take a class away; its volumes stay as they are
+    /// Delete a class; its volumes are not changed
     Delete {
-        /// Its name
+        /// Class name
         #[arg(add = completion::classes(), value_parser = parse::existing)]
         name: String,
     },
 }
 
-/// Runs a verb.
+/// Runs a `storctl class` subcommand.
 pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failure> {
     match verb {
         ClassVerb::Create {
@@ -81,7 +82,7 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
                 together,
                 scrub_days,
             };
-            if context.planned(&Wish::CreateClass(&spec)).await? {
+            if context.handle_dry_run(&Wish::CreateClass(&spec)).await? {
                 return Ok(());
             }
             let class = context.client.create_class(&spec).await?;
@@ -91,17 +92,18 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
         }
         ClassVerb::List => context.out.list(
             context.client.classes().await?,
-            "no classes yet; make one with `storctl class create NAME`",
+            "no classes found; create one with `storctl class create NAME`",
             table,
         ),
         ClassVerb::Describe { name } => context.out.object(&context.client.class(&name).await?, describe),
         ClassVerb::Delete { name } => {
-            if context.planned(&Wish::DeleteClass { name: &name }).await? {
+            if context.handle_dry_run(&Wish::DeleteClass { name: &name }).await? {
                 return Ok(());
             }
             if !context.yes {
                 let volumes = context.client.class(&name).await?.volumes;
-                let question = format!("Class {name} is deleted; its {volumes} volumes stay as they are.");
+                let question =
+                    format!("Class {name} will be deleted. Its {volumes} volumes will not be changed.");
                 confirm(&question, &format!("storctl class delete {name}"))?;
             }
             context.client.delete_class(&name).await?;
@@ -158,7 +160,7 @@ fn describe(class: &Class) -> String {
         .optional("Tags", &spec.tags.join(" "))
         .field(
             "Transport",
-            spec.transport.as_deref().unwrap_or("the best the node has"),
+            spec.transport.as_deref().unwrap_or("best available on the node"),
         )
         .optional("Spread over", spec.spread.as_deref().unwrap_or_default())
         .optional("Together in", spec.together.as_deref().unwrap_or_default())
@@ -189,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn list_and_one() {
+    fn list_and_describe_output() {
         let mut fast = class("fast");
         fast.spec.replicas = 3;
         fast.spec.pool = Some("sp01".into());

@@ -1,5 +1,5 @@
-//! Completion for shells: the script asks `storctl` itself, so that names of volumes, nodes, pools and classes
-//! are those the cluster has now.
+//! Shell completion. The completion script calls `storctl` itself, so it offers the current names of volumes,
+//! nodes, pools and classes.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use stor_api::client::{Client, Error, Filter, Options, default_url};
 use crate::error::Failure;
 use crate::output;
 
-/// Longest wait for names; a shell that hangs on Tab is worse than one that completes nothing.
-const PATIENCE: Duration = Duration::from_millis(800);
+/// Timeout for fetching names. A shell that hangs on Tab is worse than one that offers no completions.
+const COMPLETION_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// Shells with a script.
+/// Shells for which a completion script is available.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Shell {
     Bash,
@@ -24,7 +24,7 @@ pub(crate) enum Shell {
     Zsh,
 }
 
-/// Prints the script.
+/// Prints the completion script for `shell`.
 pub(crate) fn print(shell: Shell) -> Result<(), Failure> {
     let name = match shell {
         Shell::Bash => "bash",
@@ -36,16 +36,16 @@ pub(crate) fn print(shell: Shell) -> Result<(), Failure> {
     let shells = Shells::builtins();
     let completer = shells
         .completer(name)
-        .ok_or_else(|| Failure::failed(format!("there is no completion for {name}")))?;
+        .ok_or_else(|| Failure::failed(format!("shell completion is not supported for {name}")))?;
     let mut script = Vec::new();
     completer.write_registration("COMPLETE", "storctl", "storctl", "storctl", &mut script)?;
     output::print(&String::from_utf8_lossy(&script))
 }
 
-/// Completes names of volumes.
+/// Completes volume names.
 pub(crate) fn volumes() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
-        ask(async |c| {
+        fetch_candidates(async |c| {
             Ok(c.volumes(&Filter::default())
                 .await?
                 .into_iter()
@@ -55,55 +55,64 @@ pub(crate) fn volumes() -> ArgValueCandidates {
     })
 }
 
-/// Completes names of nodes.
+/// Completes node names.
 pub(crate) fn nodes() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| ask(async |c| Ok(c.nodes().await?.into_iter().map(|n| n.name).collect())))
-}
-
-/// Completes names of pools.
-pub(crate) fn pools() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| ask(async |c| Ok(c.pools().await?.into_iter().map(|p| p.name).collect())))
-}
-
-/// Completes names of classes.
-pub(crate) fn classes() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
-        ask(async |c| Ok(c.classes().await?.into_iter().map(|k| k.spec.name).collect()))
+        fetch_candidates(async |c| Ok(c.nodes().await?.into_iter().map(|n| n.name).collect()))
     })
 }
 
-/// Completes snapshots.
+/// Completes pool names.
+pub(crate) fn pools() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| {
+        fetch_candidates(async |c| Ok(c.pools().await?.into_iter().map(|p| p.name).collect()))
+    })
+}
+
+/// Completes class names.
+pub(crate) fn classes() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| {
+        fetch_candidates(async |c| Ok(c.classes().await?.into_iter().map(|k| k.spec.name).collect()))
+    })
+}
+
+/// Completes snapshot names in the form `VOLUME@NAME`.
 pub(crate) fn snapshots() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
-        ask(async |c| {
+        fetch_candidates(async |c| {
             let all = c.snapshots(&Filter::default()).await?;
             Ok(all
                 .into_iter()
-                .map(|one| format!("{}@{}", one.volume, one.name))
+                .map(|snapshot| format!("{}@{}", snapshot.volume, snapshot.name))
                 .collect())
         })
     })
 }
 
-/// Completes names of controllers.
+/// Completes controller names.
 pub(crate) fn controllers() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
-        ask(async |c| Ok(c.controllers().await?.into_iter().map(|k| k.name).collect()))
+        fetch_candidates(async |c| Ok(c.controllers().await?.into_iter().map(|k| k.name).collect()))
     })
 }
 
-/// Completes names of tenants.
+/// Completes tenant names.
 pub(crate) fn tenants() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| ask(async |c| Ok(c.tenants().await?.into_iter().map(|t| t.name).collect())))
+    ArgValueCandidates::new(|| {
+        fetch_candidates(async |c| Ok(c.tenants().await?.into_iter().map(|t| t.name).collect()))
+    })
 }
 
-/// Completes names of tokens.
+/// Completes token names.
 pub(crate) fn tokens() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| ask(async |c| Ok(c.tokens().await?.into_iter().map(|t| t.name).collect())))
+    ArgValueCandidates::new(|| {
+        fetch_candidates(async |c| Ok(c.tokens().await?.into_iter().map(|t| t.name).collect()))
+    })
 }
 
-/// Names from the cluster the environment points to; none when it does not answer.
-fn ask(question: impl AsyncFn(Client) -> Result<Vec<String>, Error>) -> Vec<CompletionCandidate> {
+/// Fetches names from the cluster that the environment variables select. Returns no candidates if the request
+/// fails.
+fn fetch_candidates(query: impl AsyncFn(Client) -> Result<Vec<String>, Error>) -> Vec<CompletionCandidate> {
     let variable = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
     let token = variable("STOR_TOKEN_FILE");
     let urls = variable("STOR_URL").unwrap_or_else(|| default_url(token.is_some()));
@@ -111,7 +120,7 @@ fn ask(question: impl AsyncFn(Client) -> Result<Vec<String>, Error>) -> Vec<Comp
         urls: urls.split(',').map(str::to_owned).collect(),
         token_file: token.map(Into::into),
         ca_file: variable("STOR_CA_FILE").map(Into::into),
-        timeout: PATIENCE,
+        timeout: COMPLETION_TIMEOUT,
     };
     let Ok(client) = Client::new(&options) else {
         return Vec::new();
@@ -119,7 +128,7 @@ fn ask(question: impl AsyncFn(Client) -> Result<Vec<String>, Error>) -> Vec<Comp
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return Vec::new();
     };
-    let mut names = runtime.block_on(question(client)).unwrap_or_default();
+    let mut names = runtime.block_on(query(client)).unwrap_or_default();
     names.sort();
     names.dedup();
     names.into_iter().map(CompletionCandidate::new).collect()

@@ -1,4 +1,4 @@
-//! `storctl disk …`
+//! The `storctl disk` commands.
 
 use clap::Subcommand;
 use stor_api::client::Filter;
@@ -11,18 +11,18 @@ use crate::error::Failure;
 use crate::output::table::{Cell, Column, Table, Tone};
 use crate::parse;
 
-/// Verbs.
+/// Subcommands of `storctl disk`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DiskVerb {
-    /// Block devices, and why one can't become a pool
+    /// List block devices and whether they can be used for a pool
     List {
-        /// Only this node's
+        /// Show only the disks of this node
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
     },
 }
 
-/// Runs a verb.
+/// Runs a `storctl disk` subcommand.
 pub(crate) async fn run(context: &Context, verb: DiskVerb) -> Result<(), Failure> {
     let DiskVerb::List { node } = verb;
     let disks = context
@@ -35,7 +35,7 @@ pub(crate) async fn run(context: &Context, verb: DiskVerb) -> Result<(), Failure
         .await?;
     context
         .out
-        .list(disks, "no disks: no node that is online has reported any", table)
+        .list(disks, "no disks found: no online node has reported any", table)
 }
 
 fn table(disks: &[Disk]) -> Table {
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn list() {
+    fn list_output() {
         let disk = |path: &str, rotational, in_use: &str| Disk {
             node: "s1".into(),
             path: path.into(),

@@ -1,4 +1,4 @@
-//! `storctl event …`
+//! The `storctl event` commands.
 
 use clap::Subcommand;
 use stor_api::objects::{Event, Severity};
@@ -8,32 +8,36 @@ use crate::error::Failure;
 use crate::output::table::{Cell, Column, Table, Tone};
 use crate::output::{Format, print};
 
-/// Verbs.
+/// Subcommands of `storctl event`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum EventVerb {
-    /// What happened, oldest first
+    /// List events, oldest first
     List {
-        /// Go on with what happens, until Ctrl-C; with -o json one event a line
+        /// Keep printing new events until Ctrl-C; with -o json, print one event per line
         #[arg(short, long)]
         follow: bool,
-        /// Only the newest N; 0: all that are kept [default: 100, with --follow 10]
+        /// Show only the newest N events; 0 shows all retained events [default: 100, or 10 with --follow]
         #[arg(long, value_name = "N")]
         limit: Option<usize>,
     },
 }
 
-/// Shown without --limit.
-const NEWEST: usize = 100;
-/// Shown before those that are followed: enough to see where one is.
-const NEWEST_FOLLOWED: usize = 10;
+/// Number of events shown without `--limit`.
+const DEFAULT_LIMIT: usize = 100;
+/// Number of past events shown for context before `--follow` starts streaming.
+const DEFAULT_FOLLOW_LIMIT: usize = 10;
 
-/// Runs a verb.
+/// Runs a `storctl event` subcommand.
 pub(crate) async fn run(context: &Context, verb: EventVerb) -> Result<(), Failure> {
     let EventVerb::List { follow, limit } = verb;
-    let limit = limit.unwrap_or(if follow { NEWEST_FOLLOWED } else { NEWEST });
+    let limit = limit.unwrap_or(if follow {
+        DEFAULT_FOLLOW_LIMIT
+    } else {
+        DEFAULT_LIMIT
+    });
     let events = newest(context.client.events(0).await?, limit);
     if !follow {
-        return context.out.list(events, "nothing has happened yet", table);
+        return context.out.list(events, "no events found", table);
     }
     let last = events.last().map_or(0, |e| e.seq);
     for event in &events {
@@ -45,24 +49,24 @@ pub(crate) async fn run(context: &Context, verb: EventVerb) -> Result<(), Failur
     }
 }
 
-/// The last `limit`, or all with 0.
+/// Returns the last `limit` events, or all events if `limit` is 0.
 fn newest(mut events: Vec<Event>, limit: usize) -> Vec<Event> {
-    let more = events.len().saturating_sub(limit);
-    if limit > 0 && more > 0 {
-        events.drain(..more);
+    let excess = events.len().saturating_sub(limit);
+    if limit > 0 && excess > 0 {
+        events.drain(..excess);
     }
     events
 }
 
-/// One event of a stream that has no end, and so can't be one table or document.
+/// Formats one event of an endless stream, which cannot be printed as a single table or document.
 fn line(event: &Event, format: Format) -> Result<String, Failure> {
     match format {
         Format::Json => serde_json::to_string(event)
             .map(|json| format!("{json}\n"))
-            .map_err(|e| Failure::failed(format!("the event is no JSON: {e}"))),
+            .map_err(|e| Failure::failed(format!("cannot encode the event as JSON: {e}"))),
         Format::Yaml => serde_yaml_ng::to_string(event)
             .map(|yaml| format!("---\n{yaml}"))
-            .map_err(|e| Failure::failed(format!("the event is no YAML: {e}"))),
+            .map_err(|e| Failure::failed(format!("cannot encode the event as YAML: {e}"))),
         Format::Table => {
             let (word, tone) = severity(event.severity);
             let time = short_time(&event.time);
@@ -85,7 +89,7 @@ fn severity(severity: Severity) -> (&'static str, Tone) {
     }
 }
 
-/// RFC 3339 without fractions of a second.
+/// Formats an RFC 3339 timestamp without fractional seconds.
 pub(crate) fn short_time(time: &str) -> String {
     match time.parse::<jiff::Timestamp>() {
         Ok(time) => time.strftime("%Y-%m-%d %H:%M:%SZ").to_string(),
@@ -130,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn list_and_lines() {
+    fn list_and_follow_output() {
         let events = [
             event(1, Severity::Info),
             event(2, Severity::Warning),
@@ -142,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_are_the_last() {
+    fn limit_keeps_the_newest_events() {
         let events: Vec<Event> = (1..=5).map(|seq| event(seq, Severity::Info)).collect();
         let seqs = |limit| -> Vec<u64> { newest(events.clone(), limit).iter().map(|e| e.seq).collect() };
         assert_eq!(seqs(2), [4, 5]);
@@ -151,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_followed_event_is_one_line_of_json() {
+    fn followed_event_is_one_line_of_json() {
         let text = line(&event(7, Severity::Info), Format::Json).unwrap();
         assert_eq!(text.lines().count(), 1);
         assert_eq!(

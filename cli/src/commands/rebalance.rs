@@ -1,4 +1,4 @@
-//! `storctl rebalance`: evens out the pools.
+//! `storctl rebalance`: moves replicas to balance pool usage.
 
 use clap::Args;
 use stor_api::client::Wish;
@@ -6,12 +6,12 @@ use stor_api::maintenance::{Rebalance, RebalanceSpec};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
-/// Options.
+/// Arguments of `rebalance`.
 #[derive(Debug, Args)]
 pub(crate) struct RebalanceArgs {
-    /// How many replicas move at a time, 1 to 16 [default: 4]
+    /// Maximum number of replicas to move at the same time, 1 to 16 [default: 4]
     #[arg(long, value_name = "N")]
     max_moves: Option<u32>,
     /// Stop the running rebalance; moves that have started are completed
@@ -26,41 +26,42 @@ pub(crate) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), Fa
     let spec = RebalanceSpec {
         max_moves: args.max_moves,
     };
-    let wish = Wish::Rebalance(&spec);
-    if context.planned(&wish).await? {
+    let request = Wish::Rebalance(&spec);
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
-    context.out.ahead(&context.client.plan(&wish).await?);
+    context.out.announce(&context.client.plan(&request).await?);
     let mut state = context.client.start_rebalance(&spec).await?;
     if state.running && !context.no_wait {
-        state = wait::until(context, "the rebalance", || async {
+        state = wait::until(context, "rebalance", || async {
             let state = context.client.rebalance().await?;
             Ok(if state.running {
-                Look::Pending(progress(&state), None)
+                PollResult::Pending(progress(&state), None)
             } else {
-                Look::Done(state)
+                PollResult::Done(state)
             })
         })
         .await?;
         if !state.planned.is_empty() {
-            return Err(
-                Failure::new(Exit::Conflict, "the rebalance ended before the pools were even")
-                    .why("It was cancelled, or the cluster changed at its end.")
-                    .help("run `storctl rebalance` again"),
-            );
+            return Err(Failure::new(
+                Exit::Conflict,
+                "the rebalance stopped before the pools were balanced",
+            )
+            .detail("It was cancelled, or the cluster changed just as it finished.")
+            .help("run `storctl rebalance` again"));
         }
     }
     context.out.object(&state, |state| {
         if state.running {
             format!("the rebalance is running: {}\n", progress(state))
         } else {
-            "no move would make the pools more even\n".to_owned()
+            "no replica move would improve the balance of the pools\n".to_owned()
         }
     })
 }
 
 async fn cancel(context: &Context) -> Result<(), Failure> {
-    if context.planned(&Wish::CancelRebalance).await? {
+    if context.handle_dry_run(&Wish::CancelRebalance).await? {
         return Ok(());
     }
     let state = context.client.cancel_rebalance().await?;

@@ -1,4 +1,4 @@
-//! `storctl replica …`: copies of a volume that come, go and move while it is used.
+//! The `storctl replica` commands: add, remove and move the replicas of a volume while it is in use.
 
 use clap::{Args, Subcommand};
 use stor_api::client::{Client, Filter, Wish};
@@ -10,73 +10,73 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::confirm;
 use crate::parse;
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
-/// Verbs.
+/// Subcommands of `storctl replica`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ReplicaVerb {
-    /// Replicas of one volume or of all, with how far they are
+    /// List replicas with their state and resync progress
     List {
-        /// Only of this volume
+        /// Show only the replicas of this volume
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         volume: Option<String>,
-        /// Only those on this node
+        /// Show only the replicas on this node
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
     },
-    /// Give a volume one more replica; it may be in use
+    /// Add a replica to a volume; the volume may be in use
     Add {
-        /// The volume
+        /// Volume name
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         volume: String,
-        /// On this node [default: chosen by the volume's rules]
+        /// Node for the new replica [default: chosen by the volume's placement rules]
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
-        /// In this pool [default: the volume's]
+        /// Pool for the new replica [default: the volume's pool]
         #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Option<String>,
     },
-    /// Take a replica away; it goes when nothing is lost by it
+    /// Remove a replica, as soon as this is possible without data loss
     Remove {
-        /// The volume
+        /// Volume name
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         volume: String,
         #[command(flatten)]
-        which: Which,
-        /// Also when no other replica in sync can be reached; what only this one has is lost
+        selector: ReplicaSelector,
+        /// Remove it even if no other in-sync replica is reachable; data stored only on this replica is lost
         #[arg(long)]
         force: bool,
     },
-    /// Move a replica to another node or pool: a new one is made, and the old one goes when that is in sync
+    /// Move a replica to another node or pool; the old replica is removed once the new one is in sync
     Move {
-        /// The volume
+        /// Volume name
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         volume: String,
-        /// Node of the replica that moves
+        /// Node that currently has the replica
         #[arg(long, value_name = "NODE", add = completion::nodes(), value_parser = parse::existing)]
         from: String,
-        /// Node it moves to [default: chosen by the volume's rules]
+        /// Destination node [default: chosen by the volume's placement rules]
         #[arg(long, value_name = "NODE", add = completion::nodes(), value_parser = parse::existing)]
         to: Option<String>,
-        /// Pool it moves to [default: the volume's]
+        /// Destination pool [default: the volume's pool]
         #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Option<String>,
     },
 }
 
-/// One replica of a volume.
+/// Options that select one replica of a volume.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-pub(crate) struct Which {
-    /// The one on this node
+pub(crate) struct ReplicaSelector {
+    /// Select the replica on this node
     #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
     node: Option<String>,
-    /// The one of this number, as `storctl volume describe` shows it
+    /// Select the replica with this ID, as shown by `storctl volume describe`
     #[arg(long)]
     id: Option<u32>,
 }
 
-/// Runs a verb.
+/// Runs a `storctl replica` subcommand.
 pub(crate) async fn run(context: &Context, verb: ReplicaVerb) -> Result<(), Failure> {
     match verb {
         ReplicaVerb::List { volume, node } => {
@@ -88,7 +88,7 @@ pub(crate) async fn run(context: &Context, verb: ReplicaVerb) -> Result<(), Fail
             let replicas = context.client.replicas(&filter).await?;
             context
                 .out
-                .list(replicas, "no replicas", |all| replica_table(all, true))
+                .list(replicas, "no replicas found", |all| replica_table(all, true))
         }
         ReplicaVerb::Add { volume, node, pool } => {
             let spec = ReplicaSpec {
@@ -96,7 +96,7 @@ pub(crate) async fn run(context: &Context, verb: ReplicaVerb) -> Result<(), Fail
                 pool,
                 replaces: None,
             };
-            place(context, &volume, &spec).await
+            create_replica(context, &volume, &spec).await
         }
         ReplicaVerb::Move {
             volume,
@@ -105,50 +105,55 @@ pub(crate) async fn run(context: &Context, verb: ReplicaVerb) -> Result<(), Fail
             pool,
         } => {
             let node = Some(from);
-            let old = find(&context.client, &volume, &Which { node, id: None }).await?;
+            let old = find(&context.client, &volume, &ReplicaSelector { node, id: None }).await?;
             let spec = ReplicaSpec {
                 node: to,
                 pool,
                 replaces: Some(old.id),
             };
-            place(context, &volume, &spec).await
+            create_replica(context, &volume, &spec).await
         }
-        ReplicaVerb::Remove { volume, which, force } => remove(context, &volume, &which, force).await,
+        ReplicaVerb::Remove {
+            volume,
+            selector,
+            force,
+        } => remove(context, &volume, &selector, force).await,
     }
 }
 
-/// The replica a person means.
-async fn find(client: &Client, name: &str, which: &Which) -> Result<Replica, Failure> {
+/// Finds the one replica of volume `name` that `selector` matches.
+async fn find(client: &Client, name: &str, selector: &ReplicaSelector) -> Result<Replica, Failure> {
     let volume = client.volume(name).await?;
-    let matches = |one: &&Replica| match (&which.node, which.id) {
-        (Some(node), _) => one.node == *node,
-        (None, Some(id)) => one.id == id,
+    let matches = |replica: &&Replica| match (&selector.node, selector.id) {
+        (Some(node), _) => replica.node == *node,
+        (None, Some(id)) => replica.id == id,
         (None, None) => false,
     };
     let found: Vec<&Replica> = volume.replicas.iter().filter(matches).collect();
     match found[..] {
-        [one] => Ok(one.clone()),
+        [replica] => Ok(replica.clone()),
         [] => {
-            let on: Vec<String> = volume
+            let locations: Vec<String> = volume
                 .replicas
                 .iter()
-                .map(|one| format!("{} (id {})", one.node, one.id))
+                .map(|replica| format!("{} (id {})", replica.node, replica.id))
                 .collect();
             Err(
-                Failure::new(Exit::NotFound, format!("volume {name} has no such replica"))
-                    .why(format!("it has replicas on {}", on.join(", "))),
+                Failure::new(Exit::NotFound, format!("replica not found in volume {name}"))
+                    .detail(format!("the volume has replicas on {}", locations.join(", "))),
             )
         }
-        [..] => Err(
-            Failure::new(Exit::Usage, format!("volume {name} has several replicas there"))
-                .help("say which with --id; `storctl volume describe` shows the numbers"),
-        ),
+        [..] => Err(Failure::new(
+            Exit::Usage,
+            format!("volume {name} has more than one replica on that node"),
+        )
+        .help("select one with --id; `storctl volume describe` shows the IDs")),
     }
 }
 
-async fn place(context: &Context, volume: &str, spec: &ReplicaSpec) -> Result<(), Failure> {
-    let wish = Wish::CreateReplica { volume, spec };
-    if context.planned(&wish).await? {
+async fn create_replica(context: &Context, volume: &str, spec: &ReplicaSpec) -> Result<(), Failure> {
+    let request = Wish::CreateReplica { volume, spec };
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
     let before: Vec<u32> = context
@@ -157,80 +162,85 @@ async fn place(context: &Context, volume: &str, spec: &ReplicaSpec) -> Result<()
         .await?
         .replicas
         .iter()
-        .map(|one| one.id)
+        .map(|replica| replica.id)
         .collect();
-    let answered = context.client.create_replica(volume, spec).await?;
-    let new = answered
+    let response = context.client.create_replica(volume, spec).await?;
+    let new = response
         .replicas
         .iter()
-        .filter(|one| match spec.replaces {
-            Some(_) => one.replaces == spec.replaces,
-            None => !before.contains(&one.id),
+        .filter(|replica| match spec.replaces {
+            Some(_) => replica.replaces == spec.replaces,
+            None => !before.contains(&replica.id),
         })
-        .map(|one| one.id)
+        .map(|replica| replica.id)
         .next();
     let (Some(new), false) = (new, context.no_wait) else {
-        return context.out.object(&answered, volume_and_replicas);
+        return context.out.object(&response, volume_and_replicas);
     };
-    let done = wait::until(context, &format!("volume {volume}"), || async {
-        look_placed(&context.client, volume, new, spec.replaces).await
+    let done = wait::until(context, &format!("resync of volume {volume}"), || async {
+        poll_new_replica(&context.client, volume, new, spec.replaces).await
     })
     .await?;
     context.out.object(&done, volume_and_replicas)
 }
 
-/// Whether the new replica is in sync, and the one it replaces gone.
-async fn look_placed(
+/// Polls until the `new` replica is in sync and the `old` replica, if any, has been removed.
+async fn poll_new_replica(
     client: &Client,
     name: &str,
     new: u32,
     old: Option<u32>,
-) -> Result<Look<Volume>, Failure> {
+) -> Result<PollResult<Volume>, Failure> {
     let volume = client.volume(name).await?;
-    let Some(one) = volume.replicas.iter().find(|one| one.id == new) else {
+    let Some(replica) = volume.replicas.iter().find(|replica| replica.id == new) else {
         return Err(Failure::new(
             Exit::Conflict,
-            format!("the new replica of volume {name} was taken away"),
+            format!("the new replica of volume {name} was removed before the operation completed"),
         ));
     };
-    let gone = old.is_none_or(|old| volume.replicas.iter().all(|one| one.id != old));
-    if one.in_sync && gone {
-        return Ok(Look::Done(volume));
+    let old_removed = old.is_none_or(|old| volume.replicas.iter().all(|replica| replica.id != old));
+    if replica.in_sync && old_removed {
+        return Ok(PollResult::Done(volume));
     }
-    let (doing, percent) = doing(one);
-    let doing = if one.in_sync {
-        "the old replica is let go".to_owned()
+    let (status, percent) = replica_progress(replica);
+    let status = if replica.in_sync {
+        "removing the old replica".to_owned()
     } else {
-        doing
+        status
     };
-    Ok(Look::Pending(doing, percent))
+    Ok(PollResult::Pending(status, percent))
 }
 
-/// What a replica on its way waits for.
-fn doing(one: &Replica) -> (String, Option<f64>) {
-    let node = &one.node;
-    match one.state {
-        ReplicaState::Creating => (format!("making the replica on {node}"), None),
-        ReplicaState::Syncing => (format!("copying to {node}"), one.resync_percent),
-        ReplicaState::Stale => (format!("the replica on {node} waits for its copy"), None),
-        _ if one.reason.is_empty() => (format!("replica on {node}"), None),
-        _ => (format!("replica on {node}: {}", one.reason), None),
+/// Returns the progress message and percentage for a replica that is not in sync yet.
+fn replica_progress(replica: &Replica) -> (String, Option<f64>) {
+    let node = &replica.node;
+    match replica.state {
+        ReplicaState::Creating => (format!("creating the replica on {node}"), None),
+        ReplicaState::Syncing => (format!("resyncing the replica on {node}"), replica.resync_percent),
+        ReplicaState::Stale => (format!("the replica on {node} is waiting for resync"), None),
+        _ if replica.reason.is_empty() => (format!("replica on {node}"), None),
+        _ => (format!("replica on {node}: {}", replica.reason), None),
     }
 }
 
-async fn remove(context: &Context, name: &str, which: &Which, force: bool) -> Result<(), Failure> {
-    let old = find(&context.client, name, which).await?;
-    let wish = Wish::DeleteReplica {
+async fn remove(
+    context: &Context,
+    name: &str,
+    selector: &ReplicaSelector,
+    force: bool,
+) -> Result<(), Failure> {
+    let old = find(&context.client, name, selector).await?;
+    let request = Wish::DeleteReplica {
         volume: name,
         replica: old.id,
         force,
     };
-    if context.planned(&wish).await? {
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
     if !context.yes {
         let question = format!(
-            "Volume {name} loses its replica on {} and what is stored there.",
+            "The replica of volume {name} on {} will be removed and its data deleted.",
             old.node
         );
         let force = if force { " --force" } else { "" };
@@ -243,15 +253,19 @@ async fn remove(context: &Context, name: &str, which: &Which, force: bool) -> Re
     let volume = if context.no_wait {
         context.client.volume(name).await?
     } else {
-        wait::until(context, &format!("volume {name}"), || async {
-            let volume = context.client.volume(name).await?;
-            let there = volume.replicas.iter().any(|one| one.id == old.id);
-            Ok(if there {
-                Look::Pending(format!("the replica on {} is to go", old.node), None)
-            } else {
-                Look::Done(volume)
-            })
-        })
+        wait::until(
+            context,
+            &format!("replica removal from volume {name}"),
+            || async {
+                let volume = context.client.volume(name).await?;
+                let exists = volume.replicas.iter().any(|replica| replica.id == old.id);
+                Ok(if exists {
+                    PollResult::Pending(format!("the replica on {} is pending removal", old.node), None)
+                } else {
+                    PollResult::Done(volume)
+                })
+            },
+        )
         .await?
     };
     context.out.object(&volume, volume_and_replicas)

@@ -1,4 +1,4 @@
-//! `storctl snapshot …`
+//! The `storctl snapshot` commands.
 
 use clap::Subcommand;
 use stor_api::client::{Error, Filter, Wish};
@@ -16,9 +16,9 @@ use crate::error::{Exit, Failure};
 use crate::output::table::{Column, Fields, Table};
 use crate::output::{Done, confirm, width};
 use crate::parse;
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
-/// `VOLUME@NAME`.
+/// A snapshot reference in the form `VOLUME@NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
     pub(crate) volume: String,
@@ -31,52 +31,52 @@ impl std::fmt::Display for Name {
     }
 }
 
-/// Verbs.
+/// Subcommands of `storctl snapshot`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotVerb {
-    /// Keep what a volume holds at this moment; of several volumes, at one moment
+    /// Create a snapshot of a volume, or of several volumes at the same instant
     Create {
-        /// VOLUME@NAME; with several, all are made or none
+        /// Snapshots to create; if several are given, either all or none are created
         #[arg(required = true, value_name = "VOLUME@NAME", value_parser = new_snapshot)]
         snapshots: Vec<Name>,
     },
-    /// All snapshots
+    /// List snapshots
     List {
-        /// Only those of this volume
+        /// Show only the snapshots of this volume
         #[arg(long, add = completion::volumes(), value_parser = parse::existing)]
         volume: Option<String>,
     },
-    /// Everything about one snapshot: its copies and the space they take
+    /// Show the details of a snapshot, including its replicas and their space usage
     Describe {
-        /// VOLUME@NAME
+        /// Snapshot to show
         #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = existing)]
         snapshot: Name,
     },
-    /// Delete a snapshot; volumes made of it stay
+    /// Delete a snapshot; volumes created from it are not affected
     Delete {
-        /// VOLUME@NAME
+        /// Snapshot to delete
         #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = existing)]
         snapshot: Name,
     },
-    /// Make a detached volume what a snapshot of it holds; what it holds now is lost
+    /// Roll a detached volume back to a snapshot; its current data is lost
     Rollback {
-        /// VOLUME@NAME
+        /// Snapshot to roll back to
         #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = existing)]
         snapshot: Name,
-        /// Give it up while it is not done: the volume is again what it was before
+        /// Cancel an unfinished rollback and return the volume to its previous state
         #[arg(long)]
         undo: bool,
     },
 }
 
-/// A snapshot that is there.
+/// Parses a reference to an existing snapshot.
 pub(crate) fn existing(text: &str) -> Result<Name, String> {
     match text.split_once('@') {
         Some((volume, name)) if !volume.is_empty() && !name.is_empty() => Ok(Name {
             volume: volume.to_owned(),
             name: name.to_owned(),
         }),
-        _ => Err(format!("{text:?} is not VOLUME@NAME")),
+        _ => Err(format!("invalid snapshot name {text:?}; expected VOLUME@NAME")),
     }
 }
 
@@ -86,15 +86,17 @@ fn new_snapshot(text: &str) -> Result<Name, String> {
     Ok(snapshot)
 }
 
-/// Runs a verb.
+/// Runs a `storctl snapshot` subcommand.
 pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Failure> {
     let client = &context.client;
     match verb {
         SnapshotVerb::Create { snapshots } => create(context, &snapshots).await,
         SnapshotVerb::List { volume } => {
-            let none = match &volume {
-                Some(volume) => format!("no snapshots of volume {}", client.volume(volume).await?.name),
-                None => "no snapshots; make one with `storctl snapshot create VOLUME@NAME`".to_owned(),
+            let empty_message = match &volume {
+                Some(volume) => format!("volume {} has no snapshots", client.volume(volume).await?.name),
+                None => {
+                    "no snapshots found; create one with `storctl snapshot create VOLUME@NAME`".to_owned()
+                }
             };
             let snapshots = client
                 .snapshots(&Filter {
@@ -103,11 +105,11 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
                     tenant: None,
                 })
                 .await?;
-            context.out.list(snapshots, &none, table)
+            context.out.list(snapshots, &empty_message, table)
         }
         SnapshotVerb::Describe { snapshot } => {
-            let one = client.snapshot(&snapshot.volume, &snapshot.name).await?;
-            context.out.object(&one, describe)
+            let found = client.snapshot(&snapshot.volume, &snapshot.name).await?;
+            context.out.object(&found, describe)
         }
         SnapshotVerb::Delete { snapshot } => delete(context, &snapshot).await,
         SnapshotVerb::Rollback {
@@ -128,7 +130,7 @@ async fn create(context: &Context, names: &[Name]) -> Result<(), Failure> {
             })
             .collect(),
     };
-    if context.planned(&Wish::CreateSnapshots(&spec)).await? {
+    if context.handle_dry_run(&Wish::CreateSnapshots(&spec)).await? {
         return Ok(());
     }
     let volumes: Vec<&str> = names.iter().map(|name| name.volume.as_str()).collect();
@@ -136,25 +138,30 @@ async fn create(context: &Context, names: &[Name]) -> Result<(), Failure> {
     let page = context.client.create_snapshots(&spec).await?;
     if context.no_wait {
         return context.out.object(&page, |page| {
-            let line = |one: &Snapshot| format!("snapshot {}@{} is being made\n", one.volume, one.name);
+            let line = |snapshot: &Snapshot| {
+                format!(
+                    "snapshot {}@{} is being created\n",
+                    snapshot.volume, snapshot.name
+                )
+            };
             page.items.iter().map(line).collect()
         });
     }
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     for name in names {
-        made.push(ready(context, name).await?);
+        created.push(wait_until_ready(context, name).await?);
     }
     let page = stor_api::objects::Page {
-        items: made,
+        items: created,
         next: None,
     };
     context.out.object(&page, |page| {
-        let line = |one: &Snapshot| {
-            let nodes: Vec<&str> = one.copies.iter().map(|copy| copy.node.as_str()).collect();
+        let line = |snapshot: &Snapshot| {
+            let nodes: Vec<&str> = snapshot.copies.iter().map(|copy| copy.node.as_str()).collect();
             format!(
-                "snapshot {}@{} made: on {}\n",
-                one.volume,
-                one.name,
+                "snapshot {}@{} created on {}\n",
+                snapshot.volume,
+                snapshot.name,
                 nodes.join(", ")
             )
         };
@@ -162,18 +169,19 @@ async fn create(context: &Context, names: &[Name]) -> Result<(), Failure> {
     })
 }
 
-/// What is done for a snapshot that is not ready, and how much of it.
-pub(crate) fn being_made(one: &Snapshot) -> (&'static str, Option<f64>) {
-    let copying = one
+/// Returns the progress message for a snapshot that is not ready, and the percentage copied on its slowest
+/// replica.
+pub(crate) fn creation_progress(snapshot: &Snapshot) -> (&'static str, Option<f64>) {
+    let copying = snapshot
         .copies
         .iter()
         .filter(|copy| copy.state == SnapshotCopyState::Copying);
     let slowest = copying
-        .map(|copy| percent(copy.copied_bytes.unwrap_or(0), one.size_bytes))
+        .map(|copy| percent(copy.copied_bytes.unwrap_or(0), snapshot.size_bytes))
         .min();
     match slowest {
-        Some(percent) => ("being copied; writes go on", Some(f64::from(percent))),
-        None => ("being made", None),
+        Some(percent) => ("being copied; writes continue", Some(f64::from(percent))),
+        None => ("being created", None),
     }
 }
 
@@ -181,35 +189,36 @@ fn percent(done: u64, size: u64) -> u8 {
     u8::try_from(u128::from(done) * 100 / u128::from(size.max(1))).unwrap_or(100)
 }
 
-/// Says beforehand what takes long: pools that can't share blocks copy all that is used.
+/// Warns in advance if the operation will be slow: pools without reflink support copy all allocated data.
 pub(crate) async fn warn_of_copying(context: &Context, volumes: &[&str]) -> Result<(), Failure> {
     let pools = context.client.pools().await?;
     let mut copying = Vec::new();
     for volume in volumes {
         let Ok(volume) = context.client.volume(volume).await else {
-            // Whoever is asked for it says what is wrong.
+            // The request that follows reports the error for this volume.
             continue;
         };
         for replica in &volume.replicas {
-            let of = |pool: &&Pool| {
+            let needs_full_copy = |pool: &&Pool| {
                 pool.name == replica.pool && pool.node == replica.node && pool.snapshots == "copy"
             };
-            if pools.iter().any(|pool| of(&pool)) {
-                let place = format!(
+            if pools.iter().any(|pool| needs_full_copy(&pool)) {
+                let location = format!(
                     "{} on {} ({})",
                     replica.pool,
                     replica.node,
                     size::format(replica.allocated_bytes)
                 );
-                if !copying.contains(&place) {
-                    copying.push(place);
+                if !copying.contains(&location) {
+                    copying.push(location);
                 }
             }
         }
     }
     if !copying.is_empty() {
         context.out.remark(&format!(
-            "no shared blocks in pool {}: all that is used is copied, which takes time and space of its own",
+            "no reflink support in pool {}: all allocated data will be copied, which takes time and extra \
+             space",
             copying.join(", ")
         ));
     }
@@ -217,17 +226,17 @@ pub(crate) async fn warn_of_copying(context: &Context, volumes: &[&str]) -> Resu
 }
 
 /// Waits until a snapshot is ready.
-async fn ready(context: &Context, name: &Name) -> Result<Snapshot, Failure> {
-    wait::until(context, &format!("snapshot {name}"), || async {
-        let one = context.client.snapshot(&name.volume, &name.name).await?;
-        match one.state {
+async fn wait_until_ready(context: &Context, name: &Name) -> Result<Snapshot, Failure> {
+    wait::until(context, &format!("creation of snapshot {name}"), || async {
+        let snapshot = context.client.snapshot(&name.volume, &name.name).await?;
+        match snapshot.state {
             SnapshotState::Creating => {
-                let (doing, percent) = being_made(&one);
-                Ok(Look::Pending(doing.to_owned(), percent))
+                let (status, percent) = creation_progress(&snapshot);
+                Ok(PollResult::Pending(status.to_owned(), percent))
             }
-            SnapshotState::Ready => Ok(Look::Done(one)),
+            SnapshotState::Ready => Ok(PollResult::Done(snapshot)),
             SnapshotState::Failed => {
-                Err(Failure::failed(format!("snapshot {name} was not made")).why(one.reason))
+                Err(Failure::failed(format!("cannot create snapshot {name}")).detail(snapshot.reason))
             }
             SnapshotState::Deleting => Err(Failure::failed(format!("snapshot {name} is being deleted"))),
         }
@@ -235,7 +244,7 @@ async fn ready(context: &Context, name: &Name) -> Result<Snapshot, Failure> {
     .await
 }
 
-/// Deletes a snapshot and waits until it is gone.
+/// Deletes a snapshot and, unless `--no-wait` is set, waits until the deletion is complete.
 pub(crate) async fn remove(context: &Context, name: &Name) -> Result<(), Failure> {
     context.client.delete_snapshot(&name.volume, &name.name).await?;
     if context.no_wait {
@@ -243,13 +252,13 @@ pub(crate) async fn remove(context: &Context, name: &Name) -> Result<(), Failure
     }
     wait::until(context, &format!("deletion of snapshot {name}"), || async {
         match context.client.snapshot(&name.volume, &name.name).await {
-            Err(Error::NotFound { .. }) => Ok(Look::Done(())),
+            Err(Error::NotFound { .. }) => Ok(PollResult::Done(())),
             Err(error) => Err(error.into()),
-            Ok(one) if one.state != SnapshotState::Deleting => Ok(Look::Done(())),
-            Ok(one) => {
-                let nodes: Vec<&str> = one.copies.iter().map(|copy| copy.node.as_str()).collect();
-                Ok(Look::Pending(
-                    format!("removing copies on {}", nodes.join(", ")),
+            Ok(snapshot) if snapshot.state != SnapshotState::Deleting => Ok(PollResult::Done(())),
+            Ok(snapshot) => {
+                let nodes: Vec<&str> = snapshot.copies.iter().map(|copy| copy.node.as_str()).collect();
+                Ok(PollResult::Pending(
+                    format!("removing snapshot replicas on {}", nodes.join(", ")),
                     None,
                 ))
             }
@@ -259,42 +268,42 @@ pub(crate) async fn remove(context: &Context, name: &Name) -> Result<(), Failure
 }
 
 async fn delete(context: &Context, name: &Name) -> Result<(), Failure> {
-    let wish = Wish::DeleteSnapshot {
+    let request = Wish::DeleteSnapshot {
         volume: &name.volume,
         name: &name.name,
     };
-    if context.planned(&wish).await? {
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
     let title = name.to_string();
     if !context.yes {
         context.client.snapshot(&name.volume, &name.name).await?;
-        let question = format!("Snapshot {title} is deleted; volumes made of it stay as they are.");
+        let question = format!("Snapshot {title} will be deleted. Volumes created from it are not affected.");
         confirm(&question, &format!("storctl snapshot delete {title}"))?;
     }
     remove(context, name).await?;
-    let (word, text) = if context.no_wait {
+    let (result, text) = if context.no_wait {
         ("deleting", format!("snapshot {title} is being deleted"))
     } else {
         ("deleted", format!("snapshot {title} deleted"))
     };
-    context.out.done(&Done::new("snapshot", &title, word), &text)
+    context.out.done(&Done::new("snapshot", &title, result), &text)
 }
 
 async fn roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
-    let wish = Wish::RollBack {
+    let request = Wish::RollBack {
         volume: &name.volume,
         name: &name.name,
     };
-    if context.planned(&wish).await? {
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
     if !context.yes {
-        let one = context.client.snapshot(&name.volume, &name.name).await?;
+        let snapshot = context.client.snapshot(&name.volume, &name.name).await?;
         let question = format!(
-            "Volume {} becomes what it was at {}; all that was written since is lost.",
+            "Volume {} will be rolled back to its state at {}. All data written since then will be lost.",
             name.volume,
-            short_time(&one.created)
+            short_time(&snapshot.created)
         );
         confirm(&question, &format!("storctl snapshot rollback {name}"))?;
     }
@@ -303,13 +312,15 @@ async fn roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
     let volume = if context.no_wait {
         volume
     } else {
-        // What the volume held is still there, and deleting it would be the end of that.
+        // Replace the usual hint to delete the volume: its previous data still exists, and deleting the
+        // volume would destroy it.
         let help = format!(
-            "put that right, and it goes on by itself; or go back again, which does without the copy there, or to another \
-             snapshot; or keep what the volume held: storctl snapshot rollback {name} --undo"
+            "fix the cause and the rollback resumes automatically; or repeat the rollback to skip the \
+             failed snapshot replica; or roll back to another snapshot; or keep the previous data: storctl \
+             snapshot rollback {name} --undo"
         );
-        let made = volume::created(context, &name.volume).await;
-        made.map_err(|failure| {
+        let result = volume::wait_until_created(context, &name.volume).await;
+        result.map_err(|failure| {
             if failure.exit == Exit::Failed {
                 failure.help(help)
             } else {
@@ -318,17 +329,17 @@ async fn roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
         })?
     };
     context.out.object(&volume, |volume: &Volume| {
-        let how = if context.no_wait {
-            "is going back"
+        let outcome = if context.no_wait {
+            "is being rolled back"
         } else {
-            "went back"
+            "rolled back"
         };
-        format!("volume {} {how} to snapshot {name}\n", volume.name)
+        format!("volume {} {outcome} to snapshot {name}\n", volume.name)
     })
 }
 
-fn state(one: &Snapshot) -> &'static str {
-    match one.state {
+fn state(snapshot: &Snapshot) -> &'static str {
+    match snapshot.state {
         SnapshotState::Creating => "creating",
         SnapshotState::Ready => "ready",
         SnapshotState::Failed => "failed",
@@ -336,11 +347,11 @@ fn state(one: &Snapshot) -> &'static str {
     }
 }
 
-/// With how far it is, where it takes long.
-fn state_shown(one: &Snapshot) -> String {
-    match being_made(one) {
-        (_, Some(percent)) if one.state == SnapshotState::Creating => format!("copying {percent:.0}%"),
-        _ => state(one).to_owned(),
+/// Formats the snapshot's state, with the percentage while data is being copied.
+fn state_with_progress(snapshot: &Snapshot) -> String {
+    match creation_progress(snapshot) {
+        (_, Some(percent)) if snapshot.state == SnapshotState::Creating => format!("copying {percent:.0}%"),
+        _ => state(snapshot).to_owned(),
     }
 }
 
@@ -356,21 +367,21 @@ fn copy_state(copy: &SnapshotCopy) -> &'static str {
     }
 }
 
-/// With how far it is, while it is made anew.
-fn copy_shown(copy: &SnapshotCopy, size: u64) -> String {
+/// Formats the state of a snapshot replica, with the percentage while it is being copied or rebuilt.
+fn copy_state_with_progress(copy: &SnapshotCopy, size: u64) -> String {
     match copy.copied_bytes {
         Some(done) => format!("{} {}%", copy_state(copy), percent(done, size)),
         None => copy_state(copy).to_owned(),
     }
 }
 
-/// Of all copies, as far as their nodes have told.
-fn sum(one: &Snapshot, of: impl Fn(&SnapshotCopy) -> Option<u64>) -> String {
-    let told: Vec<u64> = one.copies.iter().filter_map(of).collect();
-    if told.is_empty() {
+/// Sums a size over the snapshot replicas that have reported it. Returns `-` if none has.
+fn sum(snapshot: &Snapshot, size_of_copy: impl Fn(&SnapshotCopy) -> Option<u64>) -> String {
+    let reported: Vec<u64> = snapshot.copies.iter().filter_map(size_of_copy).collect();
+    if reported.is_empty() {
         return "-".to_owned();
     }
-    size::format(told.iter().sum())
+    size::format(reported.iter().sum())
 }
 
 fn table(snapshots: &[Snapshot]) -> Table {
@@ -379,58 +390,58 @@ fn table(snapshots: &[Snapshot]) -> Table {
         Column::left("NAME"),
         Column::right("SIZE"),
         Column::left("STATE"),
-        Column::right("COPIES"),
-        Column::right("OWN"),
-        Column::right("REFERS"),
+        Column::right("REPLICAS"),
+        Column::right("EXCLUSIVE"),
+        Column::right("REFERENCED"),
         Column::left("CREATED"),
         Column::optional("REASON"),
     ]);
-    for one in snapshots {
-        let present = one
+    for snapshot in snapshots {
+        let present = snapshot
             .copies
             .iter()
             .filter(|copy| copy.state == SnapshotCopyState::Present);
         table.row([
-            one.volume.clone().into(),
-            one.name.clone().into(),
-            size::format(one.size_bytes).into(),
-            state_shown(one).into(),
-            format!("{}/{}", present.count(), one.wanted_copies).into(),
-            sum(one, |copy| copy.own_bytes).into(),
-            sum(one, |copy| copy.allocated_bytes).into(),
-            short_time(&one.created).into(),
-            one.reason.clone().into(),
+            snapshot.volume.clone().into(),
+            snapshot.name.clone().into(),
+            size::format(snapshot.size_bytes).into(),
+            state_with_progress(snapshot).into(),
+            format!("{}/{}", present.count(), snapshot.wanted_copies).into(),
+            sum(snapshot, |copy| copy.own_bytes).into(),
+            sum(snapshot, |copy| copy.allocated_bytes).into(),
+            short_time(&snapshot.created).into(),
+            snapshot.reason.clone().into(),
         ]);
     }
     table
 }
 
-fn describe(one: &Snapshot) -> String {
+fn describe(snapshot: &Snapshot) -> String {
     let mut fields = Fields::default();
     fields
-        .field("Snapshot", format!("{}@{}", one.volume, one.name))
-        .field("Id", one.id.as_str())
-        .field("Size", size::format(one.size_bytes))
-        .field("State", state(one))
-        .optional("Reason", &one.reason)
-        .field("Created", short_time(&one.created))
-        .field("Group", one.group.as_str());
+        .field("Snapshot", format!("{}@{}", snapshot.volume, snapshot.name))
+        .field("Id", snapshot.id.as_str())
+        .field("Size", size::format(snapshot.size_bytes))
+        .field("State", state(snapshot))
+        .optional("Reason", &snapshot.reason)
+        .field("Created", short_time(&snapshot.created))
+        .field("Group", snapshot.group.as_str());
     let mut table = Table::new(&[
         Column::left("NODE"),
         Column::left("POOL"),
         Column::left("STATE"),
-        Column::right("OWN"),
-        Column::right("REFERS"),
+        Column::right("EXCLUSIVE"),
+        Column::right("REFERENCED"),
         Column::optional("REASON"),
     ]);
-    let shown = |bytes: Option<u64>| bytes.map_or("-".to_owned(), size::format);
-    for copy in &one.copies {
+    let format_size = |bytes: Option<u64>| bytes.map_or("-".to_owned(), size::format);
+    for copy in &snapshot.copies {
         table.row([
             copy.node.clone().into(),
             copy.pool.clone().into(),
-            copy_shown(copy, one.size_bytes).into(),
-            shown(copy.own_bytes).into(),
-            shown(copy.allocated_bytes).into(),
+            copy_state_with_progress(copy, snapshot.size_bytes).into(),
+            format_size(copy.own_bytes).into(),
+            format_size(copy.allocated_bytes).into(),
             copy.reason.clone().into(),
         ]);
     }
@@ -438,16 +449,19 @@ fn describe(one: &Snapshot) -> String {
 }
 
 async fn undo_roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
-    let wish = Wish::UndoRollBack {
+    let request = Wish::UndoRollBack {
         volume: &name.volume,
         name: &name.name,
     };
-    if context.planned(&wish).await? {
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
     let volume = context.client.undo_roll_back(&name.volume, &name.name).await?;
     context.out.object(&volume, |volume: &Volume| {
-        format!("volume {} is again what it was before\n", volume.name)
+        format!(
+            "rollback cancelled; volume {} has its previous data again\n",
+            volume.name
+        )
     })
 }
 
@@ -485,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn list_and_one() {
+    fn list_and_describe_output() {
         let ready = snapshot(SnapshotState::Ready, "1 of 2 replicas can show it");
         let failed = snapshot(
             SnapshotState::Failed,
@@ -497,7 +511,10 @@ mod tests {
             copy.own_bytes = None;
             copy.copied_bytes = Some(done);
         }
-        assert_eq!(being_made(&copied), ("being copied; writes go on", Some(40.0)));
+        assert_eq!(
+            creation_progress(&copied),
+            ("being copied; writes continue", Some(40.0))
+        );
         let text = format!(
             "{}\n{}\n{}",
             table(&[ready.clone(), failed, copied.clone()]).render(None),
@@ -508,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn names() {
+    fn snapshot_references_are_validated() {
         let name = existing("db1@a").unwrap();
         assert_eq!((name.volume.as_str(), name.name.as_str()), ("db1", "a"));
         for bad in ["db1", "@a", "db1@", ""] {

@@ -1,5 +1,5 @@
-//! `storctl status`: the cluster on one screen, modelled on `ceph -s`. Health first, each reason with what to
-//! do about it.
+//! `storctl status`: a one-screen cluster summary, modelled on `ceph -s`. Health comes first, and each failed
+//! check is shown with its remedy.
 
 use stor_api::objects::{Check, ControllerRole, Health, Severity, Status};
 use stor_api::size;
@@ -9,15 +9,15 @@ use crate::context::Context;
 use crate::error::Failure;
 use crate::output::table::Tone;
 
-/// Runs the command.
+/// Runs `storctl status`.
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
-    context.out.object(&context.client.status().await?, screen)
+    context.out.object(&context.client.status().await?, render)
 }
 
-/// Width of the labels.
-const LABEL: usize = 13;
+/// Width of the label column.
+const LABEL_WIDTH: usize = 13;
 
-fn screen(status: &Status) -> String {
+fn render(status: &Status) -> String {
     let mut text = String::new();
     section(&mut text, "cluster");
     line(&mut text, "id", &status.cluster_id);
@@ -29,7 +29,7 @@ fn screen(status: &Status) -> String {
     };
     line(&mut text, "health", &health);
     for check in &status.checks {
-        reason(&mut text, check);
+        health_check(&mut text, check);
     }
 
     section(&mut text, "services");
@@ -47,11 +47,11 @@ fn screen(status: &Status) -> String {
         line(
             &mut text,
             "pools",
-            "none; make one with `storctl pool create NAME --node NODE --dir PATH`",
+            "none; create one with `storctl pool create NAME --node NODE --dir PATH`",
         );
     }
-    for (at, pool) in status.pools.iter().enumerate() {
-        let label = if at == 0 { "pools" } else { "" };
+    for (index, pool) in status.pools.iter().enumerate() {
+        let label = if index == 0 { "pools" } else { "" };
         let mut nodes = count(pool.nodes, "node");
         if (1..pool.nodes).contains(&pool.filesystems) {
             nodes = format!("{nodes} on {}", count(pool.filesystems, "file system"));
@@ -70,7 +70,7 @@ fn screen(status: &Status) -> String {
     line(&mut text, "volumes", &volumes(status));
 
     if !status.work.is_empty() {
-        section(&mut text, "work");
+        section(&mut text, "operations");
         for work in &status.work {
             text.extend([format!("    {work}\n")]);
         }
@@ -96,43 +96,43 @@ fn line(text: &mut String, label: &str, value: &str) {
     } else {
         format!("{label}:")
     };
-    text.extend([format!("    {label:<LABEL$}{value}\n")]);
+    text.extend([format!("    {label:<LABEL_WIDTH$}{value}\n")]);
 }
 
-fn reason(text: &mut String, check: &Check) {
+fn health_check(text: &mut String, check: &Check) {
     let tone = match check.severity {
         Severity::Info => Tone::Faint,
         Severity::Warning => Tone::Warn,
         Severity::Error => Tone::Bad,
     };
-    let pad = " ".repeat(4 + LABEL);
+    let pad = " ".repeat(4 + LABEL_WIDTH);
     text.extend([format!("{pad}{} {}\n", tone.paint(&check.code), check.message)]);
-    let many = check.objects.len();
-    if many > 0 {
-        let mut named = check
+    let total = check.objects.len();
+    if total > 0 {
+        let mut listed = check
             .objects
             .iter()
             .take(6)
             .cloned()
             .collect::<Vec<_>>()
             .join(", ");
-        if many > 6 {
-            named = format!("{named} and {} more", many - 6);
+        if total > 6 {
+            listed = format!("{listed} and {} more", total - 6);
         }
-        text.extend([format!("{pad}  {named}\n")]);
+        text.extend([format!("{pad}  {listed}\n")]);
     }
     if !check.remedy.is_empty() {
         text.extend([format!("{pad}  help: {}\n", check.remedy)]);
     }
 }
 
-fn online(online: u64, all: u64) -> String {
-    if all == 0 {
+fn online(online: u64, total: u64) -> String {
+    if total == 0 {
         return "none".to_owned();
     }
-    let nodes = if all == 1 { "node" } else { "nodes" };
-    let tone = if online == all { Tone::Good } else { Tone::Bad };
-    tone.paint(&format!("{online} of {all} {nodes} online"))
+    let nodes = if total == 1 { "node" } else { "nodes" };
+    let tone = if online == total { Tone::Good } else { Tone::Bad };
+    tone.paint(&format!("{online} of {total} {nodes} online"))
 }
 
 fn controllers(status: &Status) -> String {
@@ -219,16 +219,16 @@ mod tests {
     }
 
     fn plain(status: &Status) -> String {
-        anstream::adapter::strip_str(&screen(status)).to_string()
+        anstream::adapter::strip_str(&render(status)).to_string()
     }
 
     #[test]
-    fn all_is_well() {
+    fn healthy_cluster_output() {
         insta::assert_snapshot!(plain(&status()));
     }
 
     #[test]
-    fn trouble_names_reasons_and_remedies() {
+    fn unhealthy_cluster_output_lists_checks_and_remedies() {
         let mut status = status();
         status.health = Health::Err;
         let check = |code: &str, severity, message: &str, objects: &[&str], remedy: &str| Check {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_cluster() {
+    fn empty_cluster_output() {
         let mut status = status();
         status.pools.clear();
         status.volumes.clear();

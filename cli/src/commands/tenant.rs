@@ -1,4 +1,4 @@
-//! `storctl tenant …`: client clusters and teams with volumes of their own.
+//! The `storctl tenant` commands. A tenant is a client cluster or team with its own volumes.
 
 use std::path::PathBuf;
 
@@ -15,87 +15,88 @@ use crate::output::table::{Column, Table};
 use crate::output::{Done, confirm};
 use crate::parse;
 
-/// Verbs.
+/// Subcommands of `storctl tenant`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TenantVerb {
-    /// Make a tenant: it sees and uses nothing but what is its own
+    /// Create a tenant, which can see and use only its own objects
     Create {
-        /// Its name
+        /// Tenant name
         #[arg(value_parser = parse::tenant_name)]
         name: String,
-        /// A pool its volumes may lie in; repeatable [default: all]
+        /// Pool that the tenant's volumes may use; repeatable [default: all]
         #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Vec<String>,
-        /// What all its volumes may have together, each counted once: 10Ti
+        /// Quota for the total size of the tenant's volumes, such as 10Ti; replicas are not counted
+        /// separately
         #[arg(long, value_name = "SIZE", value_parser = limit)]
         quota: Option<u64>,
-        /// How many volumes it may have
+        /// Maximum number of volumes
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         volumes: Option<u64>,
-        /// How many snapshots it may have; each may come to cost as much as its volume
+        /// Maximum number of snapshots; each can grow to use as much space as its volume
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         snapshots: Option<u64>,
     },
-    /// All tenants, and what they have
+    /// List tenants with their usage and quotas
     List,
-    /// Everything about one tenant
+    /// Show the usage and quotas of one tenant
     Describe {
-        /// Its name
+        /// Tenant name
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
     },
-    /// Change what a tenant may have; what it has stays
+    /// Change the quotas or allowed pools of a tenant; existing volumes and snapshots are not affected
     #[command(group = clap::ArgGroup::new("what").args(["pool", "all_pools", "quota", "volumes", "snapshots"]).required(true).multiple(true))]
     Set {
-        /// Its name
+        /// Tenant name
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
-        /// A pool that new volumes may lie in, instead of those before; repeatable
+        /// Pool that new volumes may use; replaces the current list; repeatable
         #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Vec<String>,
-        /// New volumes may lie in any pool
+        /// Allow new volumes in any pool
         #[arg(long, conflicts_with = "pool")]
         all_pools: bool,
-        /// What all its volumes may have together; 0: no limit
+        /// Quota for the total size of the tenant's volumes; 0 means no limit
         #[arg(long, value_name = "SIZE", value_parser = limit)]
         quota: Option<u64>,
-        /// How many volumes it may have; 0: no limit
+        /// Maximum number of volumes; 0 means no limit
         #[arg(long, value_name = "N")]
         volumes: Option<u64>,
-        /// How many snapshots it may have; 0: no limit
+        /// Maximum number of snapshots; 0 means no limit
         #[arg(long, value_name = "N")]
         snapshots: Option<u64>,
     },
-    /// Forget a tenant that has no volumes, snapshots and nodes; its tokens end
+    /// Delete a tenant that has no volumes, snapshots or nodes, and revoke its tokens
     Delete {
-        /// Its name
+        /// Tenant name
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
     },
-    /// Make a token with which a tenant uses the API, and print it: it is shown only now
+    /// Create an API token for a tenant and print it; the token is shown only once
     Token {
-        /// The tenant
+        /// Tenant name
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
-        /// Name of the token [default: the tenant's]
+        /// Token name [default: the tenant's name]
         #[arg(long, value_name = "TOKEN", value_parser = parse::token_name)]
         called: Option<String>,
-        /// Days until it ends to be good [default: until it is deleted]
+        /// Days until the token expires [default: never]
         #[arg(long, value_name = "DAYS", value_parser = parse::token_days)]
         days: Option<u32>,
-        /// Write it into this file, readable by its owner only, instead of printing it
+        /// Write the token to this new file, readable only by its owner, instead of printing it
         #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
         file: Option<PathBuf>,
     },
-    /// Make the token with which all diskless nodes of a tenant join the cluster; the one before ends
+    /// Create the join token for all diskless nodes of a tenant, and revoke the previous one
     JoinToken {
-        /// The tenant
+        /// Tenant name
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
     },
 }
 
-/// Bytes; 0 is none.
+/// Parses a quota in bytes. `0` means no limit.
 fn limit(text: &str) -> Result<u64, String> {
     if text == "0" {
         return Ok(0);
@@ -103,7 +104,7 @@ fn limit(text: &str) -> Result<u64, String> {
     size::parse(text).map_err(|error| error.to_string())
 }
 
-/// Runs a verb.
+/// Runs a `storctl tenant` subcommand.
 pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failure> {
     let client = &context.client;
     match verb {
@@ -121,19 +122,21 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
                 quota_volumes: volumes,
                 quota_snapshots: snapshots,
             };
-            if context.planned(&Wish::CreateTenant(&spec)).await? {
+            if context.handle_dry_run(&Wish::CreateTenant(&spec)).await? {
                 return Ok(());
             }
             let tenant = client.create_tenant(&spec).await?;
             context.out.object(&tenant, |tenant| {
                 let name = &tenant.name;
                 format!(
-                    "tenant {name} created; next, a token for its API (`storctl tenant token {name}`) and one for its nodes \
-                     (`storctl tenant join-token {name}`)\n"
+                    "tenant {name} created; next, create an API token (`storctl tenant token {name}`) and \
+                     a join token for its nodes (`storctl tenant join-token {name}`)\n"
                 )
             })
         }
-        TenantVerb::List => context.out.list(client.tenants().await?, "no tenants", table),
+        TenantVerb::List => context
+            .out
+            .list(client.tenants().await?, "no tenants found", table),
         TenantVerb::Describe { name } => {
             let tenant = client.tenant(&name).await?;
             context
@@ -154,25 +157,28 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
                 quota_volumes: volumes,
                 quota_snapshots: snapshots,
             };
-            let wish = Wish::ChangeTenant {
+            let request = Wish::ChangeTenant {
                 name: &name,
                 change: &change,
             };
-            if context.planned(&wish).await? {
+            if context.handle_dry_run(&request).await? {
                 return Ok(());
             }
             let tenant = client.change_tenant(&name, &change).await?;
             context
                 .out
-                .object(&tenant, |tenant| format!("tenant {} changed\n", tenant.name))
+                .object(&tenant, |tenant| format!("tenant {} updated\n", tenant.name))
         }
         TenantVerb::Delete { name } => {
-            if context.planned(&Wish::DeleteTenant { name: &name }).await? {
+            if context
+                .handle_dry_run(&Wish::DeleteTenant { name: &name })
+                .await?
+            {
                 return Ok(());
             }
             if !context.yes {
                 confirm(
-                    &format!("Tenant {name} is forgotten, and its tokens end."),
+                    &format!("Tenant {name} will be deleted and its tokens revoked."),
                     &format!("storctl tenant delete {name}"),
                 )?;
             }
@@ -195,21 +201,22 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
                 tenant: Some(name),
                 nonce: None,
             };
-            token::make(context, &spec, file.as_deref()).await
+            token::create_and_output(context, &spec, file.as_deref()).await
         }
         TenantVerb::JoinToken { name } => join_token(context, &name).await,
     }
 }
 
 async fn join_token(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.planned(&Wish::TenantJoinToken { name }).await? {
+    if context.handle_dry_run(&Wish::TenantJoinToken { name }).await? {
         return Ok(());
     }
     let token = context.client.tenant_join_token(name).await?;
     context.out.object(&token, |token| format!("{}\n", token.token))?;
     context.out.remark(
-        "every diskless node of the tenant joins with it: give it to `stor-satellite run` in STOR_JOIN_TOKEN, or in a file \
-         with --join-token-file; nodes that have joined stay when it ends",
+        "all diskless nodes of the tenant can join with this token; pass it to `stor-satellite run` in \
+         STOR_JOIN_TOKEN, or in a file with --join-token-file. Revoking it does not affect nodes that have \
+         already joined",
     );
     Ok(())
 }
@@ -224,13 +231,13 @@ fn table(tenants: &[Tenant]) -> Table {
         Column::left("POOLS"),
     ]);
     for tenant in tenants {
-        let of = |has: String, most: Option<String>| match most {
-            Some(most) => format!("{has} of {most}"),
-            None => has,
+        let usage = |used: String, quota: Option<String>| match quota {
+            Some(quota) => format!("{used} of {quota}"),
+            None => used,
         };
-        let volumes = of(
+        let volumes = usage(
             tenant.volumes.to_string(),
-            tenant.quota_volumes.map(|most| most.to_string()),
+            tenant.quota_volumes.map(|quota| quota.to_string()),
         );
         let pools = if tenant.pools.is_empty() {
             "all".to_owned()
@@ -240,10 +247,10 @@ fn table(tenants: &[Tenant]) -> Table {
         table.row([
             tenant.name.clone().into(),
             volumes.into(),
-            of(size::format(tenant.bytes), tenant.quota_bytes.map(size::format)).into(),
-            of(
+            usage(size::format(tenant.bytes), tenant.quota_bytes.map(size::format)).into(),
+            usage(
                 tenant.snapshots.to_string(),
-                tenant.quota_snapshots.map(|most| most.to_string()),
+                tenant.quota_snapshots.map(|quota| quota.to_string()),
             )
             .into(),
             tenant.nodes.to_string().into(),

@@ -11,7 +11,8 @@ use super::table::{Cell, Column, Table, Tone};
 use super::{Format, json, yaml};
 use crate::error::{Exit, Failure};
 
-/// A failure for programs: the API's problem where a controller refused, the same shape where it was us.
+/// Machine-readable form of a failure: the API's problem document if a controller rejected the request, and
+/// the same structure for client-side errors.
 #[derive(Debug, Serialize)]
 struct Document<'a> {
     #[serde(rename = "type")]
@@ -27,12 +28,12 @@ struct Document<'a> {
 }
 
 impl Failure {
-    /// The text for standard error, with colours.
+    /// Renders the failure as coloured text for standard error.
     pub(crate) fn render(&self) -> String {
         let red = Style::new().bold().fg_color(Some(AnsiColor::Red.into()));
         let cyan = Style::new().bold().fg_color(Some(AnsiColor::Cyan.into()));
-        let mut text = format!("{red}error:{red:#} {}\n", self.what.trim_end());
-        for line in self.why.lines() {
+        let mut text = format!("{red}error:{red:#} {}\n", self.title.trim_end());
+        for line in self.detail.lines() {
             text.extend([format!("  {line}\n")]);
         }
         if !self.placement.is_empty() {
@@ -48,41 +49,41 @@ impl Failure {
         text
     }
 
-    /// The one document on standard error of a command whose output is JSON or YAML.
+    /// Builds the document that is written to standard error if the output format is JSON or YAML.
     fn document(&self) -> Document<'_> {
         let problem = self.problem.as_deref();
         Document {
             kind: match problem {
                 Some(problem) => problem.kind.clone(),
-                None => format!("urn:stor:problem:{}", self.exit.word()),
+                None => format!("urn:stor:problem:{}", self.exit.problem_code()),
             },
             status: problem.map(|problem| problem.status),
-            title: self.what.trim_end(),
-            detail: problem.map_or(self.why.as_str(), |problem| problem.detail.as_str()),
+            title: self.title.trim_end(),
+            detail: problem.map_or(self.detail.as_str(), |problem| problem.detail.as_str()),
             remedy: &self.help,
             placement: &self.placement,
             exit_status: self.exit as u8,
         }
     }
 
-    /// Says it on standard error in the form that was asked for.
+    /// Prints the failure to standard error in the requested format and returns the exit status.
     pub(crate) fn report(&self, format: Format) -> ExitCode {
         let text = match format {
             Format::Table => self.render(),
-            // The document has nothing that could fail to become one.
+            // Serializing the document cannot fail in practice; fall back to text if it does.
             Format::Json => json(&self.document()).map_or_else(|_| self.render(), |text| text + "\n"),
             Format::Yaml => yaml(&self.document()).unwrap_or_else(|_| self.render()),
         };
         if !self.quiet && anstream::stderr().write_all(text.as_bytes()).is_err() {
-            // Nobody reads standard error; the exit status still tells.
+            // Standard error is closed. The exit status still reports the failure.
         }
         ExitCode::from(self.exit as u8)
     }
 }
 
 impl Exit {
-    /// The last part of a problem's type.
-    fn word(self) -> &'static str {
+    /// Returns the last segment of the problem type URN.
+    fn problem_code(self) -> &'static str {
         match self {
             Self::Failed => "failed",
             Self::Usage => "usage",
@@ -95,7 +96,7 @@ impl Exit {
     }
 }
 
-/// Every node of a placement, and the rule that spoke.
+/// Builds the placement table: each node with the reason why it was or was not chosen.
 pub(super) fn placement_table(verdicts: &[PlacementVerdict]) -> Table {
     let columns = [
         Column::left("NODE"),
@@ -125,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_placement_is_a_table_of_nodes() {
+    fn rejected_placement_is_rendered_as_a_table_of_nodes() {
         let verdict = |node: &str, pool: &str, chosen, reason: &str| PlacementVerdict {
             node: node.into(),
             pool: pool.into(),
@@ -138,7 +139,7 @@ mod tests {
                 verdict("s2", "sp01", false, "pool sp01 has not the tag nvme"),
                 verdict("k1", "", false, "the node has no pool"),
             ],
-            ..Failure::failed("no room for volume db1").why("2 replicas are asked for, 1 node qualifies")
+            ..Failure::failed("no room for volume db1").detail("2 replicas are asked for, 1 node qualifies")
         }
         .help("add a pool with `storctl pool create`, or ask for fewer replicas");
         insta::assert_snapshot!(anstream::adapter::strip_str(&failure.render()).to_string());

@@ -1,4 +1,5 @@
-//! Standard output: a table for people or one document for programs, never both.
+//! Command output. Standard output carries either human-readable text or one machine-readable document, never
+//! both.
 
 mod failure;
 pub(super) mod table;
@@ -13,22 +14,22 @@ use crate::error::Failure;
 use failure::placement_table;
 use table::Table;
 
-/// Steps of a plan that are shown before they are done.
-const SHOWN: usize = 20;
+/// Maximum number of plan steps printed before the plan is executed.
+const MAX_PREVIEW_STEPS: usize = 20;
 
-/// What a command without an object has done.
+/// The result of a command that has no API object to print.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Done<'a> {
-    /// Of what: `volume`, `node`.
+    /// The object type, such as `volume` or `node`.
     pub(crate) kind: &'static str,
-    /// Its name.
+    /// The object name.
     pub(crate) name: &'a str,
-    /// Where, when the name alone does not say it.
+    /// The node, if the name alone is ambiguous.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) node: Option<&'a str>,
-    /// One word for scripts, such as `deleted`.
+    /// The outcome as one word for scripts, such as `deleted`.
     pub(crate) result: &'static str,
-    /// Of a volume deleted by force: what nodes still have of it.
+    /// After a forced volume deletion, the replicas that nodes still hold.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) left_behind: Option<&'a [Tombstone]>,
 }
@@ -52,10 +53,10 @@ impl<'a> Done<'a> {
     }
 }
 
-/// How answers are printed.
+/// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// For people.
+    /// Human-readable text.
     Table,
     /// One JSON document.
     Json,
@@ -63,14 +64,14 @@ pub(crate) enum Format {
     Yaml,
 }
 
-/// Where and how answers are printed.
+/// Prints command results in the selected format.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Output {
     pub(crate) format: Format,
 }
 
 impl Output {
-    /// One object of the API.
+    /// Prints one API object. `text` renders it for table output.
     pub(crate) fn object<T: Serialize>(
         self,
         object: &T,
@@ -83,12 +84,12 @@ impl Output {
         }
     }
 
-    /// A list of the API, in JSON as the REST API shows it: `{"items": […]}`. `none` is said on standard
-    /// error, where it does not disturb who counts lines.
+    /// Prints a list of API objects. JSON and YAML use the REST format `{"items": […]}`. If a table would be
+    /// empty, `empty_message` goes to standard error, so that it does not affect scripts that count lines.
     pub(crate) fn list<T: Serialize>(
         self,
         items: Vec<T>,
-        none: &str,
+        empty_message: &str,
         table: impl FnOnce(&[T]) -> Table,
     ) -> Result<(), Failure> {
         if self.format != Format::Table {
@@ -96,29 +97,30 @@ impl Output {
         }
         let table = table(&items);
         if table.is_empty() {
-            note(none);
+            note(empty_message);
             return Ok(());
         }
         print(&table.render(width()))
     }
 
-    /// Something to know beside the answer. Programs find it in the document.
+    /// Prints a note to standard error, for table output only. Scripts find the same information in the
+    /// document.
     pub(crate) fn remark(self, text: &str) {
         if self.format == Format::Table {
             note(&format!("note: {text}"));
         }
     }
 
-    /// What is about to be done, before the answer. Programs ask for it with `--dry-run`.
-    pub(crate) fn ahead(self, plan: &Plan) {
+    /// Prints the steps that are about to run, for table output only. Scripts get them with `--dry-run`.
+    pub(crate) fn announce(self, plan: &Plan) {
         if self.format == Format::Table {
-            for step in first(&plan.steps) {
+            for step in preview_steps(&plan.steps) {
                 note(&format!("will {step}"));
             }
         }
     }
 
-    /// What a dry run found.
+    /// Prints the result of a dry run.
     pub(crate) fn plan(self, plan: &Plan) -> Result<(), Failure> {
         self.object(plan, |plan| {
             let steps: Vec<String> = plan.steps.iter().map(|step| format!("would {step}\n")).collect();
@@ -133,33 +135,35 @@ impl Output {
         })
     }
 
-    /// What became of an object that can't be shown any more, or has no answer of its own: a line for people,
-    /// one document for programs.
+    /// Prints the outcome for an object that no longer exists or has no API response: `text` for table
+    /// output, otherwise `done` as a document.
     pub(crate) fn done(self, done: &Done<'_>, text: &str) -> Result<(), Failure> {
         self.object(done, |_| format!("{text}\n"))
     }
 }
 
-/// One JSON document, on one line when `compact`.
+/// Serializes `object` as pretty-printed JSON.
 pub(crate) fn json<T: Serialize>(object: &T) -> Result<String, Failure> {
-    serde_json::to_string_pretty(object).map_err(|e| Failure::failed(format!("the answer is no JSON: {e}")))
+    serde_json::to_string_pretty(object)
+        .map_err(|e| Failure::failed(format!("cannot encode the output as JSON: {e}")))
 }
 
 pub(crate) fn yaml<T: Serialize>(object: &T) -> Result<String, Failure> {
-    serde_yaml_ng::to_string(object).map_err(|e| Failure::failed(format!("the answer is no YAML: {e}")))
+    serde_yaml_ng::to_string(object)
+        .map_err(|e| Failure::failed(format!("cannot encode the output as YAML: {e}")))
 }
 
-/// Of what is to be done, as much as somebody reads before it is.
-pub(crate) fn first(steps: &[String]) -> Vec<String> {
-    let mut shown: Vec<String> = steps.iter().take(SHOWN).cloned().collect();
-    if steps.len() > SHOWN {
-        let more = steps.len() - SHOWN;
-        shown.push(format!("go on like that {more} times more (--dry-run shows all)"));
+/// Returns the first [`MAX_PREVIEW_STEPS`] steps, followed by a line that counts the omitted ones.
+pub(crate) fn preview_steps(steps: &[String]) -> Vec<String> {
+    let mut preview: Vec<String> = steps.iter().take(MAX_PREVIEW_STEPS).cloned().collect();
+    if steps.len() > MAX_PREVIEW_STEPS {
+        let omitted = steps.len() - MAX_PREVIEW_STEPS;
+        preview.push(format!("perform {omitted} more steps (--dry-run shows all)"));
     }
-    shown
+    preview
 }
 
-/// Writes `text` as it is; colours only where they can be seen.
+/// Writes `text` to standard output. Colour codes are removed if the output does not support them.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut out = anstream::stdout();
     out.write_all(text.as_bytes())?;
@@ -167,14 +171,14 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A remark on standard error.
+/// Writes one line to standard error.
 pub(crate) fn note(text: &str) {
     if writeln!(anstream::stderr(), "{text}").is_err() {
-        // Nobody reads it; what was asked for is on standard output or in the exit status.
+        // Standard error is closed. The result is still available from standard output and the exit status.
     }
 }
 
-/// Columns of the terminal, when standard output is one.
+/// Returns the terminal width in columns, if standard output is a terminal.
 pub(crate) fn width() -> Option<usize> {
     let out = std::io::stdout();
     if !out.is_terminal() {
@@ -184,24 +188,26 @@ pub(crate) fn width() -> Option<usize> {
     (size.ws_col > 0).then_some(usize::from(size.ws_col))
 }
 
-/// Asks before something is lost. Without a terminal to ask on, the answer is no.
+/// Asks for confirmation before a destructive operation. Fails if there is no terminal.
 pub(crate) fn confirm(question: &str, command: &str) -> Result<(), Failure> {
     use crate::error::Exit;
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Err(
-            Failure::new(Exit::Usage, format!("{command} needs a confirmation"))
-                .why(format!("{question} There is no terminal to ask on."))
-                .help(format!("say `{command} --yes`")),
+            Failure::new(Exit::Usage, format!("{command} requires confirmation"))
+                .detail(format!(
+                    "{question} Cannot prompt for confirmation without a terminal."
+                ))
+                .help(format!("to confirm, run `{command} --yes`")),
         );
     }
     let mut err = anstream::stderr();
-    write!(err, "{question} Really? [y/N] ")?;
+    write!(err, "{question} Continue? [y/N] ")?;
     err.flush()?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    if matches!(answer.trim(), "y" | "Y" | "yes") {
+    let mut input = String::new();
+    std::io::stdin().read_line(&mut input)?;
+    if matches!(input.trim(), "y" | "Y" | "yes") {
         Ok(())
     } else {
-        Err(Failure::failed("not confirmed, nothing was changed"))
+        Err(Failure::failed("cancelled; nothing was changed"))
     }
 }

@@ -1,11 +1,11 @@
-//! Tables and lists of fields for people: aligned, without lines, the state in colour. Colours are escape
-//! codes here; the output stream strips them where there is no terminal.
+//! Human-readable tables and field lists: aligned, without borders, with states in colour. The text always
+//! contains colour escape codes; the output stream strips them if it is not a terminal.
 
 use tabled::builder::Builder;
 use tabled::settings::object::{Columns, Rows};
 use tabled::settings::{Alignment, Color, Padding, Style};
 
-/// What a cell's colour says.
+/// The meaning of a cell's colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tone {
     Plain,
@@ -26,14 +26,14 @@ impl Tone {
         }
     }
 
-    /// `text` in this tone.
+    /// Returns `text` in the colour of this tone.
     pub(crate) fn paint(self, text: &str) -> String {
         self.color()
             .map_or_else(|| text.to_owned(), |color| color.colorize(text))
     }
 }
 
-/// One cell.
+/// A table cell: its text and colour.
 #[derive(Clone, Debug)]
 pub(crate) struct Cell {
     text: String,
@@ -55,7 +55,7 @@ impl<T: Into<String>> From<T> for Cell {
     }
 }
 
-/// One column.
+/// A table column: its title, alignment and visibility.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Column {
     title: &'static str,
@@ -64,7 +64,7 @@ pub(crate) struct Column {
 }
 
 impl Column {
-    /// Text.
+    /// Creates a left-aligned column, for text.
     pub(crate) const fn left(title: &'static str) -> Self {
         Self {
             title,
@@ -73,7 +73,7 @@ impl Column {
         }
     }
 
-    /// Numbers.
+    /// Creates a right-aligned column, for numbers.
     pub(crate) const fn right(title: &'static str) -> Self {
         Self {
             title,
@@ -82,7 +82,7 @@ impl Column {
         }
     }
 
-    /// Text; the column is left out when no row has any.
+    /// Creates a left-aligned column that is hidden if all its cells are empty.
     pub(crate) const fn optional(title: &'static str) -> Self {
         Self {
             title,
@@ -92,14 +92,14 @@ impl Column {
     }
 }
 
-/// Blanks between two columns.
+/// Number of spaces between two columns.
 const GAP: usize = 2;
-/// A text that would get fewer columns goes below its row.
-const NARROWEST: usize = 28;
-/// Before what is below a row.
-const BELOW: &str = "    ";
+/// Minimum width for wrapping the last column. With less space, its text is printed below the row.
+const MIN_WRAP_WIDTH: usize = 28;
+/// Indentation of text that is printed below its row.
+const CONTINUATION_INDENT: &str = "    ";
 
-/// Lines of whole words; a word that is longer than a line has one of its own.
+/// Wraps `text` at word boundaries. A word longer than `width` gets a line of its own.
 fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for paragraph in text.lines() {
@@ -118,7 +118,7 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Rows under a header.
+/// A table with a header row.
 #[derive(Clone, Debug)]
 pub(crate) struct Table {
     columns: Vec<Column>,
@@ -141,41 +141,42 @@ impl Table {
         self.rows.is_empty()
     }
 
-    /// The text, each line ended. Where it is wider than `width`, the last column is wrapped, which is where long texts
-    /// are, or put below its row when nothing is left for it. What is short, and paths, are never broken.
+    /// Renders the table, with a newline after every line. If it is wider than `width`, the last column,
+    /// which holds the long texts, is wrapped, or is moved below its row if too little space remains. Other
+    /// columns and single words such as paths are never broken.
     pub(crate) fn render(&self, width: Option<usize>) -> String {
-        let shown: Vec<usize> = (0..self.columns.len()).filter(|i| self.is_shown(*i)).collect();
-        let widths: Vec<usize> = shown.iter().map(|index| self.width_of(*index)).collect();
+        let visible: Vec<usize> = (0..self.columns.len()).filter(|i| self.is_visible(*i)).collect();
+        let widths: Vec<usize> = visible.iter().map(|index| self.width_of(*index)).collect();
         let Some((width, (last, (_, others)))) =
             width
-                .zip(shown.last().zip(widths.split_last()))
+                .zip(visible.last().zip(widths.split_last()))
                 .filter(|(width, _)| {
                     widths.iter().sum::<usize>() + GAP * widths.len().saturating_sub(1) > *width
                 })
         else {
-            return self.rendered(&shown);
+            return self.render_columns(&visible);
         };
-        let left = width.saturating_sub(others.iter().map(|width| width + GAP).sum());
-        if left >= NARROWEST {
+        let available = width.saturating_sub(others.iter().map(|width| width + GAP).sum());
+        if available >= MIN_WRAP_WIDTH {
             let mut wrapped = self.clone();
             for cell in wrapped.rows.iter_mut().filter_map(|row| row.get_mut(*last)) {
-                cell.text = wrap(&cell.text, left).join("\n");
+                cell.text = wrap(&cell.text, available).join("\n");
             }
-            return wrapped.rendered(&shown);
+            return wrapped.render_columns(&visible);
         }
-        let (_, kept) = shown.split_last().unwrap_or((last, &[]));
-        let text = self.rendered(kept);
+        let (_, leading) = visible.split_last().unwrap_or((last, &[]));
+        let text = self.render_columns(leading);
         let mut lines = text.lines();
         let titles = lines.next().unwrap_or_default();
         let title = self.columns.get(*last).map_or("", |column| column.title);
-        let mut below = format!("{titles}\n{BELOW}{}\n", Color::BOLD.colorize(title));
+        let mut below = format!("{titles}\n{CONTINUATION_INDENT}{}\n", Color::BOLD.colorize(title));
         for (line, row) in lines.zip(&self.rows) {
             below.extend([line, "\n"]);
             let Some(cell) = row.get(*last).filter(|cell| !cell.text.is_empty()) else {
                 continue;
             };
-            for part in wrap(&cell.text, width.saturating_sub(BELOW.len())) {
-                below.extend([BELOW, &cell.tone.paint(&part), "\n"]);
+            for part in wrap(&cell.text, width.saturating_sub(CONTINUATION_INDENT.len())) {
+                below.extend([CONTINUATION_INDENT, &cell.tone.paint(&part), "\n"]);
             }
         }
         below
@@ -188,8 +189,8 @@ impl Table {
         texts.map(|text| text.chars().count()).max().unwrap_or(0)
     }
 
-    fn rendered(&self, shown: &[usize]) -> String {
-        let columns: Vec<Column> = shown
+    fn render_columns(&self, visible: &[usize]) -> String {
+        let columns: Vec<Column> = visible
             .iter()
             .filter_map(|i| self.columns.get(*i).copied())
             .collect();
@@ -197,7 +198,7 @@ impl Table {
         builder.push_record(columns.iter().map(|c| c.title));
         for row in &self.rows {
             builder.push_record(
-                shown
+                visible
                     .iter()
                     .map(|i| row.get(*i).map_or("", |cell| cell.text.as_str())),
             );
@@ -205,9 +206,9 @@ impl Table {
         let mut table = builder.build();
         table.with(Style::empty()).with(Padding::new(0, GAP, 0, 0));
         table.modify(Rows::first(), Color::BOLD);
-        for (place, column) in columns.iter().enumerate() {
+        for (position, column) in columns.iter().enumerate() {
             if column.right {
-                table.modify(Columns::one(place), Alignment::right());
+                table.modify(Columns::one(position), Alignment::right());
             }
         }
         if columns.is_empty() {
@@ -215,20 +216,20 @@ impl Table {
         }
         table.modify(Columns::one(columns.len() - 1), Padding::zero());
         for (line, row) in self.rows.iter().enumerate() {
-            for (place, index) in shown.iter().enumerate() {
+            for (position, index) in visible.iter().enumerate() {
                 if let Some(color) = row
                     .get(*index)
                     .filter(|c| !c.text.is_empty())
                     .and_then(|c| c.tone.color())
                 {
-                    table.modify((line + 1, place), color);
+                    table.modify((line + 1, position), color);
                 }
             }
         }
-        ended_lines(&table.to_string())
+        normalize_lines(&table.to_string())
     }
 
-    fn is_shown(&self, index: usize) -> bool {
+    fn is_visible(&self, index: usize) -> bool {
         self.columns.get(index).is_some_and(|c| !c.optional)
             || self
                 .rows
@@ -237,20 +238,20 @@ impl Table {
     }
 }
 
-/// `Name:  value` lines, the values aligned.
+/// A list of `Name:  value` lines with aligned values.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fields {
     fields: Vec<(String, Cell)>,
 }
 
 impl Fields {
-    /// A line.
+    /// Adds a field.
     pub(crate) fn field(&mut self, name: &str, value: impl Into<Cell>) -> &mut Self {
         self.fields.push((name.to_owned(), value.into()));
         self
     }
 
-    /// A line, unless there is nothing to say.
+    /// Adds a field unless `value` is empty.
     pub(crate) fn optional(&mut self, name: &str, value: &str) -> &mut Self {
         if value.is_empty() {
             self
@@ -281,8 +282,8 @@ impl Fields {
     }
 }
 
-/// Every line without trailing blanks and with an end.
-fn ended_lines(text: &str) -> String {
+/// Strips trailing whitespace from every line and terminates each with a newline.
+fn normalize_lines(text: &str) -> String {
     let lines: Vec<String> = text
         .lines()
         .map(|line| format!("{}\n", line.trim_end()))
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn aligned_without_lines_or_trailing_blanks() {
+    fn columns_are_aligned_without_borders_or_trailing_spaces() {
         insta::assert_snapshot!(plain(&example().render(None)), @r"
         NAME               SIZE  STATE
         db1            10.0 GiB  healthy
@@ -330,20 +331,20 @@ mod tests {
     }
 
     #[test]
-    fn an_optional_column_shows_when_it_has_something() {
+    fn optional_column_is_shown_when_a_cell_has_text() {
         let mut table = example();
         table.row(["c".into(), "1 B".into(), "x".into(), "because".into()]);
         assert!(plain(&table.render(None)).contains("REASON"));
     }
 
     #[test]
-    fn colour_is_on_the_cell_and_does_not_move_anything() {
+    fn colour_codes_enclose_the_cell_text() {
         let text = example().render(None);
         assert!(text.contains("\u{1b}[32mhealthy"), "{text:?}");
     }
 
     #[test]
-    fn long_text_is_wrapped_to_the_terminal() {
+    fn long_text_is_wrapped_to_the_terminal_width() {
         let mut table = example();
         table.row([
             "c".into(),

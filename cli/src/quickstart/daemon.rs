@@ -1,7 +1,7 @@
-//! One daemon of a quickstart: its start script, its pid file, its end.
+//! One daemon of a quickstart: its start script, pid file and termination.
 //!
-//! The script is the only way a daemon is started, by the quickstart as by people and tests, so that what was
-//! killed comes back exactly as it was.
+//! The quickstart, users and tests all start a daemon through its script, so a killed daemon restarts with
+//! exactly the same arguments.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,38 +12,39 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::directory::{Place, cannot};
-use super::{LOOK, process};
+use super::directory::{Layout, io_failure};
+use super::{POLL_INTERVAL, process};
 use crate::error::Failure;
 
-/// A script only forks; one that takes longer is stuck.
-const SCRIPT_DEADLINE: Duration = Duration::from_secs(15);
+/// Timeout for a start script. The script only forks, so one that takes longer is stuck.
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A daemon handles signals tens of milliseconds after its start, on a busy machine somewhat later.
-const BEGUN: Duration = Duration::from_secs(3);
+/// Time allowed for a daemon to install its signal handlers. This normally takes tens of milliseconds, and
+/// longer on a busy machine.
+const SIGNAL_HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// See the module.
+/// A controller or satellite process of a quickstart.
 #[derive(Clone, Debug)]
 pub(crate) struct Daemon {
     pub(crate) name: String,
-    /// "controller c1", for messages.
+    /// Display name for messages, such as "controller c1".
     pub(crate) title: String,
     pub(crate) program: PathBuf,
-    /// After the program's name.
+    /// Command-line arguments, without the program name.
     pub(crate) arguments: Vec<String>,
-    /// What it listens on.
+    /// The ports that the daemon listens on.
     pub(crate) ports: Vec<u16>,
     dir: PathBuf,
     script: PathBuf,
     pid_file: PathBuf,
     log: PathBuf,
-    /// Length of the log when it was last started: what comes after is what it says now.
-    said_before: Arc<AtomicU64>,
+    /// Length of the log at the last start. Everything after this offset is from the current run.
+    log_start_offset: Arc<AtomicU64>,
 }
 
 impl Daemon {
     pub(crate) fn new(
-        place: &Place,
+        layout: &Layout,
         name: &str,
         kind: &str,
         program: PathBuf,
@@ -56,27 +57,27 @@ impl Daemon {
             program,
             arguments,
             ports,
-            dir: place.dir().to_owned(),
-            script: place.script(name),
-            pid_file: place.pid_file(name),
-            log: place.log(name),
-            said_before: Arc::default(),
+            dir: layout.dir().to_owned(),
+            script: layout.script(name),
+            pid_file: layout.pid_file(name),
+            log: layout.log(name),
+            log_start_offset: Arc::default(),
         }
     }
 
-    /// The pid it was last started with, if that process is still it.
+    /// Returns the pid from the pid file, if that process still belongs to this cluster.
     pub(crate) fn pid(&self) -> Option<i32> {
         let pid = fs::read_to_string(&self.pid_file).ok()?.trim().parse().ok()?;
-        process::is_ours(pid, &self.dir).then_some(pid)
+        process::belongs_to_cluster(pid, &self.dir).then_some(pid)
     }
 
     pub(crate) fn log(&self) -> &Path {
         &self.log
     }
 
-    /// Writes its start script.
+    /// Writes the daemon's start script.
     pub(crate) fn write_script(&self) -> Result<(), Failure> {
-        Place::write(&self.script, &self.script_text(), 0o755)
+        Layout::write(&self.script, &self.script_text(), 0o755)
     }
 
     fn script_text(&self) -> String {
@@ -108,54 +109,56 @@ impl Daemon {
         )
     }
 
-    /// Starts it by its script, unless it runs. `words` instead of its usual arguments set up a new controller.
-    pub(crate) async fn start(&self, words: &[String]) -> Result<(), Failure> {
+    /// Starts the daemon through its script, unless it is already running. A non-empty `initial_args`
+    /// replaces the usual arguments, to initialize a new controller.
+    pub(crate) async fn start(&self, initial_args: &[String]) -> Result<(), Failure> {
         if self.pid().is_some() {
             return Ok(());
         }
         for port in &self.ports {
             super::ports::require_free(*port, &self.title)?;
         }
-        self.said_before.store(
+        self.log_start_offset.store(
             fs::metadata(&self.log).map_or(0, |log| log.len()),
             Ordering::Relaxed,
         );
         let mut command = tokio::process::Command::new(&self.script);
         command
-            .args(words)
+            .args(initial_args)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
-        let child = command.spawn().map_err(|e| cannot("run", &self.script, &e))?;
-        let ended = tokio::time::timeout(SCRIPT_DEADLINE, child.wait_with_output()).await;
-        let failed = |why: String| Failure::failed(format!("{} can't be started", self.title)).why(why);
-        match ended {
+        let child = command.spawn().map_err(|e| io_failure("run", &self.script, &e))?;
+        let result = tokio::time::timeout(SCRIPT_TIMEOUT, child.wait_with_output()).await;
+        let failed = |detail: String| Failure::failed(format!("cannot start {}", self.title)).detail(detail);
+        match result {
             Ok(Ok(output)) if output.status.success() => Ok(()),
             Ok(Ok(output)) => Err(failed(String::from_utf8_lossy(&output.stderr).into_owned())),
             Ok(Err(error)) => Err(failed(error.to_string())),
-            Err(_) => Err(failed(format!("{} hangs", self.script.display()))),
+            Err(_) => Err(failed(format!("{} timed out", self.script.display()))),
         }
     }
 
-    /// Why it is not running, with the end of its log.
-    pub(crate) fn ended(&self) -> Failure {
+    /// Builds the error for a daemon that has exited, with the last lines of its log.
+    pub(crate) fn exit_failure(&self) -> Failure {
         let log = fs::read(&self.log).unwrap_or_default();
-        let before = usize::try_from(self.said_before.load(Ordering::Relaxed)).unwrap_or(0);
+        let before = usize::try_from(self.log_start_offset.load(Ordering::Relaxed)).unwrap_or(0);
         let text = String::from_utf8_lossy(log.get(before..).unwrap_or(&log));
         let lines: Vec<&str> = text.lines().rev().take(8).collect();
         let last: Vec<&str> = lines.into_iter().rev().collect();
-        Failure::failed(format!("{} ended", self.title))
-            .why(if last.is_empty() {
-                "it said nothing".to_owned()
+        Failure::failed(format!("{} exited unexpectedly", self.title))
+            .detail(if last.is_empty() {
+                "it wrote no log output".to_owned()
             } else {
                 last.join("\n")
             })
-            .help(format!("its log is {}", self.log.display()))
+            .help(format!("see its log: {}", self.log.display()))
     }
 
-    /// Removes its pid file once it is gone: the number may be somebody else's soon, and people kill by it.
-    pub(crate) fn forget(&self) {
+    /// Removes the pid file if the daemon has exited. The pid may be reused soon, and users pass it to
+    /// `kill`.
+    pub(crate) fn remove_stale_pid_file(&self) {
         if self.pid().is_some() {
             return;
         }
@@ -168,36 +171,36 @@ impl Daemon {
         }
     }
 
-    /// Sends a signal; nothing when it does not run.
+    /// Sends a signal to the daemon. Does nothing if it is not running.
     pub(crate) fn signal(&self, signal: Signal) {
         if let Some(pid) = self.pid() {
             process::signal(pid, signal, &self.dir);
         }
     }
 
-    /// Waits until it would take notice of a signal, or is gone; not long, for it is told all the same.
-    pub(crate) async fn listens(&self, signal: Signal) {
-        let waited = tokio::time::timeout(BEGUN, async {
+    /// Waits briefly until the daemon has a handler for `signal` or has exited.
+    pub(crate) async fn wait_for_signal_handler(&self, signal: Signal) {
+        let waited = tokio::time::timeout(SIGNAL_HANDLER_TIMEOUT, async {
             while self.pid().is_some_and(|pid| !process::handles(pid, signal)) {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
-        // It is told either way.
+        // The caller sends the signal even after a timeout.
         let _in_time = waited.await;
     }
 
-    /// Waits until it is gone, at most `limit`. `false` when it is still there.
-    pub(crate) async fn gone(&self, limit: Duration) -> bool {
+    /// Waits at most `limit` for the daemon to exit. Returns `false` if it is still running.
+    pub(crate) async fn wait_for_exit(&self, limit: Duration) -> bool {
         let waited = tokio::time::timeout(limit, async {
             while self.pid().is_some() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
         waited.await.is_ok()
     }
 }
 
-/// One word for the shell.
+/// Quotes `word` as a single shell argument.
 pub(super) fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -212,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_for_the_shell() {
+    fn shell_arguments_are_quoted() {
         assert_eq!(quoted("--dir=/a/b:1"), "--dir=/a/b:1");
         assert_eq!(quoted("a b"), "'a b'");
         assert_eq!(quoted("$(x)"), "'$(x)'");
@@ -220,14 +223,15 @@ mod tests {
         assert_eq!(quoted("it's"), r"'it'\''s'");
     }
 
-    /// `tail` goes on although there is no file called `run`, and its command line names the directory.
-    fn pretend(place: &Place, bin: &Path) -> Daemon {
+    /// Builds a fake daemon from `tail -f`, which keeps running and has the cluster directory on its command
+    /// line.
+    fn fake_daemon(layout: &Layout, bin: &Path) -> Daemon {
         let program = bin.join("stor-satellite");
         fs::copy("/usr/bin/tail", &program).unwrap();
-        let state = place.of("s1");
+        let state = layout.daemon_dir("s1");
         fs::write(&state, "").unwrap();
         Daemon::new(
-            place,
+            layout,
             "s1",
             "satellite",
             program,
@@ -237,59 +241,63 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn started_by_its_script_found_by_its_pid_and_ended() {
+    async fn daemon_is_started_found_by_pid_and_stopped() {
         let dir = tempfile::tempdir().unwrap();
         let bin = tempfile::tempdir().unwrap();
-        let place = Place::take(dir.path()).unwrap();
-        let daemon = pretend(&place, bin.path());
+        let layout = Layout::acquire(dir.path()).unwrap();
+        let daemon = fake_daemon(&layout, bin.path());
         daemon.write_script().unwrap();
         daemon.start(&[]).await.unwrap();
-        // The shell's child becomes `setsid` and then `tail` after the script has ended. In between it has no command
-        // line for a moment, and is not found: it has to be the last of them, with its command line.
-        let is_begun = || {
-            let pid = fs::read_to_string(place.pid_file("s1")).unwrap();
+        // After the script exits, the shell's child executes `setsid` and then `tail`. During each exec it
+        // briefly has no command line and is not found, so wait until it is `tail` and has its command line.
+        let is_started = || {
+            let pid = fs::read_to_string(layout.pid_file("s1")).unwrap();
             let program = fs::read_link(format!("/proc/{}/exe", pid.trim()));
             program.is_ok_and(|program| program == daemon.program) && daemon.pid().is_some()
         };
         let begin = std::time::Instant::now();
-        while !is_begun() && begin.elapsed() < Duration::from_secs(20) {
-            tokio::time::sleep(LOOK).await;
+        while !is_started() && begin.elapsed() < Duration::from_secs(20) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let pid = daemon.pid().unwrap();
-        assert_eq!(process::all(place.dir()), [pid]);
+        assert_eq!(process::all(layout.dir()), [pid]);
         daemon.start(&[]).await.unwrap();
-        assert_eq!(daemon.pid(), Some(pid), "it is not started twice");
-        daemon.forget();
-        assert_eq!(daemon.pid(), Some(pid), "it is not forgotten while it runs");
+        assert_eq!(daemon.pid(), Some(pid), "a running daemon is not started twice");
+        daemon.remove_stale_pid_file();
+        assert_eq!(
+            daemon.pid(),
+            Some(pid),
+            "the pid file of a running daemon is kept"
+        );
         daemon.signal(Signal::TERM);
-        assert!(daemon.gone(Duration::from_secs(20)).await);
-        assert!(process::all(place.dir()).is_empty());
-        daemon.forget();
-        assert!(!place.pid_file("s1").exists());
+        assert!(daemon.wait_for_exit(Duration::from_secs(20)).await);
+        assert!(process::all(layout.dir()).is_empty());
+        daemon.remove_stale_pid_file();
+        assert!(!layout.pid_file("s1").exists());
     }
 
     #[tokio::test]
-    async fn a_daemon_that_ends_at_once_is_told_with_its_log() {
+    async fn early_exit_is_reported_with_the_current_log() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::take(dir.path()).unwrap();
+        let layout = Layout::acquire(dir.path()).unwrap();
         let program = PathBuf::from("/bin/false");
         let daemon = Daemon::new(
-            &place,
+            &layout,
             "s1",
             "satellite",
             program,
-            vec![place.of("s1").display().to_string()],
+            vec![layout.daemon_dir("s1").display().to_string()],
             Vec::new(),
         );
         daemon.write_script().unwrap();
-        fs::write(place.log("s1"), "of yesterday\n").unwrap();
+        fs::write(layout.log("s1"), "of yesterday\n").unwrap();
         daemon.start(&[]).await.unwrap();
-        assert!(daemon.gone(Duration::from_secs(20)).await);
-        fs::write(place.log("s1"), "of yesterday\nfirst\nport 3370 is in use\n").unwrap();
-        let failure = daemon.ended();
-        assert!(!failure.why.contains("yesterday"), "{failure:?}");
+        assert!(daemon.wait_for_exit(Duration::from_secs(20)).await);
+        fs::write(layout.log("s1"), "of yesterday\nfirst\nport 3370 is in use\n").unwrap();
+        let failure = daemon.exit_failure();
+        assert!(!failure.detail.contains("yesterday"), "{failure:?}");
         assert!(
-            failure.why.contains("port 3370 is in use") && failure.help.contains("s1.log"),
+            failure.detail.contains("port 3370 is in use") && failure.help.contains("s1.log"),
             "{failure:?}"
         );
     }

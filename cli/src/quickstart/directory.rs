@@ -1,5 +1,5 @@
-//! The directory of a quickstart: where things are in it, that one quickstart has it, and the record by which
-//! the next start finds the same cluster.
+//! The quickstart directory: its layout, the lock that gives one quickstart exclusive use, and the record
+//! from which the next start restores the same cluster.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -13,39 +13,40 @@ use stor_host::atomic_file::{Draft, OWNER_ONLY};
 
 use crate::error::{Exit, Failure};
 
-/// The newest layout this program knows.
+/// The newest layout version that this binary supports.
 const VERSION: u32 = 1;
 const RECORD: &str = "quickstart.json";
 const LOCK: &str = "quickstart.lock";
 
-/// A directory held by this process.
+/// The paths inside a quickstart directory that this process has locked.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct Layout {
     dir: PathBuf,
-    /// The lock lives as long as this.
+    /// The lock is held until this file is dropped.
     _lock: File,
 }
 
-/// What is remembered of a cluster.
+/// The persistent description of a cluster, stored in `quickstart.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// Of the layout.
+    /// The layout version.
     version: u32,
     /// Ports of each controller.
     pub(crate) controllers: BTreeMap<String, ControllerPorts>,
     /// Port of each satellite's replica server; absent on a diskless node.
     pub(crate) satellites: BTreeMap<String, Option<u16>>,
-    /// Nodes that were registered and given their pool. What the user takes away later is not made again.
+    /// Nodes that have been registered and given their pool. They are not re-created if the user deletes them
+    /// later.
     #[serde(default)]
     pub(crate) set_up: Vec<String>,
 }
 
-/// Where a controller listens on loopback.
+/// The loopback ports of a controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ControllerPorts {
-    /// REST.
+    /// The REST API port.
     pub(crate) api: u16,
-    /// gRPC.
+    /// The gRPC port.
     pub(crate) peer: u16,
 }
 
@@ -60,52 +61,55 @@ impl Default for Record {
     }
 }
 
-impl Place {
-    /// Takes the directory; makes it when it is not there. Refuses one that holds something else.
-    pub(crate) fn take(given: &Path) -> Result<Self, Failure> {
-        fs::create_dir_all(given).map_err(|e| cannot("make the directory", given, &e))?;
-        let dir = fs::canonicalize(given).map_err(|e| cannot("find", given, &e))?;
+impl Layout {
+    /// Locks the directory, creating it if necessary. Rejects a directory that contains unrelated files.
+    pub(crate) fn acquire(requested: &Path) -> Result<Self, Failure> {
+        fs::create_dir_all(requested).map_err(|e| io_failure("create directory", requested, &e))?;
+        let dir = fs::canonicalize(requested).map_err(|e| io_failure("resolve", requested, &e))?;
         if dir.to_str().is_none_or(|text| text.chars().any(char::is_control)) {
             return Err(Failure::new(
                 Exit::Usage,
-                format!("{} can't be used: its path has odd characters", dir.display()),
+                format!(
+                    "cannot use {}: the path contains control characters or invalid UTF-8",
+                    dir.display()
+                ),
             )
-            .help("give another with --dir"));
+            .help("specify another directory with --dir"));
         }
-        refuse_foreign(&dir)?;
+        reject_unrelated_directory(&dir)?;
         let lock = lock(&dir)?;
-        let place = Self { dir, _lock: lock };
+        let layout = Self { dir, _lock: lock };
         for name in ["run", "run/dev", "log"] {
-            let path = place.dir.join(name);
-            fs::create_dir_all(&path).map_err(|e| cannot("make the directory", &path, &e))?;
+            let path = layout.dir.join(name);
+            fs::create_dir_all(&path).map_err(|e| io_failure("create directory", &path, &e))?;
         }
-        Ok(place)
+        Ok(layout)
     }
 
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// A daemon's own directory.
-    pub(crate) fn of(&self, name: &str) -> PathBuf {
+    /// Returns the data directory of a daemon.
+    pub(crate) fn daemon_dir(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
-    /// A storage node's pool.
+    /// Returns the pool directory of a storage node.
     pub(crate) fn pool(&self, node: &str) -> PathBuf {
-        self.of(node).join("pool")
+        self.daemon_dir(node).join("pool")
     }
 
     pub(crate) fn script(&self, name: &str) -> PathBuf {
         self.dir.join("run").join(format!("{name}.start"))
     }
 
-    /// Where a daemon finds the token it joins with.
+    /// Returns the path of a daemon's join token.
     pub(crate) fn token(&self, name: &str) -> PathBuf {
         self.dir.join("run").join(format!("{name}.token"))
     }
 
-    /// The token of whoever uses this cluster.
+    /// Returns the path of the user's admin token.
     pub(crate) fn admin_token(&self) -> PathBuf {
         self.dir.join("admin.token")
     }
@@ -132,72 +136,76 @@ impl Place {
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(cannot("read", &path, &e)),
+            Err(e) => return Err(io_failure("read", &path, &e)),
         };
         parse(&text, &path).map(Some)
     }
 
-    /// Replaces the record, whole or not at all.
+    /// Replaces the record atomically.
     pub(crate) fn save(&self, record: &Record) -> Result<(), Failure> {
         let text = crate::output::json(record)?;
         Self::write(&self.dir.join(RECORD), &format!("{text}\n"), 0o644)
     }
 
-    /// Replaces a file, whole or not at all.
+    /// Replaces a file atomically.
     pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-        // It may be a secret: nobody else opens it before it has its mode.
+        // The file may hold a secret, so only the owner can open it until its final mode is set.
         let written = Draft::create(path, OWNER_ONLY).and_then(|draft| {
             draft.file().set_permissions(fs::Permissions::from_mode(mode))?;
             draft.write(text.as_bytes())?.commit()
         });
-        written.map_err(|e| cannot("write", path, &e))
+        written.map_err(|e| io_failure("write", path, &e))
     }
 }
 
-/// Says what could not be done with a file.
-pub(crate) fn cannot(doing: &str, path: &Path, error: &std::io::Error) -> Failure {
-    Failure::failed(format!("cannot {doing} {}", path.display())).why(error.to_string())
+/// Builds the error for a failed file operation.
+pub(crate) fn io_failure(action: &str, path: &Path, error: &std::io::Error) -> Failure {
+    Failure::failed(format!("cannot {action} {}", path.display())).detail(error.to_string())
 }
 
 fn parse(text: &str, path: &Path) -> Result<Record, Failure> {
     #[derive(Deserialize)]
-    struct Head {
+    struct Header {
         version: u32,
     }
-    let damaged = |error: serde_json::Error| {
-        Failure::failed(format!("{} is damaged", path.display()))
-            .why(error.to_string())
-            .help("nothing was changed; give another directory with --dir, or restore the file")
+    let corrupt = |error: serde_json::Error| {
+        Failure::failed(format!("{} is corrupt", path.display()))
+            .detail(error.to_string())
+            .help("nothing was changed; restore the file, or specify another directory with --dir")
     };
-    let head: Head = serde_json::from_str(text).map_err(damaged)?;
-    if head.version > VERSION {
+    let header: Header = serde_json::from_str(text).map_err(corrupt)?;
+    if header.version > VERSION {
         return Err(Failure::new(
             Exit::Conflict,
-            format!("{} is of a newer storctl", path.display()),
+            format!("{} was written by a newer storctl", path.display()),
         )
-        .why(format!(
-            "it has version {}, this program reads up to {VERSION}; nothing was changed",
-            head.version
+        .detail(format!(
+            "the file has version {}, but this storctl supports only versions up to {VERSION}; nothing was \
+             changed",
+            header.version
         ))
-        .help("use the newer storctl, or give another directory with --dir"));
+        .help("use the newer storctl, or specify another directory with --dir"));
     }
-    serde_json::from_str(text).map_err(damaged)
+    serde_json::from_str(text).map_err(corrupt)
 }
 
-/// A directory with other things in it is not filled with ours.
-fn refuse_foreign(dir: &Path) -> Result<(), Failure> {
+/// Rejects a non-empty directory that does not contain a quickstart cluster.
+fn reject_unrelated_directory(dir: &Path) -> Result<(), Failure> {
     if dir.join(RECORD).exists() || dir.join(LOCK).exists() {
         return Ok(());
     }
-    let mut entries = fs::read_dir(dir).map_err(|e| cannot("read", dir, &e))?;
+    let mut entries = fs::read_dir(dir).map_err(|e| io_failure("read", dir, &e))?;
     if entries.next().is_none() {
         return Ok(());
     }
     Err(Failure::new(
         Exit::Conflict,
-        format!("{} is not empty and holds no quickstart cluster", dir.display()),
+        format!(
+            "{} is not empty and does not contain a quickstart cluster",
+            dir.display()
+        ),
     )
-    .help("give a new directory with --dir"))
+    .help("specify a new or empty directory with --dir"))
 }
 
 fn lock(dir: &Path) -> Result<File, Failure> {
@@ -208,31 +216,31 @@ fn lock(dir: &Path) -> Result<File, Failure> {
         .create(true)
         .truncate(false)
         .open(&path)
-        .map_err(|e| cannot("open", &path, &e))?;
+        .map_err(|e| io_failure("open", &path, &e))?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let mut pid = String::new();
-            let who = match file.read_to_string(&mut pid) {
-                Ok(_) if !pid.trim().is_empty() => format!("its process is {}", pid.trim()),
-                _ => "its process is not known".to_owned(),
+            let holder = match file.read_to_string(&mut pid) {
+                Ok(_) if !pid.trim().is_empty() => format!("its process ID is {}", pid.trim()),
+                _ => "its process ID is unknown".to_owned(),
             };
             return Err(Failure::new(
                 Exit::Conflict,
-                format!("a quickstart already runs in {}", dir.display()),
+                format!("a quickstart is already running in {}", dir.display()),
             )
-            .why(who)
+            .detail(holder)
             .help(format!(
-                "use it (`. {}/env`), stop it, or give another directory with --dir",
+                "use it (`. {}/env`), stop it, or specify another directory with --dir",
                 dir.display()
             )));
         }
-        Err(errno) => return Err(cannot("lock", &path, &errno.into())),
+        Err(errno) => return Err(io_failure("lock", &path, &errno.into())),
     }
     let written = file
         .set_len(0)
         .and_then(|()| write!(file, "{}", std::process::id()));
-    written.map_err(|e| cannot("write", &path, &e))?;
+    written.map_err(|e| io_failure("write", &path, &e))?;
     Ok(file)
 }
 
@@ -241,30 +249,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_quickstart_is_refused_and_told_who_has_it() {
+    fn second_quickstart_is_rejected_with_the_lock_holders_pid() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Place::take(dir.path()).unwrap();
-        let failure = Place::take(dir.path()).unwrap_err();
+        let first = Layout::acquire(dir.path()).unwrap();
+        let failure = Layout::acquire(dir.path()).unwrap_err();
         assert_eq!(failure.exit, Exit::Conflict);
-        assert_eq!(failure.why, format!("its process is {}", std::process::id()));
+        assert_eq!(
+            failure.detail,
+            format!("its process ID is {}", std::process::id())
+        );
         drop(first);
-        Place::take(dir.path()).unwrap();
+        Layout::acquire(dir.path()).unwrap();
     }
 
     #[test]
-    fn a_directory_with_other_things_is_left_alone() {
+    fn directory_with_unrelated_files_is_not_modified() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.txt"), "years of work").unwrap();
-        let failure = Place::take(dir.path()).unwrap_err();
+        let failure = Layout::acquire(dir.path()).unwrap_err();
         assert_eq!(failure.exit, Exit::Conflict);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]
-    fn the_record_comes_back_and_a_newer_or_damaged_one_is_refused() {
+    fn record_round_trips_and_newer_or_corrupt_record_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::take(dir.path()).unwrap();
-        assert_eq!(place.record().unwrap(), None);
+        let layout = Layout::acquire(dir.path()).unwrap();
+        assert_eq!(layout.record().unwrap(), None);
         let mut record = Record::default();
         record.controllers.insert(
             "c1".into(),
@@ -275,15 +286,15 @@ mod tests {
         );
         record.satellites.insert("s1".into(), Some(3372));
         record.satellites.insert("k1".into(), None);
-        place.save(&record).unwrap();
-        assert_eq!(place.record().unwrap(), Some(record));
+        layout.save(&record).unwrap();
+        assert_eq!(layout.record().unwrap(), Some(record));
 
         let path = dir.path().join(RECORD);
         fs::write(&path, r#"{"version": 2, "everything": "is different"}"#).unwrap();
-        let newer = place.record().unwrap_err();
-        assert!(newer.what.contains("newer"), "{newer:?}");
+        let newer = layout.record().unwrap_err();
+        assert!(newer.title.contains("newer"), "{newer:?}");
         fs::write(&path, r#"{"version": 1"#).unwrap();
-        let damaged = place.record().unwrap_err();
-        assert!(damaged.what.contains("damaged"), "{damaged:?}");
+        let corrupt = layout.record().unwrap_err();
+        assert!(corrupt.title.contains("corrupt"), "{corrupt:?}");
     }
 }

@@ -1,8 +1,9 @@
-//! Engines of a quickstart as the kernel shows them, and who uses their devices. Nothing here asks a daemon:
-//! it is needed when the daemons are gone.
+//! Discovery of a quickstart's engines and the users of their devices, from `/proc` and `/sys`. It queries no
+//! daemon, because it must work after the daemons have exited.
 //!
-//! An engine whose device is used must not be killed. What uses it only waits as long as the engine lives,
-//! and goes on after the next start; without its engine it gets I/O errors, and loses what it has not written.
+//! An engine whose device is in use must not be killed. While the engine lives, I/O on the device only
+//! blocks, and it resumes after the next start. Without the engine, applications get I/O errors and lose
+//! unwritten data.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -15,22 +16,24 @@ use stor_host::process::{self, CommandLine};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Engine {
     pub(crate) pid: i32,
-    /// Id of its volume.
+    /// The id of the engine's volume.
     pub(crate) volume: String,
-    /// Its node.
+    /// The node that the engine runs on.
     pub(crate) node: String,
     pub(crate) device: PathBuf,
-    /// Who uses the device: "mounted on /mnt". Empty when nobody is seen.
+    /// The users of the device, such as "mounted on /mnt". Empty if none is visible.
     pub(crate) users: Vec<String>,
 }
 
-/// Every engine of the cluster in `dir` that has a block device.
+/// Returns every engine of the cluster in `dir` that has a block device.
 pub(crate) fn with_device(dir: &Path) -> Vec<Engine> {
     let devices = devices(Path::new("/sys/block"));
     let find = |pid: i32| {
         let line = CommandLine::of(pid)?;
         let (volume, node) = volume_and_node(&line, dir)?;
-        let by_volume = devices.iter().find(|(_, of)| is_of(of, &volume));
+        let by_volume = devices
+            .iter()
+            .find(|(_, backing)| belongs_to_volume(backing, &volume));
         let name = by_volume.map(|(name, _)| name.clone()).or_else(|| ublk_of(pid))?;
         Some(Engine {
             pid,
@@ -43,7 +46,7 @@ pub(crate) fn with_device(dir: &Path) -> Vec<Engine> {
     super::process::all(dir).into_iter().filter_map(find).collect()
 }
 
-/// From the command line of an engine.
+/// Extracts the volume id and node name from an engine's command line.
 fn volume_and_node(line: &CommandLine, dir: &Path) -> Option<(String, String)> {
     if !line.has_subcommand("engine") {
         return None;
@@ -54,43 +57,46 @@ fn volume_and_node(line: &CommandLine, dir: &Path) -> Option<(String, String)> {
     Some((volume, node))
 }
 
-/// The ublk device that a process serves, told by its open files.
+/// Returns the ublk device that a process serves, identified by its open files.
 fn ublk_of(pid: i32) -> Option<String> {
     process::open_files(pid)
         .find_map(|file| Some(format!("ublkb{}", file.to_str()?.strip_prefix("/dev/ublkc")?)))
 }
 
-/// Loop devices and the files they show, nbd devices of volumes and the volumes' ids; others are left out.
+/// Lists loop devices with their backing files, and Stor's nbd devices with their volume ids. Other devices
+/// are omitted.
 fn devices(block: &Path) -> Vec<(String, PathBuf)> {
     let entries = fs::read_dir(block).into_iter().flatten().flatten();
-    let one = |entry: fs::DirEntry| {
+    let inspect = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
-        let is = |kind| {
+        let is_kind = |kind| {
             name.strip_prefix(kind)
                 .is_some_and(|n: &str| n.parse::<u32>().is_ok())
         };
         let read = |file| fs::read(entry.path().join(file)).ok();
-        let of = if is("loop") {
+        let backing = if is_kind("loop") {
             let file = read("loop/backing_file")?;
             PathBuf::from(std::ffi::OsStr::from_bytes(file.trim_ascii_end()))
-        } else if is("nbd") {
-            // stor:VOLUME:NODE:STATE-DIRECTORY
+        } else if is_kind("nbd") {
+            // The format is `stor:VOLUME:NODE:STATE-DIRECTORY`.
             let backend = String::from_utf8(read("backend")?).ok()?;
             PathBuf::from(backend.strip_prefix("stor:")?.split(':').next()?)
         } else {
             return None;
         };
-        Some((name, of))
+        Some((name, backing))
     };
-    entries.filter_map(one).collect()
+    entries.filter_map(inspect).collect()
 }
 
-/// Whether a device is of a volume: the id of an nbd device, or a file in the FUSE mount, which is named after it.
-fn is_of(of: &Path, volume: &str) -> bool {
-    of.components().any(|part| part.as_os_str() == volume)
+/// Whether a device belongs to `volume`. `backing` is the volume id for an nbd device, or a file in the FUSE
+/// mount, which is named after the volume.
+fn belongs_to_volume(backing: &Path, volume: &str) -> bool {
+    backing.components().any(|part| part.as_os_str() == volume)
 }
 
-/// What is mounted from a device, stacked on it, or has it open, as far as it can be seen.
+/// Lists the visible users of a device: mounts and stacked devices or, failing that, processes that have it
+/// open.
 fn users(name: &str) -> Vec<String> {
     let number = fs::read_to_string(format!("/sys/block/{name}/dev")).unwrap_or_default();
     let table = mountinfo::read().unwrap_or_default();
@@ -98,7 +104,7 @@ fn users(name: &str) -> Vec<String> {
     let holders = fs::read_dir(format!("/sys/block/{name}/holders"));
     users.extend(holders.into_iter().flatten().flatten().filter_map(|holder| {
         let name = holder.file_name().into_string().ok()?;
-        Some(format!("/dev/{name} is on it"))
+        Some(format!("held by /dev/{name}"))
     }));
     if users.is_empty() {
         users = openers(Path::new(&format!("/dev/{name}")));
@@ -106,7 +112,7 @@ fn users(name: &str) -> Vec<String> {
     users
 }
 
-/// `number`: major and minor, as in the kernel's list.
+/// Lists the mounts of the device with `number`, given as `major:minor` as in mountinfo.
 fn mounts(table: &[u8], number: &str) -> Vec<String> {
     mountinfo::parse(table)
         .filter(|mount| mount.device_number() == number)
@@ -114,13 +120,13 @@ fn mounts(table: &[u8], number: &str) -> Vec<String> {
         .collect()
 }
 
-/// Processes that have the device open.
+/// Lists the processes that have the device open.
 fn openers(device: &Path) -> Vec<String> {
     process::pids()
         .filter(|pid| process::has_open(*pid, device))
         .map(|pid| {
             format!(
-                "open in {} (process {pid})",
+                "opened by {} (process {pid})",
                 process::name(pid).unwrap_or_default()
             )
         })
@@ -134,7 +140,7 @@ mod tests {
     const ID: &str = "0191d5b4-0000-7000-8000-000000000001";
 
     #[test]
-    fn an_engine_names_its_volume_and_its_node() {
+    fn volume_and_node_are_parsed_from_engine_command_line() {
         let line =
             format!("stor-satellite\0engine\0--volume\0{ID}\0--control\0/d/k1/engines/{ID}/control.sock\0");
         let found = |dir: &str| volume_and_node(&CommandLine::parse(line.as_bytes()), Path::new(dir));
@@ -145,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_is_told_by_the_number_of_its_device() {
+    fn mounts_are_matched_by_device_number() {
         let info =
             b"30 1 7:3 / /mnt/db rw - ext4 /dev/loop3 rw\n31 1 7:33 / /mnt/x rw - ext4 /dev/loop33 rw\n";
         assert_eq!(mounts(info, "7:3"), ["mounted on /mnt/db"]);
@@ -153,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_told_by_the_file_they_show_or_by_whose_they_are() {
+    fn devices_are_identified_by_backing_file_or_nbd_backend() {
         let block = tempfile::tempdir().unwrap();
         for name in ["loop3/loop", "loop4", "sda", "nbd0", "nbd1", "nbd2"] {
             fs::create_dir_all(block.path().join(name)).unwrap();
@@ -169,7 +175,7 @@ mod tests {
         assert!(
             found
                 .iter()
-                .all(|(_, of)| is_of(of, ID) && !is_of(of, "0191d5b4"))
+                .all(|(_, backing)| belongs_to_volume(backing, ID) && !belongs_to_volume(backing, "0191d5b4"))
         );
     }
 }

@@ -1,21 +1,24 @@
-//! `storctl quickstart`: a whole cluster on this machine, on loopback, in one directory: three controllers,
-//! storage nodes with a file pool each, and one diskless node, with a first volume attached there.
+//! `storctl quickstart`: a complete cluster on this machine, on loopback and in one directory. It has three
+//! controllers, storage nodes with one file pool each, and one diskless node on which a first volume is
+//! attached.
 //!
 //! ```text
-//! DIR/quickstart.json    ports and nodes, kept so that the next start is the same cluster
-//! DIR/quickstart.lock    held while a quickstart runs; its pid inside
-//! DIR/env                STOR_URL and the rest, to be sourced
-//! DIR/c1 c2 c3           the controllers' data
-//! DIR/s1 …               the storage nodes: state and, in `pool`, replicas
-//! DIR/k1                 the diskless node's state
-//! DIR/run/NAME.start     starts a daemon again, detached
+//! DIR/quickstart.json    ports and nodes, so that the next start uses the same cluster
+//! DIR/quickstart.lock    locked while a quickstart runs; contains its pid
+//! DIR/env                STOR_URL and related variables, to be sourced
+//! DIR/c1 c2 c3           data directories of the controllers
+//! DIR/s1 …               state of the storage nodes, with their replicas in `pool`
+//! DIR/k1                 state of the diskless node
+//! DIR/run/NAME.start     restarts a daemon in the background
 //! DIR/run/NAME.pid       written by NAME.start, removed when the cluster is stopped
 //! DIR/run/dev/sN         devices of volumes attached on a storage node
-//! DIR/log/NAME.log       what a daemon says
+//! DIR/log/NAME.log       log of a daemon
 //! ```
 //!
-//! Promises: started again, it is the same cluster with its volumes. What it started it stops, and nothing
-//! else; but an engine whose device is in use is left alive, for what uses it must not lose anything. It does not restart what was killed: people and tests break parts of it and look what happens.
+//! Guarantees: a restart brings back the same cluster with its volumes. The quickstart stops the processes
+//! that it started and no others. An engine whose device is in use is left running, so that no data is lost.
+//!
+//! Non-goals: killed daemons are not restarted, because users and tests kill them to observe the effect.
 
 use std::time::Duration;
 
@@ -39,52 +42,52 @@ mod volumes;
 mod welcome;
 
 use cluster::Cluster;
-use directory::Place;
+use directory::Layout;
 
-/// Of `quickstart`.
+/// Arguments of `quickstart`.
 #[derive(Debug, Args)]
 pub(crate) struct QuickstartArgs {
-    /// Directory of the cluster; made when it is not there
+    /// Directory of the cluster; created if it does not exist
     #[arg(long, default_value = "./stor-data")]
     dir: std::path::PathBuf,
     #[command(flatten)]
     size: topology::Size,
-    /// Run the whole story by itself (create, attach, fill, kill a node under load, resync, compare, read
-    /// elsewhere), say what each step measured, and stop
+    /// Run a smoke test (create, attach, fill, kill a node under load, resync, compare, read on another
+    /// node), print the measurements of each step, and stop
     #[arg(long)]
     once: bool,
-    /// Do not make and attach the volume `demo` that a new cluster begins with
+    /// Do not create and attach the volume `demo` in a new cluster
     #[arg(long)]
     empty: bool,
 }
 
-/// Runs the command.
+/// Runs `storctl quickstart`.
 pub(crate) async fn run(args: &QuickstartArgs, global: &Global) -> Result<(), Failure> {
     if global.dry_run {
-        return Err(Failure::new(Exit::Usage, "quickstart has no dry run")
-            .why("it starts a whole cluster on this machine; nothing was started or written")
-            .help("leave --dry-run out; `storctl quickstart --help` says what is made where"));
+        return Err(Failure::new(Exit::Usage, "quickstart does not support --dry-run")
+            .detail("it starts a complete cluster on this machine; nothing was started or written")
+            .help("run it without --dry-run; see `storctl quickstart --help` for details"));
     }
-    let mut stop = Stop::listen()?;
-    let place = Place::take(&args.dir)?;
-    let mut cluster = Cluster::prepare(place, args.size, global)?;
+    let mut stop = StopSignals::listen()?;
+    let layout = Layout::acquire(&args.dir)?;
+    let mut cluster = Cluster::prepare(layout, args.size, global)?;
     let out = Output {
         format: global.output,
     };
-    let ended = tokio::select! {
-        ended = live(&mut cluster, args, out) => ended,
-        name = stop.asked() => Err(Failure::failed(format!("stopped by {name}"))),
+    let result = tokio::select! {
+        result = start_and_report(&mut cluster, args, out) => result,
+        name = stop.recv() => Err(Failure::failed(format!("stopped by {name}"))),
     };
     if args.once {
         smoke_test::clean(&cluster).await;
     }
-    let ended = match ended {
-        // Ready, and to be kept until somebody ends it.
+    let result = match result {
+        // The cluster is ready. Keep it running until a signal arrives.
         Ok(()) if !args.once => {
-            let name = stop.asked().await;
+            let name = stop.recv().await;
             note(&format!(
-                "\n{name}: stopping the cluster; its volumes stay in {}",
-                cluster.place().dir().display()
+                "\n{name}: stopping the cluster; its volumes are kept in {}",
+                cluster.layout().dir().display()
             ));
             Ok(())
         }
@@ -92,38 +95,39 @@ pub(crate) async fn run(args: &QuickstartArgs, global: &Global) -> Result<(), Fa
     };
     let stopped = tokio::select! {
         () = cluster.stop() => true,
-        _ = stop.asked() => false,
+        _ = stop.recv() => false,
     };
     if !stopped {
-        note("asked again: killing what is left");
+        note("second signal received: killing the remaining processes");
         cluster.kill(&[]).await;
     }
-    ended
+    result
 }
 
-/// Brings the cluster up; with `--once`, goes through the story.
-async fn live(cluster: &mut Cluster, args: &QuickstartArgs, out: Output) -> Result<(), Failure> {
+/// Starts the cluster. With `--once`, also runs the smoke test.
+async fn start_and_report(cluster: &mut Cluster, args: &QuickstartArgs, out: Output) -> Result<(), Failure> {
     let new = Box::pin(cluster.start()).await?;
     if args.once {
-        return Box::pin(smoke_test::tell(cluster, out)).await;
+        return Box::pin(smoke_test::run(cluster, out)).await;
     }
     if new && !args.empty {
-        Box::pin(volumes::make_demo(cluster)).await;
+        Box::pin(volumes::create_demo(cluster)).await;
     }
-    let volumes = volumes::served(cluster).await;
-    out.object(&welcome::Made::of(cluster, volumes, new), welcome::text)
+    let volumes = volumes::wait_until_served(cluster).await;
+    out.object(&welcome::Summary::of(cluster, volumes, new), welcome::text)
 }
 
-/// The signals that end a quickstart.
-struct Stop {
+/// The signals that stop a quickstart.
+struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
     hang_up: Signal,
 }
 
-impl Stop {
+impl StopSignals {
     fn listen() -> Result<Self, Failure> {
-        let on = |kind| signal(kind).map_err(|e| Failure::failed(format!("signals can't be caught: {e}")));
+        let on =
+            |kind| signal(kind).map_err(|e| Failure::failed(format!("cannot install signal handlers: {e}")));
         Ok(Self {
             interrupt: on(SignalKind::interrupt())?,
             terminate: on(SignalKind::terminate())?,
@@ -131,8 +135,8 @@ impl Stop {
         })
     }
 
-    /// Waits for one of them. Cancel-safe.
-    async fn asked(&mut self) -> &'static str {
+    /// Waits for one of the signals and returns its name. Cancel-safe.
+    async fn recv(&mut self) -> &'static str {
         tokio::select! {
             _ = self.interrupt.recv() => "Ctrl-C",
             _ = self.terminate.recv() => "SIGTERM",
@@ -141,5 +145,5 @@ impl Stop {
     }
 }
 
-/// Pause between two looks at something that takes tens of milliseconds.
-const LOOK: Duration = Duration::from_millis(25);
+/// Poll interval for operations that take tens of milliseconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);

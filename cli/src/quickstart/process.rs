@@ -1,5 +1,5 @@
-//! Processes as /proc shows them. A pid alone may be somebody else's by now: nothing is signalled whose
-//! command line does not name the cluster's directory.
+//! Process inspection through `/proc`. Pids can be reused, so a process is signalled only if its command line
+//! contains the cluster's directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use rustix::process::{Pid, Signal, kill_process};
 use stor_host::process::{self, CommandLine};
 
-/// Whether process `pid` is there, not a zombie, and a daemon or engine of the cluster in `dir`: one of our
-/// programs, or the start script that is about to become one, with the directory on its command line.
-pub(crate) fn is_ours(pid: i32, dir: &Path) -> bool {
+/// Whether process `pid` is a live daemon or engine of the cluster in `dir`. It must be a Stor binary, or a
+/// start script that is about to execute one, and have the directory on its command line. Zombies do not
+/// count.
+pub(crate) fn belongs_to_cluster(pid: i32, dir: &Path) -> bool {
     // A zombie's command line is empty.
     let Some(line) = CommandLine::of(pid) else {
         return false;
@@ -25,15 +26,18 @@ pub(crate) fn is_ours(pid: i32, dir: &Path) -> bool {
     is_daemon && words().any(|word| word.starts_with(dir))
 }
 
-/// Every daemon and engine of the cluster in `dir`.
+/// Returns the pids of all daemons and engines of the cluster in `dir`.
 pub(crate) fn all(dir: &Path) -> Vec<i32> {
-    // Without /proc nothing would have started either.
-    process::pids().filter(|pid| is_ours(*pid, dir)).collect()
+    // If `/proc` is unavailable, no daemon could have been started either.
+    process::pids()
+        .filter(|pid| belongs_to_cluster(*pid, dir))
+        .collect()
 }
 
-/// Sends `signal` to process `pid` when it is one of the cluster in `dir`. `false` when it is not there.
+/// Sends `signal` to process `pid` if it belongs to the cluster in `dir`. Returns whether the signal was
+/// sent.
 pub(crate) fn signal(pid: i32, signal: Signal, dir: &Path) -> bool {
-    if !is_ours(pid, dir) {
+    if !belongs_to_cluster(pid, dir) {
         return false;
     }
     match Pid::from_raw(pid) {
@@ -42,8 +46,8 @@ pub(crate) fn signal(pid: i32, signal: Signal, dir: &Path) -> bool {
     }
 }
 
-/// Whether process `pid` has a handler for `signal`. One that has just begun has none yet, and what a shell
-/// put into the background even ignores SIGINT until then.
+/// Whether process `pid` has a handler for `signal`. A process that has just started has none yet, and one
+/// that a shell started in the background ignores SIGINT until it installs one.
 pub(crate) fn handles(pid: i32, signal: Signal) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
@@ -51,17 +55,17 @@ pub(crate) fn handles(pid: i32, signal: Signal) -> bool {
     caught.is_some_and(|mask| mask >> (signal.as_raw() - 1) & 1 == 1)
 }
 
-/// Who listens on a port of this machine, for people: its program, pid, and the directory it was given if it is
-/// one of ours, of another quickstart. `None` when that can't be seen.
+/// Describes the process that listens on a local port: its name, its pid and, for a daemon of another Stor
+/// cluster, its directory. Returns `None` if the process is not visible.
 pub(crate) fn listener(port: u16) -> Option<String> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let socket = PathBuf::from(format!("socket:[{}]", listening(&table, port)?));
+    let socket = PathBuf::from(format!("socket:[{}]", listening_inode(&table, port)?));
     let pid = process::pids().find(|pid| process::has_open(*pid, &socket))?;
-    Some(described(&CommandLine::of(pid)?, pid))
+    Some(describe_process(&CommandLine::of(pid)?, pid))
 }
 
-/// The inode of the socket that listens on `port`, from `/proc/net/tcp`.
-fn listening(table: &str, port: u16) -> Option<&str> {
+/// Returns the inode of the socket that listens on `port`, from `/proc/net/tcp`.
+fn listening_inode(table: &str, port: u16) -> Option<&str> {
     table.lines().find_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
         let (_, local) = fields.next()?.split_once(':')?;
@@ -71,13 +75,13 @@ fn listening(table: &str, port: u16) -> Option<&str> {
     })
 }
 
-fn described(line: &CommandLine, pid: i32) -> String {
+fn describe_process(line: &CommandLine, pid: i32) -> String {
     let program = line.program_name().unwrap_or_default().to_string_lossy();
     let mut text = format!("{program} (process {pid})");
     if program.starts_with("stor-")
         && let Some(dir) = line.value_of("--dir").or_else(|| line.value_of("--state-dir"))
     {
-        text = format!("{text} of the cluster with the directory {}", dir.display());
+        text = format!("{text} of the cluster in {}", dir.display());
     }
     text
 }
@@ -87,8 +91,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_without_a_handler_is_told_from_one_with() {
-        // The runtime of Rust handles SIGSEGV, to tell of stack overflows, and nothing at all is done with SIGURG.
+    fn signal_handlers_are_detected() {
+        // The Rust runtime handles SIGSEGV to report stack overflows. Nothing handles SIGURG.
         let me = i32::try_from(std::process::id()).unwrap();
         assert!(handles(me, Signal::SEGV));
         assert!(!handles(me, Signal::URG));
@@ -96,28 +100,28 @@ mod tests {
     }
 
     #[test]
-    fn who_listens_is_told_with_its_directory() {
+    fn listener_is_described_with_its_directory() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
             0: 0100007F:0D4D 0100007F:1234 01 00000000:00000000 00:00000000 00000000     0        0 11 1\n\
             1: 0100007F:0D4D 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 22 1\n";
-        assert_eq!(listening(table, 0x0d4d), Some("22"));
-        assert_eq!(listening(table, 0x0d4e), None);
+        assert_eq!(listening_inode(table, 0x0d4d), Some("22"));
+        assert_eq!(listening_inode(table, 0x0d4e), None);
         let line = b"/opt/stor-satellite\0run\0--node\0s1\0--state-dir\0/d/s1\0";
         assert_eq!(
-            described(&CommandLine::parse(line), 7),
-            "stor-satellite (process 7) of the cluster with the directory /d/s1"
+            describe_process(&CommandLine::parse(line), 7),
+            "stor-satellite (process 7) of the cluster in /d/s1"
         );
         assert_eq!(
-            described(&CommandLine::parse(b"/usr/bin/nc\0-l\0"), 7),
+            describe_process(&CommandLine::parse(b"/usr/bin/nc\0-l\0"), 7),
             "nc (process 7)"
         );
     }
 
     #[test]
-    fn strangers_are_not_ours() {
+    fn unrelated_processes_are_not_signalled() {
         let me = i32::try_from(std::process::id()).unwrap();
-        assert!(!is_ours(me, Path::new("/")));
+        assert!(!belongs_to_cluster(me, Path::new("/")));
         assert!(!signal(me, Signal::TERM, Path::new("/")));
-        assert!(!is_ours(i32::MAX, Path::new("/")));
+        assert!(!belongs_to_cluster(i32::MAX, Path::new("/")));
     }
 }

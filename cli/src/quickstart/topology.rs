@@ -1,21 +1,21 @@
-//! Which daemons a quickstart consists of, and with which arguments they run.
+//! Topology of a quickstart: its daemons and their command-line arguments.
 
 use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
 
 use super::daemon::Daemon;
-use super::directory::{ControllerPorts, Place, Record};
+use super::directory::{ControllerPorts, Layout, Record};
 use super::ports::{Ports, is_free};
 use crate::error::{Exit, Failure};
 
 const DEFAULT_CONTROLLERS: u8 = 3;
-/// The diskless node.
+/// Name of the diskless node.
 pub(crate) const CLIENT: &str = "k1";
-/// The pool of every storage node.
+/// Name of the pool on every storage node.
 pub(crate) const POOL: &str = "sp01";
 const DEFAULT_NODES: u8 = 3;
 
-/// The programs beside `storctl`.
+/// Paths of the daemon binaries, which are in the same directory as `storctl`.
 #[derive(Clone, Debug)]
 pub(crate) struct Programs {
     controller: PathBuf,
@@ -23,23 +23,24 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    /// Finds them.
+    /// Locates the daemon binaries.
     pub(crate) fn find() -> Result<Self, Failure> {
-        let me = std::env::current_exe().map_err(|e| {
-            Failure::failed("storctl can't find itself, and so not the daemons").why(e.to_string())
+        let exe = std::env::current_exe().map_err(|e| {
+            Failure::failed("cannot determine the path of storctl, which is needed to find the daemons")
+                .detail(e.to_string())
         })?;
-        let beside = me.parent().unwrap_or(Path::new("/"));
+        let bin_dir = exe.parent().unwrap_or(Path::new("/"));
         let find = |name: &str| {
-            let path = beside.join(name);
+            let path = bin_dir.join(name);
             if path.is_file() {
                 return Ok(path);
             }
-            Err(Failure::failed(format!("{name} is missing"))
-                .why(format!(
-                    "quickstart runs the programs beside storctl, in {}",
-                    beside.display()
+            Err(Failure::failed(format!("{name} not found"))
+                .detail(format!(
+                    "quickstart expects the daemons in the same directory as storctl: {}",
+                    bin_dir.display()
                 ))
-                .help("build them all with `cargo build --workspace`, or install them in that directory"))
+                .help("build them with `cargo build --workspace`, or install them in that directory"))
         };
         Ok(Self {
             controller: find("stor-controller")?,
@@ -48,45 +49,47 @@ impl Programs {
     }
 }
 
-/// How large the cluster is to be; otherwise as it is, or as a new one is by default.
+/// The requested cluster size. Omitted values come from the existing cluster, or from the defaults for a new
+/// one.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(crate) struct Size {
-    /// Storage nodes [default: 3, or as many as the cluster in DIR has]
+    /// Number of storage nodes [default: 3, or the number in the existing cluster]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: Option<u8>,
-    /// Controllers [default: 3, or as many as the cluster in DIR has]
+    /// Number of controllers [default: 3, or the number in the existing cluster]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=5))]
     controllers: Option<u8>,
 }
 
-/// The record of a new cluster, or the one that is there with the nodes it lacks.
+/// Returns the record for a new cluster, or the existing record extended with the missing nodes.
 pub(crate) fn complete(record: Option<Record>, size: Size) -> Result<Record, Failure> {
     let mut record = record.unwrap_or_default();
-    let there = record.controllers.len();
+    let existing_controllers = record.controllers.len();
     let controllers = match size.controllers.map(usize::from) {
-        Some(controllers) if there > 0 && there != controllers => {
+        Some(controllers) if existing_controllers > 0 && existing_controllers != controllers => {
             return Err(Failure::new(
                 Exit::Conflict,
-                format!("this cluster began with {there} controllers, not {controllers}"),
+                format!("this cluster was created with {existing_controllers} controllers and cannot be changed to \
+                     {controllers}"),
             )
-            .help("leave --controllers out, or give another directory with --dir"));
+            .help("omit --controllers, or specify another directory with --dir"));
         }
         Some(controllers) => controllers,
-        None if there > 0 => there,
+        None if existing_controllers > 0 => existing_controllers,
         None => usize::from(DEFAULT_CONTROLLERS),
     };
-    let has = record.satellites.values().filter(|port| port.is_some()).count();
+    let existing_nodes = record.satellites.values().filter(|port| port.is_some()).count();
     let wanted = match size.nodes {
         Some(nodes) => usize::from(nodes),
-        None if has > 0 => has,
+        None if existing_nodes > 0 => existing_nodes,
         None => usize::from(DEFAULT_NODES),
     };
-    if wanted < has {
+    if wanted < existing_nodes {
         return Err(Failure::new(
             Exit::Conflict,
-            format!("this cluster has {has} storage nodes, not {wanted}"),
+            format!("this cluster has {existing_nodes} storage nodes and cannot be reduced to {wanted}"),
         )
-        .help("leave --nodes out, or give another directory with --dir"));
+        .help("omit --nodes, or specify another directory with --dir"));
     }
     let inner = record.controllers.values().flat_map(|c| [c.api, c.peer]);
     let mut ports = Ports::without(
@@ -98,40 +101,40 @@ pub(crate) fn complete(record: Option<Record>, size: Size) -> Result<Record, Fai
         if let Entry::Vacant(new) = record.controllers.entry(format!("c{number}")) {
             new.insert(ControllerPorts {
                 api: ports.api()?,
-                peer: ports.inner()?,
+                peer: ports.internal()?,
             });
         }
     }
     for number in 1..=wanted {
         if let Entry::Vacant(new) = record.satellites.entry(format!("s{number}")) {
-            new.insert(Some(ports.inner()?));
+            new.insert(Some(ports.internal()?));
         }
     }
     record.satellites.entry(CLIENT.to_owned()).or_insert(None);
     Ok(record)
 }
 
-/// Gives satellites other ports for theirs that somebody else has taken. Only for a cluster that is stopped
-/// whole: they tell the controllers at their start where they listen, engines that run would not find them.
-pub(crate) fn move_taken(record: &mut Record) -> Result<(), Failure> {
+/// Assigns new ports to satellites whose ports another process has taken. Call this only if the whole cluster
+/// is stopped: satellites report their address at startup, but running engines would not find the new ports.
+pub(crate) fn reassign_taken_ports(record: &mut Record) -> Result<(), Failure> {
     let controllers = record.controllers.values().flat_map(|c| [c.api, c.peer]);
     let satellites = record.satellites.values().flatten().copied();
     let mut ports = Ports::without(controllers.chain(satellites).collect::<Vec<_>>());
     for port in record.satellites.values_mut().flatten() {
         if !is_free(*port) {
-            *port = ports.inner()?;
+            *port = ports.internal()?;
         }
     }
     Ok(())
 }
 
-/// The controllers, in order.
-pub(crate) fn controllers(place: &Place, programs: &Programs, record: &Record) -> Vec<Daemon> {
+/// Returns the controller daemons, sorted by name.
+pub(crate) fn controllers(layout: &Layout, programs: &Programs, record: &Record) -> Vec<Daemon> {
     let daemon = |(name, ports): (&String, &ControllerPorts)| {
-        let arguments = words(&["run", "--dir", &place.of(name).display().to_string()]);
+        let arguments = words(&["run", "--dir", &layout.daemon_dir(name).display().to_string()]);
         let listens = vec![ports.api, ports.peer];
         Daemon::new(
-            place,
+            layout,
             name,
             "controller",
             programs.controller.clone(),
@@ -142,9 +145,9 @@ pub(crate) fn controllers(place: &Place, programs: &Programs, record: &Record) -
     record.controllers.iter().map(daemon).collect()
 }
 
-/// With which words each controller is started for the first time: the first makes the cluster, the others
-/// join it.
-pub(crate) fn first_words(place: &Place, record: &Record) -> Vec<Vec<String>> {
+/// Returns the arguments for each controller's first start. The first controller creates the cluster and the
+/// others join it.
+pub(crate) fn initial_arguments(layout: &Layout, record: &Record) -> Vec<Vec<String>> {
     let mut seed: Option<String> = None;
     let mut all = Vec::new();
     for (name, ports) in &record.controllers {
@@ -152,7 +155,7 @@ pub(crate) fn first_words(place: &Place, record: &Record) -> Vec<Vec<String>> {
             format!("127.0.0.1:{}", ports.peer),
             format!("127.0.0.1:{}", ports.api),
         );
-        let dir = place.of(name).display().to_string();
+        let dir = layout.daemon_dir(name).display().to_string();
         let verb = if seed.is_some() { "join" } else { "init" };
         let mut first = words(&[
             verb,
@@ -171,7 +174,7 @@ pub(crate) fn first_words(place: &Place, record: &Record) -> Vec<Vec<String>> {
                 "--seed",
                 seed,
                 "--join-token-file",
-                &place.token(name).display().to_string(),
+                &layout.token(name).display().to_string(),
             ])),
             None => seed = Some(format!("https://{peer}")),
         }
@@ -180,8 +183,8 @@ pub(crate) fn first_words(place: &Place, record: &Record) -> Vec<Vec<String>> {
     all
 }
 
-/// Whether the controller in `dir` only needs to be run. One whose settings can't be read is run too: it says
-/// itself what is wrong with them.
+/// Whether the controller in `dir` is initialized and only needs `run`. A controller with unparsable settings
+/// also counts as initialized, so that it reports the error itself.
 pub(crate) fn is_set_up(dir: &Path) -> bool {
     let Ok(text) = std::fs::read(dir.join("controller.json")) else {
         return false;
@@ -196,8 +199,8 @@ fn words(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// The satellites, the diskless one last.
-pub(crate) fn satellites(place: &Place, programs: &Programs, record: &Record) -> Vec<Daemon> {
+/// Returns the satellite daemons, with the diskless one last.
+pub(crate) fn satellites(layout: &Layout, programs: &Programs, record: &Record) -> Vec<Daemon> {
     let (mut storage, mut diskless) = (Vec::new(), Vec::new());
     for (name, port) in &record.satellites {
         let mut arguments = words(&[
@@ -205,9 +208,9 @@ pub(crate) fn satellites(place: &Place, programs: &Programs, record: &Record) ->
             "--node",
             name,
             "--state-dir",
-            &place.of(name).display().to_string(),
+            &layout.daemon_dir(name).display().to_string(),
             "--join-token-file",
-            &place.token(name).display().to_string(),
+            &layout.token(name).display().to_string(),
         ]);
         for controller in record.controllers.values() {
             arguments.extend([
@@ -218,16 +221,16 @@ pub(crate) fn satellites(place: &Place, programs: &Programs, record: &Record) ->
         if let Some(port) = port {
             arguments.extend(["--data-listen".to_owned(), format!("127.0.0.1:{port}")]);
         }
-        // Only root can use /dev/stor, where the client node's devices belong.
+        // The client node uses the default `/dev/stor`, which requires root.
         if port.is_some() || !rustix::process::geteuid().is_root() {
             arguments.extend([
                 "--device-dir".to_owned(),
-                place.devices(name).display().to_string(),
+                layout.devices(name).display().to_string(),
             ]);
         }
         let listens: Vec<u16> = port.iter().copied().collect();
         let daemon = Daemon::new(
-            place,
+            layout,
             name,
             "satellite",
             programs.satellite.clone(),
@@ -256,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_has_its_names_and_no_port_twice() {
+    fn new_cluster_has_default_names_and_unique_ports() {
         let record = complete(None, Size::default()).unwrap();
         assert_eq!(record.controllers.keys().collect::<Vec<_>>(), ["c1", "c2", "c3"]);
         assert_eq!(
@@ -277,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_start_is_the_same_cluster_and_may_add_nodes() {
+    fn restart_keeps_the_cluster_and_can_add_nodes() {
         let first = complete(None, nodes(2)).unwrap();
         assert_eq!(complete(Some(first.clone()), Size::default()).unwrap(), first);
         let more = complete(Some(first.clone()), nodes(4)).unwrap();
@@ -288,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn one_controller_stays_the_only_one() {
+    fn controller_count_cannot_change() {
         let controllers = |count| Size {
             controllers: Some(count),
             ..Size::default()
@@ -304,28 +307,28 @@ mod tests {
     }
 
     #[test]
-    fn a_satellite_moves_from_a_port_that_was_taken() {
+    fn satellite_gets_a_new_port_if_its_port_is_taken() {
         let mut record = complete(None, Size::default()).unwrap();
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
         record.satellites.insert("s1".into(), Some(port));
         let before = record.clone();
-        move_taken(&mut record).unwrap();
+        reassign_taken_ports(&mut record).unwrap();
         assert_ne!(record.satellites["s1"], Some(port));
         assert_eq!(record.satellites[CLIENT], None);
         assert_eq!(record.controllers, before.controllers);
     }
 
     #[test]
-    fn a_satellite_knows_every_controller_and_only_joiners_a_seed() {
+    fn satellites_list_all_controllers_and_only_joiners_get_a_seed() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::take(dir.path()).unwrap();
+        let layout = Layout::acquire(dir.path()).unwrap();
         let programs = Programs {
             controller: "/bin/c".into(),
             satellite: "/bin/s".into(),
         };
         let record = complete(None, Size::default()).unwrap();
-        let first = first_words(&place, &record);
+        let first = initial_arguments(&layout, &record);
         let seed = format!("https://127.0.0.1:{}", record.controllers["c1"].peer);
         assert_eq!(
             first.iter().map(|w| w[0].as_str()).collect::<Vec<_>>(),
@@ -335,10 +338,10 @@ mod tests {
             first.iter().map(|w| w.contains(&seed)).collect::<Vec<_>>(),
             [false, true, true]
         );
-        for controller in controllers(&place, &programs, &record) {
+        for controller in controllers(&layout, &programs, &record) {
             assert_eq!(controller.arguments[..2], ["run", "--dir"]);
         }
-        let satellites = satellites(&place, &programs, &record);
+        let satellites = satellites(&layout, &programs, &record);
         assert_eq!(
             satellites.iter().map(|s| s.name.as_str()).collect::<Vec<_>>(),
             ["s1", "s2", "s3", "k1"]
@@ -357,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_is_set_up_once_its_settings_say_so() {
+    fn controller_is_initialized_unless_its_settings_are_incomplete() {
         let dir = tempfile::tempdir().unwrap();
         assert!(!is_set_up(dir.path()));
         for (text, set_up) in [

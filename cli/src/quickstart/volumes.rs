@@ -1,5 +1,5 @@
-//! Volumes of a quickstart: the one a new cluster begins with, so that there is a device to try at once, and what is
-//! shown of all of them.
+//! Volumes of a quickstart: creates the demo volume of a new cluster, so that a device is available
+//! immediately, and lists the volumes for the welcome screen.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,24 +7,26 @@ use std::time::{Duration, Instant};
 use stor_api::client::Filter;
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, NodeKind, Volume, VolumeSpec};
 
-use super::LOOK;
+use super::POLL_INTERVAL;
 use super::cluster::Cluster;
 use super::topology::{CLIENT, POOL};
-use crate::commands::volume::{attached, created, detached};
+use crate::commands::volume::{wait_until_attached, wait_until_created, wait_until_detached};
 use crate::error::Failure;
 use crate::output::note;
 
-/// The first volume.
+/// Name of the demo volume.
 pub(crate) const DEMO: &str = "demo";
-/// Of the volumes a quickstart makes.
+/// Size of the volumes that a quickstart creates.
 pub(crate) const SIZE: u64 = 1 << 30;
-const CREATE: Duration = Duration::from_mins(1);
-/// A device is there within a second. One that can't be made is tried again and again by its satellite.
-const DEVICE: Duration = Duration::from_secs(10);
-/// Engines of volumes that were attached when the cluster was stopped are there again within this time.
-const BACK: Duration = Duration::from_secs(30);
+const OPERATION_TIMEOUT: Duration = Duration::from_mins(1);
+/// Time allowed for a device to appear, which normally takes under a second. If the device cannot be created,
+/// the satellite retries indefinitely.
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for the engines of previously attached volumes to restart.
+const REATTACH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A volume of [`SIZE`] with two copies, or with one where there is one storage node.
+/// Returns the spec of a volume of [`SIZE`] bytes with two replicas, or one replica if there is only one
+/// storage node.
 pub(crate) async fn spec(cluster: &Cluster, name: &str) -> Result<VolumeSpec, Failure> {
     let nodes = cluster.client().nodes().await?;
     let storage = nodes.iter().filter(|n| n.kind == NodeKind::Storage).count();
@@ -43,13 +45,13 @@ pub(crate) async fn spec(cluster: &Cluster, name: &str) -> Result<VolumeSpec, Fa
     })
 }
 
-/// Makes the first volume and attaches it on the client node. What goes wrong is told and ends nothing: the cluster is
-/// up all the same.
-pub(crate) async fn make_demo(cluster: &Cluster) {
-    note(&format!("making volume {DEMO}"));
+/// Creates the demo volume and attaches it on the client node. Errors are printed but are not fatal, because
+/// the cluster is running anyway.
+pub(crate) async fn create_demo(cluster: &Cluster) {
+    note(&format!("creating volume {DEMO}"));
     if let Err(failure) = try_demo(cluster).await {
         note(&failure.render());
-        note("the cluster goes on without it");
+        note("continuing without the demo volume");
     }
 }
 
@@ -58,37 +60,40 @@ async fn try_demo(cluster: &Cluster) -> Result<(), Failure> {
         .client()
         .create_volume(&spec(cluster, DEMO).await?)
         .await?;
-    created(&cluster.context(CREATE), DEMO).await?;
+    wait_until_created(&cluster.context(OPERATION_TIMEOUT), DEMO).await?;
     let Err(failure) = attach(cluster, None).await else {
         return Ok(());
     };
-    // Clusters of one machine share /dev/stor: another one may have a volume of this name. A socket is always to be had.
+    // All clusters on a machine share `/dev/stor`, so another cluster may have a device with this name. A
+    // socket is always available.
     note(&failure.render());
     note(&format!("serving volume {DEMO} on a socket instead"));
     cluster.client().detach(DEMO, CLIENT, false).await?;
-    detached(&cluster.context(CREATE), DEMO, CLIENT).await?;
+    wait_until_detached(&cluster.context(OPERATION_TIMEOUT), DEMO, CLIENT).await?;
     attach(cluster, Some("socket")).await
 }
 
 async fn attach(cluster: &Cluster, transport: Option<&str>) -> Result<(), Failure> {
-    let wish = AttachmentSpec {
+    let attachment_spec = AttachmentSpec {
         node: CLIENT.to_owned(),
         transport: transport.map(str::to_owned),
         ..AttachmentSpec::default()
     };
-    cluster.client().attach(DEMO, &wish).await?;
-    attached(&cluster.context(DEVICE), DEMO, CLIENT).await.map(drop)
+    cluster.client().attach(DEMO, &attachment_spec).await?;
+    wait_until_attached(&cluster.context(DEVICE_TIMEOUT), DEMO, CLIENT)
+        .await
+        .map(drop)
 }
 
-/// All volumes, once those that are attached are served again, or after a while as they are then. None, which is told,
-/// when nobody answers.
-pub(crate) async fn served(cluster: &Cluster) -> Vec<Volume> {
-    let deadline = Instant::now() + BACK;
+/// Returns all volumes once every attachment is served again, or in their current state after a timeout. If
+/// the request fails, prints the error and returns an empty list.
+pub(crate) async fn wait_until_served(cluster: &Cluster) -> Vec<Volume> {
+    let deadline = Instant::now() + REATTACH_TIMEOUT;
     loop {
         let mut volumes = match cluster.client().volumes(&Filter::default()).await {
             Ok(volumes) => volumes,
             Err(error) => {
-                note(&Failure::from(error).during("volumes can't be listed").render());
+                note(&Failure::from(error).with_context("cannot list volumes").render());
                 return Vec::new();
             }
         };
@@ -97,7 +102,7 @@ pub(crate) async fn served(cluster: &Cluster) -> Vec<Volume> {
         if all.all(is_settled) || Instant::now() >= deadline {
             return volumes;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -109,7 +114,7 @@ fn is_settled(attachment: &Attachment) -> bool {
     }
 }
 
-/// The device, or where NBD clients reach it.
+/// Returns the attachment's device path, or else its NBD URI.
 pub(crate) fn path(attachment: &Attachment) -> Option<&str> {
     [&attachment.device, &attachment.nbd_uri]
         .into_iter()

@@ -1,4 +1,4 @@
-//! What a quickstart says when its cluster is up: what there is, where it is, and three things to try.
+//! The welcome screen of a running quickstart: its components, their locations and three commands to try.
 
 use serde::Serialize;
 use stor_api::objects::{AttachmentState, Volume};
@@ -9,12 +9,12 @@ use super::topology::{CLIENT, POOL};
 use super::volumes;
 use crate::output::table::Tone;
 
-/// Volumes that are shown; of more it is said how many there are.
-const SHOWN: usize = 10;
+/// Maximum number of volumes listed. Further volumes are only counted.
+const MAX_LISTED_VOLUMES: usize = 10;
 
-/// What was made, for people and programs.
+/// Summary of the running cluster, for both text and JSON or YAML output.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Made {
+pub(crate) struct Summary {
     dir: String,
     env: String,
     urls: Vec<String>,
@@ -23,20 +23,20 @@ pub(crate) struct Made {
     diskless_nodes: Vec<String>,
     pool: String,
     volumes: Vec<Volume>,
-    /// The cluster was made just now: nothing is on its volumes.
+    /// Whether the cluster was just created, so its volumes hold no data.
     new: bool,
-    /// How to call this storctl.
+    /// The command that invokes this `storctl` binary.
     #[serde(skip)]
     storctl: String,
 }
 
-impl Made {
+impl Summary {
     pub(crate) fn of(cluster: &Cluster, volumes: Vec<Volume>, new: bool) -> Self {
         let names = cluster.satellites().iter().map(|s| s.name.clone());
         let (diskless_nodes, storage_nodes) = names.partition(|name| name == CLIENT);
         Self {
-            dir: cluster.place().dir().display().to_string(),
-            env: cluster.place().env().display().to_string(),
+            dir: cluster.layout().dir().display().to_string(),
+            env: cluster.layout().env().display().to_string(),
             urls: cluster.urls().to_vec(),
             controllers: cluster.controllers().iter().map(|c| c.name.clone()).collect(),
             storage_nodes,
@@ -49,119 +49,136 @@ impl Made {
     }
 }
 
-/// `storctl` when a shell finds this very program under that name, its path otherwise.
+/// Returns `storctl` if `PATH` resolves that name to this binary, otherwise the binary's full path.
 fn own_name() -> String {
-    let Ok(me) = std::env::current_exe() else {
+    let Ok(exe) = std::env::current_exe() else {
         return "storctl".to_owned();
     };
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path)
         .map(|dir| dir.join("storctl"))
         .find(|p| p.is_file());
-    let is_me = found.and_then(|p| p.canonicalize().ok()).is_some_and(|p| p == me);
-    if is_me {
+    let is_same_binary = found
+        .and_then(|p| p.canonicalize().ok())
+        .is_some_and(|p| p == exe);
+    if is_same_binary {
         "storctl".to_owned()
     } else {
-        me.display().to_string()
+        exe.display().to_string()
     }
 }
 
-/// The screen.
-pub(crate) fn text(made: &Made) -> String {
-    let Made {
+/// Renders the welcome screen.
+pub(crate) fn text(cluster_summary: &Summary) -> String {
+    let Summary {
         dir, env, storctl, ..
-    } = made;
+    } = cluster_summary;
     let title = Tone::Good.paint("Stor is up.");
-    let mut text = format!("{title} Everything is on loopback and in {dir}\n\n");
+    let mut text = format!("{title} It listens on loopback only and stores its data in {dir}\n\n");
     text.push_str(&row(
         "controllers",
-        &format!("{}   {}", made.controllers.join(" "), made.urls.join(" ")),
+        &format!(
+            "{}   {}",
+            cluster_summary.controllers.join(" "),
+            cluster_summary.urls.join(" ")
+        ),
     ));
     text.push_str(&row(
         "storage nodes",
-        &format!("{}   pool {} on each", made.storage_nodes.join(" "), made.pool),
+        &format!(
+            "{}   pool {} on each",
+            cluster_summary.storage_nodes.join(" "),
+            cluster_summary.pool
+        ),
     ));
     text.push_str(&row(
         "client node",
         &format!(
-            "{}   attaches volumes, stores nothing",
-            made.diskless_nodes.join(" ")
+            "{}   attaches volumes, stores no data",
+            cluster_summary.diskless_nodes.join(" ")
         ),
     ));
     text.push_str(&row("environment", env));
     text.push_str(&row("logs", &format!("{dir}/log/NAME.log")));
     text.push('\n');
-    for volume in made.volumes.iter().take(SHOWN) {
-        text.push_str(&listed(volume));
+    for volume in cluster_summary.volumes.iter().take(MAX_LISTED_VOLUMES) {
+        text.push_str(&volume_rows(volume));
     }
-    if let Some(more) = made.volumes.len().checked_sub(SHOWN).filter(|more| *more > 0) {
+    if let Some(more) = cluster_summary
+        .volumes
+        .len()
+        .checked_sub(MAX_LISTED_VOLUMES)
+        .filter(|more| *more > 0)
+    {
         text.extend([format!("  and {more} more volumes: {storctl} volume list\n")]);
     }
-    let name = made.volumes.first().map_or("db1", |volume| &volume.name);
+    let name = cluster_summary
+        .volumes
+        .first()
+        .map_or("db1", |volume| &volume.name);
     text.extend([format!(
-        "\nTry, in another shell:\n\n\
-         \x20 . {env}\n\n\
-         {first}\n\
-         \x20 # kill a storage node; I/O goes on; start it again and see what is copied\n\
-         \x20 kill -9 $(cat {dir}/run/s1.pid); {storctl} status; {dir}/run/s1.start\n\n\
-         \x20 # where everything is, and what happened\n\
-         \x20 {storctl} volume describe {name}; {storctl} event list\n\n\
-         Ctrl-C stops the cluster; the next `quickstart` in this directory goes on with it.\n",
-        first = first_try(made),
+        "\nTry this in another shell:\n\n  . {env}\n\n{first}\n  # kill a storage node (I/O continues), \
+         then restart it to trigger a resync\n  kill -9 $(cat {dir}/run/s1.pid); {storctl} status; \
+         {dir}/run/s1.start\n\n  # show the volume's replicas and the event log\n  {storctl} volume \
+         describe {name}; {storctl} event list\n\nPress Ctrl-C to stop the cluster. Run `quickstart` with \
+         the same directory to restart it.\n",
+        first = first_suggestion(cluster_summary),
     )]);
     text
 }
 
-/// A line of the list; the values are aligned.
+/// Formats one line of the list, with aligned values.
 fn row(label: &str, value: &str) -> String {
     format!("  {label:<14} {value}\n")
 }
 
-/// A volume, and where its devices and sockets are.
-fn listed(volume: &Volume) -> String {
-    let copies: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
-    let value = format!("{} on {}", size::format(volume.size_bytes), copies.join(" "));
+/// Formats a volume with its devices and sockets.
+fn volume_rows(volume: &Volume) -> String {
+    let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
+    let value = format!("{} on {}", size::format(volume.size_bytes), nodes.join(" "));
     let mut text = row(&format!("volume {}", volume.name), &value);
     for attachment in &volume.attachments {
         let (node, reason) = (&attachment.node, &attachment.reason);
         let value = match (volumes::path(attachment), attachment.state) {
             (Some(path), AttachmentState::Attached) => format!("on {node}: {path}"),
-            (Some(path), _) => format!("on {node}: {path}, I/O waits ({reason})"),
+            (Some(path), _) => format!("on {node}: {path}, I/O suspended ({reason})"),
             (None, _) if reason.is_empty() => format!("on {node}: not served yet"),
             (None, _) => format!("on {node}: not served ({reason})"),
         };
         text.push_str(&row("", &value));
     }
     if volume.attachments.is_empty() {
-        text.push_str(&row("", "attached nowhere"));
+        text.push_str(&row("", "not attached"));
     }
     text
 }
 
-/// What to do with a volume: use the new one, else make one. What has been there may hold something.
-fn first_try(made: &Made) -> String {
-    let storctl = &made.storctl;
-    let attached = made.volumes.iter().flat_map(|volume| &volume.attachments).next();
-    match attached.filter(|_| made.new) {
+/// Returns the first suggested command: use the demo volume of a new cluster, or else create a volume.
+/// Existing volumes may hold data, so formatting them is never suggested.
+fn first_suggestion(cluster_summary: &Summary) -> String {
+    let storctl = &cluster_summary.storctl;
+    let attached = cluster_summary
+        .volumes
+        .iter()
+        .flat_map(|volume| &volume.attachments)
+        .next();
+    match attached.filter(|_| cluster_summary.new) {
         Some(attachment) if !attachment.device.is_empty() => {
             let device = &attachment.device;
-            format!(
-                "\x20 # a file system on the volume\n\
-                 \x20 mkfs.ext4 {device} && mount {device} /mnt\n"
-            )
+            format!("  # create a file system on the volume\n  mkfs.ext4 {device} && mount {device} /mnt\n")
         }
         Some(attachment) if !attachment.nbd_uri.is_empty() => format!(
-            "\x20 # the volume for an NBD client; qemu-img and fio take the same address\n\
-             \x20 nbdinfo '{}'\n",
+            "  # access the volume with an NBD client; qemu-img and fio accept the same URI\n  nbdinfo \
+             '{}'\n",
             attachment.nbd_uri
         ),
         _ => {
-            let taken = |name: &String| made.volumes.iter().any(|volume| volume.name == *name);
+            let taken = |name: &String| cluster_summary.volumes.iter().any(|volume| volume.name == *name);
             let mut names = (1..).map(|number| format!("db{number}"));
             let name = names.find(|name| !taken(name)).unwrap_or_default();
             format!(
-                "\x20 # a volume with two copies, as a device on this machine\n\
-                 \x20 {storctl} volume create {name} 1Gi && {storctl} volume attach {name} --node {CLIENT}\n"
+                "  # create a volume with two replicas and attach it on this machine\n  {storctl} volume \
+                 create {name} 1Gi && {storctl} volume attach {name} --node {CLIENT}\n"
             )
         }
     }
@@ -174,7 +191,7 @@ mod tests {
 
     use super::*;
 
-    /// As the API gives it.
+    /// Builds a volume in the form that the API returns.
     fn volume(name: &str, device: &str, nbd_uri: &str) -> Volume {
         let replica = |id: u32, node: &str| {
             json!({
@@ -199,9 +216,9 @@ mod tests {
         .unwrap()
     }
 
-    fn made(volumes: Vec<Volume>, new: bool) -> Made {
+    fn summary(volumes: Vec<Volume>, new: bool) -> Summary {
         let names = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect();
-        Made {
+        Summary {
             dir: "/srv/stor-data".into(),
             env: "/srv/stor-data/env".into(),
             urls: names(&[
@@ -219,35 +236,37 @@ mod tests {
         }
     }
 
-    fn screen(made: &Made) -> String {
-        anstream::adapter::strip_str(&text(made)).to_string()
+    fn screen(cluster_summary: &Summary) -> String {
+        anstream::adapter::strip_str(&text(cluster_summary)).to_string()
     }
 
     #[test]
-    fn the_screen() {
+    fn welcome_screen_for_new_cluster() {
         let demo = volume("demo", "/dev/stor/demo", "");
-        insta::assert_snapshot!(screen(&made(vec![demo], true)));
+        insta::assert_snapshot!(screen(&summary(vec![demo], true)));
     }
 
     #[test]
-    fn the_screen_of_a_cluster_that_was_there() {
+    fn welcome_screen_for_existing_cluster() {
         let uri = "nbd+unix:///demo?socket=/srv/stor-data/k1/nbd/demo.sock";
-        let mut waits = volume("web", "/dev/stor/web", "");
-        for attachment in &mut waits.attachments {
+        let mut suspended = volume("web", "/dev/stor/web", "");
+        for attachment in &mut suspended.attachments {
             attachment.state = AttachmentState::Suspended;
             attachment.reason = "waits for node s1".into();
         }
-        let all = vec![volume("db1", "", ""), volume("demo", "", uri), waits];
-        insta::assert_snapshot!(screen(&made(all, false)));
+        let all = vec![volume("db1", "", ""), volume("demo", "", uri), suspended];
+        insta::assert_snapshot!(screen(&summary(all, false)));
     }
 
     #[test]
-    fn what_to_try_first() {
+    fn first_suggestion_never_formats_an_existing_volume() {
         let socket = volume("demo", "", "nbd+unix:///demo?socket=/s");
-        assert!(first_try(&made(vec![socket], true)).contains("nbdinfo 'nbd+unix:///demo?socket=/s'"));
+        assert!(
+            first_suggestion(&summary(vec![socket], true)).contains("nbdinfo 'nbd+unix:///demo?socket=/s'")
+        );
         let old = volume("db1", "/dev/stor/db1", "");
-        let first = first_try(&made(vec![old], false));
+        let first = first_suggestion(&summary(vec![old], false));
         assert!(first.contains("create db2") && !first.contains("mkfs"), "{first}");
-        assert!(first_try(&made(Vec::new(), true)).contains("create db1"));
+        assert!(first_suggestion(&summary(Vec::new(), true)).contains("create db1"));
     }
 }

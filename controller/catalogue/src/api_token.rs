@@ -6,80 +6,82 @@ use sqlx::SqliteConnection;
 use super::sql;
 use crate::query::{Loading, from_columns, integer};
 
-/// What somebody with a token may do; from the second on, each may what those before it may.
+/// The permissions of an API token. From `Viewer` on, each role includes the permissions of the roles before
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// What concerns the volumes, snapshots and nodes of one tenant.
+    /// Access to the volumes, snapshots and nodes of one tenant.
     Tenant,
-    /// Look.
+    /// Read-only access.
     Viewer,
-    /// Everything with volumes and snapshots, and emptying nodes.
+    /// All operations on volumes and snapshots, and node evacuation.
     Operator,
-    /// Everything: who belongs to the cluster, disks, tokens, backups.
+    /// Full access, including cluster membership, disks, tokens and backups.
     Admin,
 }
 
 impl Role {
-    const WORDS: [(Self, &'static str); 4] = [
+    const NAMES: [(Self, &'static str); 4] = [
         (Self::Tenant, "tenant"),
         (Self::Viewer, "viewer"),
         (Self::Operator, "operator"),
         (Self::Admin, "admin"),
     ];
 
-    /// As it is stored and shown.
+    /// The name of the role, as stored and displayed.
     pub fn word(self) -> &'static str {
-        let found = Self::WORDS.iter().find(|(role, _)| *role == self);
+        let found = Self::NAMES.iter().find(|(role, _)| *role == self);
         found.map_or("", |(_, word)| word)
     }
 
-    /// From [`Role::word`].
+    /// Parses the result of [`Role::word`].
     pub fn from_word(word: &str) -> Option<Self> {
-        let found = Self::WORDS.iter().find(|(_, known)| *known == word);
+        let found = Self::NAMES.iter().find(|(_, known)| *known == word);
         found.map(|(role, _)| *role)
     }
 }
 
-/// A token for the API, as it is made.
+/// An API token to be created.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NewApiToken {
-    /// Its name.
+    /// Token name.
     pub name: String,
-    /// Its public part.
+    /// Public ID of the token.
     pub id: String,
-    /// Hash of its secret.
+    /// Hash of the token's secret.
     pub secret: String,
-    /// What it is good for.
+    /// The role that the token grants.
     pub role: Role,
-    /// Until when, RFC 3339; `None`: for ever.
+    /// Expiry time, RFC 3339. `None` if the token never expires.
     pub expires: Option<String>,
-    /// Fingerprint of the authority that it names.
+    /// Fingerprint of the CA that the token pins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub authority: Option<String>,
-    /// For [`Role::Tenant`]: whose.
+    #[serde(rename = "authority")]
+    pub ca_fingerprint: Option<String>,
+    /// The tenant that owns the token, for [`Role::Tenant`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
-/// The same as it is kept.
+/// A stored API token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ApiToken {
-    /// Its name.
+    /// Token name.
     pub name: String,
-    /// Its public part.
+    /// Public ID of the token.
     pub id: String,
-    /// Hash of its secret.
+    /// Hash of the token's secret.
     pub secret: String,
-    /// See [`Role::word`].
+    /// Name of the role; see [`Role::word`].
     pub role: String,
-    /// When it was made.
+    /// Creation time.
     pub created: String,
-    /// Until when it is good.
+    /// Expiry time, if any.
     pub expires: Option<String>,
-    /// Whose, if it is a tenant's.
+    /// The tenant that owns the token, if any.
     pub tenant: Option<String>,
-    /// Entry that made it.
+    /// Index of the log entry that created the token.
     pub revision: u64,
 }
 
@@ -95,13 +97,13 @@ from_columns!(ApiToken {
 });
 
 impl ApiToken {
-    /// Whether it is over at a time (RFC 3339 in UTC, as commands have it).
-    pub fn is_over(&self, at: &str) -> bool {
+    /// Whether the token has expired at time `at` (RFC 3339 in UTC, as in commands).
+    pub fn is_expired(&self, at: &str) -> bool {
         self.expires.as_deref().is_some_and(|expires| expires <= at)
     }
 }
 
-/// A token by its public part.
+/// Loads a token by its public ID.
 pub fn token_by_id<'a>(conn: &'a mut SqliteConnection, id: &'a str) -> Loading<'a, Option<ApiToken>> {
     Box::pin(async move {
         sqlx::query_as(sql::API_TOKEN_BY_ID)
@@ -111,7 +113,7 @@ pub fn token_by_id<'a>(conn: &'a mut SqliteConnection, id: &'a str) -> Loading<'
     })
 }
 
-/// A token by its name.
+/// Loads a token by its name.
 pub fn token<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<ApiToken>> {
     Box::pin(async move {
         sqlx::query_as(sql::API_TOKEN)
@@ -121,7 +123,7 @@ pub fn token<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, O
     })
 }
 
-/// Tokens after `after`, by name.
+/// Loads up to `limit` tokens whose names sort after `after`, ordered by name.
 pub fn tokens<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) -> Loading<'a, Vec<ApiToken>> {
     Box::pin(async move {
         sqlx::query_as(sql::API_TOKENS)

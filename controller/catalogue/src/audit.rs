@@ -8,32 +8,33 @@ use crate::outcome::{Outcome, Reply};
 use crate::query::{Loading, from_columns, integer};
 use crate::sql;
 
-/// Entries of the audit log that are kept; the controllers' own logs have all of them.
-pub(super) const AUDIT_KEPT: u64 = 20_000;
+/// Maximum number of audit log entries that are kept. The controllers' own logs contain all of them.
+pub(super) const MAX_AUDIT_ENTRIES: u64 = 20_000;
 
-/// Longest text that is kept of a change, and of what became of it, characters.
-const TEXT: usize = 300;
+/// Maximum stored length of a change and of its outcome, in characters.
+const MAX_TEXT_CHARS: usize = 300;
 
-/// A line of the audit log.
+/// An entry of the audit log.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Audited {
-    /// Rises by one.
+pub struct AuditEntry {
+    /// Sequence number, which increases by one with each entry.
     pub seq: u64,
-    /// When.
+    /// Time of the change.
     pub time: String,
-    /// Who.
+    /// The principal that requested the change.
     pub who: String,
-    /// From where.
+    /// The origin of the request.
     pub origin: String,
     /// See [`crate::command::By::request`].
     pub request: String,
-    /// Action, and the name of its object.
+    /// The action and the name of its object.
     pub change: String,
-    /// `done`, or why it was refused. What is no change of the catalogue is `begun`; if it fails, another line says so.
+    /// `done`, or the reason for the rejection. An operation outside the catalogue is recorded as `begun`,
+    /// and gets a second entry if it fails.
     pub outcome: String,
 }
 
-from_columns!(Audited {
+from_columns!(AuditEntry {
     seq,
     time,
     who,
@@ -43,41 +44,41 @@ from_columns!(Audited {
     outcome
 });
 
-/// An action, for people.
+/// A human-readable summary of an action.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Summary {
-    word: String,
-    about: About,
-    /// Of what is no change of the catalogue.
-    noted: Option<String>,
+    operation: String,
+    subject: Subject,
+    /// The outcome given in an [`Action::Note`], for operations outside the catalogue.
+    note_outcome: Option<String>,
 }
 
-/// What an action is about.
+/// The object that an action applies to.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum About {
-    /// The name it has itself, or none.
+enum Subject {
+    /// The name contained in the action, or an empty string.
     Name(String),
-    /// A volume, and what follows its name.
+    /// A volume, and the text to append to its name.
     Volume(VolumeId, String),
-    /// A snapshot, and what follows its name.
+    /// A snapshot, and the text to append to its name.
     Snapshot(SnapshotId, String),
 }
 
-impl About {
+impl Subject {
     fn of(action: &Action) -> Option<Self> {
-        let named = |name: &str, rest: String| Some(Self::Name(format!("{name}{rest}")));
-        let volume = |id: &VolumeId, rest: String| Some(Self::Volume(*id, rest));
-        let snapshot = |id: &SnapshotId, rest: String| Some(Self::Snapshot(*id, rest));
+        let named = |name: &str, suffix: String| Some(Self::Name(format!("{name}{suffix}")));
+        let volume = |id: &VolumeId, suffix: String| Some(Self::Volume(*id, suffix));
+        let snapshot = |id: &SnapshotId, suffix: String| Some(Self::Snapshot(*id, suffix));
         let on = |node: &str| format!(" on {node}");
         match action {
-            Action::CreatePool(wish) | Action::ReplacePool { wish, .. } => named(&wish.name, on(&wish.node)),
+            Action::CreatePool(spec) | Action::ReplacePool { spec, .. } => named(&spec.name, on(&spec.node)),
             Action::ChangePool { name, node, .. } | Action::DeletePool { name, node, .. } => {
                 named(name, on(node))
             }
             Action::CreateSnapshots { snapshots, .. } => {
                 let labels: Vec<_> = snapshots
                     .iter()
-                    .map(|one| format!("{}@{}", one.volume, one.name))
+                    .map(|new| format!("{}@{}", new.volume, new.name))
                     .collect();
                 Some(Self::Name(labels.join(" ")))
             }
@@ -88,18 +89,18 @@ impl About {
             Action::RestoreSnapshot(restore) => {
                 snapshot(&restore.snapshot, format!(" as {}", restore.new.name))
             }
-            Action::RollBack(back) => snapshot(&back.snapshot, String::new()),
+            Action::RollBack(rollback) => snapshot(&rollback.snapshot, String::new()),
             Action::UndoRollBack { volume: id, .. } | Action::Detach { volume: id, .. } => {
                 volume(id, String::new())
             }
             Action::Attach(attach) => volume(&attach.volume, on(&attach.node)),
-            Action::ChangeGuest { volume: id, node, .. } => volume(id, on(node)),
+            Action::ChangeSecondary { volume: id, node, .. } => volume(id, on(node)),
             Action::PlaceReplica {
                 volume: id,
                 placement,
                 ..
             } => volume(id, on(&placement.node)),
-            Action::LeaveReplica { volume: id, replica }
+            Action::RemoveReplica { volume: id, replica }
             | Action::AcceptRollback {
                 volume: id, replica, ..
             } => volume(id, format!(" replica {replica}")),
@@ -116,9 +117,9 @@ impl Summary {
     pub fn of(action: &Action) -> Self {
         if let Action::Note { name, outcome } = action {
             return Self {
-                word: name.clone(),
-                about: About::Name(String::new()),
-                noted: outcome.clone(),
+                operation: name.clone(),
+                subject: Subject::Name(String::new()),
+                note_outcome: outcome.clone(),
             };
         }
         let value = serde_json::to_value(action).unwrap_or_default();
@@ -126,43 +127,45 @@ impl Summary {
         let names = ["/name", "/wish/name", "/tenant"];
         let name = || names.into_iter().filter_map(text).find(|name| !name.is_empty());
         Self {
-            word: text("/action").unwrap_or("unknown").to_owned(),
-            about: About::of(action).unwrap_or_else(|| About::Name(name().unwrap_or_default().to_owned())),
-            noted: None,
+            operation: text("/action").unwrap_or("unknown").to_owned(),
+            subject: Subject::of(action)
+                .unwrap_or_else(|| Subject::Name(name().unwrap_or_default().to_owned())),
+            note_outcome: None,
         }
     }
 
-    /// Its word, and what it is about, by name. A volume or snapshot that is not there has none but its id.
+    /// The name of the action, followed by the name of its object. A volume or snapshot that does not exist
+    /// is identified by its ID.
     pub fn change<'a>(&'a self, conn: &'a mut SqliteConnection) -> Loading<'a, String> {
         Box::pin(async move {
-            let (query, id, rest) = match &self.about {
-                About::Name(name) => return Ok(self.with(name)),
-                About::Volume(id, rest) => (sql::VOLUME_NAME, id.to_string(), rest),
-                About::Snapshot(id, rest) => (sql::SNAPSHOT_LABEL, id.to_string(), rest),
+            let (query, id, suffix) = match &self.subject {
+                Subject::Name(name) => return Ok(self.with(name)),
+                Subject::Volume(id, suffix) => (sql::VOLUME_NAME, id.to_string(), suffix),
+                Subject::Snapshot(id, suffix) => (sql::SNAPSHOT_LABEL, id.to_string(), suffix),
             };
             let name: Option<String> = sqlx::query_scalar(query).bind(&id).fetch_optional(conn).await?;
-            Ok(self.with(&format!("{}{rest}", name.unwrap_or(id))))
+            Ok(self.with(&format!("{}{suffix}", name.unwrap_or(id))))
         })
     }
 
-    fn with(&self, about: &str) -> String {
-        let text = format!("{} {about}", self.word);
-        text.trim_end().chars().take(TEXT).collect()
+    fn with(&self, subject: &str) -> String {
+        let text = format!("{} {subject}", self.operation);
+        text.trim_end().chars().take(MAX_TEXT_CHARS).collect()
     }
 
-    /// What became of it.
+    /// The outcome of the action, as stored in the audit log.
     pub fn outcome(&self, reply: &Reply) -> String {
         let text = match reply {
             Ok(Outcome::Unchanged) => "unchanged".to_owned(),
-            Ok(_) => self.noted.clone().unwrap_or_else(|| "done".to_owned()),
-            Err(refused) => format!("refused: {refused}"),
+            Ok(_) => self.note_outcome.clone().unwrap_or_else(|| "done".to_owned()),
+            Err(rejected) => format!("refused: {rejected}"),
         };
-        text.chars().take(TEXT).collect()
+        text.chars().take(MAX_TEXT_CHARS).collect()
     }
 }
 
 /// Changes after `after`, oldest first.
-pub fn audit(conn: &mut SqliteConnection, after: u64, limit: u64) -> Loading<'_, Vec<Audited>> {
+pub fn audit(conn: &mut SqliteConnection, after: u64, limit: u64) -> Loading<'_, Vec<AuditEntry>> {
     Box::pin(async move {
         sqlx::query_as(sql::AUDIT_AFTER)
             .bind(integer(after))
@@ -177,21 +180,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_told_as_done_that_only_began_or_failed() {
-        let told = |action: &str| {
+    fn note_keeps_its_begun_or_failed_outcome() {
+        let summarize = |action: &str| {
             let action = serde_json::from_str(action).unwrap();
             let summary = Summary::of(&action);
             (summary.with(""), summary.outcome(&Ok(Outcome::Changed)))
         };
         let change = "make controller c2 the leader".to_owned();
         for (outcome, expected) in [
-            // As older logs have it.
+            // Older logs have no outcome field.
             ("", "done"),
             (r#", "outcome": "begun""#, "begun"),
             (r#", "outcome": "failed: it is away""#, "failed: it is away"),
         ] {
             let action = format!(r#"{{"action": "note", "name": "{change}"{outcome}}}"#);
-            assert_eq!(told(&action), (change.clone(), expected.to_owned()));
+            assert_eq!(summarize(&action), (change.clone(), expected.to_owned()));
         }
     }
 }

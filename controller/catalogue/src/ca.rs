@@ -1,99 +1,104 @@
-//! Whose certificates are believed, and which keys are not.
+//! The trusted certificate authorities (CAs) and the revoked keys.
 //!
 //! ```text
-//! no row, or [old] --PrepareAuthority--> [old], next: new --SucceedAuthority--> [new, old] --DropAuthority--> [new]
+//! no row, or [old] --PrepareCa--> [old], next: new --RotateCa--> [new, old] --DropPreviousCa--> [new]
 //! ```
 //!
-//! Whoever prepares another one takes the place of the next; only the next can succeed. So of several that are begun at once
-//! one comes through, and that one's key is what every controller has. The keys are in files of the controllers, and never here.
+//! Preparing a CA replaces any CA that was prepared earlier, and only the prepared CA can become the issuer.
+//! Of several concurrent rotations, exactly one therefore succeeds, and every controller has its key. Private
+//! keys are stored in the controllers' files, never in the catalogue.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use sqlx::SqliteConnection;
-use stor_pki::{Believed, KeyId, Revoked};
+use stor_pki::{KeyId, RevokedKeys, TrustBundle};
 
 use super::sql;
 use crate::query::{Loading, from_columns};
 
-/// Keys of one tenant's nodes, and of the cluster's own: those that are remembered as worth nothing, and those in use, so that
-/// there is room for each on the day it is worth nothing. Every node is told the former: 32 bytes for each.
-pub const MOST_KEYS: u64 = 8192;
+/// Maximum number of node keys per tenant, and for the nodes without a tenant. Both revoked and active keys
+/// count, so that every active key can be revoked later. Each revoked key adds 32 bytes to the list that is
+/// sent to every node.
+pub const MAX_NODE_KEYS: u64 = 8192;
 
-/// One authority takes the place of another. Certificates, PEM.
+/// The certificates involved in a CA rotation, in PEM format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Succession {
-    /// Issues from now on.
+pub struct CaRotation {
+    /// The CA that issues certificates after the rotation.
     pub new: String,
-    /// Did so before.
+    /// The CA that issued certificates before the rotation.
     pub old: String,
-    /// The new one's key, vouched for by the old one.
-    pub bridge: String,
+    /// The cross-signed certificate: the new CA's key, signed by the old CA.
+    #[serde(rename = "bridge")]
+    pub cross_signed: String,
 }
 
-/// An authority as it is kept.
+/// A stored CA.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Authority {
-    /// Its certificate, PEM.
+pub struct StoredCa {
+    /// The CA certificate, in PEM format.
     pub certificate: String,
-    /// Its key, vouched for by the one before, as long as there is one.
+    /// The CA's key, cross-signed by the previous CA. Present until the previous CA is dropped.
     pub bridge: Option<String>,
-    /// Entry that brought it.
+    /// Index of the log entry that added the CA.
     pub since: u64,
 }
 
-from_columns!(Authority {
+from_columns!(StoredCa {
     certificate,
     bridge,
     since
 });
 
-/// The authorities that are believed, the one that issues first. None: the one that the controllers have in their files.
-pub fn authorities(conn: &mut SqliteConnection) -> Loading<'_, Vec<Authority>> {
-    Box::pin(async move { sqlx::query_as(sql::AUTHORITIES).fetch_all(conn).await })
+/// Loads the trusted CAs, the issuing CA first. If the list is empty, the CA in the controllers' files
+/// applies.
+pub fn trusted_cas(conn: &mut SqliteConnection) -> Loading<'_, Vec<StoredCa>> {
+    Box::pin(async move { sqlx::query_as(sql::TRUSTED_CAS).fetch_all(conn).await })
 }
 
-/// Certificate of the authority that is to issue next, PEM: every controller keeps its key.
+/// Loads the certificate (PEM) of the prepared CA. Every controller keeps its key.
 pub fn next(conn: &mut SqliteConnection) -> Loading<'_, Option<String>> {
-    Box::pin(async move { sqlx::query_scalar(sql::NEXT_AUTHORITY).fetch_optional(conn).await })
+    Box::pin(async move { sqlx::query_scalar(sql::NEXT_CA).fetch_optional(conn).await })
 }
 
-/// Whether another authority has taken the place of this one (PEM).
-pub fn is_former<'a>(conn: &'a mut SqliteConnection, certificate: &'a str) -> Loading<'a, bool> {
+/// Whether the CA with this certificate (PEM) has been replaced by a rotation.
+pub fn is_previous<'a>(conn: &'a mut SqliteConnection, certificate: &'a str) -> Loading<'a, bool> {
     Box::pin(async move {
-        sqlx::query_scalar(sql::IS_FORMER_AUTHORITY)
+        sqlx::query_scalar(sql::IS_PREVIOUS_CA)
             .bind(certificate)
             .fetch_one(conn)
             .await
     })
 }
 
-/// Keys that are worth nothing any more.
-pub fn revoked(conn: &mut SqliteConnection) -> Loading<'_, Revoked> {
+/// Loads the revoked keys.
+pub fn revoked(conn: &mut SqliteConnection) -> Loading<'_, RevokedKeys> {
     Box::pin(async move {
         let keys: Vec<String> = sqlx::query_scalar(sql::REVOKED).fetch_all(conn).await?;
         Ok(keys.into_iter().map(KeyId).collect())
     })
 }
 
-/// Whom everybody is to believe; `issuing`: the authority of this controller's file, which counts where the catalogue names none.
-pub fn believed<'a>(conn: &'a mut SqliteConnection, issuing: &'a str) -> Loading<'a, Believed> {
+/// Loads the trust bundle for all controllers and nodes. `issuing` is the CA in this controller's file, which
+/// is used if the catalogue lists none.
+pub fn trust_bundle<'a>(conn: &'a mut SqliteConnection, issuing: &'a str) -> Loading<'a, TrustBundle> {
     Box::pin(async move {
-        let known = authorities(conn).await?;
+        let cas = trusted_cas(conn).await?;
         let read = |text: &str| stor_pki::certificate_from_pem(text);
-        let mut certificates: Vec<_> = known.iter().filter_map(|one| read(&one.certificate)).collect();
+        let mut certificates: Vec<_> = cas.iter().filter_map(|ca| read(&ca.certificate)).collect();
         if certificates.is_empty() {
             certificates.extend(read(issuing));
         }
-        Ok(Believed {
-            authorities: certificates,
-            bridge: known.first().and_then(|one| read(one.bridge.as_deref()?)),
+        Ok(TrustBundle {
+            ca_certificates: certificates,
+            cross_signed: cas.first().and_then(|ca| read(ca.bridge.as_deref()?)),
             revoked: revoked(conn).await?,
         })
     })
 }
 
-/// Nodes that have a certificate, though they may not have been heard yet.
+/// Loads the names of the nodes that have a certificate, including those that have not connected yet.
 pub fn joined(conn: &mut SqliteConnection) -> Loading<'_, BTreeSet<String>> {
     Box::pin(async move {
         let names: Vec<String> = sqlx::query_scalar(sql::JOINED_NODES).fetch_all(conn).await?;
@@ -101,20 +106,20 @@ pub fn joined(conn: &mut SqliteConnection) -> Loading<'_, BTreeSet<String>> {
     })
 }
 
-/// Names of tokens that are good at `at` and know the controllers by another authority than `issuing` (its fingerprint):
-/// of the API, and of tenants whose nodes join.
-pub fn tokens_of_others<'a>(
+/// Loads the tokens that are valid at time `at` and pin a CA other than `issuing` (a fingerprint). Returns
+/// the names of the API tokens, and the names of the tenants with such a join token.
+pub fn tokens_pinning_other_ca<'a>(
     conn: &'a mut SqliteConnection,
     issuing: &'a str,
     at: &'a str,
 ) -> Loading<'a, (Vec<String>, Vec<String>)> {
     Box::pin(async move {
-        let api = sqlx::query_scalar(sql::API_TOKENS_OF_OTHERS)
+        let api = sqlx::query_scalar(sql::API_TOKENS_PINNING_OTHER_CA)
             .bind(issuing)
             .bind(at)
             .fetch_all(&mut *conn)
             .await?;
-        let tenants = sqlx::query_scalar(sql::TENANT_TOKENS_OF_OTHERS)
+        let tenants = sqlx::query_scalar(sql::TENANT_TOKENS_PINNING_OTHER_CA)
             .bind(issuing)
             .bind(at)
             .fetch_all(conn)

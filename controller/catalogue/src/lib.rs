@@ -1,9 +1,11 @@
-//! The catalogue: what users asked for and what the data path depends on, in SQLite, the same on every
-//! controller.
+//! The catalogue: the objects that users have requested and the state that the data path depends on. It is
+//! stored in SQLite and is identical on every controller.
 //!
-//! [`Command`] is the only way to change it. [`apply`] is deterministic: rows and command in, rows and
-//! [`Reply`] out, no clock and no random numbers, so that replaying a log gives the same database again.
-//! Reading is in [`load`]. What satellites observe (heartbeats, free space, progress) is not here.
+//! A [`Command`] is the only way to change it. [`apply`] is deterministic: it maps rows and a command to new
+//! rows and a [`Reply`], without a clock or random numbers, so replaying the log reproduces the database.
+//! Queries are in [`load`].
+//!
+//! State that satellites observe (heartbeats, free space, progress) is not stored here.
 
 pub mod api_token;
 mod apply;
@@ -33,19 +35,19 @@ use sqlx::SqliteConnection;
 use sqlx::migrate::Migrator;
 use stor_raft::Application;
 
-pub use apply::{apply, check, is_above};
+pub use apply::{apply, check, is_newer_view};
 pub use command::{Action, Command};
-pub use outcome::{Kind, Object, Outcome, Refused, Reply};
+pub use outcome::{Kind, Object, Outcome, Rejected, Reply};
 pub use query::Loading;
 
-/// The schema, as numbered steps.
+/// The schema migrations.
 pub static MIGRATOR: LazyLock<Migrator> =
     LazyLock::new(|| stor_raft::migrator(include!(concat!(env!("OUT_DIR"), "/migrations.rs"))));
 
-/// Events kept; older ones are dropped.
-pub const EVENTS_KEPT: u64 = 10_000;
+/// Maximum number of stored events. The oldest are deleted first.
+pub const MAX_EVENTS: u64 = 10_000;
 
-/// The catalogue as a state machine of Raft.
+/// The catalogue as a Raft state machine.
 #[derive(Debug)]
 pub struct Catalogue;
 

@@ -1,5 +1,6 @@
-//! Deliberate defects of the rules of replication that this crate keeps, to show that its tests would notice.
+//! Mutations: deliberate violations of the replication rules that this crate enforces. They show that the
+//! tests detect such bugs.
 
-stor_replication::own_defects! {
-    GuestsOvertaken "H4: while guests wait for a volume somebody else gets it";
+stor_replication::own_mutations! {
+    GuestsOvertaken "H4: another node gets the volume while secondaries are waiting for promotion";
 }

@@ -1,68 +1,68 @@
-//! What became of a command: done, or refused with the reason. A refusal is an answer, not a failure: it is
-//! decided the same on every controller and changes nothing.
+//! The result of a command: an outcome, or a rejection with its reason. A rejection is a regular response and
+//! not a failure: every controller reaches the same one, and it changes nothing.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use stor_replication::volume_row::{Refusal, VolumeRow};
+use stor_replication::volume_row::{Rejection, VolumeRow};
 use thiserror::Error;
 
-/// What applying a command answers.
-pub type Reply = Result<Outcome, Refused>;
+/// The result of applying a command.
+pub type Reply = Result<Outcome, Rejected>;
 
-/// A command that did what it was to do.
+/// The result of a successful command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
-    /// The object is new.
+    /// The object was created.
     Created,
-    /// It was already so.
+    /// The requested state already existed.
     Unchanged,
-    /// Changed, removed or recorded.
+    /// The object was changed or deleted, or a report was recorded.
     Changed,
-    /// A volume's view moved: the row now.
+    /// A volume's row was changed. Contains the new row.
     Row(Box<VolumeRow>),
 }
 
-/// Something in the catalogue, for messages.
+/// A reference to a catalogue object, used in messages.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Object {
-    /// `node`, `pool`, …
+    /// The kind of object, such as `node` or `pool`.
     pub kind: Kind,
-    /// Its name.
+    /// The object's name.
     pub name: String,
 }
 
-/// Kinds of objects.
+/// The kind of a catalogue object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
     /// A machine.
     Node,
-    /// Space on one node; named `POOL on NODE`.
+    /// Storage on one node; named `POOL on NODE`.
     Pool,
-    /// A template.
+    /// A template for volumes.
     Class,
     /// A block device.
     Volume,
-    /// A moment of a volume that was kept; named `VOLUME@NAME`.
+    /// A point-in-time image of a volume; named `VOLUME@NAME`.
     Snapshot,
-    /// The right to use a volume.
+    /// The use of a volume by a node.
     Attachment,
-    /// The whole.
+    /// The cluster itself.
     Cluster,
-    /// One of those who keep the catalogue.
+    /// A controller, which holds a replica of the catalogue.
     Controller,
-    /// What somebody joins with; named by its id.
+    /// A join token; named by its public ID.
     JoinToken,
-    /// What somebody shows to the API.
+    /// An API token.
     Token,
     /// A client cluster or team.
     Tenant,
 }
 
 impl Kind {
-    /// As it stands in event objects: `node/s1`.
+    /// The name of the kind, as used in event objects such as `node/s1`.
     pub fn word(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -81,7 +81,7 @@ impl Kind {
 }
 
 impl Object {
-    /// Names an object.
+    /// Creates a reference to an object.
     pub fn new(kind: Kind, name: impl Into<String>) -> Self {
         Self {
             kind,
@@ -96,76 +96,81 @@ impl fmt::Display for Object {
     }
 }
 
-/// Why a command changed nothing.
+/// The reason why a command was rejected. A rejected command changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Refused {
-    /// It does not exist.
-    #[error("there is no {object}")]
-    NoSuch {
-        /// What.
+pub enum Rejected {
+    /// The object does not exist.
+    #[error("{object} not found")]
+    #[serde(rename = "no-such")]
+    NotFound {
+        /// The missing object.
         object: Object,
     },
-    /// It exists and is not what was asked for.
-    #[error("{object} exists already and differs: {difference}")]
+    /// The object exists and differs from the request.
+    #[error("{object} already exists: {difference}")]
     Exists {
-        /// What.
+        /// The existing object.
         object: Object,
-        /// In what.
+        /// How it differs.
         difference: String,
     },
-    /// Something needs it.
+    /// Another object depends on the object.
     #[error("{object} is in use: {by}")]
     InUse {
-        /// What.
+        /// The object in use.
         object: Object,
-        /// By what.
+        /// A description of the dependency.
         by: String,
     },
-    /// It was changed since the caller looked.
-    #[error("{object} is at revision {current}, the request expected {expected}")]
+    /// The object was changed after the caller read it.
+    #[error("{object} is at revision {current}, but the request expected revision {expected}")]
     Revision {
-        /// What.
+        /// The changed object.
         object: Object,
-        /// What the caller saw.
+        /// The revision that the caller read.
         expected: u64,
-        /// What is.
+        /// The current revision.
         current: u64,
     },
-    /// It is in a state that does not allow this.
+    /// The object's state does not allow the command.
     #[error("{object} {state}")]
     State {
-        /// What.
+        /// The affected object.
         object: Object,
-        /// "is being deleted", …
+        /// A phrase that follows the object's name, such as "is being deleted".
         state: String,
     },
-    /// A tenant has as much as it may have.
-    #[error("{object} {why}")]
+    /// The command would exceed a tenant's quota or a node's volume limit.
+    #[error("{object} {reason}")]
     Quota {
-        /// Which.
+        /// The tenant or node.
         object: Object,
-        /// What it has, and what it may have.
-        why: String,
+        /// A phrase that follows the object's name and gives the usage and the limit.
+        #[serde(rename = "why")]
+        reason: String,
     },
-    /// The placement presumed what is no longer so. Plan again.
-    #[error("the placement is out of date: {why}")]
+    /// The placement is based on assumptions that no longer hold. The caller must compute it again.
+    #[error("the placement is out of date: {reason}")]
     PlacementStale {
-        /// What changed.
-        why: String,
+        /// The assumption that no longer holds.
+        #[serde(rename = "why")]
+        reason: String,
     },
-    /// Its row is older than its data, or may be.
+    /// The volume is unverified: its row may be older than its data.
     #[error("the catalogue may be older than the data of {object}")]
-    Behind {
-        /// What.
+    #[serde(rename = "behind")]
+    StaleCatalogue {
+        /// The unverified volume.
         object: Object,
     },
     /// The volume's view does not allow the change.
-    #[error("{refusal}")]
+    #[error("{rejection}")]
     View {
-        /// Why.
-        refusal: Refusal,
-        /// The row as it is.
+        /// The reason for the rejection.
+        #[serde(rename = "refusal")]
+        rejection: Rejection,
+        /// The volume's current row.
         row: Box<VolumeRow>,
     },
 }

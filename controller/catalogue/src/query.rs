@@ -1,4 +1,4 @@
-//! What all queries share: their result types, and conversions of columns.
+//! Result types and column conversions shared by all queries.
 
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
@@ -10,7 +10,7 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 /// A query in progress. It is boxed so that it is compiled here, and not again in each crate that awaits it.
 pub type Loading<'a, T> = BoxFuture<'a, Result<T>>;
 
-/// SQLite's integers are signed; nothing in the catalogue comes near the end of them.
+/// Converts a value to SQLite's signed integer type. No value in the catalogue approaches the limit.
 pub(crate) fn integer(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }

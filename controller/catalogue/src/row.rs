@@ -1,14 +1,15 @@
-//! The catalogue's objects as they are stored.
+//! The stored form of the catalogue's objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_attach_token::PublicKey;
 use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
-use stor_replication::volume_row::{MemberState, VolumeRow};
+use stor_replication::volume_row::{SyncState, VolumeRow};
 use uuid::Uuid;
 
 use super::command::{
-    Attach, ClassWish, Device, Leaving, Limits, NodeKind, PoolKind, PoolWish, Probe, Purpose, VolumeWish,
+    Attach, Device, EvacuationMode, NodeKind, PoolKind, Probe, Purpose, RateLimits, StoredClassSpec,
+    StoredPoolSpec, StoredVolumeSpec,
 };
 use super::scrub::{self, Scrub};
 use crate::query::from_columns;
@@ -16,50 +17,51 @@ use crate::query::from_columns;
 /// A node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// Name.
+    /// Node name.
     pub name: String,
-    /// Where it is reached.
+    /// The host name or address at which other nodes reach it.
     pub address: String,
-    /// What for.
+    /// Storage or diskless.
     pub kind: NodeKind,
     /// Properties for placement.
     pub properties: BTreeMap<String, String>,
-    /// `host:port` of its replica server. Written by `NodeSeen`; engines dial it.
+    /// `host:port` of the node's replica server, to which engines connect. Written by `NodeReported`.
     pub data_address: Option<String>,
-    /// Version of its satellite; `None` until first seen.
+    /// Version of the node's satellite. `None` until it first connects.
     pub version: Option<String>,
-    /// Kernel boot it was last seen in.
+    /// The kernel's boot ID, as last reported.
     pub boot_id: Option<String>,
-    /// What its probe found.
+    /// The result of probing each transport.
     pub transports: Vec<Probe>,
-    /// Last recorded connection state. For events only: the leader knows better from its sessions.
+    /// The last recorded connection state. Used only for events: the leader's sessions are more current.
     pub online: Option<bool>,
-    /// It is being emptied.
-    pub leaving: Option<Leaving>,
-    /// When it was last found gone; `None` while it is connected.
+    /// Set while the node is being evacuated.
+    pub evacuation: Option<EvacuationMode>,
+    /// When the node went offline. `None` while it is connected.
     pub offline_since: Option<String>,
-    /// Whose; `None`: the cluster's own.
+    /// The owning tenant. `None` if the node belongs to the cluster.
     pub tenant: Option<String>,
-    /// Index of the last entry that may have changed what it should hold.
+    /// Index of the last log entry that may have changed the node's desired state.
     pub desired: u64,
-    /// Index of the last entry that changed it.
+    /// Index of the last log entry that changed the node.
     pub revision: u64,
 }
 
-/// A token to join with.
+/// A stored join token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinToken {
-    /// Hash of its secret.
+    /// Hash of the token's secret.
     pub secret: String,
     /// "node" or "controller".
     pub role: String,
-    /// Who may join with it.
+    /// Name of the node or controller that may join with the token.
     pub name: String,
-    /// Until when, RFC 3339.
+    /// Expiry time, RFC 3339.
     pub expires: String,
-    /// Fingerprint of the key that did.
+    /// Fingerprint of the key that joined with the token, once it is used.
     pub used_by: Option<String>,
-    /// Any number of diskless nodes of this tenant may join with it, under names of their own.
+    /// If set, any number of this tenant's diskless nodes may join with the token, under names of their
+    /// choice.
     pub tenant: Option<String>,
 }
 
@@ -72,20 +74,20 @@ from_columns!(JoinToken {
     tenant
 });
 
-/// A pool as its node is told of it.
+/// A pool as it appears in its node's desired state.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PoolOn {
-    /// Name.
+pub struct NodePool {
+    /// Pool name.
     pub name: String,
-    /// Kind.
+    /// The storage backend.
     pub kind: PoolKind,
-    /// Directory; `VG/POOL` of a thin pool.
+    /// The directory of a file pool, or `VG/POOL` for a thin pool.
     pub dir: String,
-    /// Disks it is made of.
+    /// The disks on which the pool is created.
     pub devices: Vec<Device>,
-    /// A volume group that Stor did not make may be used.
+    /// Allow the use of a volume group that Stor did not create.
     pub adopt: bool,
-    /// Its node has reported it usable once: it is not made again.
+    /// The node has reported the pool as usable at least once, so it must not create the pool again.
     pub ready: bool,
     /// Its storage was replaced at least once.
     pub replaced: bool,
@@ -96,13 +98,13 @@ pub struct PoolOn {
 /// A pool on one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pool {
-    /// What was asked for.
-    pub wish: PoolWish,
-    /// Bytes promised to replicas here.
-    pub promised: u64,
-    /// Replicas here.
+    /// The requested settings.
+    pub spec: StoredPoolSpec,
+    /// Bytes provisioned for the pool's replicas.
+    pub provisioned: u64,
+    /// Number of replicas in the pool.
     pub replicas: u64,
-    /// Its node has reported once that it can be used.
+    /// The node has reported the pool as usable at least once.
     pub ready: bool,
     /// Index of the last entry that changed it.
     pub revision: u64,
@@ -111,9 +113,9 @@ pub struct Pool {
 /// A class.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Class {
-    /// What was asked for.
-    pub wish: ClassWish,
-    /// Volumes made from it.
+    /// The settings of the class.
+    pub spec: StoredClassSpec,
+    /// Number of volumes that use the class.
     pub volumes: u64,
     /// Index of the last entry that changed it.
     pub revision: u64,
@@ -122,251 +124,264 @@ pub struct Class {
 /// A volume with its replicas and its attachment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Volume {
-    /// What the data path depends on. Its `revision` is the index of the last entry that changed
-    /// anything of the volume.
+    /// The state that the data path depends on. Its `revision` is the index of the last log entry that
+    /// changed any part of the volume.
     pub row: VolumeRow,
-    /// Name.
+    /// Volume name.
     pub name: String,
-    /// Where in its life it is.
+    /// Life cycle phase.
     pub phase: VolumePhase,
-    /// What was asked for.
-    pub wish: VolumeWish,
-    /// When it was made.
+    /// The requested settings.
+    pub spec: StoredVolumeSpec,
+    /// Creation time.
     pub created: String,
-    /// Beside each of `row.replicas`: where it lies.
-    pub places: BTreeMap<ReplicaId, Place>,
-    /// How the owner uses it; there exactly while there is an owner.
+    /// The location of each replica in `row.replicas`.
+    pub locations: BTreeMap<ReplicaId, ReplicaLocation>,
+    /// The owner's attachment. Present exactly when the volume has an owner.
     pub attachment: Option<Attachment>,
-    /// How further nodes use it, whose I/O goes through the owner. While there is no owner, one of them is about to be.
-    pub guests: BTreeMap<String, Attachment>,
-    /// Nodes that had it beside others and were cut off: an engine may still do what they had asked for.
-    pub cut_off: BTreeMap<String, CutOff>,
-    /// The row may be older than the data: nothing is decided by it before it is trusted again or adopted.
-    pub doubt: bool,
-    /// Size it is to have; its replicas have it first.
+    /// The secondary attachments by node, which forward their I/O to the owner. If the volume has no owner,
+    /// one of them is about to be promoted.
+    pub secondaries: BTreeMap<String, Attachment>,
+    /// Nodes that were forcibly detached, and whose requests an engine may still execute.
+    pub fenced: BTreeMap<String, FencedAttachment>,
+    /// The row may be older than the data. No decision is based on it until the volume is verified or
+    /// adopted.
+    pub unverified: bool,
+    /// The target size of a pending resize. The replicas grow before the volume does.
     pub grow_to: Option<u64>,
-    /// The scrub under way, or the last.
+    /// The running or most recent scrub.
     pub scrub: Option<Scrub>,
-    /// Nobody has used it yet, but for making a file system.
-    pub blank: bool,
-    /// It was deleted before its snapshots: nobody gets it any more, and it goes with the last of them.
-    pub retired: bool,
-    /// It is being made what a snapshot of it holds, and may still become what it was.
-    pub goes_back: bool,
-    /// What is said of it to people.
+    /// No workload has used the volume yet, except to create a file system.
+    pub unformatted: bool,
+    /// The volume was deleted while keeping its snapshots. It cannot be attached, and is removed with its
+    /// last snapshot.
+    pub deletion_deferred: bool,
+    /// A rollback to a snapshot is in progress and can still be undone.
+    pub rolling_back: bool,
+    /// Descriptive properties set by users.
     pub properties: BTreeMap<String, String>,
-    /// What its engine does for clients.
-    pub limits: Limits,
+    /// The I/O rate limits that the volume's engine enforces.
+    pub limits: RateLimits,
 }
 
-/// Which history of the catalogue this is.
+/// The identity of the catalogue since its last restore from a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct History {
-    /// Identity; the first one is named like the cluster.
+pub struct Timeline {
+    /// Timeline ID. The first timeline uses the cluster ID.
     pub id: Uuid,
-    /// Restores so far.
+    /// Number of restores so far.
     pub generation: u64,
-    /// When it was restored.
+    /// Time of the last restore.
     pub restored: Option<String>,
-    /// Not everything that an earlier history knew was heard yet.
-    pub unsettled: bool,
+    /// Recovery is incomplete: nodes may still hold unreported state from an earlier timeline.
+    pub in_recovery: bool,
 }
 
-/// Life of a volume.
+/// The life cycle phase of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum VolumePhase {
-    /// Its replicas are being made.
+    /// The replicas are being created.
     Creating,
-    /// Can be attached.
+    /// The volume can be attached.
     Available,
-    /// Its replicas are being removed; the row goes with the last of them.
+    /// The replicas are being deleted. The row is deleted with the last one.
     Deleting,
 }
 
-/// Where a replica lies.
+/// The pool and life cycle state of a replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Place {
-    /// Pool on the member's node.
+pub struct ReplicaLocation {
+    /// Name of the pool on the replica's node.
     pub pool: String,
-    /// Where in its life it is.
+    /// Life cycle phase.
     pub phase: ReplicaPhase,
-    /// The replica whose place it takes once it is in sync.
+    /// The replica that this replica replaces once it is in sync.
     pub replaces: Option<ReplicaId>,
 }
 
-/// Life of a replica's files.
+/// The life cycle phase of a replica's files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReplicaPhase {
-    /// To be made.
+    /// The node must create the files.
     Creating,
-    /// Were made: their absence is a failure.
+    /// The files were created. If they are missing, the replica has failed.
     Ready,
-    /// To be removed.
+    /// The node must delete the files.
     Deleting,
 }
 
-/// A replica of a volume that is gone, which its node has not removed yet.
+/// A removed replica whose files its node has not deleted yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tombstone {
     /// The volume's id.
     pub volume: VolumeId,
-    /// Replica.
+    /// Replica number.
     pub replica: ReplicaId,
-    /// The volume's name, which may be another volume's by now.
+    /// The volume's name, which another volume may use by now.
     pub name: String,
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// Pool.
+    /// Pool name.
     pub pool: String,
     /// The volume's size.
     pub size: u64,
-    /// The history it belongs to.
+    /// The lineage of the replica's data.
     pub lineage: Lineage,
-    /// Bytes it takes as last reported, where that was heard.
+    /// Allocated bytes as last reported, if known.
     pub allocated: Option<u64>,
     /// When the volume was deleted.
     pub deleted: String,
-    /// Not to be removed yet: its volume goes back to a snapshot.
+    /// The files must be kept for now, because the volume's rollback can still be undone.
     pub held: bool,
 }
 
 impl Volume {
     /// Whether it is still being created for the first time, so that nothing was ever written to it.
     pub fn is_unused(&self) -> bool {
-        self.phase == VolumePhase::Creating && self.row.view.epoch.0 == 0 && !self.goes_back && !self.doubt
+        self.phase == VolumePhase::Creating
+            && self.row.view.epoch.0 == 0
+            && !self.rolling_back
+            && !self.unverified
     }
 
-    /// In how many places its copies differ, and what ends that, in words; `None` if they don't. One copy alone is right.
-    pub fn differing(&self) -> Option<String> {
+    /// Describes the mismatches between the replicas and how to resolve them, as a phrase that follows "its
+    /// replicas". Returns `None` if there are no mismatches, or if only one replica is in sync.
+    pub fn describe_mismatches(&self) -> Option<String> {
         let scrub = self.scrub.as_ref().filter(|_| self.row.in_sync().count() > 1)?;
-        let places = match scrub.differing() {
+        let extents = match scrub.mismatches() {
             0 => return None,
-            count => scrub::places(count.into()),
+            count => scrub::format_extents(count.into()),
         };
         let name = &self.name;
         let remedy = if scrub.is_running() {
-            format!("wait for the scrub that is under way (storctl volume describe {name})")
+            format!("wait for the scrub to finish (storctl volume describe {name})")
         } else {
             format!(
-                "have them made equal (storctl volume scrub {name}; where no majority tells whose copy is right, with --prefer NODE), \
-                 after removing a replica that does not keep what is written to it"
+                "remove any replica that corrupts written data, then repair the mismatches (storctl volume \
+                 scrub {name}; if no majority shows which replica is correct, add --prefer NODE)"
             )
         };
-        Some(format!("differ in {places}: {remedy}"))
+        Some(format!("differ in {extents}: {remedy}"))
     }
 
-    /// Which replicas of `row`, this volume's next one, are to go now because another one has taken their place: none while one that stays is
-    /// behind.
+    /// The replicas that can now be removed from `row`, the volume's next row, because their replacements are
+    /// in sync. Empty while any remaining replica is out of sync.
     pub fn replaced(&self, row: &VolumeRow) -> BTreeSet<ReplicaId> {
         let in_sync = |id: &ReplicaId| {
             let member = row.replicas.get(id);
-            member.is_some_and(|member| member.state == MemberState::InSync)
+            member.is_some_and(|member| member.state == SyncState::InSync)
         };
-        // Whose move was taken back has taken nobody's place.
-        let goes = |id: &ReplicaId| row.replicas.get(id).is_some_and(|member| member.leaving);
-        let taken = self.places.iter().filter(|(new, _)| in_sync(new) && !goes(new));
-        let mut old: BTreeSet<_> = taken.filter_map(|(_, place)| place.replaces).collect();
-        let mut stay = row
+        // A replica whose move was cancelled replaces nothing.
+        let is_leaving = |id: &ReplicaId| row.replicas.get(id).is_some_and(|member| member.pending_removal);
+        let replacements = self
+            .locations
+            .iter()
+            .filter(|(new, _)| in_sync(new) && !is_leaving(new));
+        let mut old: BTreeSet<_> = replacements
+            .filter_map(|(_, location)| location.replaces)
+            .collect();
+        let mut remaining = row
             .replicas
             .iter()
-            .filter(|(id, member)| !old.contains(id) && !member.leaving);
-        if !stay.all(|(id, _)| in_sync(id)) {
+            .filter(|(id, member)| !old.contains(id) && !member.pending_removal);
+        if !remaining.all(|(id, _)| in_sync(id)) {
             return BTreeSet::new();
         }
-        old.retain(|id| row.replicas.get(id).is_some_and(|member| !member.leaving));
+        old.retain(|id| row.replicas.get(id).is_some_and(|member| !member.pending_removal));
         old
     }
 
-    /// Whether an attach is one beside those who have the volume: they and it allow that.
-    pub fn is_open_to(&self, attach: &Attach) -> bool {
-        let owner = match &self.attachment {
-            Some(is) => is.shared && is.purpose == Purpose::User,
-            None => !self.guests.is_empty(),
+    /// Whether `attach` can be added as a secondary: both it and the existing attachments must be shared.
+    pub fn accepts_secondary(&self, attach: &Attach) -> bool {
+        let is_shared = match &self.attachment {
+            Some(attachment) => attachment.shared && attachment.purpose == Purpose::User,
+            None => !self.secondaries.is_empty(),
         };
-        owner && attach.shared && self.row.owner.as_ref() != Some(&attach.node)
+        is_shared && attach.shared && self.row.owner.as_ref() != Some(&attach.node)
     }
 }
 
-/// How a node uses a volume.
+/// The settings with which a node has attached a volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Attachment {
-    /// How the device is served.
+    /// The transport that exposes the device.
     pub transport: String,
-    /// Writes are refused.
+    /// Writes are rejected.
     pub read_only: bool,
-    /// For whom.
+    /// Whether the attachment is for a user or for maintenance.
     pub purpose: Purpose,
-    /// The engine is asked to end.
+    /// The engine was asked to stop.
     pub detaching: bool,
-    /// Others may have the volume at the same time.
+    /// Other nodes may attach the volume at the same time.
     pub shared: bool,
-    /// Index of the entry that attached it: names this attachment for good. 0: of before there were numbers.
+    /// Index of the log entry that created the attachment, which identifies it permanently. 0 for attachments
+    /// from versions that did not number them.
     pub number: u64,
 }
 
 impl Attachment {
-    /// What is not as it is asked for now.
-    pub fn difference(&self, wish: &Attach) -> Option<String> {
-        if self.read_only != wish.read_only {
-            let how = if self.read_only { "read-only" } else { "writable" };
-            Some(format!("it is {how}"))
-        } else if self.transport != wish.transport {
+    /// Describes how the attachment differs from a new request, or returns `None` if they match.
+    pub fn difference(&self, request: &Attach) -> Option<String> {
+        if self.read_only != request.read_only {
+            let mode = if self.read_only { "read-only" } else { "writable" };
+            Some(format!("it is {mode}"))
+        } else if self.transport != request.transport {
             Some(format!("its transport is {}", self.transport))
-        } else if self.shared != wish.shared {
-            let how = if self.shared { "shared" } else { "not shared" };
-            Some(format!("it is {how}"))
+        } else if self.shared != request.shared {
+            let mode = if self.shared { "shared" } else { "not shared" };
+            Some(format!("it is {mode}"))
         } else {
             None
         }
     }
 }
 
-/// See [`Volume::cut_off`].
+/// An attachment that was forcibly ended; see [`Volume::fenced`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CutOff {
-    /// What it was.
-    pub was: Attachment,
-    /// Index of the entry that ended it.
+pub struct FencedAttachment {
+    /// The attachment before it was fenced.
+    pub attachment: Attachment,
+    /// Index of the log entry that fenced it.
     pub since: u64,
 }
 
-/// A key rights are signed with.
+/// A controller's public key for attach tokens.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Signer {
-    /// Whose, by its id in Raft.
+pub struct TokenSigningKey {
+    /// Raft ID of the controller.
     pub controller: u64,
-    /// The key.
+    /// The public key.
     pub key: PublicKey,
-    /// It opens no new epoch.
+    /// Tokens signed with a retired key cannot open a new epoch.
     pub retired: bool,
 }
 
-/// Something that happened.
+/// An entry of the cluster's event log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// Rises by one.
+    /// Sequence number, which increases by one with each event.
     pub seq: u64,
-    /// When.
+    /// Time of the event.
     pub time: String,
-    /// `info`, `warning`, `error`.
+    /// `info`, `warning` or `error`.
     pub severity: String,
-    /// `volume-created`, …
+    /// The event kind, such as `volume-created`.
     pub kind: String,
-    /// `volume/db1`, …
+    /// The affected object, such as `volume/db1`.
     pub object: String,
-    /// One sentence.
+    /// A human-readable description in one sentence.
     pub message: String,
 }
 
 macro_rules! words {
     ($name:ident { $($variant:ident = $word:literal),* $(,)? }) => {
         impl $name {
-            /// As it is stored.
+            /// The name under which the value is stored.
             pub fn word(self) -> &'static str {
                 match self { $(Self::$variant => $word),* }
             }
 
-            /// From its stored form.
+            /// Parses the stored name.
             pub fn from_word(word: &str) -> Option<Self> {
                 match word { $($word => Some(Self::$variant),)* _ => None }
             }
@@ -377,5 +392,5 @@ macro_rules! words {
 words!(NodeKind { Storage = "storage", Diskless = "diskless" });
 words!(VolumePhase { Creating = "creating", Available = "available", Deleting = "deleting" });
 words!(ReplicaPhase { Creating = "creating", Ready = "ready", Deleting = "deleting" });
-words!(Leaving { Drain = "drain", Lost = "lost" });
-words!(Purpose { User = "user", Healing = "healing" });
+words!(EvacuationMode { Drain = "drain", Lost = "lost" });
+words!(Purpose { User = "user", Maintenance = "healing" });

@@ -1,109 +1,111 @@
-//! Scrubs as the catalogue keeps them: of each volume the one that is under way, or the last.
+//! Stored scrub state. The catalogue keeps the running or most recent scrub of each volume.
 //!
 //! ```text
-//!            every copy was compared: complete        very much differed: too-much
+//!            all replicas were compared: complete      too many mismatches: too-much
 //!   running ---------------------------------------------------------------------->
-//!            somebody ended it: cancelled              it took far too long: overdue
+//!            ended by a user: cancelled                timed out: overdue
 //! ```
 
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Error, Row};
 use stor_replication::ids::{ReplicaId, ScrubRun};
-use stor_replication::scrub::{ScrubAsk, ScrubEnd};
+use stor_replication::scrub::{ScrubEnd, ScrubTask};
 
-/// Life of a scrub.
+/// The life cycle phase of a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScrubPhase {
-    /// An engine is at it, or will be.
+    /// An engine is running the scrub, or will run it.
     Running,
-    /// Everything was compared.
+    /// The entire volume was compared.
     Complete,
-    /// Ended because so much differed.
-    TooMuch,
-    /// Somebody ended it.
+    /// The scrub was aborted at the mismatch limit.
+    TooManyMismatches,
+    /// A user cancelled the scrub.
     Cancelled,
-    /// It did not come to its end in time.
+    /// The scrub timed out.
     Overdue,
 }
 
 impl ScrubPhase {
-    const WORDS: [(Self, &'static str); 5] = [
+    const NAMES: [(Self, &'static str); 5] = [
         (Self::Running, "running"),
         (Self::Complete, "complete"),
-        (Self::TooMuch, "too-much"),
+        (Self::TooManyMismatches, "too-much"),
         (Self::Cancelled, "cancelled"),
         (Self::Overdue, "overdue"),
     ];
 
-    /// As it is stored.
+    /// The name under which the phase is stored.
     pub fn word(self) -> &'static str {
-        Self::WORDS
+        Self::NAMES
             .iter()
             .find(|(phase, _)| *phase == self)
             .map_or("", |(_, word)| word)
     }
 
-    /// As which it ends.
-    pub fn of_end(end: ScrubEnd) -> Self {
+    /// The final phase for the end that an engine reported.
+    pub fn from_end(end: ScrubEnd) -> Self {
         match end {
             ScrubEnd::Complete => Self::Complete,
-            ScrubEnd::TooMuch => Self::TooMuch,
+            ScrubEnd::TooManyMismatches => Self::TooManyMismatches,
         }
     }
 }
 
-/// See the module.
+/// The settings, progress and findings of a volume's running or most recent scrub.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scrub {
-    /// Rises with each scrub of the volume.
+    /// Run number, which increases with each scrub of the volume.
     pub run: u64,
-    /// Where in its life it is.
+    /// Life cycle phase.
     pub phase: ScrubPhase,
-    /// The cluster began it by itself.
+    /// Whether the scrub was started by the schedule and not by a user.
     pub scheduled: bool,
-    /// What differs is made equal, where it is known what is right.
-    pub mend: bool,
-    /// Where it is not, this replica is right.
+    /// Repair mismatches where the correct data is known.
+    pub repair: bool,
+    /// The replica that is authoritative where the correct data is not known.
     pub prefer: Option<ReplicaId>,
-    /// Bytes each replica may read a second.
+    /// Read rate limit of each replica, in bytes per second.
     pub rate: u64,
-    /// Everything before is done.
+    /// The offset up to which the volume has been scrubbed.
     pub cursor: u64,
-    /// Reports heard of it.
+    /// Number of reports received from the engine.
     pub reports: u32,
-    /// Places that differed or could not be read.
+    /// Number of mismatched or unreadable extents.
     pub found: u32,
-    /// Of these, made equal to a copy of which nobody could know that it is right.
-    pub chosen: u32,
-    /// Made equal.
-    pub mended: u32,
-    /// Still differ.
+    /// Number of found extents that are repaired without a majority to confirm the source.
+    pub resolved_without_quorum: u32,
+    /// Number of repaired extents.
+    pub repaired: u32,
+    /// Number of extents that were not repaired.
     pub remaining: u32,
-    /// Of those found, places that some copy can't read while all others agree.
+    /// Number of found extents that a replica cannot read while all other replicas agree.
     pub unreadable: u32,
-    /// Places in which copies differed when it began; `None` if that was below [`crate::feature_version::DIFFERENCES_KEPT`].
+    /// Number of mismatched extents known when the scrub started. `None` if it started before
+    /// [`crate::feature_version::PERSISTENT_MISMATCHES`].
     pub inherited: Option<u32>,
-    /// When it began.
-    pub begun: String,
-    /// When it ended.
+    /// Start time.
+    pub started: String,
+    /// End time.
     pub ended: Option<String>,
-    /// When one came to its end, last.
+    /// The last time that a scrub of the volume completed.
     pub completed: Option<String>,
-    /// Found since somebody acknowledged it, or a scrub found nothing.
+    /// Number of findings since the last acknowledgement, or since the last scrub that completed without
+    /// findings.
     pub open: u64,
-    /// Of these, chosen or remaining.
+    /// Number of open findings that were not repaired, or were repaired without a majority.
     pub open_bad: u64,
 }
 
 impl Scrub {
-    /// An engine is at it, or will be.
+    /// Whether an engine is running the scrub, or will run it.
     pub fn is_running(&self) -> bool {
         self.phase == ScrubPhase::Running
     }
 
-    /// In how many places copies that can be read may say different things. What an earlier scrub has left counts until this one has
-    /// compared everything.
-    pub fn differing(&self) -> u32 {
+    /// Number of extents in which readable replicas may differ. Mismatches left by an earlier scrub count
+    /// until this scrub has compared the entire volume.
+    pub fn mismatches(&self) -> u32 {
         let Some(inherited) = self.inherited else {
             return self.remaining;
         };
@@ -111,53 +113,54 @@ impl Scrub {
         if self.phase == ScrubPhase::Complete {
             return mismatched.min(self.remaining);
         }
-        // That a place is left as it is comes with a later report than that it was found.
+        // An extent is reported as not repaired later than it is reported as found, so count every extent
+        // that is not repaired yet.
         mismatched
-            .min(self.found.saturating_sub(self.mended))
+            .min(self.found.saturating_sub(self.repaired))
             .max(inherited)
     }
 
-    /// What its engine is asked, while it is under way.
-    pub fn ask(&self) -> Option<ScrubAsk> {
-        self.is_running().then_some(ScrubAsk {
+    /// The request for the volume's engine, while the scrub is running.
+    pub fn request(&self) -> Option<ScrubTask> {
+        self.is_running().then_some(ScrubTask {
             run: ScrubRun(self.run),
             from: self.cursor,
             reports: self.reports,
             found: self.found,
             rate: self.rate,
-            mend: self.mend,
+            repair: self.repair,
             prefer: self.prefer,
         })
     }
 
-    /// From a row of volumes with their scrubs beside them.
-    pub(super) fn beside(row: &SqliteRow) -> Result<Option<Self>, Error> {
-        let Some(word) = row.try_get::<Option<String>, _>("scrub_phase")? else {
+    /// Decodes the scrub columns of a volume row that was joined with the scrubs table.
+    pub(super) fn from_joined_row(row: &SqliteRow) -> Result<Option<Self>, Error> {
+        let Some(name) = row.try_get::<Option<String>, _>("scrub_phase")? else {
             return Ok(None);
         };
-        let phase = ScrubPhase::WORDS.iter().find(|(_, known)| *known == word);
+        let phase = ScrubPhase::NAMES.iter().find(|(_, known)| *known == name);
         let phase = phase
             .map(|(phase, _)| *phase)
             .ok_or_else(|| Error::ColumnDecode {
                 index: "scrub_phase".into(),
-                source: format!("unexpected value {word:?}").into(),
+                source: format!("unexpected value {name:?}").into(),
             })?;
         Ok(Some(Self {
             run: row.try_get("run")?,
             phase,
             scheduled: row.try_get("scheduled")?,
-            mend: row.try_get("mend")?,
+            repair: row.try_get("mend")?,
             prefer: row.try_get::<Option<u32>, _>("prefer")?.map(ReplicaId),
             rate: row.try_get("rate")?,
             cursor: row.try_get("cursor")?,
             reports: row.try_get("reports")?,
             found: row.try_get("found")?,
-            chosen: row.try_get("chosen")?,
-            mended: row.try_get("mended")?,
+            resolved_without_quorum: row.try_get("chosen")?,
+            repaired: row.try_get("mended")?,
             remaining: row.try_get("remaining")?,
             unreadable: row.try_get("unreadable")?,
             inherited: row.try_get("inherited")?,
-            begun: row.try_get("begun")?,
+            started: row.try_get("begun")?,
             ended: row.try_get("ended")?,
             completed: row.try_get("completed")?,
             open: row.try_get("open")?,
@@ -166,10 +169,10 @@ impl Scrub {
     }
 }
 
-/// So many of what scrubs find, in words.
-pub(super) fn places(count: u64) -> String {
+/// Formats a number of extents for a message.
+pub(super) fn format_extents(count: u64) -> String {
     match count {
-        1 => "1 place".to_owned(),
-        count => format!("{count} places"),
+        1 => "1 extent".to_owned(),
+        count => format!("{count} extents"),
     }
 }

@@ -1,17 +1,20 @@
-//! Snapshots as the catalogue keeps them: rows, and how they are read.
+//! Stored snapshots and their queries.
 //!
 //! ```text
-//!              every member has it      and so have the others of its batch
+//!              all in-sync replicas have it     so does the rest of its group
 //!   creating ----------------------> taken ------------------------------> ready ---+
-//!       |                              |                                            | a user's wish
-//!       +---- an engine gave it up, or one of its batch: failed ----------------> deleting ---> gone
+//!       |                              |                                            | deleted by a user
+//!       +---- an engine aborted it or another one of its group: failed ---------> deleting ---> removed
 //! ```
 //!
-//! Where a pool can't share blocks, a replica's copy is only begun when the engine says that every member has it: it is
-//! `creating` in a snapshot that is `taken`, until its node says that it is whole. If it never is, another takes its place.
+//! A *snapshot replica* is the instance of a snapshot in one pool. In a pool that cannot share blocks,
+//! copying has only started when the engine reports that every in-sync replica has the snapshot. That
+//! snapshot replica stays `creating` in a `taken` snapshot until its node reports it as complete. If it never
+//! completes, it is rebuilt.
 //!
-//! A copy is called after the replica it was made for and outlives it. What counts is where it is: the replicas of the
-//! volume are to have one each in their pools, and nobody else is.
+//! A snapshot replica is identified by the number of the volume replica that it was created for, and outlives
+//! that replica. Only its location matters: each pool with a replica of the volume should have one, and no
+//! other pool should.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -19,48 +22,49 @@ use std::str::FromStr;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Error, FromRow, Row, SqliteConnection};
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
-use stor_replication::snapshot_rebuild::each_holds_its_own;
-use stor_replication::volume_row::MemberState;
+use stor_replication::snapshot_rebuild::all_replicas_have_snapshot;
+use stor_replication::volume_row::SyncState;
 use uuid::Uuid;
 
-use super::command::CloneWish;
+use super::command::CloneSpec;
 use super::row::{ReplicaPhase, Volume, VolumePhase};
 use super::sql;
 use crate::query::Loading;
 
 type Result<T> = std::result::Result<T, Error>;
 
-/// Volumes of one moment: all of them hold their writes until the last one does.
-pub const MOST_AT_ONCE: usize = 64;
+/// Maximum number of volumes in a snapshot group. All of them pause writes until the last one has paused.
+pub const MAX_GROUP_SIZE: usize = 64;
 
-/// Life of a snapshot.
+/// The life cycle phase of a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotPhase {
-    /// To be made.
+    /// The snapshot was requested and has not been taken yet.
     Creating,
-    /// Made, and others of its batch are not; or not all of its copies are whole.
+    /// The snapshot was taken, but others of its group were not, or some of its snapshot replicas are
+    /// incomplete.
     Taken,
-    /// There.
+    /// The snapshot can be used.
     Ready,
-    /// Was not made; the row stays until somebody has seen it.
+    /// The snapshot failed. The row is kept so that the user can see the reason.
     Failed,
-    /// Its copies are being removed; the row goes with the last of them.
+    /// The snapshot replicas are being deleted. The row is deleted with the last one.
     Deleting,
 }
 
-/// Life of a copy.
+/// The life cycle phase of a snapshot replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum CopyPhase {
-    /// May be made, or is being filled.
+pub enum SnapshotReplicaPhase {
+    /// The node may create the snapshot replica, or is copying its data.
     Creating,
-    /// Was made.
+    /// The snapshot replica is complete.
     Ready,
-    /// To be removed.
+    /// The node must delete the snapshot replica.
     Deleting,
 }
 
 impl SnapshotPhase {
-    const WORDS: [(Self, &'static str); 5] = [
+    const NAMES: [(Self, &'static str); 5] = [
         (Self::Creating, "creating"),
         (Self::Taken, "taken"),
         (Self::Ready, "ready"),
@@ -68,77 +72,78 @@ impl SnapshotPhase {
         (Self::Deleting, "deleting"),
     ];
 
-    /// As it is stored.
+    /// The name under which the phase is stored.
     pub fn word(self) -> &'static str {
-        Self::WORDS
+        Self::NAMES
             .iter()
             .find(|(phase, _)| *phase == self)
             .map_or("", |(_, word)| word)
     }
 }
 
-impl CopyPhase {
-    const WORDS: [(Self, &'static str); 3] = [
+impl SnapshotReplicaPhase {
+    const NAMES: [(Self, &'static str); 3] = [
         (Self::Creating, "creating"),
         (Self::Ready, "ready"),
         (Self::Deleting, "deleting"),
     ];
 
-    /// As it is stored.
+    /// The name under which the phase is stored.
     pub fn word(self) -> &'static str {
-        Self::WORDS
+        Self::NAMES
             .iter()
             .find(|(phase, _)| *phase == self)
             .map_or("", |(_, word)| word)
     }
 }
 
-/// A snapshot with its copies.
+/// A snapshot with its snapshot replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Snapshot {
-    /// Identity.
+    /// Snapshot ID.
     pub id: SnapshotId,
-    /// Of which volume.
+    /// ID of the source volume.
     pub volume: VolumeId,
-    /// Name of that volume, when it was asked for.
+    /// Name of the source volume when the snapshot was requested.
     pub volume_name: String,
-    /// Name.
+    /// Snapshot name.
     pub name: String,
-    /// Bytes of the volume at that time.
+    /// Size of the volume when the snapshot was requested, in bytes.
     pub size: u64,
-    /// Where in its life it is.
+    /// Life cycle phase.
     pub phase: SnapshotPhase,
-    /// Why it failed.
+    /// The reason for the failure, if the snapshot failed.
     pub reason: String,
-    /// Those asked for together.
-    pub batch: Uuid,
-    /// How many these are.
-    pub batch_size: u64,
-    /// Every engine of the batch holds its writes.
-    pub go: bool,
-    /// Index of the entry that asked for it.
+    /// ID of the group of snapshots that were requested together.
+    pub group: Uuid,
+    /// Number of snapshots in the group.
+    pub group_size: u64,
+    /// The group is committed: every engine of the group has paused writes.
+    pub committed: bool,
+    /// Index of the log entry that requested the snapshot.
     pub queued: u64,
-    /// When it was asked for.
+    /// Time of the request.
     pub created: String,
     /// Index of the last entry that changed it.
     pub revision: u64,
-    /// It is made for this volume, and goes when that is there.
-    pub clone: Option<CloneWish>,
-    /// That volume was made.
-    pub clone_made: bool,
-    /// Whose; `None`: the cluster's own.
+    /// The clone for which this temporary snapshot exists. The snapshot is deleted when the clone is
+    /// complete.
+    pub clone: Option<CloneSpec>,
+    /// Whether the clone's volume was created.
+    pub clone_created: bool,
+    /// The owning tenant. `None` if the snapshot belongs to the cluster.
     pub tenant: Option<String>,
-    /// By the replica it was made for.
-    pub copies: BTreeMap<ReplicaId, Copy>,
+    /// The snapshot replicas, by the number of the volume replica that each was created for.
+    pub replicas: BTreeMap<ReplicaId, SnapshotReplica>,
 }
 
 impl Snapshot {
-    /// `VOLUME@NAME`.
-    pub fn title(&self) -> String {
+    /// The full name, `VOLUME@NAME`.
+    pub fn full_name(&self) -> String {
         format!("{}@{}", self.volume_name, self.name)
     }
 
-    /// Can be used, or will be.
+    /// Whether the snapshot is ready or is being created.
     pub fn is_live(&self) -> bool {
         matches!(
             self.phase,
@@ -146,91 +151,100 @@ impl Snapshot {
         )
     }
 
-    /// The volume's replica has no copy and is to have one: it is ready, the replica is in sync and stays, and somebody
-    /// has a copy.
+    /// Whether a snapshot replica must be rebuilt for a volume replica that has none. The snapshot must be
+    /// ready and have a complete snapshot replica as a source, and the volume replica must be in sync and not
+    /// pending removal.
     //= docs/replication.md#S6
-    pub fn lacks(&self, volume: &Volume, replica: ReplicaId) -> bool {
-        let (Some(member), Some(place)) = (volume.row.replicas.get(&replica), volume.places.get(&replica))
+    pub fn needs_rebuild(&self, volume: &Volume, replica: ReplicaId) -> bool {
+        let (Some(member), Some(location)) =
+            (volume.row.replicas.get(&replica), volume.locations.get(&replica))
         else {
             return false;
         };
-        let stays =
-            member.state == MemberState::InSync && !member.leaving && place.phase == ReplicaPhase::Ready;
-        let ready = |copy: &Copy| copy.phase == CopyPhase::Ready;
+        let stays = member.state == SyncState::InSync
+            && !member.pending_removal
+            && location.phase == ReplicaPhase::Ready;
+        let ready = |snap_replica: &SnapshotReplica| snap_replica.phase == SnapshotReplicaPhase::Ready;
         self.phase == SnapshotPhase::Ready
             && stays
             && self.clone.is_none()
             && self.volume == volume.row.volume
-            && is_settled(volume)
+            && is_stable(volume)
             && !self
-                .copies
+                .replicas
                 .values()
-                .any(|copy| copy.is_at(&member.node, &place.pool))
-            && self.copies.values().any(ready)
+                .any(|snap_replica| snap_replica.is_at(&member.node, &location.pool))
+            && self.replicas.values().any(ready)
     }
 
-    /// Nobody loses anything when this copy goes: the volume has no replica where it is, and every replica it has or
-    /// is to have holds a copy of its own.
+    /// Whether a snapshot replica can be deleted without loss: the volume has no replica in its pool, and
+    /// every remaining or planned replica of the volume has its own snapshot replica.
     //= docs/replication.md#S7
-    pub fn is_left_over(&self, volume: &Volume, copy: &Copy) -> bool {
-        let places = || {
+    pub fn is_surplus(&self, volume: &Volume, snap_replica: &SnapshotReplica) -> bool {
+        let locations = || {
             let replicas = volume.row.replicas.iter();
-            replicas.filter_map(|(replica, member)| Some((member, volume.places.get(replica)?)))
+            replicas.filter_map(|(replica, member)| Some((member, volume.locations.get(replica)?)))
         };
         let alive = |phase: ReplicaPhase| phase != ReplicaPhase::Deleting;
-        let occupied =
-            places().any(|(member, place)| alive(place.phase) && copy.is_at(&member.node, &place.pool));
-        if self.phase != SnapshotPhase::Ready || !is_settled(volume) || occupied {
+        let occupied = locations().any(|(member, location)| {
+            alive(location.phase) && snap_replica.is_at(&member.node, &location.pool)
+        });
+        if self.phase != SnapshotPhase::Ready || !is_stable(volume) || occupied {
             return false;
         }
-        let staying = places().filter(|(member, place)| alive(place.phase) && !member.leaving);
+        let staying =
+            locations().filter(|(member, location)| alive(location.phase) && !member.pending_removal);
         let held = |node: &str, pool: &str| {
-            let mut copies = self.copies.values();
-            copies.any(|copy| copy.phase == CopyPhase::Ready && copy.is_at(node, pool))
+            let mut snap_replicas = self.replicas.values();
+            snap_replicas.any(|snap_replica| {
+                snap_replica.phase == SnapshotReplicaPhase::Ready && snap_replica.is_at(node, pool)
+            })
         };
-        copy.phase == CopyPhase::Creating
-            || each_holds_its_own(staying.map(|(member, place)| held(&member.node, &place.pool)))
+        snap_replica.phase == SnapshotReplicaPhase::Creating
+            || all_replicas_have_snapshot(
+                staying.map(|(member, location)| held(&member.node, &location.pool)),
+            )
     }
 
-    /// Its engine is to hold writes for it and wait.
-    pub fn holds(&self) -> bool {
-        self.batch_size > 1 && !self.go
+    /// Whether the engine must pause writes and wait for the group to be committed.
+    pub fn awaits_commit(&self) -> bool {
+        self.group_size > 1 && !self.committed
     }
 }
 
-/// Where a copy lies.
+/// A snapshot replica: the instance of a snapshot in one pool.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Copy {
-    /// Node.
+pub struct SnapshotReplica {
+    /// Node name.
     pub node: String,
-    /// Pool there.
+    /// Pool name.
     pub pool: String,
-    /// Where in its life it is.
-    pub phase: CopyPhase,
+    /// Life cycle phase.
+    pub phase: SnapshotReplicaPhase,
 }
 
-/// Its replicas are known, and are what somebody wants.
-fn is_settled(volume: &Volume) -> bool {
-    volume.phase == VolumePhase::Available && !volume.doubt
+/// Whether the volume is available and verified, so that its set of replicas can be relied on.
+fn is_stable(volume: &Volume) -> bool {
+    volume.phase == VolumePhase::Available && !volume.unverified
 }
 
-impl Copy {
-    /// It is in that pool, whatever becomes of it.
+impl SnapshotReplica {
+    /// Whether the snapshot replica is in the given pool, in any phase.
     pub fn is_at(&self, node: &str, pool: &str) -> bool {
         self.node == node && self.pool == pool
     }
 }
 
-/// Where a replica that is being made has its first data from: a copy in its own pool.
+/// The source of a new replica's initial data: a snapshot replica in the same pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Source {
-    /// The replica that is being made.
-    pub of: (VolumeId, ReplicaId),
-    /// The snapshot.
+    /// The replica that is being created.
+    pub target: (VolumeId, ReplicaId),
+    /// Snapshot ID.
     pub snapshot: SnapshotId,
-    /// Whose snapshot it is.
+    /// The volume of the snapshot.
     pub volume: VolumeId,
-    /// Whose copy.
+    /// The number of the snapshot replica.
     pub replica: ReplicaId,
 }
 
@@ -239,7 +253,7 @@ fn uuid(row: &SqliteRow, column: &str) -> Result<Uuid> {
     Uuid::from_str(&text).map_err(|_| malformed(column, &text))
 }
 
-fn clone(row: &SqliteRow) -> Result<Option<CloneWish>> {
+fn clone(row: &SqliteRow) -> Result<Option<CloneSpec>> {
     let text: Option<String> = row.try_get("clone")?;
     let parsed = |text: String| serde_json::from_str(&text).map_err(|_| malformed("clone", &text));
     text.map(parsed).transpose()
@@ -254,50 +268,52 @@ fn malformed(column: &str, text: &str) -> Error {
 
 impl FromRow<'_, SqliteRow> for Snapshot {
     fn from_row(row: &SqliteRow) -> Result<Self> {
-        let word: String = row.try_get("phase")?;
-        let phase = SnapshotPhase::WORDS.iter().find(|(_, known)| *known == word);
+        let text: String = row.try_get("phase")?;
+        let phase = SnapshotPhase::NAMES.iter().find(|(_, known)| *known == text);
         Ok(Self {
             id: SnapshotId(uuid(row, "id")?),
             volume: VolumeId(uuid(row, "volume")?),
             volume_name: row.try_get("volume_name")?,
             name: row.try_get("name")?,
             size: row.try_get("size")?,
-            phase: phase.ok_or_else(|| malformed("phase", &word))?.0,
+            phase: phase.ok_or_else(|| malformed("phase", &text))?.0,
             reason: row.try_get("reason")?,
-            batch: uuid(row, "batch")?,
-            batch_size: row.try_get("batch_size")?,
-            go: row.try_get("go")?,
+            group: uuid(row, "batch")?,
+            group_size: row.try_get("batch_size")?,
+            committed: row.try_get("go")?,
             queued: row.try_get("queued")?,
             created: row.try_get("created")?,
             revision: row.try_get("revision")?,
             clone: clone(row)?,
-            clone_made: row.try_get("clone_made")?,
+            clone_created: row.try_get("clone_made")?,
             tenant: row.try_get("tenant")?,
-            copies: BTreeMap::new(),
+            replicas: BTreeMap::new(),
         })
     }
 }
 
-struct CopyRow(SnapshotId, ReplicaId, Copy);
+struct SnapshotReplicaRow(SnapshotId, ReplicaId, SnapshotReplica);
 
-impl FromRow<'_, SqliteRow> for CopyRow {
+impl FromRow<'_, SqliteRow> for SnapshotReplicaRow {
     fn from_row(row: &SqliteRow) -> Result<Self> {
-        let word: String = row.try_get("phase")?;
-        let phase = CopyPhase::WORDS.iter().find(|(_, known)| *known == word);
-        let copy = Copy {
+        let text: String = row.try_get("phase")?;
+        let phase = SnapshotReplicaPhase::NAMES
+            .iter()
+            .find(|(_, known)| *known == text);
+        let snap_replica = SnapshotReplica {
             node: row.try_get("node")?,
             pool: row.try_get("pool")?,
-            phase: phase.ok_or_else(|| malformed("phase", &word))?.0,
+            phase: phase.ok_or_else(|| malformed("phase", &text))?.0,
         };
         let id = SnapshotId(uuid(row, "snapshot")?);
-        Ok(Self(id, ReplicaId(row.try_get("replica")?), copy))
+        Ok(Self(id, ReplicaId(row.try_get("replica")?), snap_replica))
     }
 }
 
 impl FromRow<'_, SqliteRow> for Source {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
-            of: (VolumeId(uuid(row, "volume")?), ReplicaId(row.try_get("replica")?)),
+            target: (VolumeId(uuid(row, "volume")?), ReplicaId(row.try_get("replica")?)),
             snapshot: SnapshotId(uuid(row, "source_snapshot")?),
             volume: VolumeId(uuid(row, "source_volume")?),
             replica: ReplicaId(row.try_get("source_replica")?),
@@ -305,45 +321,55 @@ impl FromRow<'_, SqliteRow> for Source {
     }
 }
 
-/// Which snapshots to load.
+/// A filter that selects the snapshots to load.
 #[derive(Clone, Copy, Debug)]
-pub enum Which<'a> {
-    /// All.
+pub enum SnapshotFilter<'a> {
+    /// All snapshots.
     All,
-    /// Being made or removed, or made and waiting for others.
-    Moving,
-    /// Of a volume.
-    Of(VolumeId),
-    /// Of any volume that has or had this name.
-    Named(&'a str),
-    /// With a copy on the node, or of a volume it owns.
-    On(&'a str),
-    /// Asked for together.
-    Batch(Uuid),
-    /// Made for a volume, and ready or failed.
+    /// Snapshots that are being created or deleted, are waiting for their group, or have a snapshot replica
+    /// that is not ready.
+    Pending,
+    /// The snapshots of a volume.
+    Volume(VolumeId),
+    /// The snapshots of any volume that has or had this name.
+    VolumeName(&'a str),
+    /// Snapshots that have a replica on the node, or whose volume the node owns.
+    Node(&'a str),
+    /// The snapshots of a group.
+    Group(Uuid),
+    /// Temporary snapshots for clones that are ready or have failed.
     Clones,
-    /// Ready, with copies that are not where the replicas are.
-    Uneven,
-    /// With a copy on the node, or in this pool of it.
-    At(&'a str, Option<&'a str>),
-    /// These.
+    /// Ready snapshots whose replicas are not in the same pools as the volume's replicas.
+    Misplaced,
+    /// Snapshots that have a replica on the node, or in the given pool of the node.
+    StoredOn(&'a str, Option<&'a str>),
+    /// The snapshots with these IDs.
     Listed(&'a BTreeSet<SnapshotId>),
 }
 
-/// Snapshots in the order in which they were asked for.
-pub fn snapshots<'a>(conn: &'a mut SqliteConnection, which: Which<'a>) -> Loading<'a, Vec<Snapshot>> {
+/// Loads the snapshots that match a filter, in the order in which they were requested.
+pub fn snapshots<'a>(
+    conn: &'a mut SqliteConnection,
+    filter: SnapshotFilter<'a>,
+) -> Loading<'a, Vec<Snapshot>> {
     Box::pin(async move {
-        let query = match which {
-            Which::All => sqlx::query_scalar(sql::SNAPSHOT_IDS),
-            Which::Moving => sqlx::query_scalar(sql::SNAPSHOT_IDS_MOVING),
-            Which::Of(volume) => sqlx::query_scalar(sql::SNAPSHOT_IDS_OF).bind(volume.to_string()),
-            Which::Named(volume) => sqlx::query_scalar(sql::SNAPSHOT_IDS_NAMED).bind(volume),
-            Which::On(node) => sqlx::query_scalar(sql::SNAPSHOT_IDS_ON).bind(node),
-            Which::Clones => sqlx::query_scalar(sql::SNAPSHOT_IDS_CLONES),
-            Which::Uneven => sqlx::query_scalar(sql::SNAPSHOT_IDS_UNEVEN),
-            Which::At(node, pool) => sqlx::query_scalar(sql::SNAPSHOT_IDS_AT).bind(node).bind(pool),
-            Which::Batch(batch) => sqlx::query_scalar(sql::SNAPSHOT_IDS_BATCH).bind(batch.to_string()),
-            Which::Listed(ids) => {
+        let query = match filter {
+            SnapshotFilter::All => sqlx::query_scalar(sql::SNAPSHOT_IDS),
+            SnapshotFilter::Pending => sqlx::query_scalar(sql::SNAPSHOT_IDS_PENDING),
+            SnapshotFilter::Volume(volume) => {
+                sqlx::query_scalar(sql::SNAPSHOT_IDS_OF).bind(volume.to_string())
+            }
+            SnapshotFilter::VolumeName(volume) => sqlx::query_scalar(sql::SNAPSHOT_IDS_NAMED).bind(volume),
+            SnapshotFilter::Node(node) => sqlx::query_scalar(sql::SNAPSHOT_IDS_ON).bind(node),
+            SnapshotFilter::Clones => sqlx::query_scalar(sql::SNAPSHOT_IDS_CLONES),
+            SnapshotFilter::Misplaced => sqlx::query_scalar(sql::SNAPSHOT_IDS_MISPLACED),
+            SnapshotFilter::StoredOn(node, pool) => {
+                sqlx::query_scalar(sql::SNAPSHOT_IDS_AT).bind(node).bind(pool)
+            }
+            SnapshotFilter::Group(group) => {
+                sqlx::query_scalar(sql::SNAPSHOT_IDS_IN_GROUP).bind(group.to_string())
+            }
+            SnapshotFilter::Listed(ids) => {
                 let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
                 return load(conn, &ids).await;
             }
@@ -353,19 +379,19 @@ pub fn snapshots<'a>(conn: &'a mut SqliteConnection, which: Which<'a>) -> Loadin
     })
 }
 
-/// One snapshot.
+/// Loads a snapshot by ID.
 pub fn snapshot(conn: &mut SqliteConnection, id: SnapshotId) -> Loading<'_, Option<Snapshot>> {
     Box::pin(async move { Ok(load(conn, &[id.to_string()]).await?.pop()) })
 }
 
-/// The snapshot of that name: one that is there or will be before one that failed, later ones first.
+/// Loads a snapshot by name. If several match, prefers a live one, and then the newest.
 pub fn snapshot_named<'a>(
     conn: &'a mut SqliteConnection,
     volume: &'a str,
     name: &'a str,
 ) -> Loading<'a, Option<Snapshot>> {
     Box::pin(async move {
-        let mut found = snapshots(conn, Which::Named(volume)).await?;
+        let mut found = snapshots(conn, SnapshotFilter::VolumeName(volume)).await?;
         found.retain(|snapshot| snapshot.name == name);
         found.sort_by_key(|snapshot| (snapshot.is_live(), snapshot.queued));
         Ok(found.pop())
@@ -381,25 +407,25 @@ async fn load(conn: &mut SqliteConnection, ids: &[String]) -> Result<Vec<Snapsho
         .bind(&list)
         .fetch_all(&mut *conn)
         .await?;
-    let copies: Vec<CopyRow> = sqlx::query_as(sql::SNAPSHOT_COPIES)
+    let rows: Vec<SnapshotReplicaRow> = sqlx::query_as(sql::SNAPSHOT_REPLICAS)
         .bind(&list)
         .fetch_all(conn)
         .await?;
-    for CopyRow(id, replica, copy) in copies {
+    for SnapshotReplicaRow(id, replica, snap_replica) in rows {
         if let Some(snapshot) = found.iter_mut().find(|snapshot| snapshot.id == id) {
-            snapshot.copies.insert(replica, copy);
+            snapshot.replicas.insert(replica, snap_replica);
         }
     }
     Ok(found)
 }
 
-/// Where the replicas that a node is to make have their first data from.
+/// Loads the sources of the replicas that a node must create from snapshots.
 pub fn sources_on<'a>(conn: &'a mut SqliteConnection, node: &'a str) -> Loading<'a, Vec<Source>> {
     Box::pin(async move { sqlx::query_as(sql::SOURCES_ON).bind(node).fetch_all(conn).await })
 }
 
-/// How many replicas are still to be made of a snapshot.
-pub fn users_of(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Loading<'_, u64> {
+/// Counts the replicas that are still being created from a snapshot.
+pub fn count_dependents(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Loading<'_, u64> {
     Box::pin(async move {
         sqlx::query_scalar(sql::SOURCE_USERS)
             .bind(snapshot.to_string())
@@ -411,12 +437,12 @@ pub fn users_of(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Loading<'_
 /// By node and pool, how many replicas belong to volumes restored from a snapshot or cloned from its volume.
 pub fn clones_by_pool<'a>(
     conn: &'a mut SqliteConnection,
-    one: &'a Snapshot,
+    snapshot: &'a Snapshot,
 ) -> Loading<'a, BTreeMap<(String, String), u64>> {
     Box::pin(async move {
         let counts: Vec<(String, String, u64)> = sqlx::query_as(sql::CLONES_BY_POOL)
-            .bind(one.id.to_string())
-            .bind(one.volume.to_string())
+            .bind(snapshot.id.to_string())
+            .bind(snapshot.volume.to_string())
             .fetch_all(conn)
             .await?;
         Ok(counts
@@ -426,7 +452,7 @@ pub fn clones_by_pool<'a>(
     })
 }
 
-/// The volume a volume was made a copy of.
+/// Loads the ID of the volume from which a volume was cloned.
 pub fn clone_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Option<String>> {
     Box::pin(async move {
         Ok(sqlx::query_scalar::<_, Option<String>>(sql::CLONE_OF)
@@ -437,7 +463,7 @@ pub fn clone_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Op
     })
 }
 
-/// The snapshot a volume was made of.
+/// Loads the ID of the snapshot from which a volume was restored.
 pub fn source_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Option<String>> {
     Box::pin(async move {
         Ok(sqlx::query_scalar::<_, Option<String>>(sql::VOLUME_SOURCE)
@@ -448,14 +474,14 @@ pub fn source_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, O
     })
 }
 
-/// Copies on a node, or in one of its pools.
-pub fn copies_at<'a>(
+/// Counts the snapshot replicas on a node, or in one of its pools.
+pub fn count_replicas_on<'a>(
     conn: &'a mut SqliteConnection,
     node: &'a str,
     pool: Option<&'a str>,
 ) -> Loading<'a, u64> {
     Box::pin(async move {
-        sqlx::query_scalar(sql::COUNT_COPIES)
+        sqlx::query_scalar(sql::COUNT_SNAPSHOT_REPLICAS)
             .bind(node)
             .bind(pool)
             .fetch_one(conn)

@@ -1,11 +1,11 @@
-//! Every SQL statement of the catalogue, so that one test can prepare them all against the schema and a
-//! reader finds them in one place.
+//! All SQL statements of the catalogue. They are kept in one place so that they are easy to find, and so that
+//! one test can prepare them all against the schema.
 
 macro_rules! statements {
     ($($(#[$doc:meta])* $name:ident = $sql:literal;)*) => {
         $($(#[$doc])* pub(crate) const $name: &str = $sql;)*
 
-        /// All of them, by name.
+        /// Every statement with its name.
         #[cfg(test)]
         pub(crate) const ALL: &[(&str, &str)] = &[$((stringify!($name), $name)),*];
     };
@@ -14,17 +14,17 @@ macro_rules! statements {
 statements! {
     CLUSTER = "SELECT id, created FROM cluster";
     INSERT_CLUSTER = "INSERT INTO cluster (one, id, created) VALUES (1, ?, ?)";
-    LEVEL = "SELECT level FROM cluster";
-    SET_LEVEL = "UPDATE cluster SET level = ?";
+    FEATURE_VERSION = "SELECT level FROM cluster";
+    SET_FEATURE_VERSION = "UPDATE cluster SET level = ?";
     REBALANCE = "SELECT rebalance_moves FROM cluster";
     SET_REBALANCE = "UPDATE cluster SET rebalance_moves = ?";
 
-    SIGNERS = "SELECT key, controller, retired FROM signers ORDER BY added, key";
-    ADD_SIGNER = "INSERT INTO signers (key, controller, retired, added) VALUES (?, ?, 0, ?) \
+    SIGNING_KEYS = "SELECT key, controller, retired FROM signers ORDER BY added, key";
+    ADD_SIGNING_KEY = "INSERT INTO signers (key, controller, retired, added) VALUES (?, ?, 0, ?) \
         ON CONFLICT (key) DO UPDATE SET controller = excluded.controller, retired = 0, added = excluded.added";
-    RETIRE_SIGNERS = "UPDATE signers SET retired = 1 WHERE controller = ?";
-    /// `?`: how many retired ones are kept, the newest.
-    TRIM_SIGNERS = "DELETE FROM signers WHERE retired = 1 AND key NOT IN \
+    RETIRE_SIGNING_KEYS = "UPDATE signers SET retired = 1 WHERE controller = ?";
+    /// Deletes the oldest retired keys. `?` is the number of retired keys to keep.
+    TRIM_SIGNING_KEYS = "DELETE FROM signers WHERE retired = 1 AND key NOT IN \
         (SELECT key FROM signers WHERE retired = 1 ORDER BY added DESC, key LIMIT ?)";
 
     ADD_TOKEN = "INSERT INTO join_tokens (id, secret, role, name, expires, tenant, authority) \
@@ -32,7 +32,7 @@ statements! {
     JOIN_TOKEN = "SELECT secret, role, name, expires, used_by, tenant FROM join_tokens WHERE id = ?";
     USE_TOKEN = "UPDATE join_tokens SET used_by = ? WHERE id = ?";
     DROP_OLD_TOKENS = "DELETE FROM join_tokens WHERE expires < ?";
-    /// Role and name twice the same; `?`: how many stay, those that last longest.
+    /// Deletes the join tokens of a role (`?1`) and name (`?2`), except the `?3` that expire last.
     TRIM_TOKENS = "DELETE FROM join_tokens WHERE role = ?1 AND name = ?2 AND id NOT IN \
         (SELECT id FROM join_tokens WHERE role = ?1 AND name = ?2 ORDER BY expires DESC, id LIMIT ?3)";
     DELETE_TOKENS = "DELETE FROM join_tokens WHERE role = ? AND name = ?";
@@ -76,41 +76,41 @@ statements! {
     DELETE_IDENTITY = "DELETE FROM identities WHERE role = ? AND name = ?";
     DELETE_IDENTITY_OF_KEY = "DELETE FROM identities WHERE role = 'node' AND key = ?";
 
-    AUTHORITIES = "SELECT certificate, bridge, since FROM authorities WHERE place IN (0, 1) ORDER BY place";
-    NEXT_AUTHORITY = "SELECT certificate FROM authorities WHERE place = -1";
-    SET_NEXT_AUTHORITY = "INSERT INTO authorities (place, certificate, since) VALUES (-1, ?, ?) \
+    TRUSTED_CAS = "SELECT certificate, bridge, since FROM authorities WHERE place IN (0, 1) ORDER BY place";
+    NEXT_CA = "SELECT certificate FROM authorities WHERE place = -1";
+    SET_NEXT_CA = "INSERT INTO authorities (place, certificate, since) VALUES (-1, ?, ?) \
         ON CONFLICT (place) DO UPDATE SET certificate = excluded.certificate, since = excluded.since";
-    DELETE_NEXT_AUTHORITY = "DELETE FROM authorities WHERE place = -1";
-    IS_FORMER_AUTHORITY = "SELECT EXISTS (SELECT 1 FROM authorities WHERE place > 0 AND certificate = ?)";
-    ADD_AUTHORITY = "INSERT INTO authorities (place, certificate, bridge, since) VALUES (?, ?, ?, ?)";
-    /// All but those that were dropped.
-    DELETE_AUTHORITIES = "DELETE FROM authorities WHERE place <= 1";
-    /// `?`: the entry that does it.
-    DROP_OLD_AUTHORITY = "UPDATE authorities SET place = ? WHERE place = 1";
-    /// Nobody needs it any more.
-    DROP_BRIDGE = "UPDATE authorities SET bridge = NULL";
+    DELETE_NEXT_CA = "DELETE FROM authorities WHERE place = -1";
+    IS_PREVIOUS_CA = "SELECT EXISTS (SELECT 1 FROM authorities WHERE place > 0 AND certificate = ?)";
+    ADD_CA = "INSERT INTO authorities (place, certificate, bridge, since) VALUES (?, ?, ?, ?)";
+    /// Deletes all CAs except the records of dropped ones.
+    DELETE_CAS = "DELETE FROM authorities WHERE place <= 1";
+    /// Marks the previous CA as dropped. `?` is the index of the log entry, which becomes the CA's `place`.
+    DROP_PREVIOUS_CA = "UPDATE authorities SET place = ? WHERE place = 1";
+    /// Removes the cross-signed certificate, which is not needed once the previous CA is dropped.
+    DROP_CROSS_SIGNED = "UPDATE authorities SET bridge = NULL";
     REVOKED = "SELECT key FROM revoked ORDER BY key";
     REVOKE = "INSERT INTO revoked (key, added, tenant) VALUES (?, ?, ?) ON CONFLICT (key) DO UPDATE SET added = excluded.added";
     RESTORE_KEY = "DELETE FROM revoked WHERE key = ?";
-    /// Keys of a tenant's nodes, or of the cluster's own: those that are worth nothing, and those that will be one day.
+    /// Counts the revoked and active node keys of a tenant, or of the nodes without a tenant.
     COUNT_KEYS = "SELECT (SELECT COUNT(*) FROM revoked WHERE tenant IS ?1) + (SELECT COUNT(*) FROM identities i \
         JOIN nodes n ON n.name = i.name WHERE i.role = 'node' AND n.tenant IS ?1)";
-    /// Those that became worthless before an entry.
-    FORGET_REVOKED = "DELETE FROM revoked WHERE added < ?";
-    API_TOKENS_OF_OTHERS = "SELECT name FROM api_tokens WHERE authority IS NOT ?1 AND (expires IS NULL OR expires > ?2) \
+    /// Deletes the keys that were revoked before a log entry.
+    TRIM_REVOKED = "DELETE FROM revoked WHERE added < ?";
+    API_TOKENS_PINNING_OTHER_CA = "SELECT name FROM api_tokens WHERE authority IS NOT ?1 AND (expires IS NULL OR expires > ?2) \
         ORDER BY name";
-    TENANT_TOKENS_OF_OTHERS = "SELECT tenant FROM join_tokens WHERE tenant IS NOT NULL AND authority IS NOT ?1 \
+    TENANT_TOKENS_PINNING_OTHER_CA = "SELECT tenant FROM join_tokens WHERE tenant IS NOT NULL AND authority IS NOT ?1 \
         AND expires > ?2 ORDER BY tenant";
 
-    /// Marks every node as possibly wanting another desired state.
+    /// Marks the desired state of every node as possibly changed.
     TOUCH_NODES = "UPDATE nodes SET desired = ?";
-    HISTORY = "SELECT COALESCE(history, id) AS history, generation, restored, unsettled FROM cluster";
-    BEGIN_HISTORY = "UPDATE cluster SET history = ?, generation = generation + 1, restored = ?, unsettled = 1";
-    SETTLE_HISTORY = "UPDATE cluster SET unsettled = 0";
-    KEEPS = "SELECT EXISTS (SELECT 1 FROM cluster WHERE unsettled = 1) \
+    TIMELINE = "SELECT COALESCE(history, id) AS history, generation, restored, unsettled FROM cluster";
+    BEGIN_TIMELINE = "UPDATE cluster SET history = ?, generation = generation + 1, restored = ?, unsettled = 1";
+    COMPLETE_RECOVERY = "UPDATE cluster SET unsettled = 0";
+    MUST_RETAIN = "SELECT EXISTS (SELECT 1 FROM cluster WHERE unsettled = 1) \
         OR EXISTS (SELECT 1 FROM volumes WHERE doubt = 1)";
-    DOUBT_ALL = "UPDATE volumes SET doubt = 1, revision = ?";
-    SET_DOUBT = "UPDATE volumes SET doubt = ?, revision = ? WHERE id = ?";
+    MARK_ALL_UNVERIFIED = "UPDATE volumes SET doubt = 1, revision = ?";
+    SET_UNVERIFIED = "UPDATE volumes SET doubt = ?, revision = ? WHERE id = ?";
     TOUCH_ALL = "UPDATE nodes SET desired = ?";
 
     NODES = "SELECT name, address, kind, properties, data_address, version, boot_id, transports, online, \
@@ -123,14 +123,15 @@ statements! {
     INSERT_NODE = "INSERT INTO nodes (name, address, kind, properties, transports, desired, revision, tenant) \
         VALUES (?, ?, ?, ?, '[]', ?, ?, ?)";
     UPDATE_NODE = "UPDATE nodes SET address = ?, properties = ?, revision = ? WHERE name = ?";
-    UPDATE_NODE_SEEN = "UPDATE nodes SET data_address = ?, version = ?, boot_id = ?, transports = ?, revision = ? \
+    UPDATE_NODE_INFO = "UPDATE nodes SET data_address = ?, version = ?, boot_id = ?, transports = ?, revision = ? \
         WHERE name = ?";
     UPDATE_NODE_ONLINE = "UPDATE nodes SET online = ?, offline_since = ? WHERE name = ?";
-    SET_NODE_LEAVING = "UPDATE nodes SET leaving = ?, revision = ? WHERE name = ?";
+    SET_NODE_EVACUATION = "UPDATE nodes SET leaving = ?, revision = ? WHERE name = ?";
     DELETE_NODE = "DELETE FROM nodes WHERE name = ?";
-    /// Marks one node as possibly wanting another desired state.
+    /// Marks the desired state of one node as possibly changed.
     TOUCH_NODE = "UPDATE nodes SET desired = ? WHERE name = ?";
-    /// The same for all that have volumes with a replica on a node.
+    /// Marks the desired state as possibly changed for every node that has attached a volume with a replica
+    /// on node `?2`.
     TOUCH_OWNERS = "UPDATE nodes SET desired = ?1 WHERE name IN (SELECT v.owner FROM volumes v \
         JOIN replicas r ON r.volume = v.id WHERE r.node = ?2 AND v.owner IS NOT NULL \
         UNION SELECT g.node FROM guests g JOIN replicas r ON r.volume = g.volume WHERE r.node = ?2)";
@@ -185,26 +186,26 @@ statements! {
     VOLUME_IDS_ATTACHED = "SELECT id FROM volumes WHERE owner IS NOT NULL OR id IN (SELECT volume FROM guests) \
         ORDER BY name";
     VOLUME_IDS_SHARED = "SELECT DISTINCT volume FROM guests";
-    /// Detached volumes that may have something to heal.
-    VOLUME_IDS_UNHEALED = "SELECT id FROM volumes WHERE clean = 0 AND owner IS NULL \
+    /// Detached volumes that may need an offline resync.
+    VOLUME_IDS_NEEDING_RESYNC = "SELECT id FROM volumes WHERE clean = 0 AND owner IS NULL \
         UNION SELECT r.volume FROM replicas r JOIN volumes v ON v.id = r.volume \
         WHERE (r.in_sync = 0 OR r.leaving = 1) AND v.owner IS NULL";
-    /// Detached volumes of which a snapshot is to be made.
-    VOLUME_IDS_SNAPPING = "SELECT s.volume FROM snapshots s JOIN volumes v ON v.id = s.volume \
+    /// Detached volumes with a snapshot waiting to be created.
+    VOLUME_IDS_SNAPSHOT_PENDING = "SELECT s.volume FROM snapshots s JOIN volumes v ON v.id = s.volume \
         WHERE s.phase = 'creating' AND v.owner IS NULL";
-    /// Detached volumes of which a scrub is under way.
+    /// Detached volumes with a running scrub.
     VOLUME_IDS_SCRUBBING = "SELECT s.volume FROM scrubs s JOIN volumes v ON v.id = s.volume \
         WHERE s.phase = 'running' AND v.owner IS NULL";
-    VOLUME_IDS_HEALING = "SELECT volume FROM attachments WHERE purpose = 'healing'";
+    VOLUME_IDS_MAINTENANCE = "SELECT volume FROM attachments WHERE purpose = 'healing'";
     VOLUME_IDS_DETACHING = "SELECT volume FROM attachments WHERE detaching = 1";
-    VOLUME_IDS_LEAVING = "SELECT DISTINCT volume FROM replicas WHERE leaving = 1";
+    VOLUME_IDS_REMOVAL_PENDING = "SELECT DISTINCT volume FROM replicas WHERE leaving = 1";
     VOLUME_IDS_REPLACED = "SELECT DISTINCT volume FROM replicas WHERE replaces IS NOT NULL AND in_sync = 1";
     VOLUME_IDS_GROWING = "SELECT id FROM volumes WHERE grow_to IS NOT NULL ORDER BY name";
-    VOLUME_IDS_DOUBTED = "SELECT id FROM volumes WHERE doubt = 1 ORDER BY name";
-    /// Deleted before its snapshots, of which none is left.
-    VOLUME_IDS_BEREFT = "SELECT v.id FROM volumes v WHERE v.retired = 1 AND v.phase = 'available' AND NOT EXISTS (\
+    VOLUME_IDS_UNVERIFIED = "SELECT id FROM volumes WHERE doubt = 1 ORDER BY name";
+    /// Volumes with a deferred deletion and no remaining live snapshot.
+    VOLUME_IDS_READY_FOR_DELETION = "SELECT v.id FROM volumes v WHERE v.retired = 1 AND v.phase = 'available' AND NOT EXISTS (\
         SELECT 1 FROM snapshots s WHERE s.volume = v.id AND s.phase IN ('creating', 'taken', 'ready')) ORDER BY v.name";
-    RETIRE_VOLUME = "UPDATE volumes SET retired = 1, revision = ? WHERE id = ?";
+    DEFER_VOLUME_DELETION = "UPDATE volumes SET retired = 1, revision = ? WHERE id = ?";
     /// `?` is a JSON list of ids.
     VOLUMES = "SELECT v.id, v.name, v.phase, v.size, v.epoch, v.config, v.owner, v.clean, v.clean_before, \
         v.lineage, v.min_in_sync, v.class, v.wish, v.created, v.revision, v.doubt, v.grow_to, \
@@ -216,50 +217,51 @@ statements! {
     /// `?` is a JSON list of volume ids.
     REPLICAS = "SELECT volume, replica, node, pool, phase, in_sync, joined, since, reason, leaving, milestone, replaces FROM replicas \
         WHERE volume IN (SELECT value FROM json_each(?)) ORDER BY volume, replica";
-    /// Tombstones among them: to a node it is the same.
-    REPLICAS_MOVING = "SELECT volume, replica, node, phase FROM replicas WHERE phase <> 'ready' \
+    /// Replicas that are being created or deleted. Includes tombstones that are not held, which a node treats
+    /// like any replica to delete.
+    REPLICAS_PENDING = "SELECT volume, replica, node, phase FROM replicas WHERE phase <> 'ready' \
         UNION ALL SELECT volume, replica, node, 'deleting' FROM tombstones WHERE held = 0 ORDER BY volume, replica";
     INSERT_VOLUME = "INSERT INTO volumes (id, name, phase, size, epoch, config, owner, clean, clean_before, \
         lineage, min_in_sync, class, wish, created, revision, tenant, blank) \
         VALUES (?, ?, 'creating', ?, 0, 0, NULL, 1, 1, ?, ?, ?, ?, ?, ?, ?, ?)";
-    SET_BLANK = "UPDATE volumes SET blank = ?, revision = ? WHERE id = ?";
-    /// After a restore: what was blank then may have been used since.
-    NONE_IS_BLANK = "UPDATE volumes SET blank = 0";
-    NO_SNAPSHOT_IS_BLANK = "UPDATE snapshots SET blank = 0";
-    /// Its copies are made: it is blank if its volume still is.
-    SNAPSHOT_AS_BLANK = "UPDATE snapshots SET blank = COALESCE((SELECT v.blank FROM volumes v WHERE v.id = snapshots.volume), 0) \
+    SET_UNFORMATTED = "UPDATE volumes SET blank = ?, revision = ? WHERE id = ?";
+    /// Marks all volumes as initialized after a restore, because they may have been used since the backup.
+    MARK_VOLUMES_INITIALIZED = "UPDATE volumes SET blank = 0";
+    MARK_SNAPSHOTS_INITIALIZED = "UPDATE snapshots SET blank = 0";
+    /// Marks a snapshot that was just taken as unformatted if its volume still is.
+    INHERIT_UNFORMATTED = "UPDATE snapshots SET blank = COALESCE((SELECT v.blank FROM volumes v WHERE v.id = snapshots.volume), 0) \
         WHERE id = ?";
     VOLUME_NAME = "SELECT name FROM volumes WHERE id = ?";
     SNAPSHOT_LABEL = "SELECT volume_name || '@' || name FROM snapshots WHERE id = ?";
-    SNAPSHOT_IS_BLANK = "SELECT blank FROM snapshots WHERE id = ?";
+    SNAPSHOT_IS_UNFORMATTED = "SELECT blank FROM snapshots WHERE id = ?";
     SET_VOLUME_PROPERTIES = "UPDATE volumes SET properties = ?, revision = ? WHERE id = ?";
     SET_CLASS = "UPDATE volumes SET class = ?, wish = ?, revision = ? WHERE id = ?";
     SET_LIMITS = "UPDATE volumes SET most_requests = ?, most_bytes = ?, revision = ? WHERE id = ?";
     UPDATE_VOLUME_ROW = "UPDATE volumes SET size = ?, epoch = ?, config = ?, owner = ?, clean = ?, \
         clean_before = ?, lineage = ?, min_in_sync = ?, revision = ? WHERE id = ?";
-    /// Of an adopted volume that the catalogue did not know.
+    /// Inserts an adopted volume that the catalogue did not know.
     INSERT_ADOPTED = "INSERT INTO volumes (id, name, phase, size, epoch, config, owner, clean, clean_before, \
         lineage, min_in_sync, wish, created, revision, tenant) \
         VALUES (?, ?, 'available', ?, 0, 0, NULL, 0, 0, ?, ?, ?, ?, ?, ?)";
     DELETE_REPLICAS = "DELETE FROM replicas WHERE volume = ?";
     INSERT_ADOPTED_REPLICA = "INSERT INTO replicas (volume, replica, node, pool, phase, in_sync, joined, reason) \
         VALUES (?, ?, ?, ?, 'ready', ?, ?, ?)";
-    /// One that is there, or goes, does not become what it was any more.
+    /// Sets the phase. Any phase other than `creating` discards the state that was saved to undo a rollback.
     UPDATE_VOLUME_PHASE = "UPDATE volumes SET phase = ?1, revision = ?2, \
         former = CASE ?1 WHEN 'creating' THEN former END WHERE id = ?3";
-    SET_FORMER = "UPDATE volumes SET former = ? WHERE id = ?";
-    FORMER = "SELECT former FROM volumes WHERE id = ?";
+    SET_PREVIOUS_STATE = "UPDATE volumes SET former = ? WHERE id = ?";
+    PREVIOUS_STATE = "SELECT former FROM volumes WHERE id = ?";
     DELETE_VOLUME = "DELETE FROM volumes WHERE id = ?";
     INSERT_REPLICA = "INSERT INTO replicas (volume, replica, node, pool, phase, in_sync, joined) \
         VALUES (?, ?, ?, ?, 'creating', 1, 0)";
-    INSERT_FURTHER_REPLICA = "INSERT INTO replicas (volume, replica, node, pool, phase, in_sync, joined, reason, \
+    INSERT_UNSYNCED_REPLICA = "INSERT INTO replicas (volume, replica, node, pool, phase, in_sync, joined, reason, \
         replaces) VALUES (?, ?, ?, ?, 'creating', 0, NULL, 'new', ?)";
-    /// Whatever number a replica of the volume ever had is below.
+    /// The next replica number, which is higher than any that the volume has ever used.
     NEXT_REPLICA = "SELECT MAX(v.numbers, COALESCE((SELECT MAX(replica) + 1 FROM replicas WHERE volume = v.id), 0), \
         COALESCE((SELECT MAX(replica) + 1 FROM tombstones WHERE volume = v.id), 0)) FROM volumes v WHERE v.id = ?";
     SET_NUMBERS = "UPDATE volumes SET numbers = MAX(numbers, ?) WHERE id = ?";
     SET_REPLACES = "UPDATE replicas SET replaces = ? WHERE volume = ? AND replica = ?";
-    PASS_REPLACES_ON = "UPDATE replicas SET replaces = ? WHERE volume = ? AND replaces = ?";
+    REDIRECT_REPLACES = "UPDATE replicas SET replaces = ? WHERE volume = ? AND replaces = ?";
     SET_GROW_TO = "UPDATE volumes SET grow_to = ?, revision = ? WHERE id = ?";
     NOTE_CANCELLED_SIZE = "UPDATE volumes SET cancelled_size = MAX(COALESCE(cancelled_size, 0), grow_to) WHERE id = ?";
     CANCELLED_SIZES = "SELECT name, cancelled_size FROM volumes WHERE cancelled_size > size";
@@ -277,18 +279,18 @@ statements! {
         WHERE volume = ? AND replica = ?";
     INSERT_TOMBSTONE = "INSERT INTO tombstones (volume, replica, name, node, pool, size, lineage, allocated, deleted) \
         VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
-    /// Of those that are in use now.
+    /// Holds the tombstones of the volume's current ready replicas.
     HOLD_TOMBSTONES = "UPDATE tombstones SET held = 1 WHERE volume = ?1 \
         AND replica IN (SELECT replica FROM replicas WHERE volume = ?1 AND phase = 'ready')";
     RELEASE_TOMBSTONES = "UPDATE tombstones SET held = 0 WHERE volume = ? AND held = 1 RETURNING node";
     DELETE_TOMBSTONE = "DELETE FROM tombstones WHERE volume = ? AND replica = ?";
 
     SNAPSHOT_IDS = "SELECT id FROM snapshots ORDER BY queued, id";
-    SNAPSHOT_IDS_MOVING = "SELECT id FROM snapshots WHERE phase NOT IN ('ready', 'failed') \
+    SNAPSHOT_IDS_PENDING = "SELECT id FROM snapshots WHERE phase NOT IN ('ready', 'failed') \
         UNION SELECT snapshot FROM snapshot_copies WHERE phase <> 'ready'";
-    /// Ready, and copies are not where the volume's replicas are: a replica in sync has none, or a place without a
-    /// replica has one.
-    SNAPSHOT_IDS_UNEVEN = "SELECT s.id FROM snapshots s JOIN replicas r ON r.volume = s.volume \
+    /// Ready snapshots whose replicas do not match the volume's: an in-sync replica lacks a snapshot replica,
+    /// or a pool without a volume replica has one.
+    SNAPSHOT_IDS_MISPLACED = "SELECT s.id FROM snapshots s JOIN replicas r ON r.volume = s.volume \
         WHERE s.phase = 'ready' AND s.clone IS NULL AND r.phase = 'ready' AND r.in_sync = 1 AND r.leaving = 0 AND NOT EXISTS (\
             SELECT 1 FROM snapshot_copies c WHERE c.snapshot = s.id AND c.node = r.node AND c.pool = r.pool \
             AND c.phase = 'ready') \
@@ -296,48 +298,49 @@ statements! {
         WHERE s.phase = 'ready' AND c.phase <> 'deleting' AND NOT EXISTS (\
             SELECT 1 FROM replicas r WHERE r.volume = s.volume AND r.node = c.node AND r.pool = c.pool \
             AND r.phase <> 'deleting')";
-    /// Of which a node or one of its pools has a copy; the second `?` is a pool, or NULL for all.
+    /// Snapshots with a replica on node `?1`. `?2` is a pool, or NULL for all pools.
     SNAPSHOT_IDS_AT = "SELECT DISTINCT snapshot FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
     SNAPSHOT_IDS_OF = "SELECT id FROM snapshots WHERE volume = ?";
     SNAPSHOT_IDS_NAMED = "SELECT id FROM snapshots WHERE volume_name = ?";
     SNAPSHOT_IDS_ON = "SELECT snapshot FROM snapshot_copies WHERE node = ?1 \
         UNION SELECT s.id FROM snapshots s JOIN volumes v ON v.id = s.volume WHERE v.owner = ?1";
-    /// Made for a volume.
+    /// Temporary snapshots for clones that are ready or have failed.
     SNAPSHOT_IDS_CLONES = "SELECT id FROM snapshots WHERE clone IS NOT NULL AND phase IN ('ready', 'failed')";
     SET_CLONE = "UPDATE snapshots SET clone = ? WHERE id = ?";
-    SET_CLONE_MADE = "UPDATE snapshots SET clone_made = 1 WHERE id = ?";
+    SET_CLONE_CREATED = "UPDATE snapshots SET clone_made = 1 WHERE id = ?";
     SET_CLONE_OF = "UPDATE volumes SET clone_of = ? WHERE id = ?";
     CLONE_OF = "SELECT clone_of FROM volumes WHERE id = ?";
-    SNAPSHOT_IDS_BATCH = "SELECT id FROM snapshots WHERE batch = ?";
+    SNAPSHOT_IDS_IN_GROUP = "SELECT id FROM snapshots WHERE batch = ?";
     /// `?` is a JSON list of ids.
     SNAPSHOTS = "SELECT s.id, s.volume, s.volume_name, s.name, s.size, s.phase, s.reason, s.batch, s.go, s.queued, \
         s.created, s.revision, s.clone, s.clone_made, s.tenant, (SELECT COUNT(*) FROM snapshots b WHERE b.batch = s.batch) AS batch_size \
         FROM snapshots s WHERE s.id IN (SELECT value FROM json_each(?)) ORDER BY s.queued, s.id";
     /// `?` is a JSON list of ids.
-    SNAPSHOT_COPIES = "SELECT snapshot, replica, node, pool, phase FROM snapshot_copies \
+    SNAPSHOT_REPLICAS = "SELECT snapshot, replica, node, pool, phase FROM snapshot_copies \
         WHERE snapshot IN (SELECT value FROM json_each(?)) ORDER BY snapshot, replica";
     INSERT_SNAPSHOT = "INSERT INTO snapshots (id, volume, volume_name, name, size, phase, reason, batch, go, queued, \
         created, revision, tenant) VALUES (?, ?, ?, ?, ?, 'creating', '', ?, 0, ?, ?, ?, ?)";
-    INSERT_SNAPSHOT_COPY = "INSERT INTO snapshot_copies (snapshot, replica, node, pool, phase) \
+    INSERT_SNAPSHOT_REPLICA = "INSERT INTO snapshot_copies (snapshot, replica, node, pool, phase) \
         VALUES (?, ?, ?, ?, 'creating')";
     UPDATE_SNAPSHOT = "UPDATE snapshots SET phase = ?, reason = ?, revision = ? WHERE id = ?";
-    /// After a restore: what was being made may have become ready since, and is not made again in its place.
-    KEEP_SNAPSHOT_COPIES = "UPDATE snapshot_copies SET phase = 'ready' WHERE phase = 'creating' \
+    /// Preserves the replicas of unfinished snapshots after a restore. They may have been completed since the
+    /// backup, so they must not be created again.
+    KEEP_SNAPSHOT_REPLICAS = "UPDATE snapshot_copies SET phase = 'ready' WHERE phase = 'creating' \
         AND snapshot IN (SELECT id FROM snapshots WHERE phase IN ('creating', 'taken'))";
     FAIL_SNAPSHOTS = "UPDATE snapshots SET phase = 'failed', reason = ?, revision = ? \
         WHERE phase IN ('creating', 'taken')";
-    SNAPSHOTS_GO = "UPDATE snapshots SET go = 1, revision = ? WHERE batch = ?";
-    UPDATE_SNAPSHOT_COPY = "UPDATE snapshot_copies SET phase = ? WHERE snapshot = ? AND replica = ?";
-    DELETE_SNAPSHOT_COPY = "DELETE FROM snapshot_copies WHERE snapshot = ? AND replica = ?";
+    COMMIT_SNAPSHOTS = "UPDATE snapshots SET go = 1, revision = ? WHERE batch = ?";
+    UPDATE_SNAPSHOT_REPLICA = "UPDATE snapshot_copies SET phase = ? WHERE snapshot = ? AND replica = ?";
+    DELETE_SNAPSHOT_REPLICA = "DELETE FROM snapshot_copies WHERE snapshot = ? AND replica = ?";
     DELETE_SNAPSHOT = "DELETE FROM snapshots WHERE id = ?";
-    /// The second `?` is a pool, or NULL for all.
-    COUNT_COPIES = "SELECT COUNT(*) FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
-    DELETE_COPIES_AT = "DELETE FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
+    /// Counts the snapshot replicas on node `?1`. `?2` is a pool, or NULL for all pools.
+    COUNT_SNAPSHOT_REPLICAS = "SELECT COUNT(*) FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
+    DELETE_SNAPSHOT_REPLICAS_ON = "DELETE FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
     SOURCES_ON = "SELECT volume, replica, source_snapshot, source_volume, source_replica FROM replicas \
         WHERE node = ? AND phase = 'creating' AND source_snapshot IS NOT NULL";
     SOURCE_USERS = "SELECT COUNT(*) FROM replicas WHERE phase = 'creating' AND source_snapshot = ?";
-    /// Replicas of the volumes that were restored from a snapshot or cloned from its volume, without those that
-    /// are moving away.
+    /// Counts by pool the replicas of the volumes that were restored from a snapshot or cloned from its
+    /// volume. Replicas that are being replaced are excluded.
     CLONES_BY_POOL = "SELECT r.node, r.pool, COUNT(*) FROM volumes v JOIN replicas r ON r.volume = v.id \
         WHERE (v.source = ? OR v.clone_of = ?) AND r.phase <> 'deleting' \
         AND NOT EXISTS (SELECT 1 FROM replicas n WHERE n.volume = r.volume AND n.replaces = r.replica) \
@@ -350,23 +353,24 @@ statements! {
         VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (volume) DO UPDATE SET transport = excluded.transport, \
         read_only = excluded.read_only, purpose = excluded.purpose, detaching = excluded.detaching, \
         shared = excluded.shared, number = excluded.number";
-    /// Of an engine that was found running: whether it is shared, and its number, stay what they are.
+    /// Stores the attachment of an engine that an adoption found running. An existing attachment keeps its
+    /// `shared` flag and its number.
     SET_ADOPTED_ATTACHMENT = "INSERT INTO attachments (volume, transport, read_only, purpose, detaching) \
         VALUES (?, ?, ?, ?, 0) ON CONFLICT (volume) DO UPDATE SET transport = excluded.transport, \
         read_only = excluded.read_only, purpose = excluded.purpose, detaching = 0";
     /// `?` is a JSON list of volume ids.
-    GUESTS = "SELECT volume, node, number, transport, read_only, detaching, cut_off FROM guests \
+    SECONDARIES = "SELECT volume, node, number, transport, read_only, detaching, cut_off FROM guests \
         WHERE volume IN (SELECT value FROM json_each(?)) ORDER BY volume, node";
-    ADD_GUEST = "INSERT INTO guests (volume, node, number, transport, read_only, detaching) VALUES (?, ?, ?, ?, ?, 0)";
-    /// Volumes that somebody uses on a node, but one.
+    ADD_SECONDARY = "INSERT INTO guests (volume, node, number, transport, read_only, detaching) VALUES (?, ?, ?, ?, ?, 0)";
+    /// Counts the volumes that users have attached on node `?1`, excluding volume `?2`.
     COUNT_OTHERS_ON = "SELECT COUNT(*) FROM (\
         SELECT v.id FROM volumes v JOIN attachments a ON a.volume = v.id WHERE v.owner = ?1 AND a.purpose = 'user' \
         UNION SELECT volume FROM guests WHERE node = ?1) WHERE id <> ?2";
-    MARK_GUEST_DETACHING = "UPDATE guests SET detaching = 1 WHERE volume = ? AND node = ?";
-    /// Of a guest, or of the owner that was.
-    CUT_OFF = "INSERT INTO guests (volume, node, number, transport, read_only, detaching, cut_off) VALUES (?, ?, ?, ?, ?, 1, ?) \
+    MARK_SECONDARY_DETACHING = "UPDATE guests SET detaching = 1 WHERE volume = ? AND node = ?";
+    /// Lists a secondary or the previous primary as fenced.
+    MARK_FENCED = "INSERT INTO guests (volume, node, number, transport, read_only, detaching, cut_off) VALUES (?, ?, ?, ?, ?, 1, ?) \
         ON CONFLICT (volume, node) DO UPDATE SET detaching = 1, cut_off = excluded.cut_off";
-    DELETE_GUEST = "DELETE FROM guests WHERE volume = ? AND node = ?";
+    DELETE_SECONDARY = "DELETE FROM guests WHERE volume = ? AND node = ?";
     MARK_DETACHING = "UPDATE attachments SET detaching = 1 WHERE volume = ?";
     DELETE_ATTACHMENT = "DELETE FROM attachments WHERE volume = ?";
 
@@ -376,11 +380,12 @@ statements! {
         mend = excluded.mend, prefer = excluded.prefer, rate = excluded.rate, cursor = 0, reports = 0, found = 0, chosen = 0, mended = 0, \
         remaining = 0, unreadable = 0, inherited = excluded.inherited, begun = excluded.begun, ended = NULL";
     CHANGE_SCRUB = "UPDATE scrubs SET mend = ?, prefer = ?, rate = ?, scheduled = 0 WHERE volume = ?";
-    /// Cursor; places found; of these chosen; mended; left; found and only unreadable.
+    /// Adds a scrub report. The parameters are the cursor, five extent counts (found, resolved without a
+    /// majority, repaired, not repaired, only unreadable) and the volume.
     SCRUB_REPORTED = "UPDATE scrubs SET cursor = ?1, reports = reports + 1, found = found + ?2, chosen = chosen + ?3, \
         mended = mended + ?4, remaining = remaining + ?5, open = open + ?2, open_bad = MIN(open + ?2, open_bad + ?3 + ?5), \
         unreadable = CASE WHEN inherited IS NULL THEN 0 ELSE unreadable + ?6 END WHERE volume = ?7";
-    /// Whatever was found before and is not found any more needs nobody's word.
+    /// Ends a scrub. If it completed without findings, earlier findings no longer need an acknowledgement.
     END_SCRUB = "UPDATE scrubs SET phase = ?1, ended = ?2, \
         completed = CASE ?1 WHEN 'complete' THEN ?2 ELSE completed END, \
         open = CASE WHEN ?1 = 'complete' AND found = 0 THEN 0 ELSE open END, \
@@ -393,7 +398,7 @@ statements! {
     TRIM_EVENTS = "DELETE FROM events WHERE seq <= (SELECT MAX(seq) FROM events) - ?";
     EVENTS_AFTER = "SELECT seq, time, severity, kind, object, message FROM events WHERE seq > ? \
         ORDER BY seq LIMIT ?";
-    EVENT_SAID = "SELECT 1 FROM events WHERE kind = ? AND object = ? AND message = ? LIMIT 1";
+    EVENT_EXISTS = "SELECT 1 FROM events WHERE kind = ? AND object = ? AND message = ? LIMIT 1";
     EVENTS_LAST = "SELECT MAX(seq) FROM events";
 
     COUNT_VOLUMES = "SELECT COUNT(*) FROM volumes";

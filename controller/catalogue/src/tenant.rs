@@ -1,4 +1,4 @@
-//! Tenants: client clusters and teams, what they may use, and what they do.
+//! Tenants (client clusters or teams), with their quotas and usage.
 
 use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
@@ -7,50 +7,55 @@ use sqlx::{FromRow, Row, SqliteConnection};
 use super::sql;
 use crate::query::{Loading, Result, integer, json};
 
-/// What a tenant may have.
+/// A tenant's quotas and allowed pools.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct TenantWish {
-    /// Its name.
+pub struct StoredTenantSpec {
+    /// Tenant name.
     pub name: String,
-    /// Pools its volumes may lie in, sorted; empty: all.
+    /// The pools that the tenant's volumes may use, sorted. Empty allows all pools.
     pub pools: Vec<String>,
-    /// Bytes of all its volumes together, each counted once; `None`: no limit.
-    pub most_bytes: Option<u64>,
-    /// Volumes; `None`: no limit.
-    pub most_volumes: Option<u64>,
-    /// Snapshots of them; `None`: no limit.
+    /// Maximum total size of the tenant's volumes, in bytes, regardless of their replica count. `None` means
+    /// no limit.
+    #[serde(rename = "most_bytes")]
+    pub max_bytes: Option<u64>,
+    /// Maximum number of volumes. `None` means no limit.
+    #[serde(rename = "most_volumes")]
+    pub max_volumes: Option<u64>,
+    /// Maximum number of snapshots. `None` means no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub most_snapshots: Option<u64>,
+    #[serde(rename = "most_snapshots")]
+    pub max_snapshots: Option<u64>,
 }
 
-/// The same with what it has.
+/// A tenant with its current usage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tenant {
-    /// What it may have.
-    pub wish: TenantWish,
-    /// Volumes it has.
+    /// The tenant's quotas and allowed pools.
+    pub spec: StoredTenantSpec,
+    /// Number of volumes.
     pub volumes: u64,
-    /// Their bytes, each counted once, with what they are growing to.
+    /// Total size of the volumes in bytes, regardless of their replica count. A pending resize counts with
+    /// its target size.
     pub bytes: u64,
-    /// Nodes of its own.
+    /// Number of nodes that belong to the tenant.
     pub nodes: u64,
-    /// Snapshots of its volumes, also of such as are gone.
+    /// Number of snapshots, including those of deleted volumes.
     pub snapshots: u64,
-    /// When it was made.
+    /// Creation time.
     pub created: String,
-    /// Entry that changed it last.
+    /// Index of the last log entry that changed the tenant.
     pub revision: u64,
 }
 
 impl FromRow<'_, SqliteRow> for Tenant {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
-            wish: TenantWish {
+            spec: StoredTenantSpec {
                 name: row.try_get("name")?,
                 pools: json(row, "pools")?,
-                most_bytes: row.try_get("most_bytes")?,
-                most_volumes: row.try_get("most_volumes")?,
-                most_snapshots: row.try_get("most_snapshots")?,
+                max_bytes: row.try_get("most_bytes")?,
+                max_volumes: row.try_get("most_volumes")?,
+                max_snapshots: row.try_get("most_snapshots")?,
             },
             volumes: row.try_get("volumes")?,
             bytes: row.try_get("bytes")?,
@@ -63,43 +68,51 @@ impl FromRow<'_, SqliteRow> for Tenant {
 }
 
 impl Tenant {
-    /// Why it can't have so many more snapshots; `None`: it can.
-    pub fn lacks_snapshots(&self, more: u64) -> Option<String> {
-        let most = self.wish.most_snapshots.unwrap_or(u64::MAX);
-        (self.snapshots.saturating_add(more) > most)
-            .then(|| format!("has {} of the {most} snapshots it may have", self.snapshots))
+    /// Describes the violation if `additional` snapshots would exceed the quota. Returns `None` if they fit.
+    pub fn snapshot_quota_violation(&self, additional: u64) -> Option<String> {
+        let quota = self.spec.max_snapshots.unwrap_or(u64::MAX);
+        (self.snapshots.saturating_add(additional) > quota).then(|| {
+            format!(
+                "would exceed its snapshot quota: {} of {quota} snapshots used",
+                self.snapshots
+            )
+        })
     }
 
-    /// Why it can't have this much more; `None`: it can.
-    pub fn lacks(&self, volumes: u64, bytes: u64) -> Option<String> {
-        let most = self.wish.most_volumes.unwrap_or(u64::MAX);
-        if volumes > 0 && self.volumes.saturating_add(volumes) > most {
-            return Some(format!("has {} of the {most} volumes it may have", self.volumes));
+    /// Describes the violation if the additional volumes or bytes would exceed a quota. Returns `None` if
+    /// they fit.
+    pub fn quota_violation(&self, volumes: u64, bytes: u64) -> Option<String> {
+        let quota = self.spec.max_volumes.unwrap_or(u64::MAX);
+        if volumes > 0 && self.volumes.saturating_add(volumes) > quota {
+            return Some(format!(
+                "would exceed its volume quota: {} of {quota} volumes used",
+                self.volumes
+            ));
         }
-        let most = self.wish.most_bytes.unwrap_or(u64::MAX);
+        let quota = self.spec.max_bytes.unwrap_or(u64::MAX);
         let format = stor_api::size::format;
-        (bytes > 0 && self.bytes.saturating_add(bytes) > most).then(|| {
+        (bytes > 0 && self.bytes.saturating_add(bytes) > quota).then(|| {
             format!(
-                "has volumes of {} together and may have {}; {} more are too much",
+                "would exceed its size quota: {} of {} used, {} more requested",
                 format(self.bytes),
-                format(most),
+                format(quota),
                 format(bytes)
             )
         })
     }
 }
 
-/// One tenant.
+/// Loads a tenant by name.
 pub fn tenant<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Tenant>> {
     Box::pin(async move { sqlx::query_as(sql::TENANT).bind(name).fetch_optional(conn).await })
 }
 
-/// All tenants, by name.
+/// Loads all tenants, ordered by name.
 pub fn all(conn: &mut SqliteConnection) -> Loading<'_, Vec<Tenant>> {
     Box::pin(async move { tenants(conn, "", u64::MAX).await })
 }
 
-/// Tenants after `after`, by name.
+/// Loads up to `limit` tenants whose names sort after `after`, ordered by name.
 pub fn tenants<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) -> Loading<'a, Vec<Tenant>> {
     Box::pin(async move {
         sqlx::query_as(sql::TENANTS)

@@ -1,71 +1,70 @@
-//! Who this controller is to the others. In its directory, mode 0600:
+//! This controller's credentials. They are stored in its directory with mode 0600:
 //!
-//! * `authority.pem`: the cluster's certificate authority, with its private key; the same on every controller. Whoever
-//!   has it can make members of the cluster. It is in no log, snapshot or backup of the catalogue: keep a copy where
-//!   backups are kept safe, for the day on which all controllers are lost.
-//! * `authority-next.pem`: the same of the one that takes its place, until it does. Where that was broken off, the key is worth
-//!   nothing, for nobody believes it, and whoever begins again makes another one.
-//! * `identity.pem`: this controller's key and certificate, and whom it believes.
+//! * `authority.pem`: the cluster CA with its private key, identical on every controller. Anyone who has it
+//!   can enroll cluster members. It is not included in the log, snapshots or catalogue backups, so keep a
+//!   copy in secure backup storage in case all controllers are lost.
+//! * `authority-next.pem`: the next CA with its private key, until a CA rotation activates it. If the
+//!   rotation is abandoned, this key is unusable because no member trusts it, and the next rotation generates
+//!   a new one.
+//! * `identity.pem`: this controller's key, certificate and trust bundle.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use stor_pki::{
-    Authority, AuthorityError, Believed, Credentials, CredentialsError, Identity, JoinToken, Pin, PrivateKey,
-    SecretFileError, Trust, TrustError,
+    CaError, CertificateAuthority, Credentials, CredentialsError, Identity, JoinToken, Pin, PrivateKey,
+    SecretFileError, Trust, TrustBundle, TrustError,
 };
 use thiserror::Error;
 use tokio::sync::watch;
 
-const AUTHORITY: &str = "authority.pem";
-const NEXT: &str = "authority-next.pem";
-const IDENTITY: &str = "identity.pem";
-/// The key of a controller that is joining.
-const KEY: &str = "key.pem";
-/// The whole of joining, as long as the cluster is asked to take it in afterwards.
-const JOIN: Duration = Duration::from_mins(3);
-/// Then it is said why it takes so long.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const CA_FILE: &str = "authority.pem";
+const NEXT_CA_FILE: &str = "authority-next.pem";
+const IDENTITY_FILE: &str = "identity.pem";
+/// The file with the private key of a controller that is joining.
+const JOIN_KEY_FILE: &str = "key.pem";
+/// Total timeout for enrollment. It equals the timeout of the Raft join that follows.
+const JOIN_TIMEOUT: Duration = Duration::from_mins(3);
+/// Timeout for one enrollment attempt, after which the reason for the delay is logged.
+const JOIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The controller can't show who it is.
+/// An error loading, obtaining or updating the controller's credentials.
 #[derive(Debug, Error)]
 pub enum IdentityError {
-    /// The authority is not there.
+    /// The CA file does not exist.
     #[error(
-        "{} is missing: without it this controller is none of the cluster's. Copy it from another controller's directory, \
-         or remove this controller and let it join anew", path.display()
+        "{} is missing: this controller cannot authenticate to the cluster without it. Copy it from \
+         another controller's directory, or remove this controller and join it again", path.display()
     )]
     Missing {
         /// The file.
         path: PathBuf,
     },
-    /// Its file.
+    /// A file that holds a secret could not be read or written.
     #[error(transparent)]
     File(#[from] SecretFileError),
-    /// What is in it.
+    /// The CA could not be parsed or generated.
     #[error("{}: {source}", path.display())]
     Authority {
         /// The file.
         path: PathBuf,
-        /// Why not.
-        source: AuthorityError,
+        /// The underlying error.
+        source: CaError,
     },
-    /// The controller's own.
+    /// The controller's own credentials could not be loaded, issued or stored.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The same.
+    /// The TLS configuration could not be built from the credentials.
     #[error(transparent)]
     Trust(#[from] TrustError),
-    /// That of another authority.
-    #[error("the key of the next authority, which another controller sent, can't be used: {0}")]
-    Sent(#[source] AuthorityError),
-    /// The cluster has another authority now.
-    #[error(
-        "the key of the authority that issues certificates now is not here yet; the leading controller brings it"
-    )]
-    Lacking,
-    /// The cluster took nobody in.
+    /// The next CA that another controller sent is invalid.
+    #[error("cannot use the key of the next CA that another controller sent: {0}")]
+    InvalidNextCa(#[source] CaError),
+    /// The cluster has rotated to a CA whose key this controller does not have yet.
+    #[error("this controller does not have the key of the current CA yet; the leader will send it")]
+    CaKeyMissing,
+    /// Enrollment in the cluster failed.
     #[error(transparent)]
     Join(#[from] stor_pki::JoinError),
 }
@@ -75,16 +74,16 @@ pub enum IdentityError {
 pub struct Subject {
     /// The controller's name.
     pub name: String,
-    /// The host names and addresses under which it is reached.
+    /// The host names and addresses at which the controller is reached.
     pub hosts: Vec<String>,
 }
 
-/// What a controller shows, and what it makes certificates with.
+/// A controller's own credentials, and the CA with which it issues certificates.
 #[derive(Debug)]
-pub struct Papers {
-    /// For its connections.
+pub struct ControllerCredentials {
+    /// The certificate and trust bundle for the controller's connections.
     pub trust: Trust,
-    /// Held by whoever looks up what the catalogue says and changes the files after it.
+    /// Held while reading the CA state from the catalogue and updating the files to match it.
     pub files: tokio::sync::Mutex<()>,
     dir: PathBuf,
     subject: Subject,
@@ -92,17 +91,17 @@ pub struct Papers {
     changes: watch::Sender<u64>,
 }
 
-/// What goes with a certificate that is made now.
+/// The CA and trust bundle for newly issued certificates.
 #[derive(Clone, Debug)]
 pub struct Issuing {
-    /// Makes it.
-    pub authority: Arc<Authority>,
-    /// Whom its owner is to believe.
-    pub believed: Arc<Believed>,
+    /// The CA that signs the certificates.
+    pub authority: Arc<CertificateAuthority>,
+    /// The trust bundle that is delivered with each certificate.
+    pub trust_bundle: Arc<TrustBundle>,
 }
 
-impl Papers {
-    /// What certificates are made with.
+impl ControllerCredentials {
+    /// Returns the current CA and trust bundle for issuing certificates.
     pub fn issuing(&self) -> Issuing {
         self.issuing
             .read()
@@ -110,216 +109,234 @@ impl Papers {
             .clone()
     }
 
-    /// The authority that issues certificates.
-    pub fn authority(&self) -> Arc<Authority> {
+    /// Returns the CA that currently issues certificates.
+    pub fn authority(&self) -> Arc<CertificateAuthority> {
         self.issuing().authority
     }
 
-    /// Moves whenever [`Papers::issuing`] does.
+    /// Subscribes to a counter that changes whenever [`ControllerCredentials::issuing`] changes or a next CA
+    /// is stored.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// Whether the key of an authority is here, which may not issue yet; by its fingerprint. Blocks on the disk.
+    /// Returns whether this controller has the key of the CA with this fingerprint, as either the current or
+    /// the next CA. Blocks on disk I/O.
     pub fn has_authority(&self, fingerprint: &str) -> Result<bool, IdentityError> {
         if self.authority().pin().to_string() == fingerprint {
             return Ok(true);
         }
-        let next = successor(&self.dir)?;
+        let next = load_next_ca(&self.dir)?;
         Ok(next.is_some_and(|next| next.pin().to_string() == fingerprint))
     }
 
-    /// Keeps an authority that is to issue certificates as soon as the catalogue says so. Blocks on the disk.
-    pub fn keep_successor(&self, authority: &Authority) -> Result<(), IdentityError> {
-        stor_pki::write_secret(&self.dir.join(NEXT), authority.to_pem().as_bytes())?;
-        // Whoever waits for it looks again.
+    /// Stores the next CA, which issues certificates once the catalogue activates it. Blocks on disk I/O.
+    pub fn store_next_ca(&self, authority: &CertificateAuthority) -> Result<(), IdentityError> {
+        stor_pki::write_secret(&self.dir.join(NEXT_CA_FILE), authority.to_pem().as_bytes())?;
+        // Wake the tasks that are waiting for this key.
         self.changes.send_modify(|n| *n = n.wrapping_add(1));
         Ok(())
     }
 
-    /// Shows and believes from now on what the catalogue says; whether that is new. A certificate that is due is renewed. Of
-    /// another authority the key stays only if that is `next`. Killed in between, it is done again at the next look. Blocks on the
-    /// disk; one at a time.
-    pub fn follow(&self, believed: Believed, next: Option<Pin>) -> Result<bool, IdentityError> {
-        let now = self.issuing();
-        let first = believed.authorities.first();
-        let kept = successor(&self.dir)?;
-        let successor = if first == Some(now.authority.certificate()) {
-            if kept.is_some_and(|kept| Some(kept.pin()) != next) {
-                forget_successor(&self.dir);
+    /// Updates the credentials to match the trust bundle from the catalogue, and returns whether anything
+    /// changed. Renews the certificate if renewal is due. The stored key of a CA that is not active is kept
+    /// only if that CA is `next`. If the process is killed during the update, the next call repeats it.
+    /// Blocks on disk I/O; calls must not overlap.
+    pub fn apply_trust_bundle(&self, bundle: TrustBundle, next: Option<Pin>) -> Result<bool, IdentityError> {
+        let current = self.issuing();
+        let first = bundle.ca_certificates.first();
+        let stored = load_next_ca(&self.dir)?;
+        let new_ca = if first == Some(current.authority.certificate()) {
+            if stored.is_some_and(|stored| Some(stored.pin()) != next) {
+                remove_next_ca(&self.dir);
             }
             None
         } else {
-            let kept = kept.filter(|kept| Some(kept.certificate()) == first);
-            Some(Arc::new(kept.ok_or(IdentityError::Lacking)?))
+            let stored = stored.filter(|stored| Some(stored.certificate()) == first);
+            Some(Arc::new(stored.ok_or(IdentityError::CaKeyMissing)?))
         };
-        let shown = self.trust.credentials();
-        let due = shown.is_due();
-        if successor.is_none() && !due && *now.believed == believed {
+        let presented = self.trust.credentials();
+        let due = presented.is_due();
+        if new_ca.is_none() && !due && *current.trust_bundle == bundle {
             return Ok(false);
         }
-        let authority = successor.clone().unwrap_or(now.authority);
-        let kept = shown.believing(&believed).filter(|_| !due);
-        let is_new = kept.is_none();
-        let credentials = kept.map_or_else(|| issue(&self.subject, &authority, &believed), Ok)?;
-        credentials.store(&self.dir.join(IDENTITY))?;
+        let authority = new_ca.clone().unwrap_or(current.authority);
+        let stored = presented.with_trust_bundle(&bundle).filter(|_| !due);
+        let is_new = stored.is_none();
+        let credentials = stored.map_or_else(|| issue(&self.subject, &authority, &bundle), Ok)?;
+        credentials.store(&self.dir.join(IDENTITY_FILE))?;
         if is_new {
-            tracing::info!("the controller has a new certificate");
+            tracing::info!("issued a new certificate for this controller");
         }
-        if successor.is_some() {
-            // Last: with it, this is done.
-            succeed(&self.dir, &authority)?;
+        if new_ca.is_some() {
+            // Write the CA file last, because it marks the update as complete.
+            activate_ca(&self.dir, &authority)?;
         }
         self.trust.replace(credentials)?;
-        let believed = Arc::new(believed);
-        *self.issuing.write().unwrap_or_else(PoisonError::into_inner) = Issuing { authority, believed };
+        let bundle = Arc::new(bundle);
+        *self.issuing.write().unwrap_or_else(PoisonError::into_inner) = Issuing {
+            authority,
+            trust_bundle: bundle,
+        };
         self.changes.send_modify(|n| *n = n.wrapping_add(1));
         Ok(true)
     }
 
-    /// Has a certificate that is due renewed by what is here already. For a controller that does not hear what the catalogue says, which may
-    /// be for want of a good one: it began with a wrong clock. Blocks on the disk; one at a time.
+    /// Renews the certificate if renewal is due, using only the local CA and trust bundle. This serves a
+    /// controller that receives no catalogue updates, possibly because its certificate is invalid after it
+    /// started with a wrong clock. Blocks on disk I/O; calls must not overlap.
     pub fn renew(&self) -> Result<(), IdentityError> {
         if !self.trust.credentials().is_due() {
             return Ok(());
         }
-        let Issuing { authority, believed } = self.issuing();
-        let credentials = issue(&self.subject, &authority, &believed)?;
-        credentials.store(&self.dir.join(IDENTITY))?;
-        tracing::info!("the controller has a new certificate");
+        let Issuing {
+            authority,
+            trust_bundle: bundle,
+        } = self.issuing();
+        let credentials = issue(&self.subject, &authority, &bundle)?;
+        credentials.store(&self.dir.join(IDENTITY_FILE))?;
+        tracing::info!("issued a new certificate for this controller");
         Ok(self.trust.replace(credentials)?)
     }
 }
 
-/// The authority that is to issue certificates next. One that is damaged is sent again.
-fn successor(dir: &Path) -> Result<Option<Authority>, IdentityError> {
-    let pem = stor_pki::read_secret(&dir.join(NEXT))?;
-    Ok(pem.and_then(|pem| Authority::from_pem(&String::from_utf8_lossy(&pem)).ok()))
+/// Loads the next CA, if one is stored. A corrupt file is treated as missing, so that the CA is sent again.
+fn load_next_ca(dir: &Path) -> Result<Option<CertificateAuthority>, IdentityError> {
+    let pem = stor_pki::read_secret(&dir.join(NEXT_CA_FILE))?;
+    Ok(pem.and_then(|pem| CertificateAuthority::from_pem(&String::from_utf8_lossy(&pem)).ok()))
 }
 
-/// It issues them from now on.
-fn succeed(dir: &Path, authority: &Authority) -> Result<(), IdentityError> {
-    stor_pki::write_secret(&dir.join(AUTHORITY), authority.to_pem().as_bytes())?;
-    forget_successor(dir);
-    tracing::info!(authority = %authority.pin(), "another authority issues certificates now");
+/// Stores `authority` as the current CA and removes the file of the next CA.
+fn activate_ca(dir: &Path, authority: &CertificateAuthority) -> Result<(), IdentityError> {
+    stor_pki::write_secret(&dir.join(CA_FILE), authority.to_pem().as_bytes())?;
+    remove_next_ca(dir);
+    tracing::info!(authority = %authority.pin(), "certificates are now issued by the new CA");
     Ok(())
 }
 
-fn forget_successor(dir: &Path) {
-    let path = dir.join(NEXT);
+fn remove_next_ca(dir: &Path) {
+    let path = dir.join(NEXT_CA_FILE);
     if let Err(error) = std::fs::remove_file(&path) {
-        tracing::warn!(path = %path.display(), %error, "a copy of an authority's key could not be removed");
+        tracing::warn!(path = %path.display(), %error, "cannot remove the key file of the next CA");
     }
 }
 
-fn authority(path: &Path) -> Result<Option<Authority>, IdentityError> {
+fn load_ca(path: &Path) -> Result<Option<CertificateAuthority>, IdentityError> {
     let Some(pem) = stor_pki::read_secret(path)? else {
         return Ok(None);
     };
-    let authority =
-        Authority::from_pem(&stor_input::text::decode(&pem)).map_err(|source| IdentityError::Authority {
+    let authority = CertificateAuthority::from_pem(&stor_input::text::decode(&pem)).map_err(|source| {
+        IdentityError::Authority {
             path: path.to_owned(),
             source,
-        })?;
+        }
+    })?;
     Ok(Some(authority))
 }
 
-/// For the first controller of a cluster: makes the authority. What an earlier attempt made is gone on with.
-pub fn make(dir: &Path) -> Result<(), IdentityError> {
-    if authority(&dir.join(AUTHORITY))?.is_some() {
+/// Creates the CA on the first controller of a cluster. Keeps a CA that an earlier attempt created.
+pub fn ensure_ca(dir: &Path) -> Result<(), IdentityError> {
+    if load_ca(&dir.join(CA_FILE))?.is_some() {
         return Ok(());
     }
-    make_anew(dir, None)
+    create_ca(dir, None)
 }
 
-/// For a controller that is restored: makes the authority, or takes that of `from`, a copy of another controller's
-/// `authority.pem`.
-pub fn make_anew(dir: &Path, from: Option<&Path>) -> Result<(), IdentityError> {
-    let path = dir.join(AUTHORITY);
-    let made = match from {
-        Some(from) => authority(from)?.ok_or_else(|| IdentityError::Missing {
+/// Creates the CA on a restored controller. If `from` is given, imports the CA from that copy of another
+/// controller's `authority.pem` instead.
+pub fn create_ca(dir: &Path, from: Option<&Path>) -> Result<(), IdentityError> {
+    let path = dir.join(CA_FILE);
+    let ca = match from {
+        Some(from) => load_ca(from)?.ok_or_else(|| IdentityError::Missing {
             path: from.to_owned(),
         })?,
-        None => Authority::generate().map_err(|source| IdentityError::Authority {
+        None => CertificateAuthority::generate().map_err(|source| IdentityError::Authority {
             path: path.clone(),
             source,
         })?,
     };
-    Ok(stor_pki::write_secret(&path, made.to_pem().as_bytes())?)
+    Ok(stor_pki::write_secret(&path, ca.to_pem().as_bytes())?)
 }
 
-/// For a further controller: asks the cluster at `seeds` for both, with a token. Not again where they are there.
+/// Enrolls an additional controller: uses a join token to obtain a certificate and the CA from the cluster at
+/// `seeds`. Does nothing if the CA file already exists.
 pub async fn join(
     dir: &Path,
     subject: &Subject,
     seeds: &[String],
     token: &JoinToken,
 ) -> Result<(), IdentityError> {
-    let path = dir.join(AUTHORITY);
-    if authority(&path)?.is_some() {
+    let path = dir.join(CA_FILE);
+    if load_ca(&path)?.is_some() {
         return Ok(());
     }
-    let key = PrivateKey::open(&dir.join(KEY))?;
-    let who = Identity::controller(&subject.name);
-    let credentials = ask(seeds, token, &who, &key, &subject.hosts).await?;
+    let key = PrivateKey::open(&dir.join(JOIN_KEY_FILE))?;
+    let identity = Identity::controller(&subject.name);
+    let credentials = request_certificate(seeds, token, &identity, &key, &subject.hosts).await?;
     let trust = Trust::new(credentials.clone())?;
-    let authority = stor_pki::authority(seeds, &trust, &who, JOIN).await?;
-    credentials.store(&dir.join(IDENTITY))?;
-    // Last: with it, this is done.
+    let authority = stor_pki::fetch_ca(seeds, &trust, &identity, JOIN_TIMEOUT).await?;
+    credentials.store(&dir.join(IDENTITY_FILE))?;
+    // Write the CA file last, because it marks the enrollment as complete.
     Ok(stor_pki::write_secret(&path, authority.to_pem().as_bytes())?)
 }
 
-/// Asks until somebody answers: a seed may be about to start.
-async fn ask(
+/// Requests a certificate, retrying until a seed responds or the join times out. A seed may still be
+/// starting.
+async fn request_certificate(
     seeds: &[String],
     token: &JoinToken,
-    who: &Identity,
+    identity: &Identity,
     key: &PrivateKey,
     hosts: &[String],
 ) -> Result<Credentials, stor_pki::JoinError> {
-    let deadline = Instant::now() + JOIN;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
     loop {
-        match stor_pki::join(seeds, token, who, key, hosts, ATTEMPT).await {
+        match stor_pki::join(seeds, token, identity, key, hosts, JOIN_ATTEMPT_TIMEOUT).await {
             Err(error @ stor_pki::JoinError::Unreachable { .. }) if Instant::now() < deadline => {
-                tracing::warn!(%error, "the cluster cannot be reached yet; asking on");
+                tracing::warn!(%error, "the cluster cannot be reached yet; retrying");
             }
             joined => return joined,
         }
     }
 }
 
-/// What a controller that was made or has joined shows. Its certificate is made here, when there is none, it is due, or
-/// the controller has new addresses.
-pub fn open(dir: &Path, subject: &Subject) -> Result<Papers, IdentityError> {
-    let path = dir.join(AUTHORITY);
-    let mut authority = authority(&path)?.ok_or(IdentityError::Missing { path })?;
-    let known = Credentials::load(&dir.join(IDENTITY));
-    // Killed when it had a certificate of the next one and did not issue by it yet: what it says and does has to fit.
-    if let Ok(Some(known)) = &known
-        && let Some(next) = successor(dir)?.filter(|next| known.roots().first() == Some(next.certificate()))
+/// Loads the credentials of a controller that was initialized or has joined. Issues a new certificate if none
+/// exists, if renewal is due, or if the controller has new addresses.
+pub fn open(dir: &Path, subject: &Subject) -> Result<ControllerCredentials, IdentityError> {
+    let path = dir.join(CA_FILE);
+    let mut authority = load_ca(&path)?.ok_or(IdentityError::Missing { path })?;
+    let stored = Credentials::load(&dir.join(IDENTITY_FILE));
+    // The process was killed after it stored a certificate from the next CA but before it activated that CA.
+    // Complete the rotation, so that the certificate and the issuing CA match.
+    if let Ok(Some(stored)) = &stored
+        && let Some(next) =
+            load_next_ca(dir)?.filter(|next| stored.roots().first() == Some(next.certificate()))
     {
-        succeed(dir, &next)?;
+        activate_ca(dir, &next)?;
         authority = next;
     }
     let is_current =
-        |known: &Credentials| !known.is_due() && subject.hosts.iter().all(|host| known.covers(host));
-    let credentials = match known {
-        Ok(Some(known)) if is_current(&known) && known.roots().first() == Some(authority.certificate()) => {
-            known
+        |stored: &Credentials| !stored.is_due() && subject.hosts.iter().all(|host| stored.covers(host));
+    let credentials = match stored {
+        Ok(Some(stored))
+            if is_current(&stored) && stored.roots().first() == Some(authority.certificate()) =>
+        {
+            stored
         }
-        // A damaged one is replaced like one that is old: the authority is here.
+        // An outdated or corrupt certificate can be replaced locally, because this controller has the CA key.
         Ok(old) => {
-            let known = old.map(|old| old.believed().clone());
-            let known = known.filter(|known| known.authorities.first() == Some(authority.certificate()));
-            renewed(dir, subject, &authority, known)?
+            let stored = old.map(|old| old.trust_bundle().clone());
+            let stored =
+                stored.filter(|stored| stored.ca_certificates.first() == Some(authority.certificate()));
+            renewed(dir, subject, &authority, stored)?
         }
-        Err(CredentialsError::Damaged(_)) => renewed(dir, subject, &authority, None)?,
+        Err(CredentialsError::Invalid(_)) => renewed(dir, subject, &authority, None)?,
         Err(error) => return Err(error.into()),
     };
-    Ok(Papers {
+    Ok(ControllerCredentials {
         issuing: RwLock::new(Issuing {
             authority: Arc::new(authority),
-            believed: Arc::new(credentials.believed().clone()),
+            trust_bundle: Arc::new(credentials.trust_bundle().clone()),
         }),
         trust: Trust::new(credentials)?,
         files: tokio::sync::Mutex::default(),
@@ -329,27 +346,30 @@ pub fn open(dir: &Path, subject: &Subject) -> Result<Papers, IdentityError> {
     })
 }
 
-/// `believed`: as far as it is known; the catalogue says the rest as soon as it can be read.
+/// Issues and stores a new certificate. `bundle` is the last known trust bundle, if any; it is updated from
+/// the catalogue once the catalogue can be read.
 fn renewed(
     dir: &Path,
     subject: &Subject,
-    authority: &Authority,
-    believed: Option<Believed>,
+    authority: &CertificateAuthority,
+    bundle: Option<TrustBundle>,
 ) -> Result<Credentials, IdentityError> {
-    let believed = believed.unwrap_or_else(|| vec![authority.certificate().clone()].into());
-    let credentials = issue(subject, authority, &believed)?;
-    credentials.store(&dir.join(IDENTITY))?;
+    let bundle = bundle.unwrap_or_else(|| vec![authority.certificate().clone()].into());
+    let credentials = issue(subject, authority, &bundle)?;
+    credentials.store(&dir.join(IDENTITY_FILE))?;
     Ok(credentials)
 }
 
-/// `believed` has to name the authority first.
+/// Issues a certificate for this controller. `bundle` must list `authority` first.
 fn issue(
     subject: &Subject,
-    authority: &Authority,
-    believed: &Believed,
+    authority: &CertificateAuthority,
+    bundle: &TrustBundle,
 ) -> Result<Credentials, IdentityError> {
     let credentials = Credentials::issue(authority, &Identity::controller(&subject.name), &subject.hosts)?;
-    credentials.believing(believed).ok_or(IdentityError::Lacking)
+    credentials
+        .with_trust_bundle(bundle)
+        .ok_or(IdentityError::CaKeyMissing)
 }
 
 #[cfg(test)]

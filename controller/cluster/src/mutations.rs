@@ -1,5 +1,5 @@
-//! Deliberate defects of the rules of replication that this crate keeps, to show that its tests would notice.
+//! Mutations of the replication rules that this crate enforces. They prove that the tests detect a violation.
 
-stor_replication::own_defects! {
-    CutOffForgotten "H7: who was cut off is forgotten while the engine before may still do what it asked for";
+stor_replication::own_mutations! {
+    CutOffForgotten "H7: a fenced node is forgotten while the previous engine can still execute its requests";
 }

@@ -1,8 +1,9 @@
-//! What satellites report: heartbeats, free space, progress. Kept in memory of the leader only; a new
-//! leader hears it anew within seconds.
+//! Observed state: the heartbeats, free space and progress that satellites report. Only the leader keeps it,
+//! in memory. A new leader receives it again within seconds.
 //!
-//! Each report is complete, so that the newest one of a node replaces all before it. Readers take a cheap
-//! [`Observations`] and join it with rows of the catalogue; nothing here is ever written there as it is.
+//! Each report is complete, so a node's newest report replaces all earlier ones. Readers take a cheap
+//! [`Observations`] snapshot and join it with catalogue rows. Reports are never written to the catalogue
+//! directly.
 
 pub mod duplicates;
 
@@ -11,12 +12,12 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use stor_catalogue::{is_above, row};
-use stor_pki::Revoked;
+use stor_catalogue::{is_newer_view, row};
+use stor_pki::RevokedKeys;
 use stor_proto::Features;
 use stor_proto::satellite::{
-    Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotCopyState, SnapshotCopyStatus,
-    StateDirectory, Status,
+    Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotReplicaState,
+    SnapshotReplicaStatus, StateDirectory, Status,
 };
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::VolumeRow;
@@ -28,85 +29,85 @@ use crate::wait_clock::Overdue;
 
 /// How often a satellite reports.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
-/// A node not heard for this long is offline: three heartbeats and some slack for a busy machine.
+/// A node without a report for this long is offline: three heartbeats, plus a margin for a busy machine.
 pub const OFFLINE_AFTER: Duration = Duration::from_secs(4);
 
-/// An engine is taken for lost with its node when that was not heard for this long. Much longer than
-/// [`OFFLINE_AFTER`]: its agent may only be restarting while the engine serves on, and to be taken for lost costs an
-/// unclean end. Whoever can't wait says force.
+/// An engine is considered lost when its node has sent no report for this long. This is much longer than
+/// [`OFFLINE_AFTER`], because the agent may only be restarting while the engine keeps serving, and a lost
+/// engine counts as an unclean shutdown. A user who cannot wait can force the detach.
 pub const LOST_AFTER: Duration = Duration::from_secs(30);
 
-/// A node that is not registered goes on dialling; not heard for so long, it has given up.
-const STRANGER: Duration = Duration::from_mins(1);
-/// Unregistered nodes remembered; more are no more help.
-const MOST_STRANGERS: usize = 64;
+/// An unregistered node keeps dialling. It is forgotten when it has not dialled for this long.
+const UNREGISTERED_NODE_RETENTION: Duration = Duration::from_mins(1);
+/// Maximum number of unregistered nodes to remember. A longer list would not help the operator.
+const MAX_UNREGISTERED_NODES: usize = 64;
 
 /// The last report of one node.
 #[derive(Clone, Debug)]
-pub struct Heard {
-    /// When, on this machine's clock.
+pub struct NodeReport {
+    /// Arrival time, on this machine's monotonic clock.
     pub at: Instant,
-    /// When, for people.
+    /// Arrival time, in human-readable form.
     pub time: String,
     /// The session features that the node and this controller share.
     pub features: Features,
     /// Pools by name.
     pub pools: BTreeMap<String, PoolStatus>,
-    /// Pools that were taken away and that it can't give back.
-    pub left_pools: Vec<LeftPool>,
-    /// Replicas.
+    /// Deleted pools whose storage the node cannot release.
+    pub unreleased_pools: Vec<LeftPool>,
+    /// Replica status by volume and replica id.
     pub replicas: HashMap<(VolumeId, ReplicaId), ReplicaStatus>,
-    /// Engines.
+    /// Engine status by volume.
     pub engines: HashMap<VolumeId, EngineStatus>,
-    /// Copies of snapshots.
-    pub copies: HashMap<(SnapshotId, ReplicaId), SnapshotCopyStatus>,
-    /// Snapshots of which a copy is missing that was to be kept.
+    /// Snapshot replica status by snapshot and replica id.
+    pub copies: HashMap<(SnapshotId, ReplicaId), SnapshotReplicaStatus>,
+    /// Snapshots for which the node should hold a snapshot replica but cannot find it.
     pub missing: BTreeSet<SnapshotId>,
-    /// Replicas of which something was found damaged when they were opened, and was done without.
-    pub mended: Vec<(VolumeId, ReplicaId)>,
-    /// Pools in which something was mended.
-    pub mended_pools: Vec<String>,
-    /// The space under its state directory; `None` from release 0.1.0.
+    /// Replicas that recovered from damaged metadata when they were opened.
+    pub repaired: Vec<(VolumeId, ReplicaId)>,
+    /// Pools in which the node has made a repair.
+    pub repaired_pools: Vec<String>,
+    /// Space in the node's state directory. `None` for a satellite of release 0.1.0.
     pub state_directory: Option<StateDirectory>,
     /// Block devices.
     pub disks: Vec<Disk>,
     /// File systems that could hold pools.
     pub mounts: Vec<Mount>,
-    /// Its ublk driver is at or near the limit of devices.
+    /// Whether the node's ublk driver is at or near its device limit.
     pub ublk_exhausted: bool,
-    /// History of the desired state it acts on.
-    pub history: String,
-    /// Whether all its pools were looked through for replicas that nobody asked for.
-    pub searched: bool,
-    /// Digest of what it shows and believes.
-    pub believed: String,
-    /// Keys it knows to be worth nothing, while the catalogue may not know all.
-    pub revoked: Revoked,
+    /// Timeline of the desired state that the node applies.
+    pub timeline: String,
+    /// Whether the node has scanned all its pools for replicas that are not in its desired state.
+    pub pools_scanned: bool,
+    /// Digest of the node's trust state, for comparison with the cluster's trust bundle.
+    pub trust_digest: String,
+    /// Revoked keys known to the node. Reported only while a restored catalogue may lack some revocations.
+    pub revoked: RevokedKeys,
 }
 
-impl Heard {
-    /// Indexes a report. Entries without a valid volume id are dropped: nothing of ours has such a name.
+impl NodeReport {
+    /// Indexes a report. Entries without a valid volume id are dropped, because they cannot belong to Stor.
     pub fn new(status: Status, at: Instant, time: String) -> Self {
         let id = |text: &str| Uuid::from_str(text).ok().map(VolumeId);
-        let mended = status
+        let repaired = status
             .replicas
             .iter()
-            .filter(|replica| !replica.mended.is_empty());
-        let mended = mended
+            .filter(|replica| !replica.repaired.is_empty());
+        let repaired = repaired
             .filter_map(|replica| Some((id(&replica.volume_id)?, ReplicaId(replica.replica))))
             .collect();
-        let mended_pools = status.pools.iter().filter(|pool| !pool.mended.is_empty());
-        let mended_pools = mended_pools.map(|pool| pool.name.clone()).collect();
+        let repaired_pools = status.pools.iter().filter(|pool| !pool.repaired.is_empty());
+        let repaired_pools = repaired_pools.map(|pool| pool.name.clone()).collect();
         let missing = status
             .snapshots
             .iter()
-            .filter(|copy| copy.state() == SnapshotCopyState::Missing)
+            .filter(|copy| copy.state() == SnapshotReplicaState::Missing)
             .filter_map(|copy| Uuid::from_str(&copy.snapshot_id).ok().map(SnapshotId))
             .collect();
         Self {
             missing,
-            mended,
-            mended_pools,
+            repaired,
+            repaired_pools,
             at,
             time,
             features: Features::default(),
@@ -133,75 +134,75 @@ impl Heard {
                     Some(((id, ReplicaId(copy.replica)), copy))
                 })
                 .collect(),
-            left_pools: status.left_pools,
+            unreleased_pools: status.left_pools,
             state_directory: status.state_directory,
             disks: status.disks,
             mounts: status.mounts,
             ublk_exhausted: status.ublk_exhausted,
-            history: status.history,
-            searched: status.searched,
-            believed: status.believed,
-            revoked: Revoked::from_bytes(&status.revoked),
+            timeline: status.timeline,
+            pools_scanned: status.searched,
+            trust_digest: status.trust_digest,
+            revoked: RevokedKeys::from_bytes(&status.revoked),
         }
     }
 }
 
-impl Heard {
-    /// What the node says of a pool. Until that was usable once, nothing that was found of another wish counts: one of its name may
-    /// have been taken away just now.
+impl NodeReport {
+    /// The node's report for a pool. Until the pool has been ready once, a report for another revision is
+    /// ignored: it may describe a pool of the same name that was just deleted.
     pub fn pool(&self, row: &row::Pool) -> Option<&PoolStatus> {
-        let report = self.pools.get(&row.wish.name)?;
+        let report = self.pools.get(&row.spec.name)?;
         (row.ready || report.revision == row.revision).then_some(report)
     }
 }
 
-/// All reports at one moment.
+/// A snapshot of the latest reports of all nodes.
 #[derive(Clone, Debug)]
 pub struct Observations {
-    nodes: BTreeMap<String, Arc<Heard>>,
+    nodes: BTreeMap<String, Arc<NodeReport>>,
     now: Instant,
     presumed: BTreeSet<String>,
-    strangers: Vec<String>,
+    unregistered: Vec<String>,
     conflicts: Vec<Conflict>,
-    /// How long whoever took these has listened.
-    listened: Duration,
-    /// What has waited too long, as of the leader's last scan.
+    /// How long this leader has been receiving reports.
+    leader_uptime: Duration,
+    /// Overdue operations, as of the leader's last scan.
     pub overdue: Arc<Overdue>,
-    /// The state directory of each controller that has answered.
+    /// The state directory of each controller that has responded.
     pub controller_directories: Arc<BTreeMap<String, StateDirectory>>,
 }
 
 impl Observations {
-    /// From reports by node.
-    pub fn new(nodes: BTreeMap<String, Arc<Heard>>, now: Instant) -> Self {
+    /// Creates a snapshot from reports keyed by node name.
+    pub fn new(nodes: BTreeMap<String, Arc<NodeReport>>, now: Instant) -> Self {
         Self {
             nodes,
             now,
             presumed: BTreeSet::new(),
-            strangers: Vec::new(),
+            unregistered: Vec::new(),
             conflicts: Vec::new(),
-            listened: Duration::MAX,
+            leader_uptime: Duration::MAX,
             overdue: Arc::default(),
             controller_directories: Arc::default(),
         }
     }
 
-    /// By a leader that has led only so long.
+    /// Sets how long this controller has been the leader.
     #[must_use]
-    pub fn listened(mut self, listened: Duration) -> Self {
-        self.listened = listened;
+    pub fn with_leader_uptime(mut self, leader_uptime: Duration) -> Self {
+        self.leader_uptime = leader_uptime;
         self
     }
 
-    /// Whether nothing is known of a node: it was not heard by this leader, who does not lead for long enough for that to
-    /// mean anything.
-    pub fn unheard(&self, node: &str) -> bool {
-        !self.nodes.contains_key(node) && self.listened < LOST_AFTER
+    /// Whether a node's state is unknown: it has not reported to this leader, and the leader was elected too
+    /// recently to conclude that the node is down.
+    pub fn is_unreported(&self, node: &str) -> bool {
+        !self.nodes.contains_key(node) && self.leader_uptime < LOST_AFTER
     }
 
-    /// Nodes that dialled in lately and are not registered.
-    pub fn strangers(&self) -> &[String] {
-        &self.strangers
+    /// Unregistered nodes that have dialled recently.
+    pub fn unregistered(&self) -> &[String] {
+        &self.unregistered
     }
 
     /// Nodes that more than one machine claims to be.
@@ -211,15 +212,15 @@ impl Observations {
 
     /// How long the node has sent no report, as far as this leader knows.
     pub fn silence(&self, node: &str) -> Duration {
-        self.last(node).map_or(self.listened, |heard| {
-            self.now.saturating_duration_since(heard.at)
+        self.last(node).map_or(self.leader_uptime, |report| {
+            self.now.saturating_duration_since(report.at)
         })
     }
 
-    /// Takes nodes for online that were not heard yet: those the catalogue last recorded as online, while a new
-    /// leader waits for them to dial it.
+    /// Treats the given nodes as online if they have not reported yet. A new leader passes the nodes that the
+    /// catalogue last recorded as online, while it waits for them to connect.
     #[must_use]
-    pub fn presuming(mut self, nodes: Vec<String>) -> Self {
+    pub fn presume_online(mut self, nodes: Vec<String>) -> Self {
         self.presumed = nodes
             .into_iter()
             .filter(|node| !self.nodes.contains_key(node))
@@ -228,48 +229,53 @@ impl Observations {
     }
 
     /// The last report of a node, however old.
-    pub fn last(&self, node: &str) -> Option<&Heard> {
+    pub fn last(&self, node: &str) -> Option<&NodeReport> {
         self.nodes.get(node).map(Arc::as_ref)
     }
 
     /// The report of a node that is online.
-    pub fn node(&self, node: &str) -> Option<&Heard> {
+    pub fn node(&self, node: &str) -> Option<&NodeReport> {
         self.last(node)
-            .filter(|heard| self.now.saturating_duration_since(heard.at) < OFFLINE_AFTER)
+            .filter(|report| self.now.saturating_duration_since(report.at) < OFFLINE_AFTER)
     }
 
-    /// Whether it was heard lately, or is presumed to be heard soon.
+    /// Whether the node has reported recently, or is presumed to be online.
     pub fn online(&self, node: &str) -> bool {
         self.node(node).is_some() || self.presumed.contains(node)
     }
 
-    /// Whether a node was silent for so long that its engines are taken for lost; `led` is how long this leader has
-    /// listened.
-    pub fn lost(&self, node: &str, led: Duration) -> bool {
-        let silent = self
-            .last(node)
-            .map_or(led, |heard| self.now.saturating_duration_since(heard.at));
+    /// Whether a node has been silent for so long that its engines are considered lost. `leader_uptime` is
+    /// how long this controller has been the leader.
+    pub fn is_lost(&self, node: &str, leader_uptime: Duration) -> bool {
+        let silent = self.last(node).map_or(leader_uptime, |report| {
+            self.now.saturating_duration_since(report.at)
+        });
         silent >= LOST_AFTER
     }
 
-    /// What a node that is online reports of a replica.
+    /// The report for a replica, if its node is online.
     pub fn replica(&self, node: &str, volume: VolumeId, replica: ReplicaId) -> Option<&ReplicaStatus> {
         self.node(node)?.replicas.get(&(volume, replica))
     }
 
-    /// What a node that is online reports of a copy of a snapshot.
-    pub fn copy(&self, node: &str, snapshot: SnapshotId, replica: ReplicaId) -> Option<&SnapshotCopyStatus> {
+    /// The report for a snapshot replica, if its node is online.
+    pub fn snapshot_replica(
+        &self,
+        node: &str,
+        snapshot: SnapshotId,
+        replica: ReplicaId,
+    ) -> Option<&SnapshotReplicaStatus> {
         self.node(node)?.copies.get(&(snapshot, replica))
     }
 
-    /// Snapshots of which a node that is online misses a copy it was to keep.
-    pub fn missing_copies(&self) -> BTreeSet<SnapshotId> {
+    /// Snapshots for which an online node reports a missing snapshot replica.
+    pub fn missing_snapshot_replicas(&self) -> BTreeSet<SnapshotId> {
         let online = self.nodes.keys().filter_map(|node| self.node(node));
-        online.flat_map(|heard| heard.missing.iter().copied()).collect()
+        online.flat_map(|report| report.missing.iter().copied()).collect()
     }
 
-    /// A node whose replica has stored a view above the row's: the catalogue lost entries, for instance by being
-    /// restored from a backup. Whatever it says of in-sync replicas may be wrong.
+    /// Finds a node whose replica has stored a newer view than the row. This means that the catalogue has
+    /// lost entries, for example in a restore from a backup, and its in-sync set may be wrong.
     pub fn ahead_of<'a>(&self, row: &'a VolumeRow) -> Option<(&'a str, View)> {
         row.replicas.iter().find_map(|(id, member)| {
             let report = self.replica(&member.node, row.volume, *id)?;
@@ -277,11 +283,11 @@ impl Observations {
                 epoch: Epoch(report.stored_epoch),
                 config: ConfigSeq(report.stored_config),
             };
-            is_above(stored, row.view).then_some((member.node.as_str(), stored))
+            is_newer_view(stored, row.view).then_some((member.node.as_str(), stored))
         })
     }
 
-    /// What a node that is online reports of an engine, when it is the one of `epoch`.
+    /// The report for the engine of `epoch`, if its node is online.
     pub fn engine(&self, node: &str, volume: VolumeId, epoch: u64) -> Option<&EngineStatus> {
         self.node(node)?
             .engines
@@ -289,31 +295,31 @@ impl Observations {
             .filter(|engine| engine.epoch == epoch)
     }
 
-    /// What a node that is online reports of the volume it has as a guest, by this attachment.
-    pub fn guest(&self, node: &str, volume: VolumeId, number: u64) -> Option<&EngineStatus> {
+    /// The report for the engine of the secondary attachment `number`, if its node is online.
+    pub fn secondary(&self, node: &str, volume: VolumeId, number: u64) -> Option<&EngineStatus> {
         let engine = self.node(node)?.engines.get(&volume)?;
         (engine.attachment == number).then_some(engine)
     }
 
-    /// Whether a node is presumed to come.
-    pub fn awaits(&self) -> bool {
+    /// Whether any node is presumed to be online but has not reported yet.
+    pub fn awaits_nodes(&self) -> bool {
         !self.presumed.is_empty()
     }
 
-    /// Nodes heard so far.
-    pub fn nodes(&self) -> impl Iterator<Item = (&str, &Heard)> {
+    /// All nodes that have reported, with their last reports.
+    pub fn nodes(&self) -> impl Iterator<Item = (&str, &NodeReport)> {
         self.nodes
             .iter()
-            .map(|(name, heard)| (name.as_str(), heard.as_ref()))
+            .map(|(name, report)| (name.as_str(), report.as_ref()))
     }
 }
 
-/// The reports as they come in.
+/// The store for incoming node reports.
 #[derive(Debug)]
 pub struct Observed {
-    nodes: Mutex<BTreeMap<String, Arc<Heard>>>,
-    strangers: Mutex<BTreeMap<String, Instant>>,
-    /// Machines that run with the identity of another one.
+    nodes: Mutex<BTreeMap<String, Arc<NodeReport>>>,
+    unregistered: Mutex<BTreeMap<String, Instant>>,
+    /// Machines that run with the identity of another machine.
     pub(crate) duplicates: Duplicates,
     changes: watch::Sender<u64>,
     overdue: watch::Sender<Arc<Overdue>>,
@@ -324,7 +330,7 @@ impl Default for Observed {
     fn default() -> Self {
         Self {
             nodes: Mutex::default(),
-            strangers: Mutex::default(),
+            unregistered: Mutex::default(),
             duplicates: Duplicates::default(),
             changes: watch::Sender::new(0),
             overdue: watch::Sender::default(),
@@ -334,34 +340,34 @@ impl Default for Observed {
 }
 
 impl Observed {
-    /// Takes a report.
-    pub fn hear(&self, node: &str, heard: Heard) {
-        self.lock().insert(node.to_owned(), Arc::new(heard));
+    /// Stores a node's report, replacing the previous one.
+    pub fn record(&self, node: &str, report: NodeReport) {
+        self.lock().insert(node.to_owned(), Arc::new(report));
         self.changes.send_modify(|n| *n = n.wrapping_add(1));
     }
 
-    /// Notes that a node dialled in that is not registered.
-    pub fn stranger(&self, node: &str) {
-        let mut strangers = self.strangers.lock().unwrap_or_else(PoisonError::into_inner);
-        strangers.retain(|_, seen| seen.elapsed() < STRANGER);
-        if strangers.len() < MOST_STRANGERS || strangers.contains_key(node) {
-            strangers.insert(node.to_owned(), Instant::now());
+    /// Records that an unregistered node has dialled.
+    pub fn record_unregistered(&self, node: &str) {
+        let mut unregistered = self.unregistered.lock().unwrap_or_else(PoisonError::into_inner);
+        unregistered.retain(|_, last_dial| last_dial.elapsed() < UNREGISTERED_NODE_RETENTION);
+        if unregistered.len() < MAX_UNREGISTERED_NODES || unregistered.contains_key(node) {
+            unregistered.insert(node.to_owned(), Instant::now());
         }
     }
 
-    /// Forgets everything: what was heard by an earlier leadership says nothing about now.
+    /// Discards all reports. Reports from an earlier leadership term are out of date.
     pub fn clear(&self) {
         self.lock().clear();
         self.duplicates.clear();
         self.set_overdue(Overdue::default());
     }
 
-    /// Takes the result of a scan for overdue operations.
+    /// Stores the result of a scan for overdue operations.
     pub fn set_overdue(&self, overdue: Overdue) {
         self.overdue.send_replace(Arc::new(overdue));
     }
 
-    /// Takes the controllers' answers about their state directories.
+    /// Stores the state directories that the controllers have reported.
     pub fn set_controller_directories(&self, directories: BTreeMap<String, StateDirectory>) {
         self.controller_directories.send_replace(Arc::new(directories));
     }
@@ -372,28 +378,30 @@ impl Observed {
         self.duplicates.forget(node);
     }
 
-    /// All there is now.
-    pub fn look(&self) -> Observations {
-        let mut look = Observations::new(self.lock().clone(), Instant::now());
-        let strangers = self.strangers.lock().unwrap_or_else(PoisonError::into_inner);
-        look.strangers = strangers
+    /// Takes a snapshot of the current reports.
+    pub fn snapshot(&self) -> Observations {
+        let mut observations = Observations::new(self.lock().clone(), Instant::now());
+        let unregistered = self.unregistered.lock().unwrap_or_else(PoisonError::into_inner);
+        observations.unregistered = unregistered
             .iter()
-            .filter(|(node, seen)| seen.elapsed() < STRANGER && !look.nodes.contains_key(*node))
+            .filter(|(node, last_dial)| {
+                last_dial.elapsed() < UNREGISTERED_NODE_RETENTION && !observations.nodes.contains_key(*node)
+            })
             .map(|(node, _)| node.clone())
             .collect();
-        look.conflicts = self.duplicates.conflicts(look.now);
-        look.overdue = Arc::clone(&self.overdue.borrow());
-        look.controller_directories = Arc::clone(&self.controller_directories.borrow());
-        look
+        observations.conflicts = self.duplicates.conflicts(observations.now);
+        observations.overdue = Arc::clone(&self.overdue.borrow());
+        observations.controller_directories = Arc::clone(&self.controller_directories.borrow());
+        observations
     }
 
-    /// Moves with every report.
+    /// A counter that changes with every report.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Arc<Heard>>> {
-        // A panic while it was held can't have left the map half changed.
+    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Arc<NodeReport>>> {
+        // A panic while the lock was held cannot have left the map inconsistent.
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,24 +1,27 @@
-//! What the cluster does by itself, and when.
+//! Maintenance policy: which actions the cluster takes automatically, and when.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-/// See the module. Every controller has its own; the leader's counts, so give all the same.
+/// The maintenance settings of a controller. Only the leader's settings take effect, so all controllers
+/// should be configured alike.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Policy {
-    /// A storage node that is away for so long is taken for lost and its replicas are replaced; `None`: never.
+    /// A storage node that is offline for this long is treated as lost, and its replicas are rebuilt. `None`
+    /// disables this.
     pub replace_after: Option<Duration>,
-    /// Not while more than this share of the storage nodes is away, in percent: then it is the network, or the power,
-    /// and copying everything would make it worse. One node alone is always replaced.
+    /// No rebuild starts while more than this percentage of the storage nodes is offline. That indicates a
+    /// network or power outage, and copying all data would make it worse. A single offline node is always
+    /// rebuilt.
     pub replace_share: u8,
-    /// Days after which the copies of a volume are compared again, where its class does not say; 0: never.
+    /// Days between scrubs of a volume, unless its class sets an interval. 0 disables scheduled scrubs.
     pub scrub_days: u16,
-    /// Bytes a second that a scrub reads of each replica.
+    /// Bytes per second that a scrub reads from each replica.
     pub scrub_rate: u64,
-    /// Data connections are not encrypted; both ends show who they are all the same. For a storage network that nobody
-    /// else can reach.
+    /// Disables encryption of data connections. Both ends still authenticate. Intended for an isolated
+    /// storage network.
     pub plain_data: bool,
-    /// Fixed in production; tests can shorten them.
+    /// Timeouts that are fixed in production and that tests can shorten.
     pub timeouts: Timeouts,
 }
 
@@ -58,12 +61,12 @@ impl Timeouts {
     }
 }
 
-/// An hour: longer than a repair or an upgrade of a machine takes.
+/// One hour is longer than a typical repair or upgrade of a machine.
 const REPLACE_AFTER: Duration = Duration::from_hours(1);
 const REPLACE_SHARE: u8 = 34;
-/// A month, as is usual for arrays: bits rot slowly.
+/// Monthly, as is usual for disk arrays: silent corruption accumulates slowly.
 const SCRUB_DAYS: u16 = 30;
-/// A terabyte in nine hours; a tenth of what a single disk reads.
+/// One terabyte in nine hours, or a tenth of the read throughput of a single disk.
 const SCRUB_RATE: u64 = 32 << 20;
 
 impl Default for Policy {
@@ -80,9 +83,9 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Whether `away` of `all` storage nodes are few enough to be replaced.
-    pub fn may_replace(&self, away: usize, all: usize) -> bool {
-        away == 1 || away * 100 <= all * usize::from(self.replace_share)
+    /// Whether `offline` of `total` storage nodes are few enough for an automatic rebuild.
+    pub fn may_replace(&self, offline: usize, total: usize) -> bool {
+        offline == 1 || offline * 100 <= total * usize::from(self.replace_share)
     }
 }
 

@@ -14,26 +14,27 @@ use tonic::Status;
 use crate::cluster::Cluster;
 
 const INTERVAL: Duration = Duration::from_secs(10);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs as long as the Raft node does; works while it leads.
+/// Runs until the Raft node stops. Does work only while this controller is the leader.
 pub async fn run(cluster: Arc<Cluster>) {
     let mut leadership = cluster.raft.leadership();
     while leadership.wait_for(|view| view.is_self).await.is_ok() {
         let members = cluster.raft.members();
-        let answers = join_all(members.iter().map(|member| ask(&cluster, member))).await;
-        // A controller that is down has its own health check. One of release 0.1.0 does not answer this.
+        let responses = join_all(members.iter().map(|member| fetch_space(&cluster, member))).await;
+        // An offline controller has its own health check. A controller of release 0.1.0 does not support this
+        // request.
         let directories: BTreeMap<_, _> = members
             .iter()
-            .zip(answers)
-            .filter_map(|(member, answer)| Some((member.peer.name.clone(), directory(answer?))))
+            .zip(responses)
+            .filter_map(|(member, response)| Some((member.peer.name.clone(), directory(response?))))
             .collect();
         cluster.observed.set_controller_directories(directories);
         tokio::time::sleep(INTERVAL).await;
     }
 }
 
-/// The space under this controller's state directory. Cancel-safe.
+/// Measures the space in this controller's state directory. Cancel-safe.
 pub(crate) async fn measure(cluster: &Cluster) -> Result<SpaceReply, Status> {
     let dir = cluster.raft.dir().to_owned();
     let path = dir.display().to_string();
@@ -48,15 +49,15 @@ pub(crate) async fn measure(cluster: &Cluster) -> Result<SpaceReply, Status> {
     })
 }
 
-async fn ask(cluster: &Cluster, member: &MemberInfo) -> Option<SpaceReply> {
-    let asking = async {
+async fn fetch_space(cluster: &Cluster, member: &MemberInfo) -> Option<SpaceReply> {
+    let request = async {
         if member.peer.id == cluster.raft.me().id {
             return measure(cluster).await;
         }
-        let mut client = MembersClient::new(cluster.dial(member, ANSWER_TIMEOUT).await?);
+        let mut client = MembersClient::new(cluster.dial(member, RESPONSE_TIMEOUT).await?);
         Ok(client.space(SpaceRequest {}).await?.into_inner())
     };
-    tokio::time::timeout(ANSWER_TIMEOUT, asking).await.ok()?.ok()
+    tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()
 }
 
 fn directory(space: SpaceReply) -> StateDirectory {

@@ -11,14 +11,14 @@ use stor_proto::trust::{LevelReply, LevelRequest};
 use stor_raft::MemberInfo;
 use tonic::Status;
 
-use crate::cluster::{Cluster, Trouble};
+use crate::cluster::{Cluster, ClusterError};
 
-/// Between questions to those that were not there or not as far.
-const ASK: Duration = Duration::from_secs(5);
-/// A controller that does not answer in this time is taken for away.
-const ANSWER: Duration = Duration::from_secs(2);
+/// Interval between polls while a controller is offline or runs an older version.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// A controller that does not respond within this time is treated as offline.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Raises the level when all controllers can, for as long as this one runs.
+/// Raises the feature version once all controllers support it. Acts only while this controller is the leader.
 pub async fn run(cluster: Arc<Cluster>) {
     let mut leadership = cluster.raft.leadership();
     loop {
@@ -26,49 +26,59 @@ pub async fn run(cluster: Arc<Cluster>) {
             return;
         }
         match raise(&cluster).await {
-            // Another version comes with another process.
+            // The newest supported version cannot change until this process restarts.
             Ok(true) => return,
-            Ok(false) | Err(Trouble::NotLeader) => {}
-            Err(error) => tracing::warn!(%error, "the level of the catalogue could not be raised yet"),
+            Ok(false) | Err(ClusterError::NotLeader) => {}
+            Err(error) => tracing::warn!(%error, "cannot raise the cluster feature version yet"),
         }
-        tokio::time::sleep(ASK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Whether it is as high as this version knows.
-async fn raise(cluster: &Cluster) -> Result<bool, Trouble> {
-    let mut look = cluster.look().await?;
-    let level = load::level(look.rows()).await?;
-    drop(look);
-    if level >= NEWEST {
+/// Tries to raise the feature version. Returns true if it is now at least the newest that this binary
+/// supports.
+async fn raise(cluster: &Cluster) -> Result<bool, ClusterError> {
+    let mut view = cluster.read_view().await?;
+    let current = load::feature_version(view.rows()).await?;
+    drop(view);
+    if current >= NEWEST {
         return Ok(true);
     }
     let mut members = cluster.raft.members();
     members.retain(|member| member.peer.id != cluster.raft.me().id);
     for member in &members {
-        match known_to(cluster, member).await {
+        match supported_version(cluster, member).await {
             Ok(known) if known >= NEWEST => {}
             Ok(known) => {
-                tracing::debug!(controller = member.peer.name, known, "an older version");
+                tracing::debug!(
+                    controller = member.peer.name,
+                    known,
+                    "controller supports only an older feature version"
+                );
                 return Ok(false);
             }
             Err(status) => {
-                tracing::debug!(controller = member.peer.name, %status, "its version is not known");
+                tracing::debug!(controller = member.peer.name, %status, "cannot get the feature version of the controller");
                 return Ok(false);
             }
         }
     }
-    let done = cluster.propose(Action::RaiseLevel { to: NEWEST }).await?;
-    Ok(done.is_ok())
+    let result = cluster
+        .propose(Action::RaiseFeatureVersion { to: NEWEST })
+        .await?;
+    Ok(result.is_ok())
 }
 
-/// What another controller knows. One that does not understand the question knows nothing of levels.
-async fn known_to(cluster: &Cluster, member: &MemberInfo) -> Result<u32, Status> {
-    let asking = async {
-        let mut client = MembersClient::new(cluster.dial(member, ANSWER).await?);
+/// Queries the newest feature version that another controller supports. A controller that predates feature
+/// versions returns an error.
+async fn supported_version(cluster: &Cluster, member: &MemberInfo) -> Result<u32, Status> {
+    let request = async {
+        let mut client = MembersClient::new(cluster.dial(member, RESPONSE_TIMEOUT).await?);
         let LevelReply { newest } = client.level(LevelRequest {}).await?.into_inner();
         Ok(newest)
     };
-    let late = |_| Err(Status::deadline_exceeded("no answer in time"));
-    tokio::time::timeout(ANSWER, asking).await.unwrap_or_else(late)
+    let timed_out = |_| Err(Status::deadline_exceeded("request timed out"));
+    tokio::time::timeout(RESPONSE_TIMEOUT, request)
+        .await
+        .unwrap_or_else(timed_out)
 }

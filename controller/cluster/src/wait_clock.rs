@@ -1,27 +1,28 @@
-//! The leader's clock for everything that volumes wait for.
+//! The leader's timer for the pending operations of volumes.
 //!
-//! One rule covers all of it: an operation that has made no progress for [`OVERDUE_AFTER`] is overdue. It then raises
-//! a health check, and its volume is not shown as healthy. `status::waits` lists the operations and finds the causes.
-//! The clock is kept in memory, so it starts again with a new leader.
+//! An operation that has made no progress for [`OVERDUE_AFTER`] is overdue. An overdue operation raises a
+//! health check, and its volume is no longer shown as healthy. `status::waits` lists the operations and finds
+//! the causes. The timers are kept in memory, so they restart when the leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use stor_replication::ids::{ReplicaId, VolumeId};
 
-/// Longer than any fault that the cluster handles by itself: a replica that hangs is removed after 10 s.
+/// Time without progress after which an operation is overdue. It exceeds the time that the cluster needs to
+/// handle a fault automatically: a hung replica is removed after 10 s.
 pub const OVERDUE_AFTER: Duration = Duration::from_secs(15);
 
-/// Something that a volume waits for, the most urgent first.
+/// An operation that a volume can be waiting for. The variants are ordered by urgency, the most urgent first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Operation {
-    /// Client requests on this node.
+    /// Client I/O on the named node.
     Io(String),
-    /// An attach on this node.
+    /// An attach on the named node.
     Attach(String),
-    /// A detach from this node.
+    /// A detach from the named node.
     Detach(String),
-    /// The creation of its replicas.
+    /// The creation of the volume's replicas.
     Create,
     /// A resize.
     Resize,
@@ -33,32 +34,32 @@ pub enum Operation {
     Replica(ReplicaId),
 }
 
-/// An operation that is not finished.
+/// An operation that has not finished yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pending {
-    /// What it is.
+    /// The operation.
     pub operation: Operation,
-    /// Any number that changes while the operation makes progress.
+    /// A number that changes whenever the operation makes progress.
     pub progress: u64,
-    /// How long it has waited according to its node; zero if only the leader times it.
+    /// How long the operation has waited according to its node. Zero if only the leader measures the time.
     pub waited: Duration,
 }
 
-/// What is overdue at one moment.
+/// The overdue operations at one point in time.
 #[derive(Clone, Debug, Default)]
 pub struct Overdue {
-    /// The operations of each volume, and how long each has waited.
+    /// The overdue operations of each volume, and how long each has waited.
     pub volumes: BTreeMap<VolumeId, BTreeMap<Operation, Duration>>,
-    /// Nodes that are online, and whose data port an overdue operation cannot reach.
+    /// Online nodes whose data port an overdue operation cannot reach.
     pub unreachable: BTreeSet<String>,
 }
 
-/// Remembers when each pending operation last made progress.
+/// Records when each pending operation last made progress.
 #[derive(Debug, Default)]
 pub struct WaitClock(BTreeMap<(VolumeId, Operation), (u64, Instant)>);
 
 impl WaitClock {
-    /// Takes all pending operations, forgets the others, and returns the overdue ones.
+    /// Replaces the tracked operations with `pending` and returns those that are overdue.
     pub fn update(
         &mut self,
         pending: impl IntoIterator<Item = (VolumeId, Pending)>,

@@ -1,4 +1,5 @@
-//! What a user of this crate brings: commands, replies, tables, and how a command changes the tables.
+//! The interface that a user of this crate implements: commands, replies, tables, and how a command changes
+//! the tables.
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -8,14 +9,15 @@ use serde::de::DeserializeOwned;
 use sqlx::migrate::{Migration, MigrationType, Migrator};
 use sqlx::{SqlSafeStr as _, SqliteConnection};
 
-/// A state machine kept in SQLite.
+/// A state machine stored in SQLite.
 ///
-/// Commands are stored and sent as JSON: a field added later needs `#[serde(default)]`, and a variant, once
-/// released, keeps its name. Tables whose names start with `stor_raft_` or `_sqlx_` are not the application's.
+/// Commands are stored and sent as JSON, so a field that is added later needs `#[serde(default)]`, and a
+/// released variant must keep its name. Table names that start with `stor_raft_` or `_sqlx_` are reserved.
 pub trait Application: Send + Sync + 'static {
-    /// What is agreed on. Carries everything its effect depends on: times, ids, expected revisions.
+    /// The replicated command. It must carry every input that its effect depends on: timestamps, ids and
+    /// expected revisions.
     type Command: Serialize + DeserializeOwned + Clone + Debug + Send + Sync + 'static;
-    /// What the proposer is told. A refusal of the command is a reply.
+    /// The result that is returned to the proposer. A rejection of the command is also a reply.
     type Reply: Serialize + DeserializeOwned + Clone + Debug + Send + Sync + 'static;
 
     /// Migrations of the application's tables.
@@ -23,9 +25,9 @@ pub trait Application: Send + Sync + 'static {
 
     /// Applies one committed command inside the open transaction.
     ///
-    /// Deterministic: reads nothing but the command and the database. An error means that the storage failed
-    /// and stops the node; to refuse a command, answer a reply and leave the database as it was. The
-    /// transaction is shared with other commands: it must be neither committed nor rolled back here.
+    /// Must be deterministic and read only the command and the database. An error means that storage failed,
+    /// and it stops the node. To reject a command, return a reply and leave the database unchanged. The
+    /// transaction is shared with other commands, so do not commit it or roll it back.
     fn apply(
         conn: &mut SqliteConnection,
         index: u64,
@@ -33,7 +35,7 @@ pub trait Application: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Self::Reply, sqlx::Error>> + Send;
 }
 
-/// A migrator for steps given as version, description and SQL. Each step runs in a transaction.
+/// Builds a migrator from `(version, description, SQL)` steps. Each step runs in a transaction.
 pub fn migrator(steps: &[(i64, &'static str, &'static str)]) -> Migrator {
     let migration = |&(version, description, sql): &(i64, &'static str, &'static str)| {
         Migration::new(

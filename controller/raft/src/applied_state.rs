@@ -1,5 +1,6 @@
-//! What the state machine keeps of Raft inside the catalogue: the last applied entry, the membership, and the
-//! ids of former members. Written in the transaction of the entries it describes, copied with every snapshot.
+//! Raft state stored inside the catalogue: the last applied entry, the membership, and the ids of removed
+//! members. It is written in the same transaction as the entries it describes, and every snapshot includes
+//! it.
 
 use std::collections::BTreeSet;
 
@@ -27,12 +28,13 @@ pub(crate) struct Applied {
 }
 
 impl Applied {
-    /// The index of the last applied entry; 0 before the first one, which is never an application's command.
+    /// Returns the index of the last applied entry, or 0 if none has been applied. Entry 0 is never an
+    /// application command.
     pub(crate) fn index(&self) -> u64 {
         self.last.map_or(0, |id| id.index)
     }
 
-    /// As openraft names it in a snapshot.
+    /// Returns this state as openraft's snapshot metadata.
     pub(crate) fn meta(&self) -> SnapshotMeta {
         SnapshotMeta {
             last_log_id: self.last,
@@ -41,7 +43,7 @@ impl Applied {
     }
 }
 
-/// Creates the tables where they are missing.
+/// Creates the tables if they do not exist.
 pub(crate) async fn create(conn: &mut SqliteConnection) -> Result<(), sqlx::Error> {
     sqlx::raw_sql(TABLES).execute(&mut *conn).await?;
     let empty = encode(&Membership::default())?;
@@ -52,7 +54,7 @@ pub(crate) async fn create(conn: &mut SqliteConnection) -> Result<(), sqlx::Erro
     Ok(())
 }
 
-/// Reads the row.
+/// Loads the applied state.
 pub(crate) async fn load(conn: &mut SqliteConnection) -> Result<Applied, sqlx::Error> {
     let row = sqlx::query(
         "SELECT applied_term, applied_index, membership_term, membership_index, membership \
@@ -64,15 +66,15 @@ pub(crate) async fn load(conn: &mut SqliteConnection) -> Result<Applied, sqlx::E
     let membership: Membership =
         serde_json::from_str(&membership).map_err(|error| sqlx::Error::Decode(error.into()))?;
     Ok(Applied {
-        last: take_id(row.try_get("applied_term")?, row.try_get("applied_index")?)?,
+        last: decode_log_id(row.try_get("applied_term")?, row.try_get("applied_index")?)?,
         membership: StoredMembership::new(
-            take_id(row.try_get("membership_term")?, row.try_get("membership_index")?)?,
+            decode_log_id(row.try_get("membership_term")?, row.try_get("membership_index")?)?,
             membership,
         ),
     })
 }
 
-/// Writes the position after a batch that changed no membership.
+/// Stores the id of the last applied entry. The stored membership is not changed.
 pub(crate) async fn save_last(conn: &mut SqliteConnection, last: &LogId) -> Result<(), sqlx::Error> {
     sqlx::query("UPDATE stor_raft_state SET applied_term = ?, applied_index = ? WHERE one = 1")
         .bind(to_sql(last.leader_id.term)?)
@@ -82,7 +84,7 @@ pub(crate) async fn save_last(conn: &mut SqliteConnection, last: &LogId) -> Resu
     Ok(())
 }
 
-/// Writes a membership, and notes which ids it no longer has.
+/// Stores a new membership and records the ids that it removes.
 pub(crate) async fn save_membership(
     conn: &mut SqliteConnection,
     before: &StoredMembership,
@@ -112,8 +114,8 @@ pub(crate) async fn save_membership(
     Ok(())
 }
 
-/// Whether `id` belonged to a member that was removed. Its log is gone, so the id must not come back: a member
-/// that has forgotten its votes can elect a second leader.
+/// Returns whether `id` belonged to a member that was removed. Such an id must not be reused: its log is
+/// lost, and a member that has lost its votes can help elect a second leader in the same term.
 pub(crate) async fn is_former_member(pool: &sqlx::SqlitePool, id: u64) -> Result<bool, sqlx::Error> {
     sqlx::query_scalar("SELECT count(*) > 0 FROM stor_raft_former_member WHERE id = ?")
         .bind(id.to_string())
@@ -125,21 +127,24 @@ fn encode(membership: &Membership) -> Result<String, sqlx::Error> {
     serde_json::to_string(membership).map_err(|error| sqlx::Error::Encode(error.into()))
 }
 
-/// SQLite's integers are signed.
+/// Converts a term or index to SQLite's signed integer type.
 pub(crate) fn to_sql(value: u64) -> Result<i64, sqlx::Error> {
     i64::try_from(value).map_err(|error| sqlx::Error::Encode(error.into()))
 }
 
-/// Back from SQLite; a negative term or index was not written by us.
+/// Converts a term or index read from SQLite. A negative value is an error, because this crate never writes
+/// one.
 pub(crate) fn from_sql(value: i64) -> Result<u64, sqlx::Error> {
     u64::try_from(value).map_err(|error| sqlx::Error::Decode(error.into()))
 }
 
-/// A log id of two nullable columns.
-pub(crate) fn take_id(term: Option<i64>, index: Option<i64>) -> Result<Option<LogId>, sqlx::Error> {
+/// Decodes a log id from two nullable columns.
+pub(crate) fn decode_log_id(term: Option<i64>, index: Option<i64>) -> Result<Option<LogId>, sqlx::Error> {
     match (term, index) {
         (Some(term), Some(index)) => Ok(Some(log_id(from_sql(term)?, from_sql(index)?))),
         (None, None) => Ok(None),
-        _ => Err(sqlx::Error::Decode("half of a log id is missing".into())),
+        _ => Err(sqlx::Error::Decode(
+            "log id has only one of term and index".into(),
+        )),
     }
 }

@@ -1,4 +1,4 @@
-//! Opening a SQLite file of ours: what it must be, and what is said when it is not.
+//! Opening and validation of this crate's SQLite files.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -8,14 +8,16 @@ use std::time::Duration;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous};
 use sqlx::{AssertSqlSafe, ConnectOptions, Connection, SqliteConnection};
 
-/// `STRL`, in the header of `log.db`.
+/// The log database, `log.db`. Its application id is `STRL`.
 pub(crate) const LOG: Kind = Kind {
     application_id: 0x5354_524c,
     format: 1,
     synchronous: SqliteSynchronous::Full,
 };
-/// `STRC`, in the header of `catalogue.db` and of snapshots. It may sync lazily: what a power cut takes from
-/// it is applied again from the log or restored from the snapshot, both of which are synced.
+/// The catalogue database, `catalogue.db`, and its snapshots. Its application id is `STRC`.
+///
+/// The catalogue is not synced on every commit. Changes lost in a power failure are reapplied from the log or
+/// restored from the snapshot, both of which are synced.
 pub(crate) const CATALOGUE: Kind = Kind {
     application_id: 0x5354_5243,
     format: 1,
@@ -24,13 +26,13 @@ pub(crate) const CATALOGUE: Kind = Kind {
 
 /// The first bytes of every SQLite file.
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
-const HEADER: usize = 100;
+const HEADER_BYTES: usize = 100;
 
-/// One kind of file.
+/// The header values and sync mode of one kind of database file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Kind {
     application_id: i32,
-    /// Version of this crate's own tables in it.
+    /// Format version of this crate's own tables in the file.
     format: i32,
     synchronous: SqliteSynchronous,
 }
@@ -40,36 +42,41 @@ pub(crate) struct Kind {
 pub(crate) enum DatabaseError {
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("{} is corrupted: {what}", path.display())]
-    Corrupt { path: PathBuf, what: String },
-    #[error("{} is not one of our databases (application id {found:#x})", path.display())]
+    #[error("{} is corrupted: {detail}", path.display())]
+    Corrupt { path: PathBuf, detail: String },
+    #[error("{} is not a Stor database (application id {found:#x})", path.display())]
     Foreign { path: PathBuf, found: i32 },
-    #[error("{} was written by a newer version (format {found}, this version knows {known})", path.display())]
-    Newer { path: PathBuf, found: i64, known: i64 },
-    #[error("SQLite failed on {}: {source}", path.display())]
+    #[error("{} was written by a newer version (format {found}; this version supports up to {supported})", path.display())]
+    Newer {
+        path: PathBuf,
+        found: i64,
+        supported: i64,
+    },
+    #[error("SQLite error in {}: {source}", path.display())]
     Sqlite { path: PathBuf, source: sqlx::Error },
 }
 
-/// Turns what SQLite says into an error that names the file, and tells damage from the rest.
+/// Returns a function that converts a SQLite error into one that names the file and distinguishes corruption
+/// from other failures.
 pub(crate) fn sqlite(path: &Path) -> impl FnOnce(sqlx::Error) -> DatabaseError {
     let path = path.to_owned();
     move |source| match &source {
-        // SQLITE_CORRUPT and SQLITE_NOTADB, also in their extended forms.
-        sqlx::Error::Database(error) if is_damage(error.code().as_deref()) => DatabaseError::Corrupt {
+        // SQLITE_CORRUPT and SQLITE_NOTADB, including their extended result codes.
+        sqlx::Error::Database(error) if is_corruption(error.code().as_deref()) => DatabaseError::Corrupt {
             path,
-            what: error.message().to_owned(),
+            detail: error.message().to_owned(),
         },
         _ => DatabaseError::Sqlite { path, source },
     }
 }
 
-fn is_damage(code: Option<&str>) -> bool {
+fn is_corruption(code: Option<&str>) -> bool {
     code.and_then(|code| code.parse::<u32>().ok())
         .is_some_and(|code| matches!(code & 0xff, 11 | 26))
 }
 
-/// Connection options common to all of our files. The caches are small because a controller must stay small;
-/// the working set of a catalogue page is a few hundred KiB.
+/// Returns the connection options common to all database files. The caches are small to keep the controller's
+/// memory use low; the working set of a catalogue page is a few hundred KiB.
 pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
     SqliteConnectOptions::new()
         .filename(path)
@@ -80,14 +87,14 @@ pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
         .disable_statement_logging()
 }
 
-/// Opens or creates the file for writing, after checking that it is whole and ours.
+/// Opens or creates the file for writing, and checks that it is intact and of the given kind.
 pub(crate) async fn open(path: &Path, kind: Kind) -> Result<SqliteConnection, DatabaseError> {
     check_header(path)?;
     let options = options(path)
         .create_if_missing(true)
         .journal_mode(SqliteJournalMode::Wal)
         .synchronous(kind.synchronous)
-        // Bounds the write-ahead log's file after a burst.
+        // Limits the size of the write-ahead log file after a burst of writes.
         .pragma("journal_size_limit", "16777216");
     let mut conn = SqliteConnection::connect_with(&options)
         .await
@@ -96,8 +103,8 @@ pub(crate) async fn open(path: &Path, kind: Kind) -> Result<SqliteConnection, Da
     Ok(conn)
 }
 
-/// Opens a file read-only that nobody writes, such as a snapshot.
-pub(crate) async fn open_sealed(path: &Path, kind: Kind) -> Result<SqliteConnection, DatabaseError> {
+/// Opens a file that is never modified, such as a snapshot, read-only.
+pub(crate) async fn open_immutable(path: &Path, kind: Kind) -> Result<SqliteConnection, DatabaseError> {
     check_header(path)?;
     let options = options(path).read_only(true).immutable(true);
     let mut conn = SqliteConnection::connect_with(&options)
@@ -107,7 +114,8 @@ pub(crate) async fn open_sealed(path: &Path, kind: Kind) -> Result<SqliteConnect
     Ok(conn)
 }
 
-/// A damaged header is told apart from a foreign file before SQLite sees it.
+/// Checks the file header before SQLite opens the file, to distinguish a corrupt header from another
+/// application's database.
 fn check_header(path: &Path) -> Result<(), DatabaseError> {
     let read = |source| DatabaseError::Read {
         path: path.to_owned(),
@@ -118,20 +126,20 @@ fn check_header(path: &Path) -> Result<(), DatabaseError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(read(error)),
     };
-    let mut header = Vec::with_capacity(HEADER);
+    let mut header = Vec::with_capacity(HEADER_BYTES);
     file.by_ref()
-        .take(HEADER as u64)
+        .take(HEADER_BYTES as u64)
         .read_to_end(&mut header)
         .map_err(read)?;
     if header.is_empty() {
-        // Created and not yet written.
+        // The file was created but has not been written yet.
         return Ok(());
     }
-    if header.len() < HEADER || !header.starts_with(MAGIC) {
-        let what = "it does not begin with a SQLite header".to_owned();
+    if header.len() < HEADER_BYTES || !header.starts_with(MAGIC) {
+        let what = "the file does not start with a SQLite header".to_owned();
         return Err(DatabaseError::Corrupt {
             path: path.to_owned(),
-            what,
+            detail: what,
         });
     }
     Ok(())
@@ -145,7 +153,7 @@ async fn check(conn: &mut SqliteConnection, path: &Path, kind: Kind) -> Result<(
     if findings != "ok" {
         return Err(DatabaseError::Corrupt {
             path: path.to_owned(),
-            what: findings,
+            detail: findings,
         });
     }
     let application_id: i32 = sqlx::query_scalar("PRAGMA application_id")
@@ -161,7 +169,7 @@ async fn check(conn: &mut SqliteConnection, path: &Path, kind: Kind) -> Result<(
         .await
         .map_err(sqlite(path))?;
     if application_id == 0 && tables == 0 {
-        return seal(conn, path, kind).await;
+        return write_header(conn, path, kind).await;
     }
     if application_id != kind.application_id {
         return Err(DatabaseError::Foreign {
@@ -174,14 +182,14 @@ async fn check(conn: &mut SqliteConnection, path: &Path, kind: Kind) -> Result<(
         return Err(DatabaseError::Newer {
             path: path.to_owned(),
             found,
-            known,
+            supported: known,
         });
     }
     Ok(())
 }
 
-/// Marks a new file as ours.
-async fn seal(conn: &mut SqliteConnection, path: &Path, kind: Kind) -> Result<(), DatabaseError> {
+/// Writes the application id and format version into a new file.
+async fn write_header(conn: &mut SqliteConnection, path: &Path, kind: Kind) -> Result<(), DatabaseError> {
     let statement = format!(
         "PRAGMA application_id = {}; PRAGMA user_version = {};",
         kind.application_id, kind.format
@@ -193,7 +201,7 @@ async fn seal(conn: &mut SqliteConnection, path: &Path, kind: Kind) -> Result<()
     Ok(())
 }
 
-/// Refuses a catalogue whose application tables are newer than `migrator` knows.
+/// Rejects a catalogue whose schema is newer than the latest migration of `migrator`.
 pub(crate) async fn check_version(
     conn: &mut SqliteConnection,
     path: &Path,
@@ -218,14 +226,14 @@ pub(crate) async fn check_version(
             return Err(DatabaseError::Newer {
                 path: path.to_owned(),
                 found,
-                known,
+                supported: known,
             });
         }
     }
     Ok(())
 }
 
-/// As [`check_version`], and brings an older catalogue up.
+/// Runs [`check_version`], then migrates an older catalogue to the current schema.
 pub(crate) async fn migrate(
     conn: &mut SqliteConnection,
     path: &Path,
@@ -240,7 +248,7 @@ pub(crate) async fn migrate(
             | sqlx::migrate::MigrateError::ExecuteMigration(source, _) => sqlite(path)(source),
             other => DatabaseError::Corrupt {
                 path: path.to_owned(),
-                what: other.to_string(),
+                detail: other.to_string(),
             },
         })
 }

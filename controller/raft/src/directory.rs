@@ -1,32 +1,32 @@
-//! A node's directory, and the lock that keeps a second process out of it.
+//! A node's data directory, and the lock that prevents a second process from using it.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// The directory cannot be used.
+/// An error creating or locking the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// It could not be made.
+    /// The directory could not be created.
     #[error("cannot create the directory {}: {source}", path.display())]
     Create {
         /// The directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Its lock file could not be opened or locked.
+    /// The lock file could not be opened or locked.
     #[error("cannot lock {}: {source}", path.display())]
     Lock {
         /// The lock file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another process works in it.
+    /// Another process holds the lock.
     #[error(
-        "{} is in use by another process; stop that one first, or choose another directory",
+        "{} is in use by another process; stop that process or choose another directory",
         path.display()
     )]
     InUse {
@@ -35,7 +35,7 @@ pub enum DirectoryError {
     },
 }
 
-/// A locked directory. The kernel gives the lock back when the process ends, however it ends.
+/// A locked data directory. The kernel releases the lock when the process exits or is killed.
 #[derive(Debug)]
 pub(crate) struct Directory {
     path: PathBuf,
@@ -43,7 +43,7 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Creates the directory if need be and locks it.
+    /// Creates the directory if it does not exist, and locks it.
     pub(crate) fn open(path: &Path) -> Result<Self, DirectoryError> {
         create(path).map_err(|source| DirectoryError::Create {
             path: path.to_owned(),
@@ -88,7 +88,7 @@ impl Directory {
     }
 }
 
-/// Only its owner may look inside: the catalogue holds what users call secrets.
+/// Creates the directory with access for its owner only, because the catalogue holds secrets.
 fn create(path: &Path) -> io::Result<()> {
     DirBuilder::new()
         .recursive(true)
@@ -102,7 +102,7 @@ fn create(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes the names in a directory durable.
+/// Syncs a directory so that its entries are durable.
 pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }

@@ -1,4 +1,4 @@
-//! Handing a request to the leader.
+//! Forwarding of requests to the leader.
 
 use std::time::Duration;
 
@@ -9,56 +9,55 @@ use tonic::{Code, Status};
 use crate::network::channel::never_sent;
 use crate::{Application, Node, PeerInfo};
 
-/// How long [`Node::forward`] takes at most, waiting for a leader included.
-const DEADLINE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(50);
-/// Set on a refusal by a node that does not lead, to tell it from an error of anything in between.
+/// Total timeout of [`Node::forward`], including the wait for a leader.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// gRPC metadata key that a non-leader sets when it rejects a request. It distinguishes that rejection from
+/// transport errors.
 pub(crate) const NOT_LEADER: &str = "stor-not-leader";
 
-/// A request was not answered by the leader.
+/// An error forwarding a request to the leader.
 #[derive(Debug, thiserror::Error)]
 pub enum ForwardError {
-    /// This node leads by now: it should handle the request itself. Nothing was sent.
+    /// This node has become the leader and should handle the request itself. Nothing was sent.
     #[error("this controller has become the leader")]
-    LeadsItself,
-    /// No leader took the request in time, or none can be elected. It surely had no effect.
-    #[error("no leading controller could be reached for {waited:?}; are enough of them running?")]
+    LocalIsLeader,
+    /// No leader accepted the request in time, or no leader can be elected. The request had no effect.
+    #[error("cannot reach a leader within {waited:?}; check that a majority of the controllers is running")]
     NoLeader {
-        /// How long.
+        /// The timeout of the request.
         waited: Duration,
     },
-    /// The leader had the request and did not answer: it may or may not have had an effect.
-    #[error(
-        "the leading controller {leader} did not answer ({reason}); the request may have been carried out"
-    )]
+    /// The request was sent to the leader, but no response arrived. The outcome is unknown.
+    #[error("no response from leader {leader} ({reason}); the request may have been executed")]
     Interrupted {
-        /// Whom it was sent to.
+        /// The leader that the request was sent to.
         leader: PeerInfo,
-        /// What happened.
+        /// The reason why no response arrived.
         reason: String,
     },
 }
 
 impl ForwardError {
-    /// Whether the request surely had no effect, so that it may be sent again as it is.
-    pub fn surely_not_done(&self) -> bool {
+    /// Returns whether the request definitely had no effect, so that it can be retried unchanged.
+    pub fn is_safe_to_retry(&self) -> bool {
         match self {
-            Self::LeadsItself | Self::NoLeader { .. } => true,
+            Self::LocalIsLeader | Self::NoLeader { .. } => true,
             Self::Interrupted { .. } => false,
         }
     }
 }
 
 impl<A: Application> Node<A> {
-    /// Hands a request to the present leader and answers what it answers. Waits for a leader to be elected as long as
-    /// one may be, and tries again as long as the request surely was not handled.
+    /// Forwards a request to the current leader and returns its response. Waits for a leader as long as an
+    /// election can still succeed, and retries as long as the request definitely was not handled.
     ///
-    /// Cancel-safe: a request that was sent may be carried out all the same.
+    /// Cancel-safe: a request that was already sent may still be executed.
     pub async fn forward(&self, request: HttpRequest) -> Result<HttpResponse, ForwardError> {
-        self.forward_within(request, DEADLINE).await
+        self.forward_within(request, FORWARD_TIMEOUT).await
     }
 
-    /// [`Node::forward`] with another deadline.
+    /// Like [`Node::forward`], with the given timeout.
     pub async fn forward_within(
         &self,
         request: HttpRequest,
@@ -69,25 +68,25 @@ impl<A: Application> Node<A> {
         loop {
             let view = views.borrow_and_update().clone();
             if view.is_self {
-                return Err(ForwardError::LeadsItself);
+                return Err(ForwardError::LocalIsLeader);
             }
             if let Some(leader) = view.leader {
                 match self.send(&leader, request.clone(), deadline).await {
                     Ok(response) => return Ok(response),
-                    Err(Failed::NotHandled(reason)) => {
-                        tracing::debug!(%leader, %reason, "a request was not taken");
+                    Err(SendError::NotHandled(reason)) => {
+                        tracing::debug!(%leader, %reason, "leader did not accept the forwarded request");
                     }
-                    Err(Failed::Unknown(reason)) => {
+                    Err(SendError::Unknown(reason)) => {
                         return Err(ForwardError::Interrupted { leader, reason });
                     }
                 }
             }
-            // Nothing was sent that could have had an effect, and there is nobody to send it to.
-            if Instant::now() >= deadline || self.cut_off().is_some() {
+            // The request has had no effect so far. Stop if it has timed out or no leader can be elected.
+            if Instant::now() >= deadline || self.quorum_lost().is_some() {
                 return Err(ForwardError::NoLeader { waited: limit });
             }
-            // A change of the leadership, or a moment; whichever is first.
-            let until = deadline.min(Instant::now() + PAUSE);
+            // Wait for a leadership change or the retry interval, whichever comes first.
+            let until = deadline.min(Instant::now() + RETRY_INTERVAL);
             if let Ok(Err(_)) = tokio::time::timeout_at(until, views.changed()).await {
                 return Err(ForwardError::NoLeader { waited: limit });
             }
@@ -99,36 +98,36 @@ impl<A: Application> Node<A> {
         leader: &PeerInfo,
         request: HttpRequest,
         deadline: Instant,
-    ) -> Result<HttpResponse, Failed> {
+    ) -> Result<HttpResponse, SendError> {
         let mut client = self
             .inner
             .channels
             .client(&leader.peer_address)
-            .map_err(|error| Failed::NotHandled(error.to_string()))?;
-        // When another leader is elected, the old one may hang for ever: the caller hears of it at once.
+            .map_err(|error| SendError::NotHandled(error.to_string()))?;
+        // The old leader may hang indefinitely, so fail as soon as another leader is elected.
         let mut views = self.leadership();
         let replaced = views.wait_for(|view| view.leader.as_ref().is_some_and(|other| other.id != leader.id));
         tokio::select! {
             biased;
-            answer = client.forward(request) => answer.map(tonic::Response::into_inner).map_err(|status| classify(&status)),
-            _ = replaced => Err(Failed::Unknown("another controller became leader".to_owned())),
-            () = tokio::time::sleep_until(deadline) => Err(Failed::Unknown("no answer in time".to_owned())),
+            response = client.forward(request) => response.map(tonic::Response::into_inner).map_err(|status| classify(&status)),
+            _ = replaced => Err(SendError::Unknown("another controller became leader".to_owned())),
+            () = tokio::time::sleep_until(deadline) => Err(SendError::Unknown("timed out".to_owned())),
         }
     }
 }
 
-enum Failed {
-    /// Surely not carried out.
+enum SendError {
+    /// The request definitely was not executed.
     NotHandled(String),
     Unknown(String),
 }
 
-fn classify(status: &Status) -> Failed {
-    let refused = status.code() == Code::FailedPrecondition && status.metadata().contains_key(NOT_LEADER);
+fn classify(status: &Status) -> SendError {
+    let rejected = status.code() == Code::FailedPrecondition && status.metadata().contains_key(NOT_LEADER);
     let reason = format!("{:?}: {}", status.code(), status.message());
-    if refused || never_sent(status) {
-        Failed::NotHandled(reason)
+    if rejected || never_sent(status) {
+        SendError::NotHandled(reason)
     } else {
-        Failed::Unknown(reason)
+        SendError::Unknown(reason)
     }
 }

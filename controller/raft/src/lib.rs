@@ -1,8 +1,8 @@
 //! A SQLite database replicated by Raft.
 //!
-//! An [`Application`] says what its commands are and how one of them changes the database. A [`Node`] keeps
-//! the log of commands in `log.db`, agrees on it with the other nodes and applies what is committed to
-//! `catalogue.db`, in the same order everywhere.
+//! An [`Application`] defines its commands and how each one changes the database. A [`Node`] stores the
+//! command log in `log.db`, replicates it to the other nodes, and applies committed commands to
+//! `catalogue.db` in the same order on every node.
 //!
 //! ```text
 //!  propose ──► openraft ──► log.db (fsync) ──► other nodes
@@ -11,10 +11,13 @@
 //!              Machine ──► catalogue.db (one transaction per batch, `last_applied` inside) ──► reader()
 //! ```
 //!
-//! Promises: a reply to [`Node::propose`] means that a majority has the command on disk; a database that was
-//! cut off at any moment opens again and continues; a node never runs on files it does not understand.
-//! Members show each other a certificate of the cluster ([`stor_pki`]); nobody else is listened to.
-//! Does not do: tenancy, any knowledge of what the commands mean.
+//! Guarantees:
+//! * A reply from [`Node::propose`] means that a majority has the command on disk.
+//! * A node that crashes at any point can reopen its files and continue.
+//! * A node never runs on files whose format it does not support.
+//! * Members authenticate each other with cluster certificates ([`stor_pki`]); other peers are rejected.
+//!
+//! Non-goals: tenancy, and interpreting commands.
 
 mod application;
 mod applied_state;
@@ -45,8 +48,8 @@ pub use directory::DirectoryError;
 pub use forward::ForwardError;
 pub use membership::join::{JoinError, join};
 pub use membership::{MemberInfo, MembershipError};
-pub use network::channel::LARGEST_ANSWER;
-pub use network::peer_probe::{Listening, who_listens};
+pub use network::channel::MAX_RESPONSE_BODY_BYTES;
+pub use network::peer_probe::{ProbedPeer, probe_peer};
 pub use node::leadership::Leadership;
 pub use node::propose::ProposeError;
 pub use node::startup::OpenError;

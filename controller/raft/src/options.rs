@@ -1,4 +1,4 @@
-//! How a node is set up.
+//! Configuration of a node.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,29 +8,30 @@ use stor_pki::Trust;
 
 use crate::PeerInfo;
 
-/// What [`crate::Node::open`] needs to know.
+/// The options of [`crate::Node::open`].
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Holds `log.db`, `catalogue.db`, `snapshots/` and `lock`. Created when missing.
+    /// The data directory, which holds `log.db`, `catalogue.db`, `snapshots/` and `lock`. Created if it does
+    /// not exist.
     pub dir: PathBuf,
-    /// Where [`crate::Node::serve`] listens.
+    /// The address on which [`crate::Node::serve`] listens.
     pub peer_listen: SocketAddr,
-    /// This node as the others know it.
+    /// This node's identity and advertised addresses.
     pub peer: PeerInfo,
     /// Peer addresses (`host:port`) at which to look for members that are not at their recorded addresses.
     pub seeds: Vec<String>,
-    /// What it shows the others, and whom it believes.
+    /// This node's credentials and trust bundle.
     pub trust: Trust,
-    /// Heartbeats and elections.
+    /// Heartbeat and election timing.
     pub timing: Timing,
     /// A snapshot is taken after this many log entries.
     pub snapshot_every: u64,
-    /// So many entries stay in the log behind the snapshot, for members that are only a little late.
+    /// Number of entries before the snapshot that are kept in the log, for members that lag only slightly.
     pub keep_entries: u64,
 }
 
 impl Options {
-    /// The options of a normal node.
+    /// Creates options with the default timing and snapshot policy.
     pub fn new(dir: impl Into<PathBuf>, peer_listen: SocketAddr, peer: PeerInfo, trust: Trust) -> Self {
         Self {
             dir: dir.into(),
@@ -45,20 +46,23 @@ impl Options {
     }
 }
 
-/// Heartbeats and elections. All members should have the same.
+/// Heartbeat and election timing. All members should use the same values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// How often the leader shows that it is there.
+    /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// The shortest silence after which a member stands for election.
+    /// Minimum time without a heartbeat before a member starts an election.
     pub election_min: Duration,
-    /// The longest; also the length of the leader's lease, during which nobody else is elected.
+    /// Maximum time without a heartbeat before a member starts an election. Also the duration of the leader's
+    /// lease, during which no other leader is elected.
     pub election_max: Duration,
 }
 
 impl Default for Timing {
-    /// With 100 ms and 300 to 600 ms, leaders lost their lease whenever another process kept the disk busy; with up to
-    /// 3 s, I/O waited 5 to 8 s when a replica's machine died together with the leader.
+    /// The defaults lie between two measured limits. With a 100 ms heartbeat and an election timeout of 300
+    /// to 600 ms, leaders lost their lease whenever another process kept the disk busy. With an election
+    /// timeout of up to 3 s, I/O stalled for 5 to 8 s when a replica's machine failed together with the
+    /// leader.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(250),
@@ -69,7 +73,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// For tests and clusters on one machine: fails over in about a second.
+    /// Timing for tests and single-machine clusters. Failover takes about one second.
     pub fn fast() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
@@ -78,7 +82,7 @@ impl Timing {
         }
     }
 
-    /// On a machine where everything takes so many times as long.
+    /// Multiplies all intervals by `times`, for slow machines.
     #[must_use]
     pub fn slowed(self, times: u32) -> Self {
         Self {
@@ -88,34 +92,36 @@ impl Timing {
         }
     }
 
-    /// After this long without a leader an election is over, if one can succeed: the lease of the old one, and the
-    /// longest wait of a candidate, twice because the first votes may be split.
-    pub(crate) fn patience(self) -> Duration {
+    /// Returns the time after which an election has finished, if one can succeed: the old leader's lease plus
+    /// two maximum election timeouts, because the first vote may be split.
+    pub(crate) fn max_failover_time(self) -> Duration {
         self.election_max * 3
     }
 
-    /// The openraft configuration of a node with these options.
+    /// Builds the openraft configuration for a node with these options.
     pub(crate) fn configuration(self, options: &Options) -> Result<openraft::Config, openraft::ConfigError> {
         openraft::Config {
             cluster_name: "stor".to_owned(),
             heartbeat_interval: millis(self.heartbeat),
             election_timeout_min: millis(self.election_min),
             election_timeout_max: millis(self.election_max),
-            // The whole transfer, not a chunk; chunks have their own deadline.
-            install_snapshot_timeout: millis(crate::snapshot::transfer::SNAPSHOT_DEADLINE),
+            // Applies to the entire transfer. Each chunk has its own timeout.
+            install_snapshot_timeout: millis(crate::snapshot::transfer::SNAPSHOT_TIMEOUT),
             max_payload_entries: 256,
             max_append_entries: Some(512),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(options.snapshot_every),
             max_in_snapshot_log_to_keep: options.keep_entries,
-            // Each purge is a transaction with an fsync: not one per entry.
+            // Purge in batches, because each purge is a transaction with an fsync.
             purge_batch_size: (options.keep_entries / 2).max(1),
             replication_lag_threshold: options.snapshot_every.saturating_add(options.keep_entries),
             api_channel_size: Some(4_096),
             notification_channel_size: Some(4_096),
-            // Followers write while the leader's own fsync still runs: one disk latency per commit, not two.
+            // Followers write while the leader's own fsync is still running, so a commit costs one disk
+            // latency instead of two.
             broadcast_submitted_on_append: Some(true),
-            // So a leader may end before its own disk has what its followers have committed. Were it to lead on in
-            // its term, it would give the same log ids to other entries: it has to be elected anew.
+            // As a result, a leader can crash before its own disk has entries that its followers have
+            // committed. If it resumed its term, it would assign the same log ids to different entries, so it
+            // must win a new election.
             enable_leader_restore: Some(false),
             enable_pre_vote: Some(true),
             ..openraft::Config::default()

@@ -1,17 +1,17 @@
-//! Who a member of the cluster is and where it is found.
+//! The identity and addresses of a cluster member.
 
 use serde::{Deserialize, Serialize};
 
-/// A member as the others know it; part of every membership entry of the log.
+/// A member's identity and addresses. Part of every membership entry in the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PeerInfo {
-    /// Names one member, with one log, for the whole life of the cluster; never used again.
+    /// Identifies one member with one log for the lifetime of the cluster. Never reused.
     pub id: u64,
-    /// For people.
+    /// The human-readable name.
     pub name: String,
-    /// `host:port` on which it serves [`crate::Node::serve`].
+    /// The `host:port` at which other members reach [`crate::Node::serve`].
     pub peer_address: String,
-    /// Where it serves its API, as the application wants it; not used by this crate.
+    /// The address of the member's API, in a format that the application defines. Not used by this crate.
     pub api_address: String,
 }
 
@@ -21,13 +21,13 @@ impl std::fmt::Display for PeerInfo {
     }
 }
 
-/// A member's place in the membership: who it is, and with which log.
+/// A member's record in the Raft membership: its identity and the incarnation of its log.
 ///
-/// The incarnation is made with the log. A node that comes back with an empty directory has the old id but
-/// another incarnation, and is not spoken to: it has forgotten its votes, and what it once acknowledged would be
-/// counted for a majority though it is gone.
+/// The incarnation is generated when the log is created. A node that restarts with an empty directory has its
+/// old id but a new incarnation, and is excluded from Raft. It has lost its votes, and the entries that it
+/// acknowledged would otherwise still count towards a majority.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Seat {
+pub(crate) struct MemberRecord {
     #[serde(flatten)]
     pub(crate) peer: PeerInfo,
     pub(crate) incarnation: String,

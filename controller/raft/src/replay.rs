@@ -1,40 +1,40 @@
-//! Commands on a bare database, without Raft: for tests of an application and for tools.
+//! Applying commands to a database without Raft, for application tests and tools.
 
 use sqlx::{Connection, SqliteConnection};
 
 use crate::{Application, applied_state};
 
-/// A replay stopped.
+/// An error preparing a database or replaying commands.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
-    /// The tables could not be made.
+    /// The tables could not be created.
     #[error("cannot prepare the database: {0}")]
     Migrate(#[from] sqlx::migrate::MigrateError),
-    /// A command failed; the database is as it was before the call.
+    /// A command failed. The database is unchanged.
     #[error("cannot apply the command at index {index}: {source}")]
     Apply {
-        /// Its index.
+        /// The log index of the command.
         index: u64,
-        /// Why.
+        /// The underlying error.
         source: sqlx::Error,
     },
-    /// The database failed.
-    #[error("the database failed: {0}")]
+    /// A database operation failed.
+    #[error("database error: {0}")]
     Database(#[from] sqlx::Error),
 }
 
-/// Makes the tables of the application and of this crate in an empty database.
+/// Creates the tables of the application and of this crate in an empty database.
 ///
-/// Not cancel-safe: await it to the end.
+/// Not cancel-safe: always await it to completion.
 pub async fn prepare<A: Application>(conn: &mut SqliteConnection) -> Result<(), ReplayError> {
     A::migrator().run_direct(None, conn, false).await?;
     applied_state::create(conn).await?;
     Ok(())
 }
 
-/// Applies commands in one transaction, the first one with index `first`, as the state machine does.
+/// Applies commands in one transaction, as the state machine does. The first command gets the index `first`.
 ///
-/// Not cancel-safe: await it to the end.
+/// Not cancel-safe: always await it to completion.
 pub async fn replay<A: Application>(
     conn: &mut SqliteConnection,
     first: u64,
@@ -50,9 +50,10 @@ pub async fn replay<A: Application>(
     Ok(replies)
 }
 
-/// Replaces everything in a prepared database by what is in the copy at `path`, as a member does with a snapshot.
+/// Replaces the contents of a prepared database with those of the database at `path`, as a member does when
+/// it installs a snapshot.
 ///
-/// Not cancel-safe: await it to the end.
+/// Not cancel-safe: always await it to completion.
 pub async fn install_copy(conn: &mut SqliteConnection, path: &std::path::Path) -> Result<(), ReplayError> {
     Ok(crate::snapshot::install::install(conn, path).await?)
 }

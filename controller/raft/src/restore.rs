@@ -1,11 +1,16 @@
-//! A new cluster of one out of a copy of another cluster's catalogue.
+//! Creation of a new single-member cluster from a catalogue backup.
 //!
-//! The copy becomes the first snapshot of a log that begins behind it, so that the node opens as one that was
-//! filled by a leader. Promises: the members of the old cluster are no members of the new one, and their ids
-//! never come back; indexes of the new log lie above every index the old log can have reached, so that no revision
-//! means two things; a crash at any moment leaves a directory that [`discard`] empties and that no node runs on
-//! by mistake, as long as the caller notes the end only after [`restore`].
-//! Does not do: deciding whether the old cluster is gone. Whoever calls has to.
+//! The backup becomes the first snapshot, and the new log starts after it. The node therefore opens like one
+//! that received a snapshot from a leader.
+//!
+//! Guarantees:
+//! * Members of the old cluster are not members of the new one, and their ids are never reused.
+//! * Indexes in the new log are higher than any index the old log can have reached, so no revision is
+//!   ambiguous.
+//! * A crash at any point leaves a directory that [`discard`] can clean up and that no node runs on by
+//!   mistake, provided that the caller records completion only after [`restore`] returns.
+//!
+//! Non-goals: deciding whether the old cluster is permanently down. That is the caller's responsibility.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,58 +24,58 @@ use crate::applied_state::{self, Applied};
 use crate::database::{self, CATALOGUE, DatabaseError};
 use crate::directory::{Directory, sync_directory};
 use crate::log::file::{self, LogFileError};
-use crate::peer::Seat;
-use crate::snapshot::{self, remove_draft};
+use crate::peer::MemberRecord;
+use crate::snapshot::{self, remove_database_files};
 use crate::type_config::{Membership, StoredMembership, Vote, log_id};
 use crate::{Application, DirectoryError, PeerInfo};
 
-/// The new log begins so far above the copy's last entry: no cluster makes as many entries after a backup (it would
-/// take 13 years at 10,000 a second).
-const BEYOND: u64 = 1 << 32;
+/// Distance between the backup's last index and the start of the new log. No cluster is expected to write
+/// this many entries after a backup.
+const RESTORE_INDEX_GAP: u64 = 1 << 32;
 
-/// What a copy of a catalogue says of the cluster it is from.
+/// Information from a catalogue backup about its source cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
-    /// The last entry in it.
+    /// Index of the last entry in the backup.
     pub index: u64,
-    /// Its term.
+    /// Term of that entry.
     pub term: u64,
-    /// The members at that entry.
+    /// The cluster members as of that entry.
     pub members: Vec<PeerInfo>,
 }
 
-/// No cluster was made of the copy. What was there before is as it was.
+/// An error restoring a cluster from a backup. Files that existed before are unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The directory can't be used.
+    /// The directory cannot be used.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// It is a controller's already.
-    #[error("{} is there already; restore into an empty directory", path.display())]
+    /// The directory already contains a controller's data.
+    #[error("{} already exists; restore into an empty directory", path.display())]
     Occupied {
-        /// What was found.
+        /// The existing file.
         path: PathBuf,
     },
-    /// The copy can't be used.
-    #[error("the backup can't be used: {0}")]
+    /// The backup cannot be used.
+    #[error("cannot use the backup: {0}")]
     Unusable(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The copy is of no cluster that ever worked.
-    #[error("the backup holds no cluster: nothing was ever agreed on in it")]
+    /// The backup contains no applied entries.
+    #[error("the backup is empty: it contains no committed entries")]
     Empty,
     /// A file could not be written.
     #[error("cannot write {}: {source}", path.display())]
     Write {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
     /// A new database could not be written.
-    #[error("cannot make {}: {source}", path.display())]
-    Make {
+    #[error("cannot create {}: {source}", path.display())]
+    Create {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
 }
@@ -81,16 +86,17 @@ impl From<DatabaseError> for RestoreError {
     }
 }
 
-/// Looks at a copy of a catalogue: checks that it is whole, ours, and of no later version than this program.
+/// Inspects a catalogue backup. Checks that it is intact, is a catalogue, and was not written by a newer
+/// version.
 ///
 /// Cancel-safe.
-pub async fn examine<A: Application>(copy: &Path) -> Result<Origin, RestoreError> {
-    let mut conn = database::open_sealed(copy, CATALOGUE).await?;
-    database::check_version(&mut conn, copy, A::migrator()).await?;
+pub async fn examine<A: Application>(backup: &Path) -> Result<Origin, RestoreError> {
+    let mut conn = database::open_immutable(backup, CATALOGUE).await?;
+    database::check_version(&mut conn, backup, A::migrator()).await?;
     let applied = applied_state::load(&mut conn)
         .await
-        .map_err(database::sqlite(copy))?;
-    conn.close().await.map_err(database::sqlite(copy))?;
+        .map_err(database::sqlite(backup))?;
+    conn.close().await.map_err(database::sqlite(backup))?;
     origin(&applied)
 }
 
@@ -100,36 +106,40 @@ fn origin(applied: &Applied) -> Result<Origin, RestoreError> {
     Ok(Origin {
         index: last.index,
         term: last.leader_id.term,
-        members: nodes.map(|(_, seat)| seat.peer.clone()).collect(),
+        members: nodes.map(|(_, record)| record.peer.clone()).collect(),
     })
 }
 
-/// Makes the files of a cluster whose only member is `me` in `dir`, from `copy`, which is left alone. The node is
-/// then opened like any other; it elects itself.
+/// Creates the files of a cluster in `dir` from `backup`, with `me` as the only member. The backup is not
+/// modified. The node is then opened as usual and elects itself.
 ///
-/// Not cancel-safe: what it has begun is to be emptied by [`discard`].
-pub async fn restore<A: Application>(dir: &Path, me: &PeerInfo, copy: &Path) -> Result<Origin, RestoreError> {
+/// Not cancel-safe: use [`discard`] to clean up after an interrupted restore.
+pub async fn restore<A: Application>(
+    dir: &Path,
+    me: &PeerInfo,
+    backup: &Path,
+) -> Result<Origin, RestoreError> {
     let directory = Directory::open(dir)?;
     for path in [directory.log(), directory.catalogue()] {
         if path.exists() {
             return Err(RestoreError::Occupied { path });
         }
     }
-    let draft = directory.snapshots().join("restored.tmp");
-    copy_file(copy, &draft)?;
-    let origin = examine::<A>(&draft).await?;
-    let last = log_id(origin.term, origin.index.saturating_add(BEYOND));
-    let making = |error: LogFileError| RestoreError::Make {
+    let temp_path = directory.snapshots().join("restored.tmp");
+    copy_file(backup, &temp_path)?;
+    let origin = examine::<A>(&temp_path).await?;
+    let last = log_id(origin.term, origin.index.saturating_add(RESTORE_INDEX_GAP));
+    let create_error = |error: LogFileError| RestoreError::Create {
         path: directory.log(),
         source: error.into(),
     };
-    let (mut log, found) = file::open(&directory.log(), me.id).await.map_err(making)?;
-    let failed = |source: sqlx::Error| RestoreError::Make {
+    let (mut log, found) = file::open(&directory.log(), me.id).await.map_err(create_error)?;
+    let failed = |source: sqlx::Error| RestoreError::Create {
         path: directory.log(),
         source: source.into(),
     };
     file::purge(&mut log, &last).await.map_err(failed)?;
-    // No vote is older than the log it stands for: the next election begins after the term of the backup.
+    // The vote must not be older than the log, so that the next election uses a term after the backup's term.
     let vote = Vote {
         leader_id: LeaderId {
             term: origin.term,
@@ -140,42 +150,43 @@ pub async fn restore<A: Application>(dir: &Path, me: &PeerInfo, copy: &Path) -> 
     file::save_vote(&mut log, &vote).await.map_err(failed)?;
     file::checkpoint(&mut log).await.map_err(failed)?;
     log.close().await.map_err(failed)?;
-    let seat = Seat {
+    let record = MemberRecord {
         peer: me.clone(),
         incarnation: found.incarnation,
     };
-    begin_anew::<A>(&draft, seat, last).await?;
-    let snapshot = directory.snapshots().join(snapshot::name(Some(&last)));
+    reset_raft_state::<A>(&temp_path, record, last).await?;
+    let snapshot = directory.snapshots().join(snapshot::file_name(Some(&last)));
     let catalogue = directory.path().join("catalogue.restored");
-    copy_file(&draft, &catalogue)?;
+    copy_file(&temp_path, &catalogue)?;
     rename(&catalogue, &directory.catalogue())?;
-    rename(&draft, &snapshot)?;
+    rename(&temp_path, &snapshot)?;
     for dir in [directory.snapshots(), directory.path().to_owned()] {
         sync_directory(&dir).map_err(|source| RestoreError::Write { path: dir, source })?;
     }
     Ok(origin)
 }
 
-/// Brings the draft to this program's tables, and writes the only member and the position into it.
-async fn begin_anew<A: Application>(
-    draft: &Path,
-    seat: Seat,
+/// Migrates the temporary copy to the current schema, and writes the single-member membership and the new log
+/// position into it.
+async fn reset_raft_state<A: Application>(
+    temp_path: &Path,
+    record: MemberRecord,
     last: crate::type_config::LogId,
 ) -> Result<(), RestoreError> {
-    // Without a write-ahead log, so that one file remains.
-    let options = database::options(draft)
+    // Use no write-ahead log, so that the result is a single file.
+    let options = database::options(temp_path)
         .journal_mode(sqlx::sqlite::SqliteJournalMode::Delete)
         .synchronous(sqlx::sqlite::SqliteSynchronous::Full);
-    let sqlite = || database::sqlite(draft);
+    let sqlite = || database::sqlite(temp_path);
     let mut conn = SqliteConnection::connect_with(&options).await.map_err(sqlite())?;
-    database::migrate(&mut conn, draft, A::migrator()).await?;
+    database::migrate(&mut conn, temp_path, A::migrator()).await?;
     applied_state::create(&mut conn).await.map_err(sqlite())?;
     let before = applied_state::load(&mut conn).await.map_err(sqlite())?;
-    let id = seat.peer.id;
+    let id = record.peer.id;
     let members =
-        Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, seat)])).map_err(|error| {
-            RestoreError::Make {
-                path: draft.to_owned(),
+        Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, record)])).map_err(|error| {
+            RestoreError::Create {
+                path: temp_path.to_owned(),
                 source: error.into(),
             }
         })?;
@@ -189,11 +200,11 @@ async fn begin_anew<A: Application>(
         .map_err(sqlite())?;
     transaction.commit().await.map_err(sqlite())?;
     conn.close().await.map_err(sqlite())?;
-    sync(draft)
+    sync(temp_path)
 }
 
-/// Empties a directory in which a [`restore`] was cut off. Only for directories the caller knows to hold nothing
-/// else.
+/// Removes the files of an interrupted [`restore`]. The caller must know that the directory contains no other
+/// data.
 pub fn discard(dir: &Path) -> Result<(), RestoreError> {
     let directory = Directory::open(dir)?;
     let failed = |path: PathBuf| move |source| RestoreError::Write { path, source };
@@ -202,7 +213,7 @@ pub fn discard(dir: &Path) -> Result<(), RestoreError> {
         directory.catalogue(),
         directory.path().join("catalogue.restored"),
     ] {
-        remove_draft(&path).map_err(failed(path.clone()))?;
+        remove_database_files(&path).map_err(failed(path.clone()))?;
     }
     let snapshots = directory.snapshots();
     for entry in std::fs::read_dir(&snapshots).map_err(failed(snapshots.clone()))? {
@@ -217,7 +228,7 @@ fn copy_file(from: &Path, to: &Path) -> Result<(), RestoreError> {
         path: to.to_owned(),
         source,
     };
-    remove_draft(to).map_err(failed)?;
+    remove_database_files(to).map_err(failed)?;
     std::fs::copy(from, to).map_err(failed)?;
     sync(to)
 }

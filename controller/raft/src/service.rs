@@ -1,4 +1,4 @@
-//! What the other members ask of this one, over gRPC.
+//! The gRPC service that handles RPCs from the other members.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,23 +22,23 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::forward::NOT_LEADER;
 use crate::membership::MembershipError;
-use crate::network::channel::{ANSWER, MESSAGE};
+use crate::network::channel::{MAX_MESSAGE_BYTES, MAX_RESPONSE_BYTES};
 use crate::snapshot::transfer;
 use crate::type_config::{TypeConfig, Vote};
 use crate::wire;
 use crate::{Application, Node, PeerInfo};
 
-/// Answers requests that followers hand to this node while it leads.
+/// Handler for the requests that followers forward to this node while it is the leader.
 pub trait PeerHandler: Send + Sync + 'static {
-    /// Answers as if the request had come to this node, but never forwards it again: if the leadership is lost
-    /// meanwhile, the answer says so.
+    /// Handles the request as if it had been sent to this node directly, but never forwards it again. If
+    /// leadership is lost in the meantime, the response reports that.
     ///
-    /// In a task of its own: a request once taken is carried through when the caller goes away, and a defect of the handler does not
-    /// take the connection with it.
+    /// Runs in its own task, so that an accepted request completes even if the caller disconnects, and a
+    /// panic in the handler does not close the connection.
     fn forward(self: Arc<Self>, request: HttpRequest) -> JoinHandle<HttpResponse>;
 }
 
-/// The gRPC service.
+/// The implementation of the `Peer` gRPC service.
 pub(crate) struct PeerService<A: Application> {
     node: Node<A>,
     handler: Arc<dyn PeerHandler>,
@@ -51,28 +51,31 @@ impl<A: Application> PeerService<A> {
 
     pub(crate) fn into_server(self) -> PeerServer<Self> {
         PeerServer::new(self)
-            .max_decoding_message_size(MESSAGE)
-            .max_encoding_message_size(ANSWER)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_RESPONSE_BYTES)
     }
 
-    /// An address can be taken over by another node, and a node can have lost its log: neither may answer for
-    /// the one that was asked.
+    /// Checks that this node is the intended recipient. Another node may have taken over the address, or this
+    /// node may have lost its log. In both cases it must not respond in place of the intended member.
     fn check_addressee(&self, to: Option<&proto::Addressee>) -> Result<(), Status> {
         let me = self.node.addressee();
         match to {
             Some(to) if *to == me => Ok(()),
             Some(to) if to.id == me.id => Err(Status::not_found(format!(
-                "the controller {} has lost the log it had; remove it and let it join with a new id",
+                "controller {} has lost its Raft log; remove it, then join it again with a new id",
                 me.id
             ))),
-            _ => Err(Status::not_found(format!("this is the controller {}", me.id))),
+            _ => Err(Status::not_found(format!(
+                "wrong recipient: this controller has id {}",
+                me.id
+            ))),
         }
     }
 
-    /// A request for this node's vote; who asks is there.
-    fn candidacy(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, Status> {
+    /// Decodes a vote request and records the contact with the candidate.
+    fn decode_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, Status> {
         let request: VoteRequest<TypeConfig> = decode(body)?;
-        self.node.inner.contacts.heard(request.vote.leader_id.voted_for);
+        self.node.inner.contacts.record(request.vote.leader_id.voted_for);
         Ok(request)
     }
 }
@@ -102,23 +105,23 @@ impl<A: Application> Node<A> {
 
     async fn receive_snapshot(&self, stream: Streaming<proto::SnapshotChunk>) -> Result<Vote, Status> {
         let inner = &self.inner;
-        let _one = inner
+        let _receiving = inner
             .receiving
             .try_lock()
             .map_err(|_| Status::resource_exhausted("another snapshot is being received"))?;
-        let draft = inner.shelf.draft("received");
-        let received = transfer::receive(stream, &self.addressee(), &draft, A::migrator())
+        let temp_path = inner.snapshots.temp_path("received");
+        let received = transfer::receive(stream, &self.addressee(), &temp_path, A::migrator())
             .await
             .map_err(|error| {
-                tracing::warn!(%error, "a snapshot was not received");
+                tracing::warn!(%error, "cannot receive a snapshot");
                 Status::aborted(error.to_string())
             })?;
-        let answer = inner
+        let response = inner
             .raft
             .install_full_snapshot(received.vote, received.snapshot)
             .await
             .map_err(|error| stopped(&error))?;
-        Ok(answer.vote)
+        Ok(response.vote)
     }
 }
 
@@ -132,18 +135,18 @@ impl<A: Application> Peer for PeerService<A> {
         let request = request.into_inner();
         self.check_addressee(request.to.as_ref())?;
         let request =
-            wire::take_append(request).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            wire::decode_append(request).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let inner = &self.node.inner;
         let leader = request.vote.leader_id.voted_for;
-        let answer = inner
+        let response = inner
             .raft
             .append_entries(request)
             .await
             .map_err(|error| raft_stopped(&error))?;
-        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-            inner.contacts.led(leader);
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            inner.contacts.record_leader(leader);
         }
-        Ok(Response::new(wire::put_append_reply(&answer)))
+        Ok(Response::new(wire::encode_append_reply(&response)))
     }
 
     async fn raft(&self, request: Request<proto::RaftCall>) -> Result<Response<proto::RaftReply>, Status> {
@@ -154,13 +157,13 @@ impl<A: Application> Peer for PeerService<A> {
         match method.as_str() {
             "vote" => reply(
                 &raft
-                    .vote(self.candidacy(&body)?)
+                    .vote(self.decode_vote_request(&body)?)
                     .await
                     .map_err(|error| raft_stopped(&error))?,
             ),
             "pre_vote" => reply(
                 &raft
-                    .pre_vote(self.candidacy(&body)?)
+                    .pre_vote(self.decode_vote_request(&body)?)
                     .await
                     .map_err(|error| raft_stopped(&error))?,
             ),
@@ -179,7 +182,8 @@ impl<A: Application> Peer for PeerService<A> {
         request: Request<Streaming<proto::SnapshotChunk>>,
     ) -> Result<Response<proto::RaftReply>, Status> {
         Caller::require(&request, Role::Controller)?;
-        // A task of its own, so that no half-written draft is left in use when the connection breaks.
+        // Use a separate task, so that a broken connection does not leave a partly written temporary file in
+        // use.
         let node = self.node.clone();
         let stream = request.into_inner();
         let received = tokio::spawn(async move { node.receive_snapshot(stream).await }).await;
@@ -203,20 +207,20 @@ impl<A: Application> Peer for PeerService<A> {
         request: Request<proto::Member>,
     ) -> Result<Response<proto::AnnounceReply>, Status> {
         let caller = Caller::require(&request, Role::Controller)?.clone();
-        let peer = wire::take_member(request.into_inner());
+        let peer = wire::decode_member(request.into_inner());
         if caller.name != peer.name {
             return Err(Status::permission_denied(format!(
-                "{caller} can't announce the addresses of controller {}",
+                "{caller} is not authorized to announce the addresses of controller {}",
                 peer.name
             )));
         }
-        Ok(Response::new(self.node.announced(peer).await))
+        Ok(Response::new(self.node.handle_announcement(peer).await))
     }
 
     async fn forward(&self, request: Request<HttpRequest>) -> Result<Response<HttpResponse>, Status> {
         Caller::require(&request, Role::Controller)?;
         if !self.node.inner.leadership.borrow().is_self {
-            let mut status = Status::failed_precondition("this controller does not lead");
+            let mut status = Status::failed_precondition("this controller is not the leader");
             status
                 .metadata_mut()
                 .insert(NOT_LEADER, MetadataValue::from_static("1"));
@@ -239,7 +243,7 @@ impl<A: Application> Peer for PeerService<A> {
         } = request.into_inner();
         if caller.name != name {
             return Err(Status::permission_denied(format!(
-                "{caller} can't join as controller {name}"
+                "{caller} is not authorized to join as controller {name}"
             )));
         }
         let peer = PeerInfo {
@@ -251,9 +255,9 @@ impl<A: Application> Peer for PeerService<A> {
         let outcome = match self.node.add_member(peer).await {
             Ok(()) => Outcome::Joined(proto::Empty {}),
             Err(MembershipError::NotLeader { leader: Some(leader) }) => {
-                Outcome::Leader(wire::put_member(&leader))
+                Outcome::Leader(wire::encode_member(&leader))
             }
-            Err(MembershipError::Refused { reason }) => Outcome::Refused(reason),
+            Err(MembershipError::Rejected { reason }) => Outcome::Rejected(reason),
             Err(
                 error @ (MembershipError::NotLeader { leader: None }
                 | MembershipError::Postponed { .. }
@@ -267,35 +271,36 @@ impl<A: Application> Peer for PeerService<A> {
     }
 }
 
-/// A server that is told to stop waits this long for calls under way.
-const DRAIN: Duration = Duration::from_secs(2);
+/// Time that a stopping server waits for RPCs in progress.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The peer server ended.
+/// An error starting or running the peer server.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The address cannot be listened on.
+    /// The listen address could not be bound.
     #[error("cannot listen for other controllers on {address}: {source}")]
     Bind {
         /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The server failed.
-    #[error("the server for other controllers failed: {0}")]
+    #[error("the peer server for other controllers failed: {0}")]
     Server(#[source] tonic::transport::Error),
 }
 
 impl<A: Application> Node<A> {
-    /// Listens on the node's own address and serves the other members until [`Node::shutdown`].
+    /// Listens on the node's peer address and serves the other members until [`Node::shutdown`].
     ///
-    /// Not cancel-safe: dropping it closes the connections; spawn it.
+    /// Not cancel-safe: dropping the future closes the connections. Spawn it as a task.
     pub async fn serve(self, handler: Arc<dyn PeerHandler>) -> Result<(), ServeError> {
         let listener = self.bind().await?;
         self.serve_on(listener, handler).await
     }
 
-    /// Binds the address for [`Node::serve_on`], so that a port in use is noticed before anything else starts.
+    /// Binds the address for [`Node::serve_on`], so that a port conflict is detected before anything else
+    /// starts.
     pub async fn bind(&self) -> Result<TcpListener, ServeError> {
         let address = self.inner.options.peer_listen;
         TcpListener::bind(address)
@@ -303,7 +308,7 @@ impl<A: Application> Node<A> {
             .map_err(|source| ServeError::Bind { address, source })
     }
 
-    /// [`Node::serve`] on a socket that is bound already.
+    /// Like [`Node::serve`], on a socket that is already bound.
     pub async fn serve_on(
         self,
         listener: TcpListener,
@@ -312,7 +317,7 @@ impl<A: Application> Node<A> {
         self.serve_with(listener, handler, Routes::default()).await
     }
 
-    /// [`Node::serve_on`] with further gRPC services of the application on the same port.
+    /// Like [`Node::serve_on`], and also serves the application's gRPC services on the same port.
     pub async fn serve_with(
         self,
         listener: TcpListener,
@@ -328,7 +333,7 @@ impl<A: Application> Node<A> {
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         let drained = async {
             stop.cancelled().await;
-            tokio::time::sleep(DRAIN).await;
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
         };
         tokio::select! {
             result = serving => result.map_err(ServeError::Server),

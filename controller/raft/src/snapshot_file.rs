@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A snapshot that can be read. The open file outlives its name: a newer snapshot may replace this one while
-/// it is being sent.
+/// An open snapshot file. The handle stays valid after the file is deleted, so a newer snapshot can replace
+/// the file while it is being sent.
 #[derive(Debug, Clone)]
 pub(crate) struct SnapshotFile {
     pub(crate) path: PathBuf,
@@ -14,7 +14,7 @@ pub(crate) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Opens a complete file.
+    /// Opens a completely written snapshot file.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         Ok(Self {
             path: path.to_owned(),

@@ -1,7 +1,7 @@
-//! The state machine: applies committed entries to `catalogue.db`.
+//! The Raft state machine, which applies committed entries to `catalogue.db`.
 //!
-//! The last applied entry is written in the transaction of the entries themselves, so a catalogue always knows
-//! exactly what is in it. Replies are given after the commit. An error stops the node.
+//! The id of the last applied entry is written in the same transaction as the entries, so a catalogue always
+//! records exactly which entries it contains. Replies are sent after the commit. An error stops the node.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,66 +15,67 @@ use tokio::sync::watch;
 use crate::Application;
 use crate::applied_state::{self, Applied};
 use crate::snapshot::install::install;
-use crate::snapshot::{Builder, Shelf};
+use crate::snapshot::{Builder, SnapshotStore};
 use crate::snapshot_file::SnapshotFile;
 use crate::storage_error::{OrFatal, corrupt};
 use crate::type_config::{Body, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// Entries per transaction: amortizes the commit, and bounds the replies held back.
-const BATCH: usize = 512;
+/// Maximum entries per transaction. Batching amortizes the commit, and the limit bounds the number of delayed
+/// replies.
+const MAX_BATCH_ENTRIES: usize = 512;
 
-/// The writer of the catalogue.
+/// The state machine. It is the only writer of the catalogue.
 #[derive(Debug)]
-pub(crate) struct Machine<A> {
+pub(crate) struct StateMachine<A> {
     conn: SqliteConnection,
     catalogue: PathBuf,
-    shelf: Arc<Shelf>,
+    snapshots: Arc<SnapshotStore>,
     applied: Applied,
-    announce: watch::Sender<u64>,
-    /// Released when openraft has let go of the machine.
-    _hold: Hold,
+    applied_index: watch::Sender<u64>,
+    /// Released when openraft drops the state machine.
+    _shutdown_guard: ShutdownGuard,
     _application: std::marker::PhantomData<fn() -> A>,
 }
 
-/// Keeps the node's shutdown waiting.
-pub(crate) type Hold = tokio::sync::mpsc::Sender<()>;
+/// A guard that the node's shutdown waits for until it is dropped.
+pub(crate) type ShutdownGuard = tokio::sync::mpsc::Sender<()>;
 
-type Answer = (ApplyResponder<TypeConfig>, Body);
+type PendingReply = (ApplyResponder<TypeConfig>, Body);
 
-impl<A: Application> Machine<A> {
-    /// Takes over an opened and migrated catalogue.
+impl<A: Application> StateMachine<A> {
+    /// Creates the state machine from an open, migrated catalogue.
     pub(crate) fn new(
         conn: SqliteConnection,
         catalogue: PathBuf,
-        shelf: Arc<Shelf>,
+        snapshots: Arc<SnapshotStore>,
         applied: Applied,
-        hold: Hold,
+        guard: ShutdownGuard,
     ) -> Self {
         let announce = watch::Sender::new(applied.index());
         Self {
             conn,
             catalogue,
-            shelf,
+            snapshots,
             applied,
-            announce,
-            _hold: hold,
+            applied_index: announce,
+            _shutdown_guard: guard,
             _application: std::marker::PhantomData,
         }
     }
 
-    /// Shows the index of the last applied entry after every commit.
-    pub(crate) fn announcements(&self) -> watch::Receiver<u64> {
-        self.announce.subscribe()
+    /// Subscribes to the index of the last applied entry, which is updated after every commit.
+    pub(crate) fn subscribe_applied(&self) -> watch::Receiver<u64> {
+        self.applied_index.subscribe()
     }
 
     async fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> Result<(), io::Error> {
-        let mut answers: Vec<Answer> = Vec::with_capacity(batch.len());
+        let mut replies: Vec<PendingReply> = Vec::with_capacity(batch.len());
         let mut after = self.applied.clone();
         let mut transaction = self
             .conn
             .begin_with("BEGIN IMMEDIATE")
             .await
-            .or_fatal("beginning to apply entries")?;
+            .or_fatal("starting a transaction to apply entries")?;
         for (entry, responder) in batch {
             check_order(after.last, entry.log_id)?;
             after.last = Some(entry.log_id);
@@ -93,7 +94,7 @@ impl<A: Application> Machine<A> {
                 }
             };
             if let Some(responder) = responder {
-                answers.push((responder, body));
+                replies.push((responder, body));
             }
         }
         if let Some(last) = &after.last {
@@ -106,8 +107,8 @@ impl<A: Application> Machine<A> {
             .await
             .or_fatal("committing applied entries")?;
         self.applied = after;
-        self.announce.send_replace(self.applied.index());
-        for (responder, body) in answers {
+        self.applied_index.send_replace(self.applied.index());
+        for (responder, body) in replies {
             responder.send(body);
         }
         Ok(())
@@ -119,15 +120,16 @@ impl<A: Application> Machine<A> {
             .or_fatal("installing a snapshot")?;
         self.applied = applied_state::load(&mut self.conn)
             .await
-            .or_fatal("reading the state from the snapshot just installed")?;
+            .or_fatal("reading the applied state from the installed snapshot")?;
         if self.applied.last != meta.last_log_id {
             return Err(corrupt(
-                "the snapshot does not contain what it was announced to contain",
+                "the last entry of the installed snapshot does not match its metadata",
             ));
         }
-        // Durable before this returns: openraft then purges the log that the snapshot replaces.
-        self.shelf.publish(&snapshot.path, meta).await?;
-        self.announce.send_replace(self.applied.index());
+        // The snapshot must be durable before this returns, because openraft then purges the entries that it
+        // replaces.
+        self.snapshots.publish(&snapshot.path, meta).await?;
+        self.applied_index.send_replace(self.applied.index());
         tracing::info!(last = self.applied.index(), "snapshot installed");
         Ok(())
     }
@@ -136,7 +138,7 @@ impl<A: Application> Machine<A> {
 fn check_order(last: Option<LogId>, next: LogId) -> Result<(), io::Error> {
     if last.is_some_and(|last| next.index <= last.index) {
         return Err(corrupt(format!(
-            "entry {} is to be applied a second time",
+            "cannot apply log entry {}: it was already applied",
             next.index
         )));
     }
@@ -149,7 +151,7 @@ async fn apply_command<A: Application>(
     command: &Body,
 ) -> Result<Body, io::Error> {
     let command: A::Command = serde_json::from_slice(&command.0)
-        .or_fatal("reading a command from the log; if a newer version wrote it, upgrade this node")?;
+        .or_fatal("decoding a command from the log (if a newer version wrote it, upgrade this controller)")?;
     let reply = A::apply(conn, index, &command)
         .await
         .or_fatal("applying a command")?;
@@ -158,7 +160,7 @@ async fn apply_command<A: Application>(
     ))
 }
 
-impl<A: Application> RaftStateMachine<TypeConfig> for Machine<A> {
+impl<A: Application> RaftStateMachine<TypeConfig> for StateMachine<A> {
     type SnapshotData = SnapshotFile;
     type SnapshotBuilder = Builder;
 
@@ -173,7 +175,7 @@ impl<A: Application> RaftStateMachine<TypeConfig> for Machine<A> {
         let mut batch = Vec::new();
         while let Some(entry) = entries.next().await {
             batch.push(entry?);
-            if batch.len() == BATCH {
+            if batch.len() == MAX_BATCH_ENTRIES {
                 self.apply_batch(std::mem::take(&mut batch)).await?;
             }
         }
@@ -187,7 +189,7 @@ impl<A: Application> RaftStateMachine<TypeConfig> for Machine<A> {
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
             catalogue: self.catalogue.clone(),
-            shelf: Arc::clone(&self.shelf),
+            shelf: Arc::clone(&self.snapshots),
         }
     }
 
@@ -200,6 +202,6 @@ impl<A: Application> RaftStateMachine<TypeConfig> for Machine<A> {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(self.shelf.current().await)
+        Ok(self.snapshots.current().await)
     }
 }

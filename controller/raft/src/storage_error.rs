@@ -1,34 +1,34 @@
-//! Errors on their way to openraft, whose storage traits speak `io::Error`.
+//! Conversion of storage errors to `io::Error`, which openraft's storage traits require.
 
 use std::error::Error;
 use std::io;
 
-/// Says what we were doing when `source` happened.
+/// A storage error together with the operation that failed.
 #[derive(Debug, thiserror::Error)]
-#[error("{doing}: {source}")]
-struct Failure {
-    doing: &'static str,
+#[error("{operation}: {source}")]
+struct OperationError {
+    operation: &'static str,
     source: Box<dyn Error + Send + Sync>,
 }
 
-/// Wraps an error for openraft; the node stops on it.
-pub(crate) fn fatal(doing: &'static str) -> impl FnOnce(Box<dyn Error + Send + Sync>) -> io::Error {
-    move |source| io::Error::other(Failure { doing, source })
+/// Returns a function that wraps an error for openraft. The error stops the node.
+pub(crate) fn fatal(operation: &'static str) -> impl FnOnce(Box<dyn Error + Send + Sync>) -> io::Error {
+    move |source| io::Error::other(OperationError { operation, source })
 }
 
-/// [`fatal`] on results.
+/// Extension trait that applies [`fatal`] to the error of a `Result`.
 pub(crate) trait OrFatal<T> {
-    /// The value, or an error that says what we were doing.
-    fn or_fatal(self, doing: &'static str) -> Result<T, io::Error>;
+    /// Returns the value, or a fatal error that names the failed operation.
+    fn or_fatal(self, operation: &'static str) -> Result<T, io::Error>;
 }
 
 impl<T, E: Into<Box<dyn Error + Send + Sync>>> OrFatal<T> for Result<T, E> {
-    fn or_fatal(self, doing: &'static str) -> Result<T, io::Error> {
-        self.map_err(|source| fatal(doing)(source.into()))
+    fn or_fatal(self, operation: &'static str) -> Result<T, io::Error> {
+        self.map_err(|source| fatal(operation)(source.into()))
     }
 }
 
-/// Data that cannot be what we wrote.
-pub(crate) fn corrupt(what: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.into())
+/// Returns an error for corrupt stored data.
+pub(crate) fn corrupt(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
 }

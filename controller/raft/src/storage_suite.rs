@@ -1,4 +1,4 @@
-//! openraft's own suite over our log and state machine.
+//! openraft's storage test suite, run against this crate's log store and state machine.
 
 use std::sync::Arc;
 
@@ -14,13 +14,13 @@ use crate::database::{self, CATALOGUE};
 use crate::log::LogStore;
 use crate::log::file;
 use crate::node::startup::start_log;
-use crate::snapshot::Shelf;
-use crate::state_machine::Machine;
+use crate::snapshot::SnapshotStore;
+use crate::state_machine::StateMachine;
 use crate::type_config::TypeConfig;
 
-struct Nothing;
+struct NoopApplication;
 
-impl Application for Nothing {
+impl Application for NoopApplication {
     type Command = ();
     type Reply = ();
 
@@ -36,24 +36,30 @@ impl Application for Nothing {
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, LogStore, Machine<Nothing>, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, Machine<Nothing>), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine<NoopApplication>, TempDir> for Builder {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, LogStore, StateMachine<NoopApplication>), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let (hold, _released) = mpsc::channel(1);
+        let (guard, _released) = mpsc::channel(1);
         let log = dir.path().join("log.db");
         let (conn, log_state) = file::open(&log, 1).await.unwrap();
-        let store = start_log(&log, conn, &log_state, hold.clone());
+        let store = start_log(&log, conn, &log_state, guard.clone());
         let catalogue = dir.path().join("catalogue.db");
         let mut conn = database::open(&catalogue, CATALOGUE).await.unwrap();
-        database::migrate(&mut conn, &catalogue, Nothing::migrator())
+        database::migrate(&mut conn, &catalogue, NoopApplication::migrator())
             .await
             .unwrap();
         applied_state::create(&mut conn).await.unwrap();
         let applied = applied_state::load(&mut conn).await.unwrap();
         let snapshots = dir.path().join("snapshots");
         std::fs::create_dir(&snapshots).unwrap();
-        let shelf = Arc::new(Shelf::open(&snapshots).await.unwrap());
-        Ok((dir, store, Machine::new(conn, catalogue, shelf, applied, hold)))
+        let snapshot_store = Arc::new(SnapshotStore::open(&snapshots).await.unwrap());
+        Ok((
+            dir,
+            store,
+            StateMachine::new(conn, catalogue, snapshot_store, applied, guard),
+        ))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The types openraft is instantiated with. Commands and replies are opaque bytes here, so that the log and the
+//! The openraft type configuration. Commands and replies are opaque bytes here, so that the log and the
 //! network do not depend on the application.
 
 use std::fmt;
@@ -10,7 +10,7 @@ use openraft::type_config::alias::{
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::peer::Seat;
+use crate::peer::MemberRecord;
 use crate::snapshot_file::SnapshotFile;
 
 openraft::declare_raft_types!(
@@ -19,26 +19,26 @@ openraft::declare_raft_types!(
         D = Body,
         R = Body,
         NodeId = u64,
-        Node = Seat,
+        Node = MemberRecord,
         LeaderId = leader_id_std::LeaderId<u64, u64>,
 );
 
 pub(crate) type LogId = LogIdOf<TypeConfig>;
 pub(crate) type Vote = VoteOf<TypeConfig>;
 pub(crate) type Entry = EntryOf<TypeConfig>;
-pub(crate) type Payload = openraft::EntryPayload<Body, u64, Seat>;
-pub(crate) type Membership = openraft::Membership<u64, Seat>;
+pub(crate) type Payload = openraft::EntryPayload<Body, u64, MemberRecord>;
+pub(crate) type Membership = openraft::Membership<u64, MemberRecord>;
 pub(crate) type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = SnapshotOf<TypeConfig, SnapshotFile>;
 
-/// A log id from its parts.
+/// Builds a log id from a term and an index.
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(term), index)
 }
 
-/// A serialized command or reply. Cheap to clone: an entry is held by the log's tail, by the replication of
-/// each follower and by the state machine at the same time.
+/// A serialized command or reply. Cheap to clone, because the log cache, the replication to each follower and
+/// the state machine all hold an entry at the same time.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Body(pub(crate) Bytes);
 
@@ -54,7 +54,7 @@ impl fmt::Display for Body {
     }
 }
 
-// openraft asks for serde on these types; nothing of ours goes this way.
+// openraft requires serde for these types. This crate never serializes them that way.
 impl Serialize for Body {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)

@@ -1,4 +1,4 @@
-//! What handlers take from requests, with problems instead of axum's plain texts.
+//! Request extractors that return problem documents instead of axum's plain-text errors.
 
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
@@ -12,15 +12,15 @@ use utoipa::IntoParams;
 
 use super::problem::Failure;
 
-/// Largest body of a request, bytes.
+/// Maximum size of a request body, in bytes.
 pub const MAX_BODY: usize = 1 << 20;
 
-/// What a handler is given of the body of a request.
+/// Parses a request body in the same way as the handlers do.
 pub fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Box<Problem>> {
     read(bytes).map_err(|failure| Box::new(failure.into_problem()))
 }
 
-/// The JSON body.
+/// Extractor for the JSON body.
 pub(super) struct Body<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
@@ -34,7 +34,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
     }
 }
 
-/// An object out of JSON; what is wrong in it is named by its field.
+/// Parses a JSON object. An error names the invalid field.
 pub(super) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     // The lossy fallback to Latin-1 is for comments in files; a body must be Unicode.
     let decoded = matches!(bytes, [0xef | 0xfe | 0xff, ..]).then(|| stor_input::text::decode(bytes));
@@ -72,24 +72,24 @@ fn normalize(bytes: &[u8]) -> Option<Value> {
 }
 
 fn read_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
-    // serde takes an array for an object whose fields have no names.
+    // serde would accept an array as a struct with positional fields.
     if bytes.trim_ascii_start().starts_with(b"[") {
         return Err(Failure::invalid(
-            "the body is an array; a JSON object is expected",
+            "the request body must be a JSON object, not an array",
         ));
     }
     let bad = |field: String, error: serde_json::Error| {
         if !error.is_data() {
-            let title = format!("the body is not JSON: {error}");
+            let title = format!("the request body is not valid JSON: {error}");
             return Failure::new(StatusCode::BAD_REQUEST, "bad-json", title);
         }
-        // A field that is missing is nowhere, and is named by the error itself.
-        let place = if field == "." {
+        // A missing field has no path; the error message itself names it.
+        let prefix = if field == "." {
             String::new()
         } else {
             format!("{field}: ")
         };
-        Failure::invalid(format!("the body is not what is expected here: {place}{error}"))
+        Failure::invalid(format!("invalid request body: {prefix}{error}"))
     };
     let mut json = serde_json::Deserializer::from_slice(bytes);
     let object = serde_path_to_error::deserialize(&mut json)
@@ -98,7 +98,7 @@ fn read_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     Ok(object)
 }
 
-/// The query.
+/// Extractor for the query parameters.
 pub(super) struct Params<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
@@ -109,28 +109,28 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
     }
 }
 
-/// The query of a request.
+/// Parses the query parameters of a request.
 pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Failure> {
     let Query(query) = Query::try_from_uri(uri)
-        .map_err(|error| Failure::invalid(format!("the query is not understood: {}", error.body_text())))?;
+        .map_err(|error| Failure::invalid(format!("invalid query parameters: {}", error.body_text())))?;
     Ok(query)
 }
 
-/// The names in the path.
-pub(super) struct At<T>(pub(super) T);
+/// Extractor for the path parameters.
+pub(super) struct PathParams<T>(pub(super) T);
 
-impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for At<T> {
+impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathParams<T> {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
-        let Path(names) = Path::from_request_parts(parts, state).await.map_err(|error| {
-            Failure::invalid(format!("the path is not understood: {}", error.body_text()))
-        })?;
+        let Path(names) = Path::from_request_parts(parts, state)
+            .await
+            .map_err(|error| Failure::invalid(format!("invalid path: {}", error.body_text())))?;
         Ok(Self(names))
     }
 }
 
-/// The revision in `If-Match`: change only what the caller has seen.
+/// Extractor for the revision in `If-Match`. A change is applied only if the object still has this revision.
 pub(super) struct IfMatch(pub(super) Option<u64>);
 
 impl<S: Send + Sync> FromRequestParts<S> for IfMatch {
@@ -147,84 +147,84 @@ impl<S: Send + Sync> FromRequestParts<S> for IfMatch {
         let revision = text.trim_matches('"').parse();
         revision
             .map(|revision| Self(Some(revision)))
-            .map_err(|_| Failure::invalid("If-Match must hold the ETag of the object"))
+            .map_err(|_| Failure::invalid("the If-Match header must contain the ETag of the object"))
     }
 }
 
-/// How a change is made.
+/// Query parameters of a request that changes something.
 #[derive(Clone, Copy, Debug, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Manner {
-    /// Only say what would happen: answers a Plan.
+pub(super) struct MutationOptions {
+    /// Change nothing, and return a Plan of what would happen.
     #[serde(default, deserialize_with = "flag")]
     #[param(value_type = bool, required = false)]
     pub(super) dry_run: bool,
-    /// Do it although something is in the way.
+    /// Override the safety checks that would reject the request.
     #[serde(default, deserialize_with = "flag")]
     #[param(value_type = bool, required = false)]
     pub(super) force: bool,
 }
 
-impl From<Manner> for Options {
-    fn from(Manner { dry_run, force }: Manner) -> Self {
+impl From<MutationOptions> for Options {
+    fn from(MutationOptions { dry_run, force }: MutationOptions) -> Self {
         Self { dry_run, force }
     }
 }
 
-/// Which part of a list.
+/// Pagination and filter parameters of a list request.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
-pub(super) struct List {
-    /// At most this many, up to 1000.
+pub(super) struct ListParams {
+    /// Maximum number of items to return, up to 1000.
     #[serde(default, deserialize_with = "limit")]
     #[param(value_type = u64, minimum = 1, maximum = 1000, required = false)]
     limit: Option<u64>,
-    /// Only those after this one: `next` of the page before.
+    /// Return only items after this key. Pass `next` from the previous page.
     #[serde(default)]
     #[param(required = false)]
     pub(super) after: String,
-    /// Only those of this node.
+    /// Return only items of this node.
     #[param(required = false)]
     pub(super) node: Option<String>,
-    /// Only those of this volume.
+    /// Return only items of this volume.
     #[param(required = false)]
     pub(super) volume: Option<String>,
-    /// Only volumes of this tenant, or their snapshots.
+    /// Return only the volumes or snapshots of this tenant.
     #[param(required = false)]
     pub(super) tenant: Option<String>,
 }
 
-impl List {
-    /// Objects of a page, unless the caller wants another number.
-    const USUAL: u64 = 500;
+impl ListParams {
+    /// Page size if the request has no `limit`.
+    const DEFAULT_LIMIT: u64 = 500;
 
     pub(super) fn limit(&self) -> u64 {
-        self.limit.unwrap_or(Self::USUAL)
+        self.limit.unwrap_or(Self::DEFAULT_LIMIT)
     }
 }
 
-/// For requests that take no parameters: a wrong one is refused rather than passed over.
+/// Query of a request that takes no parameters. An unexpected parameter is rejected, not ignored.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Nothing {}
+pub(super) struct NoParams {}
 
-/// Largest page.
-const MOST: u64 = 1_000;
+/// Maximum number of items in a page.
+const MAX_PAGE_SIZE: u64 = 1_000;
 
-/// How many objects a page may have.
+/// Deserializes and validates the `limit` parameter.
 pub(super) fn limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let text = String::deserialize(deserializer)?;
     match text.parse() {
-        Ok(limit @ 1..=MOST) => Ok(Some(limit)),
+        Ok(limit @ 1..=MAX_PAGE_SIZE) => Ok(Some(limit)),
         _ => Err(serde::de::Error::custom(format!(
-            "limit={text}: expected a number from 1 to {MOST}"
+            "limit={text}: expected a number from 1 to {MAX_PAGE_SIZE}"
         ))),
     }
 }
 
-/// `?x`, `?x=1` and `?x=true` are true.
+/// Deserializes a boolean parameter. `?x`, `?x=1` and `?x=true` are true.
 pub(super) fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     let text = String::deserialize(deserializer)?;
     match text.as_str() {

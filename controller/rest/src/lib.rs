@@ -1,14 +1,14 @@
 //! The REST API.
 //!
 //! ```text
-//! any controller:  front ──► leads? ──► router() ──► handlers ──► catalogue, observations
+//! any controller:  proxy ──► leader? ──► router() ──► handlers ──► catalogue, observations
 //!                    │ no
 //!                    └──► leader, over the peer connection
 //! ```
 //!
-//! Every controller answers every request: what [`Front`] takes is handled here when this controller leads and
-//! handed to the leader otherwise, again and again until there is an outcome or the deadline is over. Every
-//! request may be repeated, which is what makes that safe.
+//! Every controller accepts every request. The [`LeaderProxy`] handles a request locally if this controller
+//! is the leader, and forwards it to the leader otherwise. It retries until the outcome is known or the
+//! deadline expires. This is safe because every request is idempotent.
 
 mod auth;
 mod extract;
@@ -31,45 +31,45 @@ use stor_cluster::cluster::Cluster;
 use tokio::runtime::Handle;
 
 pub use extract::{MAX_BODY, body};
-pub use handlers::backup::sweep;
+pub use handlers::backup::remove_temp_backups;
 pub use handlers::openapi;
-pub use runtime::Threads;
-pub use server::leader_proxy::Front;
-pub use server::listener::{Entrance, listen, local};
+pub use runtime::ApiRuntime;
+pub use server::leader_proxy::LeaderProxy;
+pub use server::listener::{ApiListener, listen, listen_local};
 
 use auth::authorize;
-use handlers::{documented, own};
-use problem::{no_such_path, not_taken};
+use handlers::{leader_routes, local_routes};
+use problem::{method_not_allowed, no_such_path};
 use server::{identify, leader_proxy};
 
-/// What the leader answers.
-const BELOW: &str = "/api/v1/{*rest}";
+/// Route pattern of the requests that the leader handles.
+const LEADER_PATHS: &str = "/api/v1/{*rest}";
 
-/// The API of a controller. Its requests run on `threads`.
-pub fn front(cluster: Arc<Cluster>, threads: Handle) -> Front {
-    Front::new(Arc::clone(&cluster), router(cluster), threads)
+/// Creates the leader proxy of a controller. Forwarded requests run on `runtime`.
+pub fn new_leader_proxy(cluster: Arc<Cluster>, runtime: Handle) -> LeaderProxy {
+    LeaderProxy::new(Arc::clone(&cluster), router(cluster), runtime)
 }
 
-/// Handles requests on the leader.
+/// Builds the router that handles requests on the leader.
 fn router(cluster: Arc<Cluster>) -> Router {
-    let (router, document) = documented().split_for_parts();
-    let gate = authorize::Gate::new(cluster, &document);
+    let (router, document) = leader_routes().split_for_parts();
+    let authorizer = authorize::Authorizer::new(cluster, &document);
     router
-        .route_layer(from_fn_with_state(gate, authorize::check))
+        .route_layer(from_fn_with_state(authorizer, authorize::check))
         .fallback(async |uri: Uri| no_such_path(&uri))
-        .method_not_allowed_fallback(not_taken)
+        .method_not_allowed_fallback(method_not_allowed)
 }
 
-/// What a controller serves on its API address.
-pub fn app(front: Arc<Front>) -> Router {
-    entrances()
+/// Builds the router that a controller serves on its API address.
+pub fn app(proxy: Arc<LeaderProxy>) -> Router {
+    entry_routes()
         .fallback(async |uri: Uri| no_such_path(&uri))
-        .method_not_allowed_fallback(not_taken)
-        .layer(from_fn_with_state(Arc::clone(&front), identify::identify))
-        .with_state(front)
+        .method_not_allowed_fallback(method_not_allowed)
+        .layer(from_fn_with_state(Arc::clone(&proxy), identify::identify))
+        .with_state(proxy)
 }
 
-fn entrances() -> Router<Arc<Front>> {
-    let (own, _) = own().split_for_parts();
-    own.route(BELOW, any(leader_proxy::take))
+fn entry_routes() -> Router<Arc<LeaderProxy>> {
+    let (routes, _) = local_routes().split_for_parts();
+    routes.route(LEADER_PATHS, any(leader_proxy::proxy_request))
 }

@@ -1,48 +1,48 @@
-//! Failures of requests as `application/problem+json`: what, why, what to do.
+//! Request errors as `application/problem+json`, with a title, a detail and a remedy.
 
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use stor_api::objects::PlacementVerdict;
 use stor_api::problem::{CONTENT_TYPE, Problem};
-use stor_catalogue::Refused;
+use stor_catalogue::Rejected;
 use stor_catalogue::outcome::Kind;
-use stor_cluster::cluster::Trouble;
+use stor_cluster::cluster::ClusterError;
 use stor_cluster::operations::{Explanation, OperationError};
-use stor_replication::volume_row::Refusal;
+use stor_replication::volume_row::Rejection;
 
-/// Header of answers the front may try again; never leaves the cluster.
-pub(super) const OUTCOME: &str = "x-stor-outcome";
+/// Header that marks a response as retryable for the leader proxy. It is never sent to clients.
+pub(super) const OUTCOME_HEADER: &str = "x-stor-outcome";
 
-/// What a request that failed for lack of a leader has done.
+/// The effect of a request that failed because no leader was available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// Nothing.
+    /// The request had no effect.
     NotDone,
-    /// Everything or nothing.
+    /// The request was applied either completely or not at all.
     Unknown,
 }
 
 impl Outcome {
-    pub(super) fn word(self) -> &'static str {
+    pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::NotDone => "not-done",
             Self::Unknown => "unknown",
         }
     }
 
-    pub(super) fn from_word(word: &[u8]) -> Option<Self> {
+    pub(super) fn from_bytes(value: &[u8]) -> Option<Self> {
         [Self::NotDone, Self::Unknown]
             .into_iter()
-            .find(|outcome| outcome.word().as_bytes() == word)
+            .find(|outcome| outcome.as_str().as_bytes() == value)
     }
 }
 
-/// Code of [`Failure::not_found`].
+/// The problem code of [`Failure::not_found`].
 pub(super) const NOT_FOUND: &str = "not-found";
-/// Most of a title, characters: what is wrong with a request may be quoted from it, and that may be long.
-const TITLE: usize = 500;
+/// Maximum length of a title, in characters. A title may quote long input from the request.
+const MAX_TITLE_CHARS: usize = 500;
 
-/// A request that failed.
+/// The error response of a failed request.
 #[derive(Clone, Debug)]
 pub(super) struct Failure {
     problem: Box<Problem>,
@@ -52,7 +52,7 @@ pub(super) struct Failure {
 impl Failure {
     pub(super) fn new(status: StatusCode, code: &str, title: impl Into<String>) -> Self {
         let mut title: String = title.into();
-        if let Some((end, _)) = title.char_indices().nth(TITLE) {
+        if let Some((end, _)) = title.char_indices().nth(MAX_TITLE_CHARS) {
             title.truncate(end);
             title.push('…');
         }
@@ -93,46 +93,49 @@ impl Failure {
         self
     }
 
-    /// The change was made, and what came of it could not be read: whoever is told that there is no leader takes it for not made, and
-    /// asked again with the same condition it would be refused because of itself.
+    /// Converts an error that occurred while reading the result of a committed change.
+    ///
+    /// A "no leader" error would suggest that the change was not applied, and a retry with the same
+    /// `If-Match` would then fail because of the change itself. Such an error is therefore reported as an
+    /// unknown outcome.
     pub(super) fn after_change(self) -> Self {
         match self.outcome {
-            Some(Outcome::NotDone) => {
-                Self::undecided("It was carried out, and the leading controller went before it could say so.")
-            }
+            Some(Outcome::NotDone) => Self::outcome_unknown(
+                "The change was applied, but the leader was lost before it could return the result.",
+            ),
             Some(Outcome::Unknown) | None => self,
         }
     }
 
-    pub(super) fn not_found(what: impl std::fmt::Display) -> Self {
-        let what = what.to_string();
-        let remedy = match what.split(' ').next() {
+    pub(super) fn not_found(object: impl std::fmt::Display) -> Self {
+        let object = object.to_string();
+        let remedy = match object.split(' ').next() {
             Some(
                 noun @ ("node" | "pool" | "class" | "volume" | "snapshot" | "controller" | "replica" | "disk"
                 | "token"),
             ) => {
-                format!("`storctl {noun} list` shows what there is")
+                format!("run `storctl {noun} list` to see what exists")
             }
-            Some("attachment") => "`storctl volume list` shows what is attached where".to_owned(),
+            Some("attachment") => "run `storctl volume list` to see where volumes are attached".to_owned(),
             _ => String::new(),
         };
-        Self::new(StatusCode::NOT_FOUND, NOT_FOUND, format!("there is no {what}")).remedy(remedy)
+        Self::new(StatusCode::NOT_FOUND, NOT_FOUND, format!("{object} not found")).remedy(remedy)
     }
 
     pub(super) fn conflict(code: &str, title: impl Into<String>) -> Self {
         Self::new(StatusCode::CONFLICT, code, title)
     }
 
-    /// The catalogue is older than the data of a volume, or may be.
-    pub(super) fn behind(volume: &str, why: &str) -> Self {
+    /// Returns the error for a volume whose data is, or may be, newer than the catalogue.
+    pub(super) fn stale_catalogue(volume: &str, detail: &str) -> Self {
         Self::conflict(
             "catalogue-behind",
             format!("volume {volume} is locked: the catalogue may be older than its data"),
         )
-        .because(why)
+        .because(detail)
         .remedy(format!(
-            "bring all nodes back; `storctl status` says what is still to be heard, `storctl volume adopt {volume} \
-             --dry-run` what its replicas say"
+            "bring all nodes online; `storctl status` lists the nodes that have not reported, and `storctl \
+             volume adopt {volume} --dry-run` shows the state of the replicas"
         ))
     }
 
@@ -144,33 +147,35 @@ impl Failure {
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "no-leader",
-            "no controller leads the cluster",
+            "the cluster has no leader",
         )
-        .because("A majority of the controllers must be running and reach each other.")
-        .remedy("start the controllers that are down; volumes in use go on meanwhile")
+        .because("A majority of the controllers must be running and able to reach each other.")
+        .remedy("start the controllers that are down; attached volumes keep working in the meantime")
         .outcome(Outcome::NotDone)
     }
 
-    /// The controller `me` hears no leader, and without `silent` there is no majority to elect one.
-    pub(super) fn no_quorum(me: &str, silent: &[stor_raft::PeerInfo]) -> Self {
-        let mut names: Vec<&str> = silent.iter().map(|peer| peer.name.as_str()).collect();
+    /// Returns the error for a lost quorum: `controller` has no leader, and no majority exists without the
+    /// `unreachable` peers.
+    pub(super) fn no_quorum(controller: &str, unreachable: &[stor_raft::PeerInfo]) -> Self {
+        let mut names: Vec<&str> = unreachable.iter().map(|peer| peer.name.as_str()).collect();
         names.sort_unstable();
         let names = names.join(", ");
-        let mut addresses: Vec<String> = silent.iter().map(ToString::to_string).collect();
+        let mut addresses: Vec<String> = unreachable.iter().map(ToString::to_string).collect();
         addresses.sort_unstable();
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "no-quorum",
-            format!("no quorum: controller {me} cannot reach {names}"),
+            format!("no quorum: controller {controller} cannot reach {names}"),
         )
         .because(format!(
-            "A majority of the controllers must be running and reach each other. No answer from {}.",
+            "A majority of the controllers must be running and able to reach each other. No response from \
+             {}.",
             addresses.join(", ")
         ))
         .remedy(format!(
-            "start the controllers that are down ({names}) or repair the network between them; if they have new \
-             addresses, restart them with `stor-controller run --seed NEW-PEER-ADDRESS-OF-ANOTHER` (\"Changing \
-             addresses\" in docs/operations.md); volumes in use go on meanwhile"
+            "start the controllers that are down ({names}) or repair the network between them; if they \
+             have new addresses, restart them with `stor-controller run --seed NEW-PEER-ADDRESS-OF-ANOTHER` \
+             (\"Changing addresses\" in docs/operations.md); attached volumes keep working in the meantime"
         ))
         .outcome(Outcome::NotDone)
     }
@@ -183,14 +188,14 @@ impl Failure {
         &self.problem.title
     }
 
-    pub(super) fn undecided(why: impl Into<String>) -> Self {
+    pub(super) fn outcome_unknown(detail: impl Into<String>) -> Self {
         Self::new(
             StatusCode::GATEWAY_TIMEOUT,
             "undecided",
-            "the request has no known outcome",
+            "the outcome of the request is unknown",
         )
-        .because(why)
-        .remedy("look whether it was done, or ask again: every request may be repeated")
+        .because(detail)
+        .remedy("check whether the change was applied, or retry: every request is safe to repeat")
         .outcome(Outcome::Unknown)
     }
 
@@ -198,20 +203,20 @@ impl Failure {
         Self::new(
             StatusCode::INTERNAL_SERVER_ERROR,
             "internal",
-            "the controller failed",
+            "internal error in the controller",
         )
-        .remedy("look into the controller's log")
+        .remedy("check the controller's log")
     }
 }
 
-impl From<Trouble> for Failure {
-    fn from(trouble: Trouble) -> Self {
-        match trouble {
-            Trouble::NotLeader => Self::no_leader(),
-            Trouble::Undecided(why) => Self::undecided(why),
-            Trouble::TooLarge(_) => Self::too_large(),
-            Trouble::Database(source) => {
-                tracing::error!(error = %source, "reading the catalogue for a request failed");
+impl From<ClusterError> for Failure {
+    fn from(error: ClusterError) -> Self {
+        match error {
+            ClusterError::NotLeader => Self::no_leader(),
+            ClusterError::OutcomeUnknown(detail) => Self::outcome_unknown(detail),
+            ClusterError::TooLarge(_) => Self::too_large(),
+            ClusterError::Database(source) => {
+                tracing::error!(error = %source, "cannot read the catalogue for an API request");
                 Self::internal()
             }
         }
@@ -230,45 +235,53 @@ impl Failure {
 
 impl From<OperationError> for Failure {
     fn from(error: OperationError) -> Self {
-        let explained = |status, code, why: Box<Explanation>| {
-            Self::new(status, code, why.title)
-                .because(why.detail)
-                .remedy(why.remedy)
+        let explained = |status, code, explanation: Box<Explanation>| {
+            Self::new(status, code, explanation.title)
+                .because(explanation.detail)
+                .remedy(explanation.remedy)
         };
         match error {
-            OperationError::Invalid(why) => Self::invalid(why),
-            OperationError::NotFound(what) => Self::not_found(what),
+            OperationError::Invalid(explanation) => Self::invalid(explanation),
+            OperationError::NotFound(object) => Self::not_found(object),
             OperationError::Smaller(title) => Self::new(StatusCode::UNPROCESSABLE_ENTITY, "smaller", title),
-            OperationError::NoPlacement(why, verdicts) => {
-                explained(StatusCode::UNPROCESSABLE_ENTITY, "no-placement", why).placement(verdicts)
+            OperationError::NoPlacement(explanation, verdicts) => {
+                explained(StatusCode::UNPROCESSABLE_ENTITY, "no-placement", explanation).placement(verdicts)
             }
-            OperationError::AlreadyMoving(why) => explained(StatusCode::CONFLICT, "exists", why),
-            OperationError::LastReplica(why) => explained(StatusCode::CONFLICT, "not-ready", why),
-            OperationError::Refused(refused) => (*refused).into(),
-            OperationError::Cluster(trouble) => trouble.into(),
+            OperationError::AlreadyMoving(explanation) => {
+                explained(StatusCode::CONFLICT, "exists", explanation)
+            }
+            OperationError::LastReplica(explanation) => {
+                explained(StatusCode::CONFLICT, "not-ready", explanation)
+            }
+            OperationError::Refused(rejection) => (*rejection).into(),
+            OperationError::Cluster(cause) => cause.into(),
         }
     }
 }
 
 impl From<sqlx::Error> for Failure {
     fn from(error: sqlx::Error) -> Self {
-        Trouble::from(error).into()
+        ClusterError::from(error).into()
     }
 }
 
-impl From<Refused> for Failure {
-    fn from(refused: Refused) -> Self {
-        let title = refused.to_string();
-        match refused {
-            Refused::NoSuch { object } => Self::not_found(object),
-            Refused::Exists { object, .. } => Self::conflict("exists", title).remedy(match object.kind {
+impl From<Rejected> for Failure {
+    fn from(rejection: Rejected) -> Self {
+        let title = rejection.to_string();
+        match rejection {
+            Rejected::NotFound { object } => Self::not_found(object),
+            Rejected::Exists { object, .. } => Self::conflict("exists", title).remedy(match object.kind {
                 Kind::Attachment => {
-                    "detach it first, or attach it as it is; with force its engine starts anew"
+                    "detach the volume first, or attach it with the same options; --force restarts its \
+                     engine"
                 }
                 Kind::Pool => {
-                    "choose another name and a directory of its own, or ask for exactly what is there"
+                    "choose another name and a separate directory, or repeat the request with the settings \
+                     of the existing pool"
                 }
-                Kind::Token => "choose another name, or delete it first: storctl token delete NAME",
+                Kind::Token => {
+                    "choose another name, or delete the existing token first: storctl token delete NAME"
+                }
                 Kind::Node
                 | Kind::Tenant
                 | Kind::Class
@@ -276,68 +289,84 @@ impl From<Refused> for Failure {
                 | Kind::Snapshot
                 | Kind::Cluster
                 | Kind::Controller
-                | Kind::JoinToken => "choose another name, or ask for exactly what is there",
+                | Kind::JoinToken => {
+                    "choose another name, or repeat the request with the settings of the existing object"
+                }
             }),
-            Refused::InUse { object, .. } => {
+            Rejected::InUse { object, .. } => {
                 let name = &object.name;
                 Self::conflict("in-use", title).remedy(match object.kind {
                     Kind::Node => format!(
-                        "see what it has with `storctl volume list --node {name}` and `storctl pool list`; with force, \
-                         a node that is gone loses its pools without replicas"
+                        "list its volumes and pools with `storctl volume list --node {name}` and `storctl \
+                         pool list`; --force deletes an offline node together with its empty pools"
                     ),
-                    Kind::Pool => "delete the volumes that have replicas in it; with force, what is left there of \
-                                   deleted volumes is left behind"
-                        .to_owned(),
+                    Kind::Pool => {
+                        "delete the volumes that have replicas in the pool; with --force, remaining data \
+                         of deleted volumes stays on the node"
+                            .to_owned()
+                    }
                     Kind::Volume => format!("detach it first: storctl volume detach {name}"),
-                    Kind::Snapshot => "ask again when that is done".to_owned(),
+                    Kind::Snapshot => {
+                        "retry when the operation that uses the snapshot has finished".to_owned()
+                    }
                     Kind::Class
                     | Kind::Attachment
                     | Kind::Cluster
                     | Kind::Controller
                     | Kind::JoinToken
                     | Kind::Token => String::new(),
-                    Kind::Tenant => "delete them first, or keep the tenant and delete its tokens".to_owned(),
+                    Kind::Tenant => {
+                        "delete the tenant's objects first, or keep the tenant and delete its tokens"
+                            .to_owned()
+                    }
                 })
             }
-            Refused::Quota { object, .. } => Self::conflict("quota", title).remedy(if object.kind == Kind::Node {
-                "detach one that is not needed there, or attach it on another node"
-            } else {
-                "delete what is not needed, or have an administrator allow more: storctl tenant set NAME --quota SIZE"
-            }),
-            Refused::Revision { .. } => Self::new(StatusCode::PRECONDITION_FAILED, "changed", title)
-                .remedy("read it again and decide anew"),
-            Refused::State { .. } => Self::conflict("state", title),
-            Refused::Behind { object } => {
-                Self::behind(&object.name, "Not all that may know more of it was heard.")
+            Rejected::Quota { object, .. } => {
+                Self::conflict("quota", title).remedy(if object.kind == Kind::Node {
+                    "detach a volume that is not needed on this node, or attach the volume on another node"
+                } else {
+                    "delete volumes or snapshots that are not needed, or ask an administrator to raise the \
+                 quota: storctl tenant set NAME --quota SIZE"
+                })
             }
-            Refused::PlacementStale { .. } => {
-                Self::conflict("busy", title).remedy("ask again: others were placed at the same time")
-            }
-            Refused::View {
-                refusal: Refusal::Attached { node },
+            Rejected::Revision { .. } => Self::new(StatusCode::PRECONDITION_FAILED, "changed", title)
+                .remedy("read the object again, and retry if the change is still needed"),
+            Rejected::State { .. } => Self::conflict("state", title),
+            Rejected::StaleCatalogue { object } => Self::stale_catalogue(
+                &object.name,
+                "Not all nodes that may hold newer data have reported.",
+            ),
+            Rejected::PlacementStale { .. } => Self::conflict("busy", title)
+                .remedy("retry the request: other replicas were placed concurrently"),
+            Rejected::View {
+                rejection: Rejection::Attached { node },
                 ..
             } => Self::conflict("attached", title)
-                .because(format!("Node {node} has the right to use it."))
-                .remedy("detach it there, or attach with force, which fences that node's engine"),
-            Refused::View {
-                refusal: Refusal::TooFewInSync { .. },
+                .because(format!("The volume is attached to node {node}."))
+                .remedy("detach it from that node, or attach with --force, which fences that node's engine"),
+            Rejected::View {
+                rejection: Rejection::TooFewInSync { .. },
                 ..
             } => Self::conflict("too-few-in-sync", title)
                 .because(
-                    "I/O waits rather than go on with fewer copies than the volume's least (min_in_sync).",
+                    "I/O is suspended when a volume has fewer in-sync replicas than its minimum \
+                     (min_in_sync).",
                 )
-                .remedy("add a replica first and wait until it is in sync; or bring the others back"),
-            Refused::View {
-                refusal: Refusal::TooManyReplicas { .. },
+                .remedy("add a replica and wait until it is in sync, or bring the other replicas online"),
+            Rejected::View {
+                rejection: Rejection::TooManyReplicas { .. },
                 ..
-            } => Self::conflict("too-many", title).remedy("take another one away first"),
-            Refused::View {
-                refusal: Refusal::Smaller { .. },
+            } => Self::conflict("too-many", title).remedy("remove another replica first"),
+            Rejected::View {
+                rejection: Rejection::CannotShrink { .. },
                 ..
             } => Self::new(StatusCode::UNPROCESSABLE_ENTITY, "smaller", title)
-                .because("Nobody knows whether the part that would go is used.")
-                .remedy("make a smaller volume and copy what is in it; a pending resize can be cancelled: storctl volume resize VOLUME --cancel"),
-            Refused::View { .. } => Self::conflict("changed", title).remedy("ask again"),
+                .because("Shrinking is not supported because it could destroy data.")
+                .remedy(
+                    "create a smaller volume and copy the data to it; to cancel a pending resize: storctl \
+                     volume resize VOLUME --cancel",
+                ),
+            Rejected::View { .. } => Self::conflict("changed", title).remedy("retry the request"),
         }
     }
 }
@@ -352,17 +381,17 @@ impl IntoResponse for Failure {
         if let Some(outcome) = self.outcome {
             response
                 .headers_mut()
-                .insert(OUTCOME, HeaderValue::from_static(outcome.word()));
+                .insert(OUTCOME_HEADER, HeaderValue::from_static(outcome.as_str()));
         }
         response
     }
 }
 
-pub(crate) async fn not_taken(method: Method, uri: Uri) -> Failure {
+pub(crate) async fn method_not_allowed(method: Method, uri: Uri) -> Failure {
     Failure::new(
         StatusCode::METHOD_NOT_ALLOWED,
         "method-not-allowed",
-        format!("{} does not take {method}", shortened(uri.path())),
+        format!("{} does not support the method {method}", shortened(uri.path())),
     )
 }
 
@@ -370,12 +399,12 @@ pub(crate) fn no_such_path(uri: &Uri) -> Failure {
     Failure::new(
         StatusCode::NOT_FOUND,
         "no-such-path",
-        format!("there is nothing at {}", shortened(uri.path())),
+        format!("unknown API path {}", shortened(uri.path())),
     )
-    .remedy("the paths are listed in /api/v1/openapi.json")
+    .remedy("see /api/v1/openapi.json for the list of paths")
 }
 
-/// As much of a path as a message needs.
+/// Truncates a path for use in a message.
 pub(crate) fn shortened(path: &str) -> String {
     path.chars().take(200).collect()
 }

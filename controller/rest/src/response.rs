@@ -1,4 +1,4 @@
-//! What handlers answer.
+//! Helpers that build the responses of handlers.
 
 use axum::Json;
 use axum::body::Body;
@@ -10,22 +10,22 @@ use stor_catalogue::{Action, Outcome};
 use stor_cluster::cluster::Context;
 use stor_raft::HttpResponse;
 
-use super::extract::{List, Manner};
+use super::extract::{ListParams, MutationOptions};
 use super::problem::Failure;
 
-pub(super) type Answer = Result<Response, Failure>;
+pub(super) type HandlerResult = Result<Response, Failure>;
 
-/// An object with its revision as ETag.
+/// Returns an object as JSON, with its revision as the ETag.
 pub(super) fn object<T: Serialize>(status: StatusCode, revision: u64, value: &T) -> Response {
     let mut response = (status, Json(value)).into_response();
-    // A number always is one.
+    // A quoted number is always a valid header value.
     if let Ok(tag) = HeaderValue::from_str(&format!("\"{revision}\"")) {
         response.headers_mut().insert(header::ETAG, tag);
     }
     response
 }
 
-/// 201 for a new object, 200 for one that was there.
+/// Returns 201 for a new object and 200 for one that already existed.
 pub(super) fn created(outcome: &Outcome) -> StatusCode {
     if matches!(outcome, Outcome::Unchanged) {
         StatusCode::OK
@@ -34,13 +34,18 @@ pub(super) fn created(outcome: &Outcome) -> StatusCode {
     }
 }
 
-/// Nothing more to say.
-pub(super) fn done() -> Response {
+/// Returns an empty 204 response.
+pub(super) fn no_content() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
-/// A page of `items`, which are all there is from `after` on, keyed by `key`.
-pub(super) fn page<T: Serialize>(mut items: Vec<T>, list: &List, key: impl Fn(&T) -> String) -> Response {
+/// Returns one page of `items`, which must already start after `list.after`. `key` gives the key for the next
+/// page.
+pub(super) fn page<T: Serialize>(
+    mut items: Vec<T>,
+    list: &ListParams,
+    key: impl Fn(&T) -> String,
+) -> Response {
     let limit = usize::try_from(list.limit()).unwrap_or(usize::MAX);
     let next = if items.len() > limit {
         items.truncate(limit);
@@ -51,8 +56,12 @@ pub(super) fn page<T: Serialize>(mut items: Vec<T>, list: &List, key: impl Fn(&T
     Json(Page { items, next }).into_response()
 }
 
-/// A page of a list that is complete in memory and ordered by its key.
-pub(super) fn cut<T: Serialize>(items: Vec<T>, list: &List, key: impl Fn(&T) -> String) -> Response {
+/// Returns one page of a complete in-memory list that is sorted by `key`.
+pub(super) fn paginate<T: Serialize>(
+    items: Vec<T>,
+    list: &ListParams,
+    key: impl Fn(&T) -> String,
+) -> Response {
     let rest = items
         .into_iter()
         .filter(|item| list.after.is_empty() || key(item) > list.after)
@@ -60,35 +69,36 @@ pub(super) fn cut<T: Serialize>(items: Vec<T>, list: &List, key: impl Fn(&T) -> 
     page(rest, list, key)
 }
 
-/// What would happen.
+/// Returns the plan of a dry run.
 pub(super) fn plan(steps: Vec<String>, placement: Vec<PlacementVerdict>) -> Response {
     Json(Plan { steps, placement }).into_response()
 }
 
-/// Makes a change and answers what `made` shows, or says what it would do.
+/// Proposes `action` and returns the response that `respond` builds. For a dry run, only checks the action
+/// and returns `step` as the plan.
 pub(super) async fn change<F>(
     ctx: &Context,
-    manner: Manner,
+    options: MutationOptions,
     action: Action,
     step: String,
-    made: impl FnOnce(Outcome) -> F,
-) -> Answer
+    respond: impl FnOnce(Outcome) -> F,
+) -> HandlerResult
 where
-    F: Future<Output = Answer>,
+    F: Future<Output = HandlerResult>,
 {
-    if !manner.dry_run {
-        let shown = made(ctx.propose(action).await??).await;
-        return shown.map_err(Failure::after_change);
+    if !options.dry_run {
+        let response = respond(ctx.propose(action).await??).await;
+        return response.map_err(Failure::after_change);
     }
-    let mut look = ctx.look().await?;
-    let steps = match look.check(&action).await?? {
+    let mut view = ctx.read_view().await?;
+    let steps = match view.check(&action).await?? {
         Outcome::Unchanged => Vec::new(),
         Outcome::Created | Outcome::Changed | Outcome::Row(_) => vec![step],
     };
     Ok(plan(steps, Vec::new()))
 }
 
-/// The response that a controller packed for forwarding.
+/// Converts a response from its forwarding format to an HTTP response.
 pub(crate) fn unpacked(packed: HttpResponse) -> Response {
     let mut response = Response::new(Body::from(packed.body));
     *response.status_mut() = u16::try_from(packed.status)
@@ -96,11 +106,11 @@ pub(crate) fn unpacked(packed: HttpResponse) -> Response {
         .and_then(|status| StatusCode::from_u16(status).ok())
         .unwrap_or(StatusCode::BAD_GATEWAY);
     for header in packed.headers {
-        // The length is that of this response.
+        // The server sets the length of the outgoing response itself.
         if header.name == header::CONTENT_LENGTH.as_str() {
             continue;
         }
-        // They were headers before.
+        // These values came from valid headers, so the conversion succeeds.
         if let (Ok(name), Ok(value)) = (
             HeaderName::try_from(header.name),
             HeaderValue::try_from(header.value),

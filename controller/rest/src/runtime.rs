@@ -1,29 +1,30 @@
-//! Threads for the API.
+//! Dedicated tokio runtime for the API.
 
 use std::io;
 
 use tokio::runtime::{Builder, EnterGuard, Handle, Runtime};
 
-/// As many carry thousands of clients; more would only cost memory.
-const COUNT: usize = 2;
-/// For backups, which are read and written.
-const BLOCKING: usize = 8;
+/// Two workers serve thousands of clients; more would only cost memory.
+const WORKER_THREADS: usize = 2;
+/// Limit on blocking threads, which read and write backup files.
+const MAX_BLOCKING_THREADS: usize = 8;
 
-/// Threads that do what the API's clients want, and nothing else. The others always have time for Raft and the satellites: when all was
-/// done by the same ones, a thousand clients that came at once could keep a leader from its heartbeats. Ends its tasks when dropped.
+/// A runtime that runs only API requests, so that the main runtime always has time for Raft and the
+/// satellites. On a shared runtime, a thousand simultaneous clients could delay the leader's heartbeats.
+/// Dropping it cancels its tasks.
 #[derive(Debug)]
-pub struct Threads {
+pub struct ApiRuntime {
     handle: Handle,
     runtime: Option<Runtime>,
 }
 
-impl Threads {
-    /// Starts the threads.
+impl ApiRuntime {
+    /// Starts the runtime.
     pub fn start() -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .thread_name("api")
-            .worker_threads(COUNT)
-            .max_blocking_threads(BLOCKING)
+            .worker_threads(WORKER_THREADS)
+            .max_blocking_threads(MAX_BLOCKING_THREADS)
             .on_thread_start(stor_cluster::cluster::mark_api_thread)
             .enable_all()
             .build()?;
@@ -33,21 +34,21 @@ impl Threads {
         })
     }
 
-    /// Spawns tasks on them.
+    /// Returns the handle for spawning tasks on this runtime.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// Sockets that are made meanwhile are these threads'.
+    /// Enters the runtime. Sockets that are created while the guard exists are registered with it.
     pub fn enter(&self) -> EnterGuard<'_> {
         self.handle.enter()
     }
 }
 
-impl Drop for Threads {
+impl Drop for ApiRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // Whoever drops it may be a task, which must not wait.
+            // The runtime may be dropped inside an async task, which must not block.
             runtime.shutdown_background();
         }
     }
@@ -60,9 +61,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_thread_knows_whose_it_is() {
-        let threads = Threads::start().unwrap();
-        assert!(threads.handle().spawn(async { is_api_thread() }).await.unwrap());
+    async fn only_api_runtime_threads_are_marked_as_api_threads() {
+        let runtime = ApiRuntime::start().unwrap();
+        assert!(runtime.handle().spawn(async { is_api_thread() }).await.unwrap());
         assert!(!is_api_thread());
     }
 }

@@ -1,4 +1,4 @@
-//! Nothing is served that the document does not tell of, and the reverse.
+//! Tests that the routes match the OpenAPI document, and that errors report the correct outcome.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::collections::BTreeSet;
@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 use axum::Router;
 use axum::response::IntoResponse;
 
-use super::problem::{Failure, OUTCOME, Outcome};
-use super::{BELOW, documented, entrances, openapi};
+use super::problem::{Failure, OUTCOME_HEADER, Outcome};
+use super::{LEADER_PATHS, entry_routes, leader_routes, openapi};
 
-/// The paths of a router. It tells them only for debugging; should it stop to, the comparison fails.
+/// Returns the paths of a router. axum exposes them only in its `Debug` output; if that changes, the
+/// comparison fails.
 fn paths<S>(router: &Router<S>) -> BTreeSet<String> {
     let text = format!("{router:?}");
-    // Every router has fallbacks; these are no routes.
+    // Every router has fallbacks, which are not routes.
     let text = text.split("fallback_router").next().unwrap();
     let quoted = text.split('"').skip(1).step_by(2);
     quoted
@@ -21,34 +22,34 @@ fn paths<S>(router: &Router<S>) -> BTreeSet<String> {
         .collect()
 }
 
-/// A change with a condition that was made is not to be tried again: its answer would be that the condition fails.
+/// A conditional change that was applied must not be retried, because the retry would fail its precondition.
 #[test]
-fn what_fails_after_a_change_may_have_been_done() {
-    let told = |failure: Failure| {
+fn error_after_a_change_reports_an_unknown_outcome() {
+    let classify = |failure: Failure| {
         let response = failure.into_response();
-        let word = response
+        let value = response
             .headers()
-            .get(OUTCOME)
-            .map(|word| word.as_bytes().to_vec());
-        let outcome = word.and_then(|word| Outcome::from_word(&word));
+            .get(OUTCOME_HEADER)
+            .map(|value| value.as_bytes().to_vec());
+        let outcome = value.and_then(|value| Outcome::from_bytes(&value));
         (response.status().as_u16(), outcome)
     };
-    assert_eq!(told(Failure::no_leader()), (503, Some(Outcome::NotDone)));
-    // 503 says to whoever asked that nothing was done.
+    assert_eq!(classify(Failure::no_leader()), (503, Some(Outcome::NotDone)));
+    // A 503 would promise the client that nothing was changed.
     assert_eq!(
-        told(Failure::no_leader().after_change()),
+        classify(Failure::no_leader().after_change()),
         (504, Some(Outcome::Unknown))
     );
-    assert_eq!(told(Failure::not_found("x").after_change()), (404, None));
+    assert_eq!(classify(Failure::not_found("x").after_change()), (404, None));
 }
 
 #[test]
 fn every_route_is_in_the_document() {
-    let (led, _): (Router, _) = documented().split_for_parts();
-    let mut served = paths(&led);
-    served.extend(paths(&entrances()));
-    assert!(served.remove(BELOW), "{served:?}");
+    let (leader_router, _): (Router, _) = leader_routes().split_for_parts();
+    let mut served = paths(&leader_router);
+    served.extend(paths(&entry_routes()));
+    assert!(served.remove(LEADER_PATHS), "{served:?}");
     let document = openapi();
-    let told: BTreeSet<String> = document.paths.paths.keys().cloned().collect();
-    assert_eq!(served, told);
+    let documented_paths: BTreeSet<String> = document.paths.paths.keys().cloned().collect();
+    assert_eq!(served, documented_paths);
 }

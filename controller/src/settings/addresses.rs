@@ -1,4 +1,4 @@
-//! The addresses that `run` is given, which override those in `controller.json`.
+//! Address overrides for `run`, which take precedence over those in `controller.json`.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use stor_input::address::PEER_PORT;
 
 use super::{Settings, SettingsError, api_address, check_listeners, peer_address};
 
-/// Addresses for one start of a controller. An absent one is that of `init` or `join`.
+/// Addresses for one start of a controller. An absent address keeps the value from `init` or `join`.
 #[derive(Clone, Debug, Default)]
 pub struct Addresses {
     /// See [`Settings::peer_listen`].
@@ -22,7 +22,7 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Refuses addresses that no other machine can dial.
+    /// Rejects addresses that other machines cannot connect to.
     pub fn check(&self) -> Result<(), SettingsError> {
         if let Some((peer, api)) = self.peer_listen.zip(self.api_listen) {
             check_listeners(peer, api)?;
@@ -36,10 +36,11 @@ impl Addresses {
 }
 
 impl Settings {
-    /// The settings with these addresses. An advertised address that was the listening address follows it.
-    pub fn at(mut self, given: &Addresses) -> Result<Self, SettingsError> {
-        follow(&mut self.peer_listen, &mut self.peer_address, given.peer_listen);
-        follow(&mut self.api_listen, &mut self.api_address, given.api_listen);
+    /// Applies the overrides. An advertised address that equalled the listen address changes together with
+    /// it.
+    pub fn with_addresses(mut self, given: &Addresses) -> Result<Self, SettingsError> {
+        override_listen(&mut self.peer_listen, &mut self.peer_address, given.peer_listen);
+        override_listen(&mut self.api_listen, &mut self.api_address, given.api_listen);
         if let Some(given) = &given.peer_address {
             self.peer_address = peer_address(given, self.peer_listen.port())?;
         }
@@ -51,7 +52,7 @@ impl Settings {
     }
 }
 
-fn follow(listen: &mut SocketAddr, advertised: &mut String, given: Option<SocketAddr>) {
+fn override_listen(listen: &mut SocketAddr, advertised: &mut String, given: Option<SocketAddr>) {
     let Some(given) = given else { return };
     if *advertised == listen.to_string() && !given.ip().is_unspecified() {
         *advertised = given.to_string();
@@ -62,12 +63,12 @@ fn follow(listen: &mut SocketAddr, advertised: &mut String, given: Option<Socket
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::tests::wanted;
+    use crate::settings::tests::setup_options;
 
     #[test]
-    fn only_an_address_that_was_the_listening_address_follows_it() {
+    fn advertised_address_follows_listen_address_only_if_equal() {
         let dir = tempfile::tempdir().unwrap();
-        let settings = Settings::begin(dir.path(), wanted("c1")).unwrap();
+        let settings = Settings::begin(dir.path(), setup_options("c1")).unwrap();
         let at = |peer: &str, address: Option<&str>| {
             let given = Addresses {
                 peer_listen: Some(peer.parse().unwrap()),
@@ -75,7 +76,7 @@ mod tests {
                 peer_address: address.map(str::to_owned),
                 ..Addresses::default()
             };
-            let moved = settings.clone().at(&given)?;
+            let moved = settings.clone().with_addresses(&given)?;
             assert_eq!(moved.api_address, "c1.example:3370");
             Ok::<_, SettingsError>(moved.peer_address)
         };

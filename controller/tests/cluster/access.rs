@@ -1,4 +1,5 @@
-//! Who may what: every operation as everybody, over plain HTTP, TLS and the socket.
+//! Tests of API authentication and authorization: every operation with every role, over plain HTTP, TLS and
+//! the local socket.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use stor_catalogue::Action;
 use stor_catalogue::api_token::{NewApiToken, Role};
 use stor_pki::AccessToken;
 
-use crate::controllers::{Controller, PATIENCE, cluster, http_client, node, pool, trust, until};
+use crate::controllers::{Controller, TEST_TIMEOUT, cluster, http_client, node, pool, trust, until};
 
 async fn token(client: &Client, name: &str, role: TokenRole) -> String {
     let spec = TokenSpec {
@@ -23,8 +24,9 @@ async fn token(client: &Client, name: &str, role: TokenRole) -> String {
     client.create_token(&spec).await.unwrap().token
 }
 
-/// What an operation answers to a token, or to nobody. `nope` stands for every name in a path, so that nothing is done.
-async fn asked(
+/// Returns the status of an operation when called with a token or anonymously. Every path parameter is
+/// `nope`, so that nothing is changed.
+async fn status_of(
     http: &reqwest::Client,
     url: &str,
     method: &str,
@@ -50,7 +52,7 @@ async fn asked(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_operation_is_for_its_role_and_those_above() {
+async fn every_operation_requires_its_documented_role() {
     let (_root, controllers) = cluster(3).await;
     let client = controllers[0].client();
     let roles = [
@@ -62,11 +64,11 @@ async fn every_operation_is_for_its_role_and_those_above() {
     for (name, role) in roles {
         tokens.push(token(&client, name, role).await);
     }
-    let made = TenantSpec {
+    let tenant_spec = TenantSpec {
         name: "a".into(),
         ..TenantSpec::default()
     };
-    client.create_tenant(&made).await.unwrap();
+    client.create_tenant(&tenant_spec).await.unwrap();
     let tenant = TokenSpec {
         name: "of-a".into(),
         role: TokenRole::Tenant,
@@ -77,33 +79,33 @@ async fn every_operation_is_for_its_role_and_those_above() {
     let tenant = client.create_token(&tenant).await.unwrap().token;
     let document = serde_json::to_value(stor_rest::openapi()).unwrap();
     let http = http_client().build().unwrap();
-    // A follower: it has to hear of the tokens first, and to tell the leader who asks.
+    // Use a follower, which must first learn the tokens and then forward the caller to the leader.
     let url = controllers[1].url();
     let mut counts = BTreeMap::<String, usize>::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
             let role = operation["security"][0]["token"][0].as_str();
-            let least = role.map(|role| roles.iter().position(|(name, _)| *name == role).unwrap());
-            *counts.entry(role.unwrap_or("nobody").to_owned()).or_default() += 1;
-            let nobody = asked(&http, &url, method, path, None).await;
+            let min_role = role.map(|role| roles.iter().position(|(name, _)| *name == role).unwrap());
+            *counts.entry(role.unwrap_or("public").to_owned()).or_default() += 1;
+            let anonymous = status_of(&http, &url, method, path, None).await;
             assert_eq!(
-                nobody == 401,
-                least.is_some(),
-                "{method} {path} by nobody: {nobody}"
+                anonymous == 401,
+                min_role.is_some(),
+                "{method} {path} without a token: {anonymous}"
             );
-            let told = operation["security"][0]["token"].as_array();
-            let may = told.is_none_or(|told| told.iter().any(|role| role == "tenant"));
-            let status = asked(&http, &url, method, path, Some(&tenant)).await;
-            assert_eq!(status != 403, may, "{method} {path} by a tenant: {status}");
-            for (held, token) in tokens.iter().enumerate() {
-                let status = asked(&http, &url, method, path, Some(token)).await;
-                let may = least.is_none_or(|least| held >= least);
-                assert_ne!(status, 401, "{method} {path} by {}", roles[held].0);
+            let documented = operation["security"][0]["token"].as_array();
+            let allowed = documented.is_none_or(|documented| documented.iter().any(|role| role == "tenant"));
+            let status = status_of(&http, &url, method, path, Some(&tenant)).await;
+            assert_eq!(status != 403, allowed, "{method} {path} by a tenant: {status}");
+            for (rank, token) in tokens.iter().enumerate() {
+                let status = status_of(&http, &url, method, path, Some(token)).await;
+                let allowed = min_role.is_none_or(|min_role| rank >= min_role);
+                assert_ne!(status, 401, "{method} {path} by {}", roles[rank].0);
                 assert_eq!(
                     status != 403,
-                    may,
+                    allowed,
                     "{method} {path} by {}: {status}",
-                    roles[held].0
+                    roles[rank].0
                 );
             }
         }
@@ -121,7 +123,7 @@ async fn stop(controllers: Vec<Controller>) {
     }
 }
 
-/// A client that has a token only.
+/// Returns a client whose only credential is `token`.
 pub(crate) fn bearer(url: String, token: &str) -> Client {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), token).unwrap();
@@ -129,22 +131,22 @@ pub(crate) fn bearer(url: String, token: &str) -> Client {
         urls: vec![url],
         token_file: Some(file.path().to_owned()),
         ca_file: None,
-        timeout: PATIENCE,
+        timeout: TEST_TIMEOUT,
     })
     .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_knows_its_cluster_and_ends_at_once_everywhere() {
+async fn token_pins_the_ca_and_revocation_applies_everywhere() {
     let (_root, controllers) = cluster(3).await;
     let client = controllers[0].client();
-    let made = token(&client, "ci", TokenRole::Operator).await;
+    let ci_token = token(&client, "ci", TokenRole::Operator).await;
     let secure = |controller: &Controller| controller.url().replace("http://", "https://");
     for controller in &controllers {
-        bearer(secure(controller), &made).nodes().await.unwrap();
-        bearer(controller.url(), &made).nodes().await.unwrap();
+        bearer(secure(controller), &ci_token).nodes().await.unwrap();
+        bearer(controller.url(), &ci_token).nodes().await.unwrap();
     }
-    // The authority's certificate is for everybody, and knows the same controllers.
+    // The CA certificate is public and is enough to verify the controllers.
     let http = http_client().build().unwrap();
     let pem = http
         .get(format!("{}/ca.pem", controllers[1].url()))
@@ -153,60 +155,63 @@ async fn a_token_knows_its_cluster_and_ends_at_once_everywhere() {
         .unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), pem.bytes().await.unwrap()).unwrap();
-    let known = Client::new(&Options {
+    let with_ca = Client::new(&Options {
         urls: vec![secure(&controllers[1])],
         token_file: None,
         ca_file: Some(file.path().to_owned()),
-        timeout: PATIENCE,
+        timeout: TEST_TIMEOUT,
     });
     assert!(matches!(
-        known.unwrap().nodes().await,
+        with_ca.unwrap().nodes().await,
         Err(Error::Unauthorized(_))
     ));
-    // The token of another cluster, and that of this one with another secret.
+    // A token of another cluster, and a token of this cluster with a wrong secret.
     let (_other_root, others) = cluster(1).await;
     let foreign = token(&others[0].client(), "ci", TokenRole::Admin).await;
-    let refused = bearer(secure(&controllers[0]), &foreign).with_timeout(Duration::from_secs(5));
-    assert!(matches!(refused.nodes().await, Err(Error::Unreachable { .. })));
+    let rejected = bearer(secure(&controllers[0]), &foreign).with_timeout(Duration::from_secs(5));
+    assert!(matches!(rejected.nodes().await, Err(Error::Unreachable { .. })));
     assert!(matches!(
         bearer(controllers[0].url(), &foreign).nodes().await,
         Err(Error::Unauthorized(_))
     ));
-    let mut parts: Vec<&str> = made.split('-').collect();
+    let mut parts: Vec<&str> = ci_token.split('-').collect();
     let other = "0".repeat(32);
     parts[2] = &other;
     assert!(matches!(
         bearer(controllers[0].url(), &parts.join("-")).nodes().await,
         Err(Error::Unauthorized(_))
     ));
-    // Its days are counted: none can be made that is over already.
-    let authority = controllers[0].running.cluster().papers.authority().pin();
-    let over = AccessToken::of(authority, "over", &stor_pki::nonce().unwrap());
-    let made_over = NewApiToken {
+    // The API cannot create an expired token, so propose one directly.
+    let ca_pin = controllers[0].running.cluster().credentials.authority().pin();
+    let expired = AccessToken::of(ca_pin, "over", &stor_pki::nonce().unwrap());
+    let expired_token = NewApiToken {
         name: "over".into(),
-        id: over.id.to_string(),
-        secret: over.secret.hash(),
+        id: expired.id.to_string(),
+        secret: expired.secret.hash(),
         role: Role::Admin,
         expires: Some("2020-01-01T00:00:00.000Z".into()),
-        authority: None,
+        ca_fingerprint: None,
         tenant: None,
     };
     let proposed = controllers[0]
         .running
         .cluster()
-        .propose(Action::AddApiToken(made_over));
+        .propose(Action::AddApiToken(expired_token));
     proposed.await.unwrap().unwrap();
     for one in &controllers {
-        let refused = bearer(one.url(), &over.reveal()).nodes().await;
-        assert!(matches!(refused, Err(Error::Unauthorized(_))), "{refused:?}");
+        let rejected = bearer(one.url(), &expired.reveal()).nodes().await;
+        assert!(matches!(rejected, Err(Error::Unauthorized(_))), "{rejected:?}");
     }
-    // Whoever says who he is without proving it is nobody.
+    // A caller header from a client is ignored.
     let forged = http
         .get(format!("{}/api/v1/nodes", controllers[0].url()))
         .header("x-stor-caller", r#"{"who":{"local":"c1"},"origin":"here"}"#);
     assert_eq!(forged.send().await.unwrap().status(), 401);
 
-    let using: Vec<Client> = controllers.iter().map(|one| bearer(one.url(), &made)).collect();
+    let using: Vec<Client> = controllers
+        .iter()
+        .map(|one| bearer(one.url(), &ci_token))
+        .collect();
     for one in &using {
         one.nodes().await.unwrap();
     }
@@ -219,11 +224,11 @@ async fn a_token_knows_its_cluster_and_ends_at_once_everywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_somebody_changes_is_noted() {
+async fn changes_are_recorded_in_the_audit_log() {
     let (_root, controllers) = cluster(3).await;
     let client = controllers[0].client();
-    let made = token(&client, "ci", TokenRole::Admin).await;
-    let by_token = bearer(controllers[2].url(), &made);
+    let ci_token = token(&client, "ci", TokenRole::Admin).await;
+    let by_token = bearer(controllers[2].url(), &ci_token);
     by_token
         .create_node(&node("s1", stor_api::objects::NodeKind::Storage))
         .await
@@ -231,9 +236,9 @@ async fn what_somebody_changes_is_noted() {
     trust(&client, &[controllers[0].peer], "s1").await;
     assert!(by_token.delete_node("s2", false).await.is_err());
     by_token.transfer_leader("c2").await.unwrap();
-    until("c2 leads", async || controllers[1].running.cluster().leads()).await;
+    until("c2 leads", async || controllers[1].running.cluster().is_leader()).await;
     let all = client.audit().await.unwrap();
-    let told: Vec<_> = all
+    let entries: Vec<_> = all
         .iter()
         .map(|one| (one.who.as_str(), one.change.as_str(), one.outcome.as_str()))
         .collect();
@@ -243,25 +248,25 @@ async fn what_somebody_changes_is_noted() {
         ("administrator on c1", "add-token s1", "done"),
         ("node s1", "join s1", "done"),
         ("token ci", "delete-node s2", "refused: there is no node s2"),
-        ("token ci", "make controller c2 the leader", "begun"),
+        ("token ci", "transfer leadership to controller c2", "begun"),
     ];
-    let last = told.len() - expected.len();
-    assert_eq!(told[last..], expected, "{all:?}");
-    assert!(told.contains(&("controller c3", "join c3", "done")), "{all:?}");
+    let last = entries.len() - expected.len();
+    assert_eq!(entries[last..], expected, "{all:?}");
+    assert!(entries.contains(&("controller c3", "join c3", "done")), "{all:?}");
     assert_eq!(all.last().unwrap().origin, "127.0.0.1");
     assert!(all[last + 1].request == "POST /api/v1/nodes", "{all:?}");
     stop(controllers).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_refused_is_not_noted_as_done() {
+async fn rejected_requests_are_not_audited_as_done() {
     let (_root, mut controllers) = cluster(3).await;
     let client = controllers[0].client();
     let storage = stor_api::objects::NodeKind::Storage;
     client.create_node(&node("s1", storage)).await.unwrap();
     client.create_pool(&pool("s1")).await.unwrap();
     controllers.pop().unwrap().running.stop().await;
-    until("c3 is away", async || {
+    until("c3 is offline", async || {
         let all = client.controllers().await.unwrap();
         all.iter().any(|one| !one.online)
     })
@@ -270,28 +275,29 @@ async fn what_is_refused_is_not_noted_as_done() {
     let removal = OrphanRemoval {
         names: vec!["old".into()],
     };
-    let refused = [
-        // The leader, who would have handed over, and another one, whose tokens would have ended.
+    let rejected = [
+        // Removing the leader would have transferred leadership, and removing c2 would have revoked its join
+        // tokens.
         client.remove_controller("c1").await,
         client.remove_controller("c2").await,
         client.transfer_leader("c3").await,
         client.remove_orphans("sp01", "s1", &removal).await,
     ];
-    for refused in refused {
-        assert!(matches!(refused, Err(Error::Conflict(_))), "{refused:?}");
+    for rejected in rejected {
+        assert!(matches!(rejected, Err(Error::Conflict(_))), "{rejected:?}");
     }
     assert_eq!(client.audit().await.unwrap(), before);
-    assert!(controllers[0].running.cluster().leads());
+    assert!(controllers[0].running.cluster().is_leader());
     stop(controllers).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_flood_of_wrong_tokens_keeps_nobody_out() {
+async fn flood_of_invalid_tokens_does_not_block_valid_clients() {
     let (_root, controllers) = cluster(1).await;
-    let made = token(&controllers[0].client(), "ci", TokenRole::Viewer).await;
-    let known = bearer(controllers[0].url(), &made);
-    known.nodes().await.unwrap();
-    let mut parts: Vec<&str> = made.split('-').collect();
+    let ci_token = token(&controllers[0].client(), "ci", TokenRole::Viewer).await;
+    let valid_client = bearer(controllers[0].url(), &ci_token);
+    valid_client.nodes().await.unwrap();
+    let mut parts: Vec<&str> = ci_token.split('-').collect();
     let other = "0".repeat(32);
     parts[2] = &other;
     let wrong = parts.join("-");
@@ -306,20 +312,20 @@ async fn a_flood_of_wrong_tokens_keeps_nobody_out() {
                     .bearer_auth(wrong)
                     .send()
                     .await
-                    .map(|answer| answer.status());
+                    .map(|response| response.status());
                 status.map_or(0, |status| status.as_u16())
             })
         })
         .collect();
-    // Who was known before does not wait behind them.
+    // A cached token does not wait behind the invalid ones.
     for _ in 0..20 {
-        known.nodes().await.unwrap();
+        valid_client.nodes().await.unwrap();
     }
-    let mut answers = BTreeMap::<u16, usize>::new();
+    let mut statuses = BTreeMap::<u16, usize>::new();
     for one in flood {
-        *answers.entry(one.await.unwrap()).or_default() += 1;
+        *statuses.entry(one.await.unwrap()).or_default() += 1;
     }
-    assert_eq!(answers, BTreeMap::from([(401, 500)]));
-    known.nodes().await.unwrap();
+    assert_eq!(statuses, BTreeMap::from([(401, 500)]));
+    valid_client.nodes().await.unwrap();
     stop(controllers).await;
 }

@@ -1,20 +1,21 @@
-//! The API as HTTP: statuses, problems, ETags, pages, streams, documents.
+//! Tests of the API's HTTP behaviour: status codes, problem documents, ETags, pagination, streams and the
+//! OpenAPI document.
 
 use reqwest::{Method, StatusCode};
 use stor_api::objects::{Event, NodeKind, Page, Volume};
 use stor_api::problem::Problem;
 use tokio_stream::StreamExt;
 
-use crate::controllers::{PATIENCE, cluster, node, storage, until};
+use crate::controllers::{TEST_TIMEOUT, cluster, node, storage, until};
 use crate::volumes::spec;
 
 #[test]
-fn the_document_is_this() {
+fn openapi_document_matches_the_snapshot() {
     insta::assert_json_snapshot!("openapi", stor_rest::openapi());
 }
 
 #[test]
-fn every_operation_has_a_name_of_its_own() {
+fn operation_ids_are_unique() {
     let document = serde_json::to_value(stor_rest::openapi()).unwrap();
     let mut names: Vec<&str> = document["paths"]
         .as_object()
@@ -34,7 +35,7 @@ async fn problem(response: reqwest::Response) -> Problem {
     assert_eq!(response.headers()["content-type"], "application/problem+json");
     assert!(
         !response.headers().contains_key("x-stor-outcome"),
-        "that is the cluster's own"
+        "the internal outcome header must not reach clients"
     );
     let problem: Problem = response.json().await.unwrap();
     assert_eq!(problem.status, status);
@@ -43,47 +44,47 @@ async fn problem(response: reqwest::Response) -> Problem {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_failure_is_a_problem() {
+async fn every_error_is_a_problem_document() {
     let (_root, controllers) = cluster(3).await;
-    // By the leader and through a follower alike.
+    // The leader and a follower must respond in the same way.
     for controller in &controllers[..2] {
         let http = controller.http();
-        let ask = |method: Method, path: &str, body: &str| {
+        let send = |method: Method, path: &str, body: &str| {
             let request = http
                 .request(method, format!("{}{path}", controller.url()))
                 .body(body.to_owned());
             async move { problem(request.send().await.unwrap()).await }
         };
-        let is = |problem: Problem, status: u16, code: &str| {
+        let assert_problem = |problem: Problem, status: u16, code: &str| {
             assert_eq!((problem.status, problem.code()), (status, code), "{problem:?}");
         };
-        is(ask(Method::GET, "/", "").await, 404, "no-such-path");
-        is(ask(Method::GET, "/api/v1/tapes", "").await, 404, "no-such-path");
-        is(ask(Method::GET, "/api/v2/nodes", "").await, 404, "no-such-path");
-        is(
-            ask(Method::PUT, "/api/v1/nodes", "{}").await,
+        assert_problem(send(Method::GET, "/", "").await, 404, "no-such-path");
+        assert_problem(send(Method::GET, "/api/v1/tapes", "").await, 404, "no-such-path");
+        assert_problem(send(Method::GET, "/api/v2/nodes", "").await, 404, "no-such-path");
+        assert_problem(
+            send(Method::PUT, "/api/v1/nodes", "{}").await,
             405,
             "method-not-allowed",
         );
-        is(ask(Method::GET, "/api/v1/nodes/s9", "").await, 404, "not-found");
-        is(ask(Method::GET, "/api/v1/nodes/%FF", "").await, 422, "invalid");
-        is(
-            ask(Method::GET, "/api/v1/pools/p/nodes/s9", "").await,
+        assert_problem(send(Method::GET, "/api/v1/nodes/s9", "").await, 404, "not-found");
+        assert_problem(send(Method::GET, "/api/v1/nodes/%FF", "").await, 422, "invalid");
+        assert_problem(
+            send(Method::GET, "/api/v1/pools/p/nodes/s9", "").await,
             404,
             "not-found",
         );
-        is(
-            ask(Method::DELETE, "/api/v1/volumes/v9", "").await,
+        assert_problem(
+            send(Method::DELETE, "/api/v1/volumes/v9", "").await,
             404,
             "not-found",
         );
-        is(
-            ask(Method::GET, "/api/v1/disks?node=s9", "").await,
+        assert_problem(
+            send(Method::GET, "/api/v1/disks?node=s9", "").await,
             404,
             "not-found",
         );
-        is(
-            ask(Method::GET, "/api/v1/nodes?limit=many", "").await,
+        assert_problem(
+            send(Method::GET, "/api/v1/nodes?limit=many", "").await,
             422,
             "invalid",
         );
@@ -99,42 +100,42 @@ async fn every_failure_is_a_problem() {
             "/api/v1/volumes/v1?foo=1",
             "/api/v1/status?foo=1",
         ] {
-            is(ask(Method::GET, path, "").await, 422, "invalid");
+            assert_problem(send(Method::GET, path, "").await, 422, "invalid");
         }
-        let typo = ask(Method::POST, "/api/v1/volumes?dryrun=true", "{}").await;
+        let typo = send(Method::POST, "/api/v1/volumes?dryrun=true", "{}").await;
         assert!(typo.title.contains("dryrun"), "{typo:?}");
-        is(typo, 422, "invalid");
+        assert_problem(typo, 422, "invalid");
         let body = r#"{"name":"w","size_bytes":1048576,"bogus":1}"#;
-        let typo = ask(Method::POST, "/api/v1/volumes", body).await;
+        let typo = send(Method::POST, "/api/v1/volumes", body).await;
         assert!(typo.title.contains("bogus"), "{typo:?}");
-        is(typo, 422, "invalid");
+        assert_problem(typo, 422, "invalid");
         for path in ["/api/v1/nope?watch=1", "/api/v1/volumes/v9?watch=1"] {
-            assert_eq!(ask(Method::GET, path, "").await.status, 404, "{path}");
+            assert_eq!(send(Method::GET, path, "").await.status, 404, "{path}");
         }
-        is(
-            ask(Method::GET, "/api/v1/events?watch=1&after=x", "").await,
+        assert_problem(
+            send(Method::GET, "/api/v1/events?watch=1&after=x", "").await,
             422,
             "invalid",
         );
-        is(
-            ask(Method::POST, "/api/v1/nodes?dry_run=perhaps", "{}").await,
+        assert_problem(
+            send(Method::POST, "/api/v1/nodes?dry_run=perhaps", "{}").await,
             422,
             "invalid",
         );
-        is(ask(Method::POST, "/api/v1/nodes", "").await, 400, "bad-json");
-        is(
-            ask(Method::POST, "/api/v1/nodes", "{\"name\":").await,
+        assert_problem(send(Method::POST, "/api/v1/nodes", "").await, 400, "bad-json");
+        assert_problem(
+            send(Method::POST, "/api/v1/nodes", "{\"name\":").await,
             400,
             "bad-json",
         );
-        is(
-            ask(Method::POST, "/api/v1/nodes", "{\"name\":\"s1\"}").await,
+        assert_problem(
+            send(Method::POST, "/api/v1/nodes", "{\"name\":\"s1\"}").await,
             422,
             "invalid",
         );
-        is(ask(Method::POST, "/api/v1/nodes", "[1]").await, 422, "invalid");
-        is(
-            ask(Method::POST, "/api/v1/nodes", &"x".repeat((1 << 20) + 1)).await,
+        assert_problem(send(Method::POST, "/api/v1/nodes", "[1]").await, 422, "invalid");
+        assert_problem(
+            send(Method::POST, "/api/v1/nodes", &"x".repeat((1 << 20) + 1)).await,
             413,
             "too-large",
         );
@@ -145,11 +146,11 @@ async fn every_failure_is_a_problem() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn revisions_are_etags() {
+async fn revisions_are_exposed_as_etags() {
     let (_root, controllers) = cluster(3).await;
     let client = controllers[0].client();
     client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
-    // Through a follower: the header has to survive.
+    // Use a follower to check that the header is forwarded.
     let (http, url) = (
         controllers[2].http(),
         format!("{}/api/v1/nodes/s1", controllers[2].url()),
@@ -179,7 +180,7 @@ async fn revisions_are_etags() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lists_come_in_pages() {
+async fn lists_are_paginated() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let _satellites = storage(&controllers, 2).await;
@@ -200,7 +201,7 @@ async fn lists_come_in_pages() {
         ("replicas?node=s1", 5),
         ("replicas?volume=v1", 2),
     ] {
-        let (mut seen, mut after, mut pages) = (Vec::new(), String::new(), 0);
+        let (mut items, mut after, mut pages) = (Vec::new(), String::new(), 0);
         loop {
             let separator = if path.contains('?') { '&' } else { '?' };
             let url = format!("{}/api/v1/{path}{separator}limit=1", controllers[0].url());
@@ -208,25 +209,25 @@ async fn lists_come_in_pages() {
             let page = controllers[0].http().get(url).send().await.unwrap();
             let page: Page<serde_json::Value> = page.json().await.unwrap();
             assert!(page.items.len() <= 1);
-            seen.extend(page.items);
+            items.extend(page.items);
             pages += 1;
             match page.next {
                 Some(next) => after = next,
                 None => break,
             }
         }
-        assert_eq!(seen.len(), all, "{path}: {seen:?}");
+        assert_eq!(items.len(), all, "{path}: {items:?}");
         assert_eq!(pages, all.max(1), "{path}");
-        let whole = controllers[0].get(&format!("/api/v1/{path}")).await;
-        let whole: Page<serde_json::Value> = whole.json().await.unwrap();
-        assert_eq!(whole.items.len(), all, "{path}");
+        let unpaged = controllers[0].get(&format!("/api/v1/{path}")).await;
+        let unpaged: Page<serde_json::Value> = unpaged.json().await.unwrap();
+        assert_eq!(unpaged.items.len(), all, "{path}");
     }
     for controller in controllers {
         controller.running.stop().await;
     }
 }
 
-/// The data of a stream, one event after the other.
+/// Reads the next server-sent event from a stream and decodes its data.
 async fn next<T: serde::de::DeserializeOwned>(
     stream: &mut (impl tokio_stream::Stream<Item = reqwest::Result<bytes::Bytes>> + Unpin),
     buffer: &mut String,
@@ -243,7 +244,7 @@ async fn next<T: serde::de::DeserializeOwned>(
             }
             continue;
         }
-        let chunk = tokio::time::timeout(PATIENCE, stream.next())
+        let chunk = tokio::time::timeout(TEST_TIMEOUT, stream.next())
             .await
             .unwrap()
             .unwrap()
@@ -253,7 +254,7 @@ async fn next<T: serde::de::DeserializeOwned>(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_are_streamed_by_any_controller() {
+async fn any_controller_streams_changes() {
     let (_root, controllers) = cluster(3).await;
     let client = controllers[0].client();
     let _satellites = storage(&controllers, 2).await;
@@ -268,7 +269,7 @@ async fn changes_are_streamed_by_any_controller() {
     client.delete_volume("db1", false).await.unwrap();
     let mut last = first;
     loop {
-        // The stream ends with the problem that there is no such volume.
+        // The stream ends with a not-found problem.
         let value: serde_json::Value = next(&mut volumes, &mut text).await;
         let Ok(volume) = serde_json::from_value::<Volume>(value.clone()) else {
             let problem: Problem = serde_json::from_value(value).unwrap();
@@ -279,8 +280,8 @@ async fn changes_are_streamed_by_any_controller() {
     }
     assert!(last.revision > 0);
 
-    // Nothing happens by itself from then on.
-    until("every controller's signing key is known", async || {
+    // After this, the cluster generates no more events automatically.
+    until("every controller's signing key is registered", async || {
         let events = client.events(0).await.unwrap();
         let added = events.iter().filter(|event| event.kind == "signing-key-added");
         added.count() == controllers.len()
@@ -311,7 +312,7 @@ async fn changes_are_streamed_by_any_controller() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_controller_tells_of_itself() {
+async fn controller_serves_probes_metrics_and_openapi() {
     let (_root, controllers) = cluster(1).await;
     let _satellites = storage(&controllers, 1).await;
     let get = async |path: &str| controllers[0].get(path).await;
@@ -324,14 +325,17 @@ async fn a_controller_tells_of_itself() {
         text.contains("stor_controller_is_leader 1\n") && text.contains("stor_node_online{node=\"s1\"} 1\n")
     })
     .await;
-    // The leader has never heard from this node, like a new leader from a node that is down.
-    let silent = node("s9", NodeKind::Storage);
-    controllers[0].client().create_node(&silent).await.unwrap();
-    until("a silent node and an empty state have a series", async || {
-        let text = get("/metrics").await.text().await.unwrap();
-        text.contains("stor_node_online{node=\"s9\"} 0\n")
-            && text.contains("stor_volumes_in_state{state=\"failed\"} 0\n")
-    })
+    // This node has never reported to the leader, like a node that is down when a new leader starts.
+    let unreported = node("s9", NodeKind::Storage);
+    controllers[0].client().create_node(&unreported).await.unwrap();
+    until(
+        "an unreported node and an unused state each have a series",
+        async || {
+            let text = get("/metrics").await.text().await.unwrap();
+            text.contains("stor_node_online{node=\"s9\"} 0\n")
+                && text.contains("stor_volumes_in_state{state=\"failed\"} 0\n")
+        },
+    )
     .await;
     for controller in controllers {
         controller.running.stop().await;

@@ -1,18 +1,19 @@
-//! Who may call what between the daemons: every gRPC method as everybody.
+//! Tests of gRPC authorization between the daemons: every method with every kind of caller.
 //!
-//! Two protocols are not here, for nobody reaches them over a network: `local.proto` of satellites and `csi.proto` of the Kubernetes
-//! driver are served on unix sockets in directories of root's. Both are tested in `tests/tests/kubernetes`.
+//! Two protocols are not covered, because they are not reachable over a network: the satellite's
+//! `local.proto` and the Kubernetes driver's `csi.proto` are served on unix sockets in root-owned
+//! directories. Both are tested in `tests/tests/kubernetes`.
 
 use std::time::{Duration, SystemTime};
 
 use stor_api::objects::NodeKind;
-use stor_pki::{Authority, Connector, Credentials, Identity, PrivateKey, Role, Trust};
+use stor_pki::{CertificateAuthority, Connector, Credentials, Identity, PrivateKey, Role, Trust};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 
-use crate::controllers::{PATIENCE, cluster, diskless, node, trust, until};
-use crate::tenants::{joined, tenant_token};
+use crate::controllers::{TEST_TIMEOUT, cluster, diskless, node, trust, until};
+use crate::tenants::{join_tenant_node, tenant_token};
 
 const PROTOCOLS: [&str; 3] = [
     include_str!("../../../proto/raft.proto"),
@@ -21,33 +22,33 @@ const PROTOCOLS: [&str; 3] = [
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum For {
-    Everybody,
+enum Audience {
+    Public,
     Nodes,
     Controllers,
 }
 
-/// What is allowed.
-const TABLE: [(&str, For); 15] = [
-    // Checked by its token.
-    ("/stor.trust.v1.Members/Join", For::Everybody),
-    ("/stor.trust.v1.Members/Level", For::Controllers),
-    ("/stor.trust.v1.Members/Space", For::Controllers),
-    ("/stor.trust.v1.Members/Renew", For::Nodes),
-    ("/stor.trust.v1.Members/Authority", For::Controllers),
-    ("/stor.trust.v1.Members/Succeed", For::Controllers),
-    ("/stor.satellite.v1.Satellites/Session", For::Nodes),
-    ("/stor.peer.v1.Peer/Append", For::Controllers),
-    ("/stor.peer.v1.Peer/Raft", For::Controllers),
-    ("/stor.peer.v1.Peer/Snapshot", For::Controllers),
-    ("/stor.peer.v1.Peer/Forward", For::Controllers),
-    ("/stor.peer.v1.Peer/Identify", For::Everybody),
-    ("/stor.peer.v1.Peer/Announce", For::Controllers),
-    ("/stor.peer.v1.Peer/Join", For::Controllers),
-    ("/stor.peer.v1.Keys/PublicKey", For::Controllers),
+/// The callers that each method allows.
+const ALLOWED_CALLERS: [(&str, Audience); 15] = [
+    // Authenticated by the join token in the request.
+    ("/stor.trust.v1.Members/Join", Audience::Public),
+    ("/stor.trust.v1.Members/Level", Audience::Controllers),
+    ("/stor.trust.v1.Members/Space", Audience::Controllers),
+    ("/stor.trust.v1.Members/Renew", Audience::Nodes),
+    ("/stor.trust.v1.Members/Authority", Audience::Controllers),
+    ("/stor.trust.v1.Members/Succeed", Audience::Controllers),
+    ("/stor.satellite.v1.Satellites/Session", Audience::Nodes),
+    ("/stor.peer.v1.Peer/Append", Audience::Controllers),
+    ("/stor.peer.v1.Peer/Raft", Audience::Controllers),
+    ("/stor.peer.v1.Peer/Snapshot", Audience::Controllers),
+    ("/stor.peer.v1.Peer/Forward", Audience::Controllers),
+    ("/stor.peer.v1.Peer/Identify", Audience::Public),
+    ("/stor.peer.v1.Peer/Announce", Audience::Controllers),
+    ("/stor.peer.v1.Peer/Join", Audience::Controllers),
+    ("/stor.peer.v1.Keys/PublicKey", Audience::Controllers),
 ];
 
-/// All methods there are.
+/// Returns the paths of all methods in the protocol files.
 fn methods() -> Vec<String> {
     let mut all = Vec::new();
     for text in PROTOCOLS {
@@ -68,11 +69,11 @@ fn methods() -> Vec<String> {
     all
 }
 
-/// Calls a method with an empty message, which none takes.
+/// Calls a method with an empty message, which no method accepts as a valid request.
 async fn call(address: &str, connector: &Connector, path: &str) -> Result<(), Status> {
     let endpoint = Endpoint::from_shared(format!("https://{address}"))
         .unwrap()
-        .timeout(PATIENCE);
+        .timeout(TEST_TIMEOUT);
     let channel = endpoint
         .connect_with_connector(connector.clone())
         .await
@@ -87,51 +88,54 @@ async fn call(address: &str, connector: &Connector, path: &str) -> Result<(), St
     client.unary(Request::new(()), path, codec).await.map(drop)
 }
 
-/// Refused for who it is.
-fn is_refused(answer: &Result<(), Status>) -> bool {
-    answer.as_ref().is_err_and(|status| {
+/// Returns true if the call was rejected because of the caller's role.
+fn is_denied(result: &Result<(), Status>) -> bool {
+    result.as_ref().is_err_and(|status| {
         status.code() == Code::PermissionDenied && status.message().starts_with("this is for a ")
     })
 }
 
-/// Of the cluster's authority, and good until yesterday.
-fn expired(authority: &Authority, who: &Identity) -> Credentials {
-    let then = SystemTime::now() - Duration::from_hours(24 * 366);
+/// Returns credentials from the cluster CA that expired yesterday.
+fn expired(ca: &CertificateAuthority, identity: &Identity) -> Credentials {
+    let issued_at = SystemTime::now() - Duration::from_hours(24 * 366);
     let key = PrivateKey::generate().unwrap();
-    let certificate = authority.issue_at(then, who, &key.public().unwrap(), &[]);
-    let credentials = Credentials::new(&key, certificate.unwrap(), vec![authority.certificate().clone()]);
+    let certificate = ca.issue_at(issued_at, identity, &key.public().unwrap(), &[]);
+    let credentials = Credentials::new(&key, certificate.unwrap(), vec![ca.certificate().clone()]);
     let credentials = credentials.unwrap();
     assert!(credentials.expired().is_some());
     credentials
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_method_is_for_whom_it_is_meant() {
+async fn every_grpc_method_allows_only_its_intended_callers() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
     let address = controllers[0].peer.to_string();
-    let papers = &controllers[0].running.cluster().papers;
-    let authority = &papers.authority();
+    let own_credentials = &controllers[0].running.cluster().credentials;
+    let ca = &own_credentials.authority();
     let node = trust(&client, &[controllers[0].peer], "s1").await;
     tenant_token(&controllers, "a", 1, 1).await;
-    let of_tenant = joined(&controllers, "a", "kube-a").await;
-    let of = |trust: &Trust| Connector::to_any(trust, Role::Controller);
+    let tenant_node = join_tenant_node(&controllers, "a", "kube-a").await;
+    let connector_for = |trust: &Trust| Connector::to_any(trust, Role::Controller);
     let callers = [
-        (For::Everybody, Connector::pinned(authority.pin()).unwrap()),
-        (For::Nodes, of(&node)),
-        // A tenant's: what it hears and may change there is in `tenants.rs` and `others.rs`.
-        (For::Nodes, of(&of_tenant.trust)),
-        (For::Controllers, of(&papers.trust)),
+        (Audience::Public, Connector::pinned(ca.pin()).unwrap()),
+        (Audience::Nodes, connector_for(&node)),
+        // A tenant's node. `tenants.rs` and `tenant_isolation.rs` test what it may read and change.
+        (Audience::Nodes, connector_for(&tenant_node.trust)),
+        (Audience::Controllers, connector_for(&own_credentials.trust)),
     ];
-    // They believe the cluster; it does not believe them.
+    // These callers trust the cluster, but the cluster does not trust them.
     let foreign = {
-        let (other, key) = (Authority::generate().unwrap(), PrivateKey::generate().unwrap());
-        let who = Identity::controller("c1");
-        let certificate = other.issue(&who, &key.public().unwrap(), &[]).unwrap();
-        Credentials::new(&key, certificate, vec![authority.certificate().clone()]).unwrap()
+        let (other, key) = (
+            CertificateAuthority::generate().unwrap(),
+            PrivateKey::generate().unwrap(),
+        );
+        let identity = Identity::controller("c1");
+        let certificate = other.issue(&identity, &key.public().unwrap(), &[]).unwrap();
+        Credentials::new(&key, certificate, vec![ca.certificate().clone()]).unwrap()
     };
-    // A node whose place another machine has taken.
+    // A node whose identity another machine has taken over.
     client
         .create_node(&crate::controllers::node("s2", NodeKind::Storage))
         .await
@@ -139,30 +143,34 @@ async fn every_method_is_for_whom_it_is_meant() {
     let replaced = trust(&client, &[controllers[0].peer], "s2").await;
     trust(&client, &[controllers[0].peer], "s2").await;
     let key = replaced.credentials().public_key().unwrap().id();
-    until("the old key is known to be worth nothing", async || {
-        papers.issuing().believed.revoked.contains(&key)
+    until("the old key is revoked", async || {
+        own_credentials.issuing().trust_bundle.revoked.contains(&key)
     })
     .await;
-    let strangers = [
+    let untrusted = [
         foreign,
-        expired(authority, &Identity::controller("c1")),
-        expired(authority, &Identity::node("s1")),
+        expired(ca, &Identity::controller("c1")),
+        expired(ca, &Identity::node("s1")),
         replaced.credentials(),
     ];
-    let strangers = strangers.map(|credentials| of(&Trust::new(credentials).unwrap()));
+    let untrusted = untrusted.map(|credentials| connector_for(&Trust::new(credentials).unwrap()));
 
     let mut all = methods();
-    for (method, whom) in TABLE {
-        for (who, connector) in &callers {
-            let answer = call(&address, connector, method).await;
-            let may = whom == For::Everybody || whom == *who;
-            assert_eq!(!is_refused(&answer), may, "{method} by {who:?}: {answer:?}");
-            let reached = answer.as_ref().map_or_else(Status::code, |()| Code::Ok);
-            assert_ne!(reached, Code::Unavailable, "{method} by {who:?}: {answer:?}");
+    for (method, audience) in ALLOWED_CALLERS {
+        for (identity, connector) in &callers {
+            let result = call(&address, connector, method).await;
+            let allowed = audience == Audience::Public || audience == *identity;
+            assert_eq!(
+                !is_denied(&result),
+                allowed,
+                "{method} by {identity:?}: {result:?}"
+            );
+            let reached = result.as_ref().map_or_else(Status::code, |()| Code::Ok);
+            assert_ne!(reached, Code::Unavailable, "{method} by {identity:?}: {result:?}");
         }
-        for connector in &strangers {
-            let answer = call(&address, connector, method).await;
-            let status = answer.expect_err("a certificate that is not good is taken");
+        for connector in &untrusted {
+            let result = call(&address, connector, method).await;
+            let status = result.expect_err("an invalid certificate was accepted");
             assert!(
                 matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled),
                 "{method}: {status:?}"
@@ -176,20 +184,21 @@ async fn every_method_is_for_whom_it_is_meant() {
     }
 }
 
-/// A command right behind the other: the controller itself has not read in its catalogue yet that there is another authority.
+/// The two commands come in quick succession, so the controller has not yet loaded the new CA from its
+/// catalogue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_authority_is_believed_until_everybody_has_a_certificate_of_the_next() {
+async fn previous_ca_stays_trusted_until_all_certificates_are_renewed() {
     let (_root, controllers) = cluster(1).await;
     let _node = diskless(&controllers, "k1").await;
     let client = controllers[0].client();
     let before = client.authority().await.unwrap();
     client.succeed_authority().await.unwrap();
-    let refused = client.drop_former_authority(false).await;
-    let refused = refused.expect_err("a node was shut out").to_string();
-    assert!(refused.contains("still needed"), "{refused}");
+    let rejected = client.drop_former_authority(false).await;
+    let rejected = rejected.expect_err("a node was locked out").to_string();
+    assert!(rejected.contains("still needed"), "{rejected}");
     let now = client.authority().await.unwrap();
     assert_eq!(now.former, Some(before.fingerprint));
-    // This one never asks for another certificate.
+    // The fake satellite never renews its certificate.
     assert!(now.behind.iter().any(|one| one.object == "node/k1"), "{now:?}");
     client.drop_former_authority(true).await.unwrap();
     assert_eq!(client.authority().await.unwrap().former, None);

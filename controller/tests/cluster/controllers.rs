@@ -1,4 +1,4 @@
-//! Starts controllers in temporary directories.
+//! Test fixture that starts controllers in temporary directories.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -8,15 +8,15 @@ use std::time::Duration;
 use stor_api::client::{Client, LOCAL_SOCKET, Options};
 use stor_api::objects::{JoinTokenSpec, MemberRole, Node, NodeKind, NodeSpec, PoolSpec};
 use stor_controller::server::{self, Running};
-use stor_controller::settings::{Settings, Wanted};
+use stor_controller::settings::{Settings, SetupOptions};
 use stor_pki::{Identity, JoinToken, PrivateKey, Trust};
 use stor_raft::Timing;
 use tempfile::TempDir;
 
 use crate::satellite::Satellite;
 
-/// How long anything may take on a busy machine before a test gives up.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
+/// Timeout for any wait in a test, generous enough for a busy machine.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) struct Controller {
     pub(crate) running: Running,
@@ -29,7 +29,7 @@ impl Controller {
         format!("http://{}", self.running.api())
     }
 
-    /// Its socket, on which nobody has to show a token.
+    /// Returns the URL of the controller's local socket, which requires no token.
     pub(crate) fn local(&self) -> String {
         local(&self.dir)
     }
@@ -38,7 +38,7 @@ impl Controller {
         client(&[self.local()])
     }
 
-    /// HTTP to its socket, whatever host the URL says.
+    /// Returns an HTTP client that connects to the local socket, regardless of the host in the URL.
     pub(crate) fn http(&self) -> reqwest::Client {
         http_client()
             .unix_socket(self.dir.join(LOCAL_SOCKET))
@@ -52,15 +52,15 @@ impl Controller {
     }
 }
 
-/// The socket of the controller in a directory.
+/// Returns the URL of the local socket of the controller in `dir`.
 pub(crate) fn local(dir: &std::path::Path) -> String {
     format!("unix:{}", dir.join(LOCAL_SOCKET).display())
 }
 
-/// HTTP by somebody who believes nobody's certificate.
+/// Returns a builder for an HTTP client that trusts no CA.
 pub(crate) fn http_client() -> reqwest::ClientBuilder {
     reqwest::Client::builder()
-        .timeout(PATIENCE)
+        .timeout(TEST_TIMEOUT)
         .tls_backend_preconfigured(stor_pki::api_client(&[], None).unwrap())
 }
 
@@ -69,41 +69,42 @@ pub(crate) fn client(urls: &[String]) -> Client {
         urls: urls.to_vec(),
         token_file: None,
         ca_file: None,
-        timeout: PATIENCE,
+        timeout: TEST_TIMEOUT,
     })
     .unwrap()
 }
 
-/// A free port below those the kernel gives to clients; test processes begin at different ones.
-fn free() -> SocketAddr {
+/// Returns an address with a free port below the ephemeral range. Each test process starts at a different
+/// port.
+fn free_address() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
-        let turn = NEXT.fetch_add(1, Ordering::Relaxed) + std::process::id() * 32;
-        let port = u16::try_from(10_000 + turn % 20_000).unwrap();
+        let counter = NEXT.fetch_add(1, Ordering::Relaxed) + std::process::id() * 32;
+        let port = u16::try_from(10_000 + counter % 20_000).unwrap();
         if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
             return listener.local_addr().unwrap();
         }
     }
 }
 
-fn wanted(name: &str) -> Wanted {
-    Wanted {
+fn setup_options(name: &str) -> SetupOptions {
+    SetupOptions {
         name: name.into(),
-        peer_listen: free(),
-        api_listen: free(),
+        peer_listen: free_address(),
+        api_listen: free_address(),
         peer_address: None,
         api_address: None,
     }
 }
 
-/// A cluster of `count` controllers.
+/// Starts a cluster of `count` controllers.
 pub(crate) async fn cluster(count: usize) -> (TempDir, Vec<Controller>) {
     let root = tempfile::tempdir().unwrap();
     let mut controllers: Vec<Controller> = Vec::new();
     for n in 1..=count {
         let name = format!("c{n}");
         let dir = root.path().join(&name);
-        let settings = Settings::begin(&dir, wanted(&name)).unwrap();
+        let settings = Settings::begin(&dir, setup_options(&name)).unwrap();
         let peer = settings.peer_listen;
         let running = match controllers.first() {
             None => {
@@ -137,18 +138,19 @@ pub(crate) async fn token(client: &Client, role: MemberRole, name: &str) -> Join
         .unwrap()
 }
 
-/// The certificate of a registered node.
+/// Enrolls a registered node and returns its credentials.
 pub(crate) async fn trust(client: &Client, peers: &[SocketAddr], name: &str) -> Trust {
     let token = token(client, MemberRole::Node, name).await;
-    let (who, key) = (Identity::node(name), PrivateKey::generate().unwrap());
+    let (identity, key) = (Identity::node(name), PrivateKey::generate().unwrap());
     let peers: Vec<String> = peers.iter().map(ToString::to_string).collect();
-    let credentials = stor_pki::join(&peers, &token, &who, &key, &[], PATIENCE)
+    let credentials = stor_pki::join(&peers, &token, &identity, &key, &[], TEST_TIMEOUT)
         .await
         .unwrap();
     Trust::new(credentials).unwrap()
 }
 
-/// Storage nodes s1…, each with pool sp01, and their satellites; all ready for volumes.
+/// Creates storage nodes s1, s2, … with pool sp01, starts their satellites, and waits until the pools are
+/// ready.
 pub(crate) async fn storage(controllers: &[Controller], count: usize) -> Vec<Satellite> {
     let client = controllers[0].client();
     let peers: Vec<SocketAddr> = controllers.iter().map(|c| c.peer).collect();
@@ -171,7 +173,7 @@ pub(crate) async fn storage(controllers: &[Controller], count: usize) -> Vec<Sat
     satellites
 }
 
-/// Diskless node k1 with its satellite, online.
+/// Creates a diskless node, starts its satellite, and waits until the node is online.
 pub(crate) async fn diskless(controllers: &[Controller], name: &str) -> Satellite {
     let client = controllers[0].client();
     client.create_node(&node(name, NodeKind::Diskless)).await.unwrap();
@@ -209,11 +211,11 @@ pub(crate) fn pool(node: &str) -> PoolSpec {
 }
 
 /// Waits until `condition` holds.
-pub(crate) async fn until(what: &str, condition: impl AsyncFnMut() -> bool) {
-    until_within(PATIENCE, what, condition).await;
+pub(crate) async fn until(label: &str, condition: impl AsyncFnMut() -> bool) {
+    until_within(TEST_TIMEOUT, label, condition).await;
 }
 
-pub(crate) async fn until_within(limit: Duration, what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn until_within(limit: Duration, label: &str, mut condition: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !condition().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -221,6 +223,6 @@ pub(crate) async fn until_within(limit: Duration, what: &str, mut condition: imp
     };
     assert!(
         tokio::time::timeout(limit, waiting).await.is_ok(),
-        "in vain: {what}"
+        "timed out waiting until: {label}"
     );
 }

@@ -1,4 +1,5 @@
-//! Several controllers: any answers, and none that answers is lost.
+//! Tests with several controllers: any controller serves requests, and no acknowledged change is lost in a
+//! failover.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +16,8 @@ use crate::volumes::spec;
 
 async fn leader(controllers: &[Controller]) -> usize {
     let mut at = None;
-    until("somebody leads", async || {
-        at = controllers.iter().position(|c| c.running.cluster().leads());
+    until("a leader is elected", async || {
+        at = controllers.iter().position(|c| c.running.cluster().is_leader());
         at.is_some()
     })
     .await;
@@ -24,7 +25,7 @@ async fn leader(controllers: &[Controller]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_controller_answers_every_request_and_reads_what_was_written() {
+async fn every_controller_serves_requests_and_reads_earlier_writes() {
     let (_root, controllers) = cluster(3).await;
     let _satellites = storage(&controllers, 2).await;
     for n in 0..6 {
@@ -37,14 +38,14 @@ async fn every_controller_answers_every_request_and_reads_what_was_written() {
             n + 1
         );
     }
-    let seen = controllers[1].client().controllers().await.unwrap();
+    let listed = controllers[1].client().controllers().await.unwrap();
     assert_eq!(
-        seen.iter().map(|c| c.name.as_str()).collect::<Vec<_>>(),
+        listed.iter().map(|c| c.name.as_str()).collect::<Vec<_>>(),
         ["c1", "c2", "c3"]
     );
-    assert!(seen.iter().all(|c| c.online));
+    assert!(listed.iter().all(|c| c.online));
     assert_eq!(
-        seen.iter().filter(|c| c.role == ControllerRole::Leader).count(),
+        listed.iter().filter(|c| c.role == ControllerRole::Leader).count(),
         1
     );
     for controller in controllers {
@@ -53,19 +54,19 @@ async fn every_controller_answers_every_request_and_reads_what_was_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn no_answered_create_is_lost_when_the_leader_goes() {
+async fn acknowledged_creates_survive_a_leader_failure() {
     let (_root, mut controllers) = cluster(3).await;
     let _satellites = storage(&controllers, 3).await;
     let urls: Vec<String> = controllers.iter().map(Controller::local).collect();
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..4)
         .map(|writer| {
-            // Each begins with another controller.
+            // Each writer starts with a different controller.
             let mut urls = urls.clone();
             urls.rotate_left(writer % 3);
             let (client, stop) = (client(&urls), Arc::clone(&stop));
             tokio::spawn(async move {
-                let mut answered = BTreeMap::new();
+                let mut acknowledged = BTreeMap::new();
                 for n in 0.. {
                     if stop.load(Ordering::SeqCst) {
                         break;
@@ -74,34 +75,37 @@ async fn no_answered_create_is_lost_when_the_leader_goes() {
                         .create_volume(&spec(&format!("w{writer}-{n}")))
                         .await
                         .unwrap();
-                    answered.insert(volume.name, volume.id);
+                    acknowledged.insert(volume.name, volume.id);
                 }
-                answered
+                acknowledged
             })
         })
         .collect();
     let reader = client(&urls);
     let count = async || reader.volumes(&Filter::default()).await.unwrap().len();
-    until("creates flow", async || count().await >= 20).await;
-    let gone = controllers.remove(leader(&controllers).await);
-    gone.running.stop_now().await;
+    until("volumes are being created", async || count().await >= 20).await;
+    let old_leader = controllers.remove(leader(&controllers).await);
+    old_leader.running.stop_now().await;
     let before = count().await;
-    until("creates flow again", async || count().await >= before + 20).await;
+    until("volumes are being created again", async || {
+        count().await >= before + 20
+    })
+    .await;
     stop.store(true, Ordering::SeqCst);
-    let mut answered = BTreeMap::new();
+    let mut acknowledged = BTreeMap::new();
     for writer in writers {
-        answered.extend(writer.await.unwrap());
+        acknowledged.extend(writer.await.unwrap());
     }
     let mut stored = BTreeMap::new();
     for volume in reader.volumes(&Filter::default()).await.unwrap() {
         assert!(
             stored.insert(volume.name, volume.id).is_none(),
-            "a volume is there twice"
+            "a volume is listed twice"
         );
     }
     assert_eq!(
-        stored, answered,
-        "each answered create is there, once, as it was answered"
+        stored, acknowledged,
+        "every acknowledged volume exists exactly once, with the returned id"
     );
     for controller in controllers {
         controller.running.stop().await;
@@ -109,14 +113,14 @@ async fn no_answered_create_is_lost_when_the_leader_goes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_handed_over_and_controllers_are_removed() {
+async fn leadership_can_be_transferred_and_controllers_removed() {
     let (_root, controllers) = cluster(3).await;
     let satellites = storage(&controllers, 2).await;
     let urls: Vec<String> = controllers.iter().map(Controller::local).collect();
     let client = client(&urls);
     client.transfer_leader("c2").await.unwrap();
-    until("c2 leads", async || controllers[1].running.cluster().leads()).await;
-    until("the satellites are there again", async || {
+    until("c2 leads", async || controllers[1].running.cluster().is_leader()).await;
+    until("the satellites have reconnected", async || {
         client
             .nodes()
             .await
@@ -136,7 +140,7 @@ async fn leadership_is_handed_over_and_controllers_are_removed() {
         client.transfer_leader("c9").await,
         Err(Error::NotFound { .. })
     ));
-    // The leader itself: it hands over first.
+    // c2 is the leader, so it transfers leadership before it is removed.
     client.remove_controller("c2").await.unwrap();
     let names: Vec<String> = client
         .controllers()
@@ -154,15 +158,15 @@ async fn leadership_is_handed_over_and_controllers_are_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_controller_comes_back_with_what_it_had() {
+async fn restarted_controller_keeps_its_state() {
     let (_root, controllers) = cluster(1).await;
     let satellites = storage(&controllers, 2).await;
     let client = controllers[0].client();
-    let made = client.create_volume(&spec("db1")).await.unwrap();
+    let created = client.create_volume(&spec("db1")).await.unwrap();
     drop(satellites);
     let controller = controllers.into_iter().next().unwrap();
     let dir = controller.dir.clone();
-    // A second start in the same place is refused and leaves the first alone.
+    // A second start with the same directory fails and does not disturb the first.
     let settings = Settings::load(&dir).unwrap();
     let twice = server::start(&dir, &settings, Timing::fast()).await.unwrap_err();
     assert!(twice.to_string().contains("--api-listen"), "{twice}");
@@ -170,15 +174,15 @@ async fn a_controller_comes_back_with_what_it_had() {
     elsewhere.api_listen = ([127, 0, 0, 1], 0).into();
     let locked = server::start(&dir, &elsewhere, Timing::fast()).await.unwrap_err();
     assert!(!locked.to_string().is_empty());
-    assert_eq!(client.volume("db1").await.unwrap().id, made.id);
+    assert_eq!(client.volume("db1").await.unwrap().id, created.id);
     controller.running.stop().await;
     let again = server::start(&dir, &settings, Timing::fast()).await.unwrap();
-    assert_eq!(client.volume("db1").await.unwrap().id, made.id);
+    assert_eq!(client.volume("db1").await.unwrap().id, created.id);
     again.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_requests_fail_with_a_reason() {
+async fn requests_without_a_quorum_fail_with_a_reason() {
     let (_root, mut controllers) = cluster(3).await;
     let last = controllers.remove(1);
     for controller in controllers {
@@ -186,9 +190,9 @@ async fn without_a_majority_requests_fail_with_a_reason() {
     }
     let http = last.http();
     let get = async |path: &str| http.get(format!("{}{path}", last.url())).send().await.unwrap();
-    let answer = get("/api/v1/status").await;
-    assert_eq!(answer.status().as_u16(), 503);
-    let problem: stor_api::problem::Problem = answer.json().await.unwrap();
+    let response = get("/api/v1/status").await;
+    assert_eq!(response.status().as_u16(), 503);
+    let problem: stor_api::problem::Problem = response.json().await.unwrap();
     assert_eq!(problem.code(), "no-quorum");
     assert_eq!(problem.title, "no quorum: controller c2 cannot reach c1, c3");
     assert!(problem.remedy.contains("start the controllers"));
@@ -202,7 +206,11 @@ async fn without_a_majority_requests_fail_with_a_reason() {
         .await
         .unwrap();
     let problem: stor_api::problem::Problem = create.json().await.unwrap();
-    assert_eq!(problem.code(), "no-quorum", "nothing was done, and it says so");
+    assert_eq!(
+        problem.code(),
+        "no-quorum",
+        "the error must state that nothing was changed"
+    );
     assert_eq!(get("/healthz").await.status(), 200);
     last.running.stop_now().await;
 }

@@ -1,4 +1,4 @@
-//! Controllers as they run, over their real ports, with satellites that only pretend.
+//! Integration tests that run real controllers on real ports, with fake satellites.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -9,20 +9,20 @@
 )]
 
 mod access;
-mod anywhere;
 mod api;
-mod authority;
+mod api_fuzz;
+mod backup_restore;
+mod ca_rotation;
 mod callers;
 mod controllers;
 #[path = "../../catalogue/src/tests/dump.rs"]
 mod dump;
 mod failover;
-mod garbage;
-mod others;
+mod raft_snapshots;
 mod random;
-mod restored;
 mod satellite;
 mod scrubs;
 mod sessions;
+mod tenant_isolation;
 mod tenants;
 mod volumes;

@@ -1,6 +1,6 @@
-//! Numbers that are the same on every machine.
+//! Deterministic pseudo-random numbers for tests.
 
-/// xorshift.
+/// An xorshift generator.
 pub(crate) struct Random(u64);
 
 impl Random {
@@ -19,7 +19,7 @@ impl Random {
         &all[self.below(all.len() as u64) as usize]
     }
 
-    /// One time in so many.
+    /// Returns true with a probability of 1 in `times`.
     pub(crate) fn once_in(&mut self, times: u64) -> bool {
         self.below(times) == 0
     }

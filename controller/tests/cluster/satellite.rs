@@ -1,4 +1,5 @@
-//! A satellite without disks: it reports what it is told to hold as held, and answers stops with a clean detach.
+//! A fake satellite without disks. It reports its desired state as achieved, and responds to a stop request
+//! with a clean detach.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,10 +9,10 @@ use std::time::Duration;
 use stor_pki::{Connector, Role, Trust};
 use stor_proto::satellite::satellites_client::SatellitesClient;
 use stor_proto::satellite::{
-    Answer, Believe, ChangeView, Changed, Desired, Detach, Disk, DiskIdentity, EngineState, EngineStatus,
-    FromController, FromSatellite, Hello, Orphan, PoolStatus, ReplicaState, ReplicaStatus, Request,
-    SnapshotCopyStatus, Status, Stored, TransportProbe, change_view, from_controller, from_satellite,
-    request,
+    ChangeView, ChangedBlocks, Desired, Detach, Disk, DiskIdentity, EngineState, EngineStatus,
+    FromController, FromSatellite, Hello, Orphan, PoolStatus, ReplicaState, ReplicaStatus, Reply, Request,
+    SnapshotReplicaStatus, Status, Stored, TransportProbe, TrustUpdate, change_view, from_controller,
+    from_satellite, request,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
@@ -20,51 +21,51 @@ use tonic::transport::Endpoint;
 
 const GIB: u64 = 1 << 30;
 
-/// What a test may look at and change.
+/// State of the fake satellite that a test can inspect and change.
 #[derive(Default)]
-pub(crate) struct Inside {
+pub(crate) struct FakeState {
     pub(crate) desired: Option<Desired>,
-    /// Every `Desired` in order, by revision.
+    /// The revision of every `Desired` received, in order.
     pub(crate) revisions: Vec<u64>,
     pub(crate) sessions: usize,
-    /// The controllers it was told of last.
+    /// The most recently received list of controllers.
     pub(crate) controllers: Vec<String>,
-    /// Whom it was told to believe, in order.
-    pub(crate) believe: Vec<Believe>,
-    /// The last refusal of a session.
-    pub(crate) refused: Option<tonic::Status>,
-    /// The view replicas say they have stored.
+    /// The trust bundles received, in order.
+    pub(crate) trust_bundles: Vec<TrustUpdate>,
+    /// The error that ended or rejected the last session.
+    pub(crate) rejection: Option<tonic::Status>,
+    /// The epoch that the replicas report as stored.
     pub(crate) stored_epoch: u64,
-    /// What the node holds that it was not asked for, and what it says of replicas instead of what it was asked.
-    pub(crate) holds: Vec<ReplicaStatus>,
-    /// Copies of snapshots that it says it has.
-    pub(crate) copies: Vec<SnapshotCopyStatus>,
-    /// Not all pools could be looked through.
-    pub(crate) unsearched: bool,
-    /// Keys the node knows to be worth nothing.
+    /// Additional replica reports. Each replaces the default report if the replica is in the desired state.
+    pub(crate) extra_replicas: Vec<ReplicaStatus>,
+    /// The snapshot replicas to report.
+    pub(crate) snapshot_replicas: Vec<SnapshotReplicaStatus>,
+    /// Report that some pools could not be scanned.
+    pub(crate) scan_incomplete: bool,
+    /// The revoked keys that the node knows.
     pub(crate) revoked: Vec<u8>,
-    /// Replicas are not made while this is set.
-    pub(crate) lazy: bool,
-    /// Engines serve only while this is not set.
+    /// While set, replicas are not created.
+    pub(crate) delay_creation: bool,
+    /// While set, engines stay in the starting state.
     pub(crate) stuck: bool,
-    /// What the disk holds that is not unused.
+    /// The fingerprint of the disk that is not blank.
     pub(crate) content: String,
-    /// What is in its pools and belongs to nothing.
+    /// The orphans to report in every pool.
     pub(crate) orphans: Vec<Orphan>,
-    /// A volume of others' on their disks.
+    /// The foreign logical volume to report on the pools' disks.
     pub(crate) occupant: String,
-    /// What it says when it dials.
+    /// The `Hello` message that starts a session.
     pub(crate) hello: Hello,
-    /// It keeps its connection and sends nothing, like a machine that has lost power.
+    /// Keep the connection open but send nothing, like a machine that has lost power.
     pub(crate) frozen: bool,
-    /// It does not dial.
-    pub(crate) away: bool,
-    asks: Vec<(request::Kind, oneshot::Sender<Answer>)>,
+    /// End the session and do not reconnect.
+    pub(crate) offline: bool,
+    requests: Vec<(request::Kind, oneshot::Sender<Reply>)>,
 }
 
 pub(crate) struct Satellite {
-    pub(crate) inside: Arc<Mutex<Inside>>,
-    /// Whom it shows itself as.
+    pub(crate) state: Arc<Mutex<FakeState>>,
+    /// The credentials that the satellite presents.
     pub(crate) trust: Trust,
     task: tokio::task::JoinHandle<()>,
 }
@@ -81,17 +82,17 @@ impl Satellite {
     }
 
     pub(crate) fn start_as(hello: Hello, controllers: Vec<SocketAddr>, trust: Trust) -> Self {
-        let inside = Arc::new(Mutex::new(Inside {
+        let state = Arc::new(Mutex::new(FakeState {
             hello,
-            ..Inside::default()
+            ..FakeState::default()
         }));
-        let (shared, shown) = (Arc::clone(&inside), trust.clone());
+        let (shared, credentials) = (Arc::clone(&state), trust.clone());
         let task = tokio::spawn(async move {
             let mut leader: Option<String> = None;
-            for turn in 0.. {
+            for attempt in 0.. {
                 let address = leader
                     .take()
-                    .unwrap_or_else(|| format!("https://{}", controllers[turn % controllers.len()]));
+                    .unwrap_or_else(|| format!("https://{}", controllers[attempt % controllers.len()]));
                 match session(address, &trust, &shared).await {
                     Ok(()) => {}
                     Err(status) => {
@@ -100,46 +101,46 @@ impl Satellite {
                             .get("stor-leader")
                             .and_then(|value| value.to_str().ok())
                             .map(str::to_owned);
-                        let mut inside = shared.lock().unwrap();
-                        // Satellites that send a process id record the verdict.
-                        inside.hello.duplicate |=
-                            status.code() == tonic::Code::AlreadyExists && !inside.hello.process.is_empty();
-                        inside.refused = Some(status);
+                        let mut state = shared.lock().unwrap();
+                        // A satellite that sends a process id remembers that it was rejected as a duplicate.
+                        state.hello.duplicate |=
+                            status.code() == tonic::Code::AlreadyExists && !state.hello.process.is_empty();
+                        state.rejection = Some(status);
                     }
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         });
         Self {
-            inside,
-            trust: shown,
+            state,
+            trust: credentials,
             task,
         }
     }
 
     pub(crate) fn desired(&self) -> Desired {
-        self.inside.lock().unwrap().desired.clone().unwrap_or_default()
+        self.state.lock().unwrap().desired.clone().unwrap_or_default()
     }
 
-    pub(crate) async fn ask(&self, kind: request::Kind) -> Answer {
+    pub(crate) async fn request(&self, kind: request::Kind) -> Reply {
         let (sender, receiver) = oneshot::channel();
-        self.inside.lock().unwrap().asks.push((kind, sender));
-        tokio::time::timeout(crate::controllers::PATIENCE, receiver)
+        self.state.lock().unwrap().requests.push((kind, sender));
+        tokio::time::timeout(crate::controllers::TEST_TIMEOUT, receiver)
             .await
             .unwrap()
             .unwrap()
     }
 
-    pub(crate) async fn change(&self, volume_id: &str, change: change_view::Change) -> Answer {
+    pub(crate) async fn change(&self, volume_id: &str, change: change_view::Change) -> Reply {
         let change = ChangeView {
             volume_id: volume_id.into(),
             change: Some(change),
         };
-        self.ask(request::Kind::Change(change)).await
+        self.request(request::Kind::Change(change)).await
     }
 }
 
-/// One that is unused.
+/// Returns a blank disk.
 fn disk(path: &str) -> Disk {
     Disk {
         path: path.into(),
@@ -149,17 +150,17 @@ fn disk(path: &str) -> Disk {
     }
 }
 
-/// One that can be had with consent.
-fn taken(content: &str) -> Disk {
+/// Returns a disk with data on it, which can be used after a wipe confirmation.
+fn wipeable_disk(content: &str) -> Disk {
     Disk {
         in_use: "has a signature (ext4)".into(),
         wipeable: true,
-        content: content.into(),
+        fingerprint: content.into(),
         ..disk("/dev/sdc")
     }
 }
 
-/// Of the disks that a node has.
+/// Returns the identity that all fake disks report.
 pub(crate) fn identity() -> DiskIdentity {
     DiskIdentity {
         wwid: "naa.5000c500a".into(),
@@ -192,11 +193,11 @@ pub(crate) fn hello(name: &str) -> Hello {
     }
 }
 
-async fn session(address: String, trust: &Trust, inside: &Arc<Mutex<Inside>>) -> Result<(), tonic::Status> {
-    if inside.lock().unwrap().away {
+async fn session(address: String, trust: &Trust, state: &Arc<Mutex<FakeState>>) -> Result<(), tonic::Status> {
+    if state.lock().unwrap().offline {
         return Ok(());
     }
-    let hello = inside.lock().unwrap().hello.clone();
+    let hello = state.lock().unwrap().hello.clone();
     let connector = Connector::to_any(trust, Role::Controller);
     let channel = Endpoint::from_shared(address)
         .unwrap()
@@ -208,36 +209,36 @@ async fn session(address: String, trust: &Trust, inside: &Arc<Mutex<Inside>>) ->
     let send = |kind| FromSatellite { kind: Some(kind) };
     out.send(send(from_satellite::Kind::Hello(hello))).await.unwrap();
     let mut incoming = client.session(ReceiverStream::new(outgoing)).await?.into_inner();
-    inside.lock().unwrap().sessions += 1;
-    let mut waiting: BTreeMap<u64, oneshot::Sender<Answer>> = BTreeMap::new();
+    state.lock().unwrap().sessions += 1;
+    let mut waiting: BTreeMap<u64, oneshot::Sender<Reply>> = BTreeMap::new();
     let mut next = 1;
     let mut tick = tokio::time::interval(Duration::from_millis(20));
     loop {
-        while inside.lock().unwrap().frozen {
+        while state.lock().unwrap().frozen {
             tick.tick().await;
         }
-        if inside.lock().unwrap().away {
+        if state.lock().unwrap().offline {
             return Ok(());
         }
         tokio::select! {
             message = incoming.next() => match message {
                 None => return Ok(()),
-                Some(message) => if let Some(answer) = hear(message?, inside, &mut waiting) {
-                    out.send(send(answer)).await.ok();
+                Some(message) => if let Some(reply) = handle_message(message?, state, &mut waiting) {
+                    out.send(send(reply)).await.ok();
                 },
             },
             _ = tick.tick() => {
-                let (status, stops) = status(inside);
-                let gone = |_| tonic::Status::cancelled("hung up");
-                out.send(send(from_satellite::Kind::Status(status))).await.map_err(gone)?;
+                let (status, stops) = status(state);
+                let closed = |_| tonic::Status::cancelled("session closed");
+                out.send(send(from_satellite::Kind::Status(status))).await.map_err(closed)?;
                 for request in stops {
-                    out.send(send(from_satellite::Kind::Request(request))).await.map_err(gone)?;
+                    out.send(send(from_satellite::Kind::Request(request))).await.map_err(closed)?;
                 }
-                let asks = std::mem::take(&mut inside.lock().unwrap().asks);
-                for (kind, answer) in asks {
-                    waiting.insert(next, answer);
+                let requests = std::mem::take(&mut state.lock().unwrap().requests);
+                for (kind, reply) in requests {
+                    waiting.insert(next, reply);
                     let request = Request { id: next, kind: Some(kind) };
-                    out.send(send(from_satellite::Kind::Request(request))).await.map_err(gone)?;
+                    out.send(send(from_satellite::Kind::Request(request))).await.map_err(closed)?;
                     next += 1;
                 }
             }
@@ -245,50 +246,50 @@ async fn session(address: String, trust: &Trust, inside: &Arc<Mutex<Inside>>) ->
     }
 }
 
-fn hear(
+fn handle_message(
     message: FromController,
-    inside: &Mutex<Inside>,
-    waiting: &mut BTreeMap<u64, oneshot::Sender<Answer>>,
+    state: &Mutex<FakeState>,
+    waiting: &mut BTreeMap<u64, oneshot::Sender<Reply>>,
 ) -> Option<from_satellite::Kind> {
     match message.kind.unwrap() {
-        from_controller::Kind::Welcome(welcome) => inside.lock().unwrap().controllers = welcome.controllers,
+        from_controller::Kind::Welcome(welcome) => state.lock().unwrap().controllers = welcome.controllers,
         from_controller::Kind::Desired(desired) => {
-            let mut inside = inside.lock().unwrap();
-            inside.revisions.push(desired.revision);
-            inside.desired = Some(desired);
+            let mut state = state.lock().unwrap();
+            state.revisions.push(desired.revision);
+            state.desired = Some(desired);
         }
-        from_controller::Kind::Answer(answer) => {
-            if let Some(asker) = waiting.remove(&answer.id) {
-                asker.send(answer).ok();
+        from_controller::Kind::Reply(reply) => {
+            if let Some(sender) = waiting.remove(&reply.id) {
+                sender.send(reply).ok();
             }
         }
-        from_controller::Kind::Believe(believe) => inside.lock().unwrap().believe.push(believe),
-        from_controller::Kind::FindChanges(find) if find.volume_id.is_empty() => {
-            return Some(from_satellite::Kind::Changed(Changed {
+        from_controller::Kind::TrustUpdate(bundle) => state.lock().unwrap().trust_bundles.push(bundle),
+        from_controller::Kind::FindChangedBlocks(find) if find.volume_id.is_empty() => {
+            return Some(from_satellite::Kind::ChangedBlocks(ChangedBlocks {
                 id: find.id,
                 error: "no volume".into(),
-                ..Changed::default()
+                ..ChangedBlocks::default()
             }));
         }
-        from_controller::Kind::RemoveOrphans(_) | from_controller::Kind::FindChanges(_) => {}
+        from_controller::Kind::RemoveOrphans(_) | from_controller::Kind::FindChangedBlocks(_) => {}
     }
     None
 }
 
-/// What the node reports, and the detaches of engines that are to stop.
-fn status(inside: &Mutex<Inside>) -> (Status, Vec<Request>) {
-    let inside = inside.lock().unwrap();
-    let desired = inside.desired.clone().unwrap_or_default();
+/// Builds the node's status report, and the detach requests for the engines that must stop.
+fn status(fake: &Mutex<FakeState>) -> (Status, Vec<Request>) {
+    let fake = fake.lock().unwrap();
+    let desired = fake.desired.clone().unwrap_or_default();
     let mut status = Status {
         desired_revision: desired.revision,
-        disks: vec![disk("/dev/sdb"), taken(&inside.content)],
-        history: desired.history.clone(),
-        searched: desired.keep && !inside.unsearched,
-        revoked: inside.revoked.clone(),
+        disks: vec![disk("/dev/sdb"), wipeable_disk(&fake.content)],
+        timeline: desired.timeline.clone(),
+        searched: desired.keep && !fake.scan_incomplete,
+        revoked: fake.revoked.clone(),
         ..Status::default()
     };
-    status.replicas.extend(inside.holds.iter().cloned());
-    status.snapshots.clone_from(&inside.copies);
+    status.replicas.extend(fake.extra_replicas.iter().cloned());
+    status.snapshots.clone_from(&fake.snapshot_replicas);
     for pool in &desired.pools {
         status.pools.push(PoolStatus {
             name: pool.name.clone(),
@@ -298,20 +299,21 @@ fn status(inside: &Mutex<Inside>) -> (Status, Vec<Request>) {
             free_bytes: 90 * GIB,
             snapshots: "reflink".into(),
             filesystem: String::new(),
-            orphans: inside.orphans.clone(),
-            occupant: inside.occupant.clone(),
+            orphans: fake.orphans.clone(),
+            occupant: fake.occupant.clone(),
             ..PoolStatus::default()
         });
     }
     for replica in &desired.replicas {
-        let state = match (replica.delete, replica.create && inside.lazy) {
+        let state = match (replica.delete, replica.create && fake.delay_creation) {
             (true, _) => ReplicaState::Deleted,
             (false, true) => continue,
             (false, false) => ReplicaState::Ready,
         };
-        let same =
-            |held: &&ReplicaStatus| (&held.volume_id, held.replica) == (&replica.volume_id, replica.replica);
-        if inside.holds.iter().any(|held| same(&held)) {
+        let same = |extra: &&ReplicaStatus| {
+            (&extra.volume_id, extra.replica) == (&replica.volume_id, replica.replica)
+        };
+        if fake.extra_replicas.iter().any(|extra| same(&extra)) {
             continue;
         }
         status.replicas.push(ReplicaStatus {
@@ -319,9 +321,9 @@ fn status(inside: &Mutex<Inside>) -> (Status, Vec<Request>) {
             replica: replica.replica,
             state: state.into(),
             allocated_bytes: 4096,
-            stored_epoch: inside.stored_epoch,
+            stored_epoch: fake.stored_epoch,
             stored: desired.keep.then(|| Stored {
-                fence_epoch: inside.stored_epoch,
+                fence_epoch: fake.stored_epoch,
                 size_bytes: replica.size_bytes,
                 lineage: replica.lineage.clone(),
                 in_sync: vec![0, 1],
@@ -333,7 +335,7 @@ fn status(inside: &Mutex<Inside>) -> (Status, Vec<Request>) {
     let mut stops = Vec::new();
     for engine in &desired.engines {
         let volume = engine.volume.clone().unwrap();
-        let state = if inside.stuck {
+        let state = if fake.stuck {
             EngineState::Starting
         } else {
             EngineState::Serving
@@ -343,10 +345,10 @@ fn status(inside: &Mutex<Inside>) -> (Status, Vec<Request>) {
             epoch: volume.epoch,
             state: state.into(),
             nbd_uri: format!("nbd+unix:///{}?socket=/run/{}", volume.name, volume.name),
-            guests_of: volume.revision,
+            secondaries_revision: volume.revision,
             ..EngineStatus::default()
         });
-        if engine.stop && !inside.stuck {
+        if engine.stop && !fake.stuck {
             let detach = Detach {
                 expect_epoch: volume.epoch,
                 clean: true,

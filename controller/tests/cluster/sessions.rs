@@ -1,36 +1,36 @@
-//! What satellites and the leader say to each other.
+//! Tests of the session protocol between satellites and the leader.
 
 mod duplicates;
 mod node_address;
 
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{NodeKind, PoolSpec, ReplicaState, VolumeState};
-use stor_attach_token::{Asked, Keyring, PublicKey, Seconds, TrustedKey};
+use stor_attach_token::{Keyring, OpenRequest, PublicKey, Seconds, TrustedKey};
 use stor_pki::{Credentials, Identity, Trust};
 use stor_proto::satellite::{
-    Add, ChangeView, Detach, Ejected, Remove, Restart, SnapshotCopyState, SnapshotCopyStatus, answer,
-    change_view, request,
+    Add, ChangeView, Detach, Ejected, Remove, Restart, SnapshotReplicaState, SnapshotReplicaStatus,
+    change_view, reply, request,
 };
 use stor_replication::ids::{Epoch, VolumeId};
 
 use crate::controllers::{cluster, diskless, node, pool, storage, trust, until};
 use crate::satellite::{Satellite, identity};
-use crate::tenants::{joined, tenant_token};
+use crate::tenants::{join_tenant_node, tenant_token};
 use crate::volumes::{on, spec};
 
-fn volume(answer: stor_proto::satellite::Answer) -> stor_proto::satellite::Volume {
-    match answer.kind.unwrap() {
-        // A right is of its moment: nothing to be compared.
-        answer::Kind::Volume(volume) => stor_proto::satellite::Volume {
-            right: Vec::new(),
+fn volume(reply: stor_proto::satellite::Reply) -> stor_proto::satellite::Volume {
+    match reply.kind.unwrap() {
+        // The attach token depends on the time, so exclude it from comparisons.
+        reply::Kind::Volume(volume) => stor_proto::satellite::Volume {
+            attach_token: Vec::new(),
             ..volume
         },
-        answer::Kind::Refused(refused) => panic!("{refused:?}"),
+        reply::Kind::Rejected(refused) => panic!("{refused:?}"),
     }
 }
 
-/// No volume has this id.
-const NOBODYS: &str = "00000000-0000-0000-0000-000000000009";
+/// A volume id that does not exist.
+const UNKNOWN_VOLUME_ID: &str = "00000000-0000-0000-0000-000000000009";
 
 fn detach(volume_id: &str) -> request::Kind {
     request::Kind::Change(ChangeView {
@@ -39,48 +39,48 @@ fn detach(volume_id: &str) -> request::Kind {
     })
 }
 
-fn refused(answer: stor_proto::satellite::Answer) -> stor_proto::satellite::Refused {
-    match answer.kind.unwrap() {
-        answer::Kind::Refused(mut refused) => {
-            if let Some(volume) = &mut refused.volume {
-                volume.right.clear();
+fn expect_rejection(reply: stor_proto::satellite::Reply) -> stor_proto::satellite::Rejection {
+    match reply.kind.unwrap() {
+        reply::Kind::Rejected(mut rejection) => {
+            if let Some(volume) = &mut rejection.volume {
+                volume.attach_token.clear();
             }
-            refused
+            rejection
         }
-        answer::Kind::Volume(volume) => panic!("{volume:?}"),
+        reply::Kind::Volume(volume) => panic!("{volume:?}"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unknown_node_is_told_what_to_do() {
+async fn unregistered_node_is_rejected_with_a_remedy() {
     let (_root, controllers) = cluster(1).await;
-    // With a certificate of the cluster, as a node that was deleted has one.
-    let authority = controllers[0].running.cluster().papers.authority();
-    let former = Credentials::issue(&authority, &Identity::node("s7"), &[]).unwrap();
+    // The node has a cluster certificate, like a node that was deleted.
+    let ca = controllers[0].running.cluster().credentials.authority();
+    let old_credentials = Credentials::issue(&ca, &Identity::node("s7"), &[]).unwrap();
     let peers = vec![controllers[0].peer];
-    let stranger = Satellite::start("s7", peers.clone(), Trust::new(former).unwrap());
-    until("it is refused", async || {
-        let refused = stranger.inside.lock().unwrap().refused.clone();
-        // Before, the controller may not lead yet.
-        refused.is_some_and(|status| status.code() == tonic::Code::NotFound)
+    let unregistered = Satellite::start("s7", peers.clone(), Trust::new(old_credentials).unwrap());
+    until("the session is rejected", async || {
+        let rejection = unregistered.state.lock().unwrap().rejection.clone();
+        // Earlier attempts may fail differently, because the controller may not be the leader yet.
+        rejection.is_some_and(|status| status.code() == tonic::Code::NotFound)
     })
     .await;
-    let status = stranger.inside.lock().unwrap().refused.clone().unwrap();
+    let status = unregistered.state.lock().unwrap().rejection.clone().unwrap();
     assert!(status.message().contains("storctl node create s7"), "{status:?}");
     let client = controllers[0].client();
     client.create_node(&node("s7", NodeKind::Storage)).await.unwrap();
-    until("its certificate is of no use for the new node", async || {
-        let refused = stranger.inside.lock().unwrap().refused.clone();
-        refused.is_some_and(|status| status.message().contains("storctl node token s7"))
+    until("the old certificate is rejected for the new node", async || {
+        let rejection = unregistered.state.lock().unwrap().rejection.clone();
+        rejection.is_some_and(|status| status.message().contains("storctl node token s7"))
     })
     .await;
     let trust = trust(&client, &peers, "s7").await;
     let joined = Satellite::start("s7", peers, trust);
-    until("it is taken in", async || {
-        joined.inside.lock().unwrap().desired.is_some()
+    until("the enrolled node is accepted", async || {
+        joined.state.lock().unwrap().desired.is_some()
     })
     .await;
-    assert!(stranger.inside.lock().unwrap().desired.is_none());
+    assert!(unregistered.state.lock().unwrap().desired.is_none());
     client.delete_node("s7", false).await.unwrap();
     for controller in controllers {
         controller.running.stop().await;
@@ -88,17 +88,17 @@ async fn an_unknown_node_is_told_what_to_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_names_the_leader() {
+async fn follower_redirects_a_satellite_to_the_leader() {
     let (_root, controllers) = cluster(3).await;
     let client = controllers[0].client();
     client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
     let trust = trust(&client, &[controllers[2].peer], "s1").await;
     let first = Satellite::start("s1", vec![controllers[2].peer], trust);
-    until("it found the leader", async || {
-        first.inside.lock().unwrap().desired.is_some()
+    until("the satellite has found the leader", async || {
+        first.state.lock().unwrap().desired.is_some()
     })
     .await;
-    let status = first.inside.lock().unwrap().refused.clone().unwrap();
+    let status = first.state.lock().unwrap().rejection.clone().unwrap();
     assert_eq!(status.code(), tonic::Code::FailedPrecondition);
     assert_eq!(
         status.metadata().get("stor-leader").unwrap().to_str().unwrap(),
@@ -109,34 +109,42 @@ async fn a_follower_names_the_leader() {
     }
 }
 
-/// A status is whole every time, in one message. What a tenant's node has to say is little, and the leader would hold it for him.
+/// Every status report is complete and fits in one message. A tenant's node has little to report, and the
+/// leader keeps each report in memory, so its size is limited.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_storage_node_is_heard_however_much_it_holds_and_a_tenants_node_is_not() {
-    const COPIES: u128 = 60_000;
+async fn large_status_is_accepted_only_from_storage_nodes() {
+    const SNAPSHOT_REPLICAS: u128 = 60_000;
     let (_root, controllers) = cluster(1).await;
     let satellites = storage(&controllers, 1).await;
     tenant_token(&controllers, "a", 1, 1).await;
-    let foreign = joined(&controllers, "a", "kube-a").await;
-    let copy = |number| SnapshotCopyStatus {
+    let tenant_node = join_tenant_node(&controllers, "a", "kube-a").await;
+    let copy = |number| SnapshotReplicaStatus {
         volume_id: uuid::Uuid::from_u128(number).to_string(),
         snapshot_id: uuid::Uuid::from_u128(number).to_string(),
-        state: SnapshotCopyState::There.into(),
+        state: SnapshotReplicaState::Present.into(),
         allocated_bytes: 1 << 40,
-        own_bytes: 1 << 40,
-        ..SnapshotCopyStatus::default()
+        exclusive_bytes: 1 << 40,
+        ..SnapshotReplicaStatus::default()
     };
-    let copies: Vec<_> = (1..=COPIES).map(copy).collect();
-    foreign.inside.lock().unwrap().copies.clone_from(&copies);
-    satellites[0].inside.lock().unwrap().copies = copies;
+    let copies: Vec<_> = (1..=SNAPSHOT_REPLICAS).map(copy).collect();
+    tenant_node
+        .state
+        .lock()
+        .unwrap()
+        .snapshot_replicas
+        .clone_from(&copies);
+    satellites[0].state.lock().unwrap().snapshot_replicas = copies;
     let observed = &controllers[0].running.cluster().observed;
-    until("all copies are heard of", async || {
-        let look = observed.look();
-        look.node("s1").is_some_and(|heard| heard.copies.len() == 60_000)
+    until("all snapshot replicas are reported", async || {
+        let observations = observed.snapshot();
+        observations
+            .node("s1")
+            .is_some_and(|report| report.copies.len() == 60_000)
     })
     .await;
-    until("the tenant's node is refused", async || {
-        let refused = foreign.inside.lock().unwrap().refused.clone();
-        refused.is_some_and(|status| status.code() == tonic::Code::OutOfRange)
+    until("the tenant's node is rejected", async || {
+        let rejection = tenant_node.state.lock().unwrap().rejection.clone();
+        rejection.is_some_and(|status| status.code() == tonic::Code::OutOfRange)
     })
     .await;
     for controller in controllers {
@@ -144,53 +152,62 @@ async fn a_storage_node_is_heard_however_much_it_holds_and_a_tenants_node_is_not
     }
 }
 
-/// Its node compares it with the disk that is there when the pool is made.
+/// The node compares the recorded identity and fingerprint with the actual disk when it creates the pool.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_is_asked_for_as_its_node_told_of_it() {
+async fn desired_pool_carries_the_reported_disk_identity() {
     let (_root, controllers) = cluster(1).await;
     let satellites = storage(&controllers, 1).await;
     let client = controllers[0].client();
-    let mut of_disks = PoolSpec {
+    let mut pool_spec = PoolSpec {
         name: "sp02".into(),
         dir: String::new(),
         devices: vec!["/dev/sdb".into(), "/dev/sdc".into()],
         wipe: true,
         ..pool("s1")
     };
-    // A satellite that does not say what is on a disk could not tell whether it still is.
-    let refused = client.create_pool(&of_disks).await.unwrap_err();
-    assert!(refused.to_string().contains("has a signature"), "{refused}");
-    let shown = async || {
+    // A satellite that reports no disk fingerprint could not verify that the disk is unchanged.
+    let error = client.create_pool(&pool_spec).await.unwrap_err();
+    assert!(error.to_string().contains("has a signature"), "{error}");
+    let disk_versions = async || {
         let disks = client.disks(&Filter::default()).await.unwrap();
         disks.into_iter().map(|disk| disk.version).collect::<Vec<_>>()
     };
     for content in ["a-0", "b-0"] {
-        of_disks.shown = shown().await;
-        satellites[0].inside.lock().unwrap().content = content.into();
-        until("the node has told of it", async || {
-            shown().await != of_disks.shown
+        pool_spec.shown = disk_versions().await;
+        satellites[0].state.lock().unwrap().content = content.into();
+        until("the node has reported the new fingerprint", async || {
+            disk_versions().await != pool_spec.shown
         })
         .await;
     }
-    let changed = client.create_pool(&of_disks).await.unwrap_err();
+    let changed = client.create_pool(&pool_spec).await.unwrap_err();
     assert!(
         matches!(&changed, Error::Conflict(problem) if problem.kind.ends_with("disk-changed")),
         "{changed:?}"
     );
-    of_disks.shown = shown().await;
-    client.create_pool(&of_disks).await.unwrap();
-    let asked = || {
+    pool_spec.shown = disk_versions().await;
+    client.create_pool(&pool_spec).await.unwrap();
+    let desired_pool = || {
         let pools = satellites[0].desired().pools;
         pools.into_iter().find(|pool| pool.name == "sp02")
     };
-    until("the node is asked for the pool", async || asked().is_some()).await;
-    let devices = asked().unwrap().devices;
+    until("the pool is in the node's desired state", async || {
+        desired_pool().is_some()
+    })
+    .await;
+    let devices = desired_pool().unwrap().devices;
     assert_eq!(devices.len(), 2, "{devices:?}");
     assert_eq!(devices[0].identity, Some(identity()));
-    assert_eq!(devices[0].consent, None, "it was blank");
-    let consent = devices[1].consent.clone().unwrap();
     assert_eq!(
-        (consent.shown.as_str(), consent.content.as_str()),
+        devices[0].wipe_confirmation, None,
+        "a blank disk needs no wipe confirmation"
+    );
+    let confirmation = devices[1].wipe_confirmation.clone().unwrap();
+    assert_eq!(
+        (
+            confirmation.confirmed_reason.as_str(),
+            confirmation.fingerprint.as_str()
+        ),
         ("has a signature (ext4)", "b-0")
     );
     for controller in controllers {
@@ -198,30 +215,31 @@ async fn a_disk_is_asked_for_as_its_node_told_of_it() {
     }
 }
 
-/// Were it told at the beginning only, it would be lost when the leader dies after all others were replaced.
+/// If the list were sent only at the start of a session, the satellite could not reconnect when the leader
+/// fails after all other controllers were replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_satellite_is_told_when_the_controllers_are_others() {
+async fn satellite_receives_changes_to_the_controller_list() {
     let (_root, controllers) = cluster(3).await;
     let satellite = diskless(&controllers, "k1").await;
-    let told = || satellite.inside.lock().unwrap().controllers.clone();
-    assert_eq!(told().len(), 3);
-    let sessions = satellite.inside.lock().unwrap().sessions;
+    let received = || satellite.state.lock().unwrap().controllers.clone();
+    assert_eq!(received().len(), 3);
+    let sessions = satellite.state.lock().unwrap().sessions;
     controllers[0].client().remove_controller("c3").await.unwrap();
-    let left = [0, 1].map(|n: usize| format!("https://{}", controllers[n].peer));
-    until("it is told", async || {
-        let mut told = told();
-        told.sort();
-        told == left
+    let remaining = [0, 1].map(|n: usize| format!("https://{}", controllers[n].peer));
+    until("the satellite has received the new list", async || {
+        let mut received = received();
+        received.sort();
+        received == remaining
     })
     .await;
-    assert_eq!(satellite.inside.lock().unwrap().sessions, sessions);
+    assert_eq!(satellite.state.lock().unwrap().sessions, sessions);
     for controller in controllers {
         controller.running.stop_now().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn engines_change_views_and_learn_outcomes() {
+async fn engine_view_changes_return_their_outcomes() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let satellites = storage(&controllers, 2).await;
@@ -242,22 +260,27 @@ async fn engines_change_views_and_learn_outcomes() {
             milestone: 7,
         })
     };
-    let by_other = refused(satellites[0].change(&id, remove(0)).await);
+    let by_other = expect_rejection(satellites[0].change(&id, remove(0)).await);
     assert_eq!(by_other.code, "not-owner");
     let row = volume(k1.change(&id, remove(0)).await);
-    let gone = &row.members[1];
+    let ejected = &row.members[1];
     assert_eq!(
-        (row.config, gone.in_sync, gone.reason.as_str(), gone.milestone),
+        (
+            row.config,
+            ejected.in_sync,
+            ejected.reason.as_str(),
+            ejected.milestone
+        ),
         (1, false, "timed-out", 7)
     );
-    let again = refused(k1.change(&id, remove(0)).await);
+    let again = expect_rejection(k1.change(&id, remove(0)).await);
     assert_eq!(
         (again.code.as_str(), again.volume.unwrap()),
         ("view-changed", row.clone())
     );
-    let seen = client.volume("db1").await.unwrap();
+    let actual = client.volume("db1").await.unwrap();
     assert_eq!(
-        (seen.state, seen.replicas[1].state),
+        (actual.state, actual.replicas[1].state),
         (VolumeState::Degraded, ReplicaState::Stale)
     );
 
@@ -270,7 +293,10 @@ async fn engines_change_views_and_learn_outcomes() {
         }],
         milestone: 0,
     });
-    assert_eq!(refused(k1.change(&id, too_few).await).code, "too-few-in-sync");
+    assert_eq!(
+        expect_rejection(k1.change(&id, too_few).await).code,
+        "too-few-in-sync"
+    );
     let add = change_view::Change::Add(Add {
         expect_epoch: 1,
         expect_config: 1,
@@ -291,9 +317,15 @@ async fn engines_change_views_and_learn_outcomes() {
             .is_some_and(|e| e.volume.as_ref().unwrap().epoch == 2)
     })
     .await;
-    assert_eq!(refused(k1.ask(detach(NOBODYS)).await).code, "not-found");
-    assert_eq!(refused(k1.ask(detach("db1")).await).code, "malformed");
-    let revisions = k1.inside.lock().unwrap().revisions.clone();
+    assert_eq!(
+        expect_rejection(k1.request(detach(UNKNOWN_VOLUME_ID)).await).code,
+        "not-found"
+    );
+    assert_eq!(
+        expect_rejection(k1.request(detach("db1")).await).code,
+        "malformed"
+    );
+    let revisions = k1.state.lock().unwrap().revisions.clone();
     assert!(revisions.is_sorted(), "{revisions:?}");
     for controller in controllers {
         controller.running.stop().await;
@@ -301,7 +333,7 @@ async fn engines_change_views_and_learn_outcomes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_detached_volume_is_healed_and_given_to_whoever_wants_it() {
+async fn offline_resync_runs_and_yields_to_a_user_attach() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let satellites = storage(&controllers, 2).await;
@@ -309,20 +341,20 @@ async fn a_detached_volume_is_healed_and_given_to_whoever_wants_it() {
     client.create_volume(&spec("db1")).await.unwrap();
     client.attach("db1", &on("k1")).await.unwrap();
     let id = client.volume("db1").await.unwrap().id;
-    // The engine goes without its word: the members may differ.
+    // The engine is fenced without a clean detach, so the replicas may differ.
     client.detach("db1", "k1", true).await.unwrap();
-    let healing = || {
+    let resyncing = || {
         satellites[0]
             .desired()
             .engines
             .first()
             .is_some_and(|e| e.transport == "none")
     };
-    until("s1 heals it", async || healing()).await;
+    until("s1 runs an offline resync", async || resyncing()).await;
     let volume = client.volume("db1").await.unwrap();
     assert!(
-        volume.attachments.iter().all(|is| is.node == "k1"),
-        "healing is the cluster's own affair"
+        volume.attachments.iter().all(|listed| listed.node == "k1"),
+        "a maintenance attachment is not shown to users"
     );
     until("k1 is fenced", async || {
         client.volume("db1").await.unwrap().attachments.is_empty()
@@ -337,34 +369,34 @@ async fn a_detached_volume_is_healed_and_given_to_whoever_wants_it() {
             .iter()
             .any(|line| line.contains("up to date"))
     );
-    until("it ends by itself", async || !healing()).await;
-    until("it was clean", async || {
-        // Refused, for it is not attached; the refusal shows the row.
-        let row = refused(k1.ask(detach(&id)).await).volume.unwrap();
+    until("the resync ends automatically", async || !resyncing()).await;
+    until("the volume is cleanly detached", async || {
+        // The request is rejected because the volume is not attached, and the rejection contains the row.
+        let row = expect_rejection(k1.request(detach(&id)).await).volume.unwrap();
         row.clean && row.owner.is_empty()
     })
     .await;
 
     client.attach("db1", &on("k1")).await.unwrap();
     client.detach("db1", "k1", true).await.unwrap();
-    until("s1 heals it again", async || healing()).await;
+    until("s1 runs another offline resync", async || resyncing()).await;
     let attachment = client.attach("db1", &on("k1")).await.unwrap();
-    assert_eq!(attachment.node, "k1", "a user comes first");
-    until("the healer stopped", async || !healing()).await;
+    assert_eq!(attachment.node, "k1", "a user attach preempts the resync");
+    until("the resync engine has stopped", async || !resyncing()).await;
     for controller in controllers {
         controller.running.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_whose_data_is_newer_than_the_catalogue_is_locked() {
+async fn volume_with_data_newer_than_the_catalogue_is_locked() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
     let id = client.create_volume(&spec("db1")).await.unwrap().id;
-    satellites[1].inside.lock().unwrap().stored_epoch = 7;
-    until("it is noticed", async || {
+    satellites[1].state.lock().unwrap().stored_epoch = 7;
+    until("the stale catalogue is detected", async || {
         let checks = client.status().await.unwrap().checks;
         checks.iter().any(|check| check.code == "CATALOGUE_BEHIND")
     })
@@ -373,51 +405,54 @@ async fn a_volume_whose_data_is_newer_than_the_catalogue_is_locked() {
         Error::Conflict(problem) => assert_eq!(problem.code(), "catalogue-behind"),
         other => panic!("{other:?}"),
     }
-    satellites[1].inside.lock().unwrap().stored_epoch = 0;
-    until("it can be attached again", async || {
+    satellites[1].state.lock().unwrap().stored_epoch = 0;
+    until("the volume can be attached again", async || {
         client.attach("db1", &on("k1")).await.is_ok()
     })
     .await;
-    // Nor does it count up to an epoch that may be in use.
-    satellites[1].inside.lock().unwrap().stored_epoch = 7;
-    until("it is noticed again", async || {
+    // The controller also does not advance to an epoch that may already be in use.
+    satellites[1].state.lock().unwrap().stored_epoch = 7;
+    until("the stale catalogue is detected again", async || {
         let checks = client.status().await.unwrap().checks;
         checks.iter().any(|check| check.code == "CATALOGUE_BEHIND")
     })
     .await;
     let restart = change_view::Change::Restart(Restart { expect_epoch: 1 });
-    assert_eq!(refused(k1.change(&id, restart).await).code, "catalogue-behind");
-    for controller in controllers {
-        controller.running.stop().await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_requests_at_once_are_all_answered() {
-    let (_root, controllers) = cluster(1).await;
-    let satellites = storage(&controllers, 1).await;
-    let ask = async |node: &Satellite, times| {
-        let begun = std::time::Instant::now();
-        let asks = (0..times).map(|_| node.ask(detach(NOBODYS)));
-        for answer in futures_util::future::join_all(asks).await {
-            assert_eq!(refused(answer).code, "not-found");
-        }
-        begun.elapsed()
-    };
-    ask(&satellites[0], 1000).await;
-    tenant_token(&controllers, "a", 1, 1).await;
-    let foreign = joined(&controllers, "a", "kube-a").await;
-    let took = ask(&foreign, 200).await;
-    assert!(
-        took >= std::time::Duration::from_secs(3),
-        "64 in a second, not in {took:?}"
+    assert_eq!(
+        expect_rejection(k1.change(&id, restart).await).code,
+        "catalogue-behind"
     );
     for controller in controllers {
         controller.running.stop().await;
     }
 }
 
-/// What a replica's node makes of the keys it was told.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_bursts_are_served_and_tenant_nodes_rate_limited() {
+    let (_root, controllers) = cluster(1).await;
+    let satellites = storage(&controllers, 1).await;
+    let send_burst = async |node: &Satellite, times| {
+        let started = std::time::Instant::now();
+        let requests = (0..times).map(|_| node.request(detach(UNKNOWN_VOLUME_ID)));
+        for reply in futures_util::future::join_all(requests).await {
+            assert_eq!(expect_rejection(reply).code, "not-found");
+        }
+        started.elapsed()
+    };
+    send_burst(&satellites[0], 1000).await;
+    tenant_token(&controllers, "a", 1, 1).await;
+    let tenant_node = join_tenant_node(&controllers, "a", "kube-a").await;
+    let took = send_burst(&tenant_node, 200).await;
+    assert!(
+        took >= std::time::Duration::from_secs(3),
+        "a tenant's node is limited to 64 requests per second, but 200 took only {took:?}"
+    );
+    for controller in controllers {
+        controller.running.stop().await;
+    }
+}
+
+/// Builds the keyring from the signing keys in a satellite's desired state.
 fn keyring(satellite: &Satellite) -> Keyring {
     let trusted = |key: stor_proto::satellite::SigningKey| TrustedKey {
         key: PublicKey(key.public.try_into().unwrap()),
@@ -426,28 +461,29 @@ fn keyring(satellite: &Satellite) -> Keyring {
     Keyring::new(satellite.desired().keys.into_iter().map(trusted).collect())
 }
 
-/// The statement of a right to a volume and an epoch never opened before, if it is a good one.
-fn granted(keys: &Keyring, right: &[u8], id: &str, epoch: u64) -> Option<stor_attach_token::Statement> {
-    let asked = Asked {
+/// Verifies an attach token for a volume and an epoch that was never opened before. Returns its claims if it
+/// is valid.
+fn verified_claims(keys: &Keyring, token: &[u8], id: &str, epoch: u64) -> Option<stor_attach_token::Claims> {
+    let request = OpenRequest {
         node: "k1",
         volume: VolumeId(id.parse().unwrap()),
         epoch: Epoch(epoch),
         fenced: Epoch(0),
     };
-    let granted = keys.verify(right, asked, Seconds::now());
-    granted.ok().map(|granted| granted.statement)
+    let granted = keys.verify(token, request, Seconds::now());
+    granted.ok().map(|granted| granted.claims)
 }
 
-fn desired_right(satellite: &Satellite) -> Vec<u8> {
+fn desired_token(satellite: &Satellite) -> Vec<u8> {
     let engine = satellite.desired().engines.into_iter().next();
     engine
         .and_then(|engine| engine.volume)
-        .map(|volume| volume.right)
+        .map(|volume| volume.attach_token)
         .unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_owner_has_a_right_that_replicas_take_whoever_leads() {
+async fn attach_tokens_stay_verifiable_across_leader_changes() {
     let (_root, mut controllers) = cluster(3).await;
     let urls: Vec<String> = controllers
         .iter()
@@ -459,77 +495,93 @@ async fn the_owner_has_a_right_that_replicas_take_whoever_leads() {
     client.create_volume(&spec("db1")).await.unwrap();
     client.attach("db1", &on("k1")).await.unwrap();
     let id = client.volume("db1").await.unwrap().id;
-    until("every controller's key is told", async || {
-        keyring(&satellites[0]).keys().len() == 3
-    })
+    until(
+        "the satellite has the signing key of every controller",
+        async || keyring(&satellites[0]).keys().len() == 3,
+    )
     .await;
     let before = keyring(&satellites[0]);
     assert!(before.keys().iter().all(|key| !key.retired));
     assert_eq!(keyring(&k1), before);
 
-    until("the owner has a right", async || !desired_right(&k1).is_empty()).await;
-    let first = desired_right(&k1);
-    let statement = granted(&before, &first, &id, 1).unwrap();
-    assert_eq!((statement.node.as_str(), statement.read_only), ("k1", false));
-    let life = statement.expires.0 - statement.issued.0;
-    assert_eq!(life, stor_cluster::security::attach_tokens::LIFE.as_secs());
-    assert_eq!(granted(&before, &first, &id, 2), None);
+    until("the primary has an attach token", async || {
+        !desired_token(&k1).is_empty()
+    })
+    .await;
+    let first = desired_token(&k1);
+    let claims = verified_claims(&before, &first, &id, 1).unwrap();
+    assert_eq!((claims.node.as_str(), claims.read_only), ("k1", false));
+    let lifetime = claims.expires.0 - claims.issued.0;
+    assert_eq!(
+        lifetime,
+        stor_cluster::security::attach_tokens::TOKEN_LIFETIME.as_secs()
+    );
+    assert_eq!(verified_claims(&before, &first, &id, 2), None);
 
-    // The answer that gives a new epoch gives the right to it; nobody else gets one.
+    // The response that grants a new epoch includes its attach token. No other node receives one.
     let restart = change_view::Change::Restart(Restart { expect_epoch: 1 });
-    let answered = k1.change(&id, restart).await;
-    let answer::Kind::Volume(told) = answered.kind.unwrap() else {
-        panic!("refused")
+    let response = k1.change(&id, restart).await;
+    let reply::Kind::Volume(row) = response.kind.unwrap() else {
+        panic!("the restart was rejected")
     };
-    assert!(granted(&before, &told.right, &id, 2).is_some());
-    // The row in the refusal of somebody else's request.
-    let told = refused(satellites[0].ask(detach(&id)).await).volume.unwrap();
+    assert!(verified_claims(&before, &row.attach_token, &id, 2).is_some());
+    // The row in the rejection of another node's request contains no token.
+    let row = expect_rejection(satellites[0].request(detach(&id)).await)
+        .volume
+        .unwrap();
     assert!(
-        told.right.is_empty(),
-        "a right for a node that does not own the volume"
+        row.attach_token.is_empty(),
+        "a node that does not own the volume received an attach token"
     );
 
-    // Another leader signs with another key, which was told before it came to lead.
-    until("the right to epoch 2", async || {
-        granted(&before, &desired_right(&k1), &id, 2).is_some()
+    // A new leader signs with its own key, which the satellites received before it became leader.
+    until("the primary has a token for epoch 2", async || {
+        verified_claims(&before, &desired_token(&k1), &id, 2).is_some()
     })
     .await;
-    let of_first = desired_right(&k1);
+    let first_leader_token = desired_token(&k1);
     controllers.remove(0).running.stop().await;
-    until("the right of the next leader", async || {
-        let right = desired_right(&k1);
-        right[8..16] != of_first[8..16] && granted(&before, &right, &id, 2).is_some()
+    until("the primary has a token from the new leader", async || {
+        let token = desired_token(&k1);
+        token[8..16] != first_leader_token[8..16] && verified_claims(&before, &token, &id, 2).is_some()
     })
     .await;
 
-    // Its key goes with the controller; what it signed stays good where it was opened before.
-    let gone = client.controllers().await.unwrap();
-    let gone = gone.iter().find(|controller| controller.name == "c1").unwrap();
-    client.remove_controller(&gone.name).await.unwrap();
-    until("its key is retired", async || {
+    // Removing a controller retires its key. Tokens that it signed stay valid only for epochs that were
+    // already opened.
+    let removed = client.controllers().await.unwrap();
+    let removed = removed.iter().find(|controller| controller.name == "c1").unwrap();
+    client.remove_controller(&removed.name).await.unwrap();
+    until("the removed controller's key is retired", async || {
         keyring(&satellites[0]).keys()[0].retired
     })
     .await;
-    assert_eq!(granted(&keyring(&satellites[0]), &of_first, &id, 2), None);
+    assert_eq!(
+        verified_claims(&keyring(&satellites[0]), &first_leader_token, &id, 2),
+        None
+    );
     for controller in controllers {
         controller.running.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_secret_is_in_anything_that_is_kept_or_told() {
+async fn signing_key_and_attach_tokens_do_not_leak_into_files() {
     let (root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let _satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
     client.create_volume(&spec("db1")).await.unwrap();
     client.attach("db1", &on("k1")).await.unwrap();
-    until("it has its right", async || !desired_right(&k1).is_empty()).await;
-    let right = desired_right(&k1);
-    // Long enough that none of them is found by chance in bytes that are random.
-    assert!(right.len() >= 57 + 64, "{} bytes", right.len());
+    until("the primary has an attach token", async || {
+        !desired_token(&k1).is_empty()
+    })
+    .await;
+    let token = desired_token(&k1);
+    // The searched parts are long enough not to occur by chance in random bytes.
+    assert!(token.len() >= 57 + 64, "{} bytes", token.len());
     let secret = std::fs::read(controllers[0].dir.join("signing-key.p8")).unwrap();
-    // The private half as PKCS#8 holds it, and how a database or JSON would write it.
+    // The private key as PKCS#8 stores it, and as a database or JSON would encode it.
     let seed = &secret[16..48];
     let hex = PublicKey(seed.try_into().unwrap()).to_string();
     for controller in controllers {
@@ -537,21 +589,21 @@ async fn no_secret_is_in_anything_that_is_kept_or_told() {
     }
     let json = serde_json::to_string(&seed).unwrap();
     let has = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
-    let mut looked = 0;
+    let mut checked = 0;
     for entry in std::fs::read_dir(root.path().join("c1")).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() || path.ends_with("signing-key.p8") {
             continue;
         }
         let bytes = match std::fs::read(&path) {
-            // SQLite takes its write-ahead log away when the last connection is closed, which may be just now.
-            Err(gone) if gone.kind() == std::io::ErrorKind::NotFound => continue,
+            // SQLite deletes its write-ahead log when the last connection closes, which may happen right now.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             read => read.unwrap(),
         };
-        for part in [seed, hex.as_bytes(), json.as_bytes(), &right[57..]] {
-            assert!(!has(&bytes, part), "{} holds a secret", path.display());
+        for part in [seed, hex.as_bytes(), json.as_bytes(), &token[57..]] {
+            assert!(!has(&bytes, part), "{} contains a secret", path.display());
         }
-        looked += 1;
+        checked += 1;
     }
-    assert!(looked >= 3, "{looked} files");
+    assert!(checked >= 3, "{checked} files");
 }

@@ -1,4 +1,4 @@
-//! A volume's life: made, attached, moved, detached, deleted.
+//! Tests of the volume lifecycle: create, attach, move, detach and delete.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ fn nodes(volume: &Volume) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_create_to_delete() {
+async fn volume_lifecycle_from_create_to_delete() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let satellites = storage(&controllers, 3).await;
@@ -51,14 +51,14 @@ async fn from_create_to_delete() {
         (volume.size_bytes, volume.min_in_sync, nodes(&volume)),
         (1 << 30, 1, vec!["s1", "s2"])
     );
-    // Attached at once: the controller waits for the replicas itself.
+    // Attach immediately: the controller itself waits for the replicas.
     let attachment = client.attach("db1", &on("k1")).await.unwrap();
     assert_eq!(
         (attachment.transport.as_str(), attachment.epoch),
         ("socket", 1),
         "fuse is not available"
     );
-    until("it is attached", async || {
+    until("the volume is attached", async || {
         let volume = client.volume("db1").await.unwrap();
         volume.attachments[0].state == AttachmentState::Attached && volume.state == VolumeState::Healthy
     })
@@ -79,12 +79,12 @@ async fn from_create_to_delete() {
     );
 
     let second = client.create_volume(&spec("db2")).await.unwrap();
-    assert_eq!(nodes(&second)[0], "s3", "the emptiest first");
+    assert_eq!(nodes(&second)[0], "s3", "the emptiest pool is chosen first");
 
     assert_eq!(
         client.attach("db1", &on("k1")).await.unwrap().epoch,
         1,
-        "asked again"
+        "a repeated attach keeps the epoch"
     );
     match client.attach("db1", &on("s1")).await.unwrap_err() {
         Error::Conflict(problem) => {
@@ -96,7 +96,7 @@ async fn from_create_to_delete() {
         }
         other => panic!("{other:?}"),
     }
-    let taken = client
+    let forced = client
         .attach(
             "db1",
             &AttachmentSpec {
@@ -106,7 +106,7 @@ async fn from_create_to_delete() {
         )
         .await
         .unwrap();
-    assert_eq!((taken.node.as_str(), taken.epoch), ("s1", 2));
+    assert_eq!((forced.node.as_str(), forced.epoch), ("s1", 2));
     until("the old engine is stopped", async || {
         k1.desired().engines.is_empty()
     })
@@ -116,7 +116,7 @@ async fn from_create_to_delete() {
         client.delete_volume("db1", false).await,
         Err(Error::Conflict(_))
     ));
-    until("the old node is rid of it", async || {
+    until("the old node has released the volume", async || {
         matches!(
             client.detach("db1", "k1", false).await,
             Err(Error::NotFound { .. })
@@ -124,20 +124,23 @@ async fn from_create_to_delete() {
     })
     .await;
     client.detach("db1", "s1", false).await.unwrap();
-    until("it is detached", async || {
+    until("the volume is detached", async || {
         client.volume("db1").await.unwrap().attachments.is_empty()
     })
     .await;
     client.delete_volume("db1", false).await.unwrap();
-    until("it is gone", async || {
+    until("the volume is deleted", async || {
         matches!(client.volume("db1").await, Err(Error::NotFound { .. }))
     })
     .await;
-    until("the satellites forgot it", async || {
-        satellites
-            .iter()
-            .all(|s| s.desired().replicas.iter().all(|r| r.volume_name != "db1"))
-    })
+    until(
+        "the satellites no longer have the volume in their desired state",
+        async || {
+            satellites
+                .iter()
+                .all(|s| s.desired().replicas.iter().all(|r| r.volume_name != "db1"))
+        },
+    )
     .await;
     let kinds: Vec<String> = client
         .events(0)
@@ -162,7 +165,7 @@ async fn from_create_to_delete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_say_why() {
+async fn rejections_state_their_reason() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let satellites = storage(&controllers, 2).await;
@@ -204,7 +207,7 @@ async fn refusals_say_why() {
         ..spec("db1")
     };
     assert!(matches!(client.create_volume(&larger).await, Err(Error::Conflict(p)) if p.code() == "exists"));
-    for wrong in [
+    for invalid in [
         VolumeSpec {
             size_bytes: 0,
             ..spec("db9")
@@ -243,8 +246,8 @@ async fn refusals_say_why() {
         },
     ] {
         assert!(
-            matches!(client.create_volume(&wrong).await, Err(Error::Invalid(_))),
-            "{wrong:?}"
+            matches!(client.create_volume(&invalid).await, Err(Error::Invalid(_))),
+            "{invalid:?}"
         );
     }
     let unknown_class = VolumeSpec {
@@ -291,12 +294,12 @@ async fn refusals_say_why() {
         Err(Error::Conflict(_))
     ));
     for dir in ["relative", "/", "/a/../b", "/a//b", ""] {
-        let wrong = stor_api::objects::PoolSpec {
+        let invalid = stor_api::objects::PoolSpec {
             dir: dir.into(),
             ..pool("s1")
         };
         assert!(
-            matches!(client.create_pool(&wrong).await, Err(Error::Invalid(_))),
+            matches!(client.create_pool(&invalid).await, Err(Error::Invalid(_))),
             "{dir}"
         );
     }
@@ -307,7 +310,7 @@ async fn refusals_say_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_class_fills_in_and_a_plan_changes_nothing() {
+async fn class_supplies_defaults_and_dry_run_changes_nothing() {
     use stor_api::client::Wish;
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
@@ -334,7 +337,11 @@ async fn a_class_fills_in_and_a_plan_changes_nothing() {
     let volume = client.create_volume(&safe).await.unwrap();
     assert_eq!((volume.replicas.len(), volume.min_in_sync), (3, 2));
     let plan = client.plan(&Wish::CreateVolume(&safe)).await.unwrap();
-    assert!(plan.steps.is_empty(), "it is there: {:?}", plan.steps);
+    assert!(
+        plan.steps.is_empty(),
+        "the volume already exists: {:?}",
+        plan.steps
+    );
     assert!(
         client
             .plan(&Wish::DeleteNode {
@@ -367,21 +374,21 @@ async fn a_class_fills_in_and_a_plan_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_node_is_told_and_does_not_hold_up_a_detach() {
+async fn offline_node_is_reported_and_does_not_block_forced_detach() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let mut satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
     client.create_volume(&spec("db1")).await.unwrap();
     client.attach("db1", &on("k1")).await.unwrap();
-    until("all is well", async || {
+    until("the cluster is healthy", async || {
         client.status().await.unwrap().health == Health::Ok
     })
     .await;
 
     drop(k1);
     satellites.pop();
-    until("the nodes are missed", async || {
+    until("both nodes are reported offline", async || {
         let checks = client.status().await.unwrap().checks;
         checks.iter().filter(|c| c.code == "NODE_OFFLINE").count() == 2
     })
@@ -401,7 +408,7 @@ async fn a_lost_node_is_told_and_does_not_hold_up_a_detach() {
     let waiting = client.volume("db1").await.unwrap().attachments;
     assert!(
         waiting[0].reason.contains("with force at once"),
-        "its engine may serve on: {waiting:?}"
+        "the engine may still be serving I/O: {waiting:?}"
     );
     let work = client.status().await.unwrap().work;
     assert!(
@@ -409,11 +416,11 @@ async fn a_lost_node_is_told_and_does_not_hold_up_a_detach() {
         "{work:?}"
     );
     client.detach("db1", "k1", true).await.unwrap();
-    until("the detach went on without its engine", async || {
+    until("the detach completes without the engine", async || {
         client.volume("db1").await.unwrap().attachments.is_empty()
     })
     .await;
-    until("that the node went is told", async || {
+    until("the node-offline event is recorded", async || {
         let events = client.events(0).await.unwrap();
         events
             .iter()
@@ -426,13 +433,13 @@ async fn a_lost_node_is_told_and_does_not_hold_up_a_detach() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_in_use_on_a_connected_node_is_not_deleted_and_a_detach_is_not_undone() {
+async fn volume_in_use_is_not_deleted_and_detach_is_not_cancelled() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
     client.create_volume(&spec("db1")).await.unwrap();
-    k1.inside.lock().unwrap().stuck = true;
+    k1.state.lock().unwrap().stuck = true;
     client.attach("db1", &on("k1")).await.unwrap();
     match client.delete_volume("db1", true).await.unwrap_err() {
         Error::Conflict(problem) => {
@@ -455,70 +462,71 @@ async fn what_is_in_use_on_a_connected_node_is_not_deleted_and_a_detach_is_not_u
             other => panic!("{other:?}"),
         }
     }
-    k1.inside.lock().unwrap().stuck = false;
-    until("it is detached", async || {
+    k1.state.lock().unwrap().stuck = false;
+    until("the volume is detached", async || {
         client.volume("db1").await.unwrap().attachments.is_empty()
     })
     .await;
     client.delete_volume("db1", true).await.unwrap();
-    a_pool_that_cannot_be_given_back_is_not_deleted(&client, &satellites[0]).await;
+    assert_occupied_pool_is_not_deleted(&client, &satellites[0]).await;
     for controller in controllers {
         controller.running.stop().await;
     }
 }
 
-/// Its node could not give it back, and nothing would list them any more.
-async fn a_pool_that_cannot_be_given_back_is_not_deleted(client: &Client, s1: &Satellite) {
-    let refused = async || match client.delete_pool("sp01", "s1", false).await.unwrap_err() {
+/// Checks that a pool with orphans or foreign logical volumes cannot be deleted. The node could not release
+/// the pool, and these leftovers would no longer be listed.
+async fn assert_occupied_pool_is_not_deleted(client: &Client, s1: &Satellite) {
+    let rejection = async || match client.delete_pool("sp01", "s1", false).await.unwrap_err() {
         Error::Conflict(problem) => problem,
         other => panic!("{other:?}"),
     };
-    let holds = async |count: usize, others: &str| {
-        others.clone_into(&mut s1.inside.lock().unwrap().occupant);
+    let set_contents = async |count: usize, occupant: &str| {
+        occupant.clone_into(&mut s1.state.lock().unwrap().occupant);
         let orphan = Orphan {
             name: "stor.x".into(),
             ..Orphan::default()
         };
-        s1.inside.lock().unwrap().orphans = vec![orphan; count];
-        until("it is reported", async || {
+        s1.state.lock().unwrap().orphans = vec![orphan; count];
+        until("the orphans are reported", async || {
             client.orphans(&Filter::default()).await.unwrap().len() == count
         })
         .await;
     };
-    holds(1, "vg/theirs").await;
-    let problem = refused().await;
+    set_contents(1, "vg/theirs").await;
+    let problem = rejection().await;
     assert!(problem.title.contains("stor.x"), "{problem:?}");
     assert!(
         problem.remedy.contains("storctl pool check --remove"),
         "{problem:?}"
     );
-    holds(0, "vg/theirs").await;
-    let problem = refused().await;
+    set_contents(0, "vg/theirs").await;
+    let problem = rejection().await;
     assert!(problem.remedy.contains("`lvremove vg/theirs`"), "{problem:?}");
-    holds(0, "").await;
-    until("its replica is gone", async || {
+    set_contents(0, "").await;
+    until("the pool's replica is removed", async || {
         client.delete_pool("sp01", "s1", false).await.is_ok()
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_forced_delete_leaves_what_an_absent_node_has() {
+async fn forced_delete_leaves_a_tombstone_for_the_offline_node() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let mut satellites = storage(&controllers, 2).await;
     let old = client.create_volume(&spec("db1")).await.unwrap();
-    until("it is there", async || {
+    until("the volume is healthy", async || {
         client.volume("db1").await.unwrap().state == VolumeState::Healthy
     })
     .await;
     drop(satellites.pop());
-    until("s2 is missed", async || {
+    until("s2 is reported offline", async || {
         client.volume("db1").await.unwrap().replicas[1].state == ReplicaState::Offline
     })
     .await;
     client.delete_volume("db1", false).await.unwrap();
-    until("s1 did its part", async || {
+    until("s1 has removed its replica", async || {
         let volume = client.volume("db1").await.unwrap();
         volume.state == VolumeState::Deleting && nodes(&volume) == ["s2"]
     })
@@ -539,38 +547,38 @@ async fn a_forced_delete_leaves_what_an_absent_node_has() {
 
     client.delete_volume("db1", true).await.unwrap();
     assert!(matches!(client.volume("db1").await, Err(Error::NotFound { .. })));
-    let left = client.tombstones(&Filter::default()).await.unwrap();
-    assert_eq!(left.len(), 1);
+    let tombstones = client.tombstones(&Filter::default()).await.unwrap();
+    assert_eq!(tombstones.len(), 1);
     assert_eq!(
         (
-            left[0].volume_id.as_str(),
-            left[0].node.as_str(),
-            left[0].pool.as_str()
+            tombstones[0].volume_id.as_str(),
+            tombstones[0].node.as_str(),
+            tombstones[0].pool.as_str()
         ),
         (old.id.as_str(), "s2", "sp01")
     );
     assert_eq!(
-        (left[0].allocated_bytes, left[0].state),
+        (tombstones[0].allocated_bytes, tombstones[0].state),
         (Some(4096), TombstoneState::Offline)
     );
     let checks = client.status().await.unwrap().checks;
     assert!(checks.iter().any(|c| c.code == "LEFT_BEHIND"), "{checks:?}");
-    // Its name is free at once.
-    let one = VolumeSpec {
+    // The name can be reused immediately.
+    let single_replica = VolumeSpec {
         replicas: Some(1),
         ..spec("db1")
     };
-    assert_ne!(client.create_volume(&one).await.unwrap().id, old.id);
+    assert_ne!(client.create_volume(&single_replica).await.unwrap().id, old.id);
 
-    // The node that comes back is told to remove what it has, and nothing else.
+    // After it reconnects, the node is instructed to remove its old replica and nothing else.
     let trust = trust(&client, &[controllers[0].peer], "s2").await;
-    let back = Satellite::start("s2", vec![controllers[0].peer], trust);
-    until("s2 has removed it", async || {
+    let reconnected = Satellite::start("s2", vec![controllers[0].peer], trust);
+    until("s2 has removed its replica", async || {
         client.tombstones(&Filter::default()).await.unwrap().is_empty()
     })
     .await;
-    until("it is not asked again", async || {
-        back.desired().replicas.is_empty()
+    until("the removal is no longer in the desired state", async || {
+        reconnected.desired().replicas.is_empty()
     })
     .await;
     assert_eq!(client.volume("db1").await.unwrap().replicas.len(), 1);

@@ -1,4 +1,4 @@
-//! Attaching to nodes, and taking away from them.
+//! Attaching and detaching volumes: the CSI calls `ControllerPublishVolume` and `ControllerUnpublishVolume`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,38 +11,41 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{Controller, names};
-use crate::fields::need;
-use crate::status_codes::{gone, status};
+use crate::fields::required;
+use crate::status_codes::{ignore_not_found, status};
 use crate::volume_capability::Access;
-use crate::wait::Patience;
+use crate::wait::Poller;
 
-/// Volumes that are being taken from nodes. Kept by this process alone: another one waits anew, which harms nobody.
+/// Detaches in progress, by volume and node. The state is local to this process; another process restarts the
+/// wait, which is harmless.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Leaving(Arc<Mutex<BTreeMap<(String, String), Leave>>>);
+pub(super) struct PendingDetaches(Arc<Mutex<BTreeMap<(String, String), PendingDetach>>>);
 
-/// When somebody first asked for it, and last.
+/// When a detach was first and last requested.
 #[derive(Clone, Copy, Debug)]
-struct Leave {
-    since: Instant,
-    asked: Instant,
+struct PendingDetach {
+    first_requested: Instant,
+    last_requested: Instant,
 }
 
-/// Kubernetes asks again within five minutes (`--retry-interval-max` of its attacher). If it has not for longer, another process was
-/// asked meanwhile, and what is attached now may be so since then.
-const FORGOTTEN: Duration = Duration::from_mins(10);
+/// Time after which a detach that was not requested again is dropped. Kubernetes retries within five minutes
+/// (`--retry-interval-max` of its attacher). After a longer gap, another process has handled the retries, and
+/// the current attachment may be a newer one.
+const PENDING_DETACH_EXPIRY: Duration = Duration::from_mins(10);
 
-impl Leaving {
-    /// Since when it has been asked for, again and again until `now`.
-    fn since(&self, volume: &str, node: &str, now: Instant) -> Instant {
+impl PendingDetaches {
+    /// Records a detach request at `now`, and returns the time of the first request in the current series of
+    /// retries.
+    fn record_request(&self, volume: &str, node: &str, now: Instant) -> Instant {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, leave| now.duration_since(leave.asked) < FORGOTTEN);
-        let leave = all.entry((volume.to_owned(), node.to_owned()));
-        let leave = leave.or_insert(Leave {
-            since: now,
-            asked: now,
+        all.retain(|_, detach| now.duration_since(detach.last_requested) < PENDING_DETACH_EXPIRY);
+        let detach = all.entry((volume.to_owned(), node.to_owned()));
+        let detach = detach.or_insert(PendingDetach {
+            first_requested: now,
+            last_requested: now,
         });
-        leave.asked = now;
-        leave.since
+        detach.last_requested = now;
+        detach.first_requested
     }
 
     fn forget(&self, volume: &str, node: &str) {
@@ -57,13 +60,13 @@ impl Controller {
         request: &csi::ControllerPublishVolumeRequest,
         until: Instant,
     ) -> Result<HashMap<String, String>, Status> {
-        let id = need(&request.volume_id, "volume_id")?;
-        let node = need(&request.node_id, "node_id")?;
+        let id = required(&request.volume_id, "volume_id")?;
+        let node = required(&request.node_id, "node_id")?;
         let access = Access::of(request.volume_capability.as_ref())?;
         self.volume(id).await?;
-        self.leaving.forget(id, node);
+        self.pending_detaches.forget(id, node);
         self.client.node(node).await.map_err(|error| status(&error))?;
-        let _turn = self.turns.begin(format!("volume {id} on node {node}"))?;
+        let _guard = self.locks.try_lock(format!("volume {id} on node {node}"))?;
         let read_only = request.readonly || access.read_only;
         let spec = AttachmentSpec {
             node: node.to_owned(),
@@ -71,71 +74,91 @@ impl Controller {
             read_only,
             force: false,
             shared: access.shared,
-            // The node's side makes the file system, once.
+            // The node plugin creates the file system, exactly once.
             formats: access.mount.is_some(),
-            most_volumes: self.options.most_volumes,
+            most_volumes: self.options.max_volumes,
         };
         if let Err(error) = self.client.attach(id, &spec).await {
-            return Err(self.refused(id, node, &error).await);
+            return Err(self.attach_error(id, node, &error).await);
         }
-        let mut patience = Patience::new(until, format!("volume {id} on node {node}"));
+        let mut poller = Poller::new(until, format!("volume {id} on node {node}"));
         loop {
             let volume = self.client.volume(id).await.map_err(|error| status(&error))?;
-            let Some(is) = volume.attachments.iter().find(|is| is.node == node) else {
+            let Some(attachment) = volume
+                .attachments
+                .iter()
+                .find(|attachment| attachment.node == node)
+            else {
                 return Err(Status::aborted(format!(
-                    "volume {id} was taken from node {node} meanwhile; ask again"
+                    "volume {id} was detached from node {node} while it was being attached; retry the \
+                     request"
                 )));
             };
-            match is.state {
-                // One whose replicas are away just now is there all the same: I/O waits. Where something is in the way that was left on
-                // the node, its kubelet has to ask for the volume: only then is that taken away.
+            match attachment.state {
+                // A suspended attachment counts as attached: its I/O blocks until the replicas are back. So
+                // does a failed one: if leftovers on the node block the device, they are removed only when
+                // the kubelet requests the volume.
                 AttachmentState::Attached | AttachmentState::Suspended | AttachmentState::Failed => {
                     return Ok(HashMap::new());
                 }
                 AttachmentState::Attaching | AttachmentState::Detaching | AttachmentState::Unknown => {}
             }
-            patience.wait(waits(is, "its engine is being started")).await?;
+            poller
+                .wait(wait_reason(attachment, "starting the engine"))
+                .await?;
         }
     }
 
-    /// Says who has the volume, where somebody has: to the cluster that asks, the node's name alone may say nothing.
-    async fn refused(&self, id: &str, node: &str, error: &Error) -> Status {
-        let answer = status(error);
-        if answer.code() != Code::FailedPrecondition {
-            return answer;
+    /// Converts an attach error to a gRPC status. If the volume is attached elsewhere, the message names the
+    /// node's owner, because the node name alone may mean nothing to the calling cluster.
+    async fn attach_error(&self, id: &str, node: &str, error: &Error) -> Status {
+        let fallback = status(error);
+        if fallback.code() != Code::FailedPrecondition {
+            return fallback;
         }
         let Ok(volume) = self.client.volume(id).await else {
-            return answer;
+            return fallback;
         };
-        let Some(other) = volume.attachments.iter().find(|is| is.node != node) else {
-            return answer;
+        let Some(other) = volume
+            .attachments
+            .iter()
+            .find(|attachment| attachment.node != node)
+        else {
+            return fallback;
         };
         let tenant = match self.client.node(&other.node).await {
             Ok(found) => found.tenant,
-            // A tenant's volume is on its own nodes, or on those of no tenant, which it is not shown.
+            // A tenant's volume is attached on its own nodes or on nodes without a tenant, which the tenant
+            // cannot see.
             Err(Error::NotFound { .. }) => None,
-            Err(_) => return answer,
+            Err(_) => return fallback,
         };
-        let whose = tenant.map_or_else(
-            || "the storage cluster itself; ask its administrator:".to_owned(),
+        let owner = tenant.map_or_else(
+            || "the storage cluster itself; contact its administrator:".to_owned(),
             |tenant| format!("cluster {tenant};"),
         );
         Status::failed_precondition(format!(
-            "volume {id} is attached on node {} of {whose} it comes to node {node} when it is detached there",
+            "volume {id} is attached on node {} of {owner} it must be detached there before it can be \
+             attached on node {node}",
             other.node
         ))
     }
 
-    /// Kubernetes asks for this when nobody uses the volume on the node any more, or when it has given the node up. In the
-    /// second case the node may still write: it is cut off, so that the volume can be used elsewhere at once.
+    /// Detaches a volume. Kubernetes requests this when no pod on the node uses the volume, or when it
+    /// considers the node lost. In the second case the node may still be writing, so it is fenced and the
+    /// volume can be used elsewhere immediately.
     pub(super) async fn detach(&self, id: &str, node: &str, until: Instant) -> Result<(), Status> {
         if !names::is_volume(id) {
             return Ok(());
         }
-        let _turn = self.turns.begin(format!("volume {id} on node {node}"))?;
+        let _guard = self.locks.try_lock(format!("volume {id} on node {node}"))?;
         let nodes = if node.is_empty() {
             match self.client.volume(id).await {
-                Ok(volume) => volume.attachments.into_iter().map(|is| is.node).collect(),
+                Ok(volume) => volume
+                    .attachments
+                    .into_iter()
+                    .map(|attachment| attachment.node)
+                    .collect(),
                 Err(Error::NotFound { .. }) => return Ok(()),
                 Err(error) => return Err(status(&error)),
             }
@@ -149,10 +172,10 @@ impl Controller {
     }
 
     async fn detach_from(&self, id: &str, node: &str, until: Instant) -> Result<(), Status> {
-        self.take(id, node, false).await?;
-        let since = self.leaving.since(id, node, Instant::now());
-        let mut cut_off = false;
-        let mut patience = Patience::new(until, format!("volume {id} on node {node}"));
+        self.request_detach(id, node, false).await?;
+        let since = self.pending_detaches.record_request(id, node, Instant::now());
+        let mut fenced = false;
+        let mut poller = Poller::new(until, format!("volume {id} on node {node}"));
         loop {
             let volume = match self.client.volume(id).await {
                 Ok(volume) => Some(volume),
@@ -160,26 +183,29 @@ impl Controller {
                 Err(error) => return Err(status(&error)),
             };
             let attachments = volume.map(|volume| volume.attachments).unwrap_or_default();
-            let Some(is) = attachments.iter().find(|is| is.node == node) else {
-                self.leaving.forget(id, node);
+            let Some(attachment) = attachments.iter().find(|attachment| attachment.node == node) else {
+                self.pending_detaches.forget(id, node);
                 return Ok(());
             };
-            // Something there uses the device, though Kubernetes says that nobody does; or nobody can say.
-            if !cut_off && (since.elapsed() >= self.options.cut_off || self.is_away(node).await?) {
+            // Fence the node if the device is still in use although Kubernetes considers it unused, or if the
+            // node is offline.
+            if !fenced && (since.elapsed() >= self.options.fence_timeout || self.is_offline(node).await?) {
                 tracing::warn!(
                     volume = id,
                     node,
-                    reason = is.reason,
-                    "the node is cut off from the volume"
+                    reason = attachment.reason,
+                    "forcing the detach and fencing the node"
                 );
-                self.take(id, node, true).await?;
-                cut_off = true;
+                self.request_detach(id, node, true).await?;
+                fenced = true;
             }
-            patience.wait(waits(is, "its engine drains")).await?;
+            poller
+                .wait(wait_reason(attachment, "draining I/O in the engine"))
+                .await?;
         }
     }
 
-    async fn is_away(&self, node: &str) -> Result<bool, Status> {
+    async fn is_offline(&self, node: &str) -> Result<bool, Status> {
         match self.client.node(node).await {
             Ok(found) => Ok(found.state == NodeState::Offline),
             Err(Error::NotFound { .. }) => Ok(true),
@@ -187,13 +213,17 @@ impl Controller {
         }
     }
 
-    async fn take(&self, id: &str, node: &str, force: bool) -> Result<(), Status> {
-        gone(self.client.detach(id, node, force).await)
+    async fn request_detach(&self, id: &str, node: &str, force: bool) -> Result<(), Status> {
+        ignore_not_found(self.client.detach(id, node, force).await)
     }
 }
 
-fn waits<'a>(is: &'a Attachment, usual: &'a str) -> &'a str {
-    if is.reason.is_empty() { usual } else { &is.reason }
+fn wait_reason<'a>(attachment: &'a Attachment, default_reason: &'a str) -> &'a str {
+    if attachment.reason.is_empty() {
+        default_reason
+    } else {
+        &attachment.reason
+    }
 }
 
 #[cfg(test)]
@@ -201,17 +231,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_its_time_anew_when_somebody_else_was_asked_meanwhile() {
-        let (leaving, start) = (Leaving::default(), Instant::now());
-        let asked = |minutes| leaving.since("a", "worker", start + Duration::from_mins(minutes));
-        let first = asked(0);
+    fn detach_timer_restarts_after_a_gap_in_retries() {
+        let (pending, start) = (PendingDetaches::default(), Instant::now());
+        let request_at =
+            |minutes| pending.record_request("a", "worker", start + Duration::from_mins(minutes));
+        let first = request_at(0);
         assert_eq!(
-            (asked(5), asked(11)),
+            (request_at(5), request_at(11)),
             (first, first),
-            "Kubernetes asks again and again"
+            "retries keep the time of the first request"
         );
-        assert_eq!(asked(30), start + Duration::from_mins(30));
-        leaving.forget("a", "worker");
-        assert_eq!(asked(31), start + Duration::from_mins(31));
+        assert_eq!(request_at(30), start + Duration::from_mins(30));
+        pending.forget("a", "worker");
+        assert_eq!(request_at(31), start + Duration::from_mins(31));
     }
 }

@@ -1,4 +1,4 @@
-//! How much room there is for new volumes.
+//! The `GetCapacity` call: the capacity that is available for new volumes.
 
 use stor_api::objects::{Pool, PoolState};
 use stor_api::size;
@@ -6,71 +6,82 @@ use stor_proto::csi;
 use tonic::Status;
 
 use super::Controller;
-use super::parameters::{Parameters, USUAL_REPLICAS};
+use super::parameters::{DEFAULT_REPLICAS, Parameters};
 use crate::fields::{ZONE, signed};
 use crate::status_codes::status;
 
 impl Controller {
-    /// As much as fits into the pools that the parameters allow, by what is promised there, within what the tenant may have.
+    /// Returns the capacity that can still be provisioned in the pools that match the parameters, limited by
+    /// the tenant's quota.
     pub(super) async fn capacity(
         &self,
         request: &csi::GetCapacityRequest,
     ) -> Result<csi::GetCapacityResponse, Status> {
-        let wish = Parameters::of(&request.parameters)?;
-        let class = self.class_of(&wish).await?;
-        let wish = wish.filled(class);
+        let parameters = Parameters::of(&request.parameters)?;
+        let class = self.class_of(&parameters).await?;
+        let parameters = parameters.with_class_defaults(class);
         let mut pools = self.client.pools().await.map_err(|error| status(&error))?;
-        pools.retain(|one| {
-            one.state == PoolState::Ready
-                && wish.pool.as_ref().is_none_or(|name| *name == one.name)
-                && wish.tags.iter().all(|tag| one.tags.contains(tag))
+        pools.retain(|pool| {
+            pool.state == PoolState::Ready
+                && parameters.pool.as_ref().is_none_or(|name| *name == pool.name)
+                && parameters.tags.iter().all(|tag| pool.tags.contains(tag))
         });
         let zone = request.accessible_topology.as_ref();
-        // A volume is used from everywhere. Only what is kept together in a zone has one: that of its pod, where there is room.
+        // A volume is accessible from every zone. The zone matters only if the replicas must share one: they
+        // are then placed in the pod's zone, if it has capacity.
         if let Some(zone) = zone.and_then(|topology| topology.segments.get(ZONE.0))
-            && wish.together.as_deref() == Some(ZONE.1)
+            && parameters.together.as_deref() == Some(ZONE.1)
         {
-            pools.retain(|one| one.node_properties.get(ZONE.1) == Some(zone));
+            pools.retain(|pool| pool.node_properties.get(ZONE.1) == Some(zone));
         }
-        let (total, largest) = room(&pools, usize::from(wish.replicas.unwrap_or(USUAL_REPLICAS)));
+        let (total, largest) = available_capacity(
+            &pools,
+            usize::from(parameters.replicas.unwrap_or(DEFAULT_REPLICAS)),
+        );
         let tenant = self
             .client
             .tenant(&self.tenant)
             .await
             .map_err(|error| status(&error))?;
-        let left = tenant
+        let remaining_quota = tenant
             .quota_bytes
             .map_or(u64::MAX, |quota| quota.saturating_sub(tenant.bytes));
-        let full = tenant.quota_volumes.is_some_and(|most| tenant.volumes >= most);
-        let left = if full { 0 } else { left };
+        let full = tenant
+            .quota_volumes
+            .is_some_and(|max_volumes| tenant.volumes >= max_volumes);
+        let remaining_quota = if full { 0 } else { remaining_quota };
         Ok(csi::GetCapacityResponse {
-            available_capacity: signed(total.min(left)),
-            maximum_volume_size: Some(signed(largest.min(left))),
+            available_capacity: signed(total.min(remaining_quota)),
+            maximum_volume_size: Some(signed(largest.min(remaining_quota))),
             minimum_volume_size: Some(signed(size::MIN_VOLUME)),
         })
     }
 }
 
-/// Bytes for volumes of so many replicas: of all together, and of one.
-fn room(pools: &[Pool], replicas: usize) -> (u64, u64) {
+/// Returns the total available capacity and the largest possible volume, in bytes, for volumes with
+/// `replicas` replicas.
+fn available_capacity(pools: &[Pool], replicas: usize) -> (u64, u64) {
     let mut nodes: std::collections::BTreeMap<&str, u64> = std::collections::BTreeMap::new();
     for pool in pools {
-        let here = nodes.entry(&pool.node).or_default();
-        // Each copy of a volume is on another node, in one pool of it.
-        *here = (*here).max(pool.room_bytes);
+        let node_capacity = nodes.entry(&pool.node).or_default();
+        // Each replica of a volume is on a different node and must fit into a single pool of that node.
+        *node_capacity = (*node_capacity).max(pool.room_bytes);
     }
-    let mut rooms: Vec<u64> = nodes.into_values().collect();
-    rooms.sort_unstable_by(|a, b| b.cmp(a));
+    let mut capacities: Vec<u64> = nodes.into_values().collect();
+    capacities.sort_unstable_by(|a, b| b.cmp(a));
     let largest = replicas
         .checked_sub(1)
-        .and_then(|last| rooms.get(last))
+        .and_then(|last| capacities.get(last))
         .copied()
         .unwrap_or(0);
     if largest == 0 {
         return (0, 0);
     }
     let replicas = u64::try_from(replicas).unwrap_or(u64::MAX);
-    let total = rooms.iter().fold(0_u64, |sum, room| sum.saturating_add(*room)) / replicas;
+    let total = capacities
+        .iter()
+        .fold(0_u64, |sum, capacity| sum.saturating_add(*capacity))
+        / replicas;
     (total.max(largest), largest.min(size::MAX_VOLUME))
 }
 
@@ -105,15 +116,15 @@ mod tests {
     }
 
     #[test]
-    fn each_copy_needs_a_node_of_its_own() {
+    fn each_replica_needs_a_separate_node() {
         let gib = 1 << 30;
         let pools = [
             pool("a", "x", 20 * gib),
             pool("a", "y", 100 * gib),
             pool("b", "x", 15 * gib),
         ];
-        assert_eq!(room(&pools, 2), (57 * gib + gib / 2, 15 * gib));
-        assert_eq!(room(&pools, 1).1, 100 * gib);
-        assert_eq!(room(&pools, 3), (0, 0));
+        assert_eq!(available_capacity(&pools, 2), (57 * gib + gib / 2, 15 * gib));
+        assert_eq!(available_capacity(&pools, 1).1, 100 * gib);
+        assert_eq!(available_capacity(&pools, 3), (0, 0));
     }
 }

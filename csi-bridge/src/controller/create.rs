@@ -1,7 +1,9 @@
-//! A volume is made, new or of something, and brought to what was asked for. Asked again, it goes on where it was.
+//! The `CreateVolume` call: creates an empty volume, restores a snapshot or clones a volume, then applies the
+//! requested settings. A retried call resumes where the previous one stopped.
 //!
-//! Whoever is told that there is no volume forgets it. So what can't be had is refused before anything is made; once there is a
-//! volume, every answer says that more may come of it, and none is ever deleted here: it may be somebody's by then.
+//! Kubernetes forgets a volume after an error code that means "nothing was created". Requests that cannot be
+//! satisfied are therefore rejected before anything is created. Once the volume exists, errors use a code
+//! that makes Kubernetes retry. The volume is never deleted here, because it may already be in use.
 
 use std::collections::HashMap;
 
@@ -15,16 +17,16 @@ use stor_proto::csi::volume_content_source::Type as Source;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::parameters::{Attributes, Parameters, USUAL_REPLICAS};
+use super::parameters::{Attributes, DEFAULT_REPLICAS, Parameters};
 use super::volumes::{at_least, bytes, reason};
 use super::{Controller, names};
 use crate::fields::{MKFS_OPTIONS, ZONE, signed};
 use crate::status_codes::status;
 use crate::volume_capability::Access;
-use crate::wait::Patience;
+use crate::wait::Poller;
 
-/// Of a volume for which no size is asked.
-const USUAL_SIZE: u64 = 1 << 30;
+/// Volume size used when the request specifies none.
+const DEFAULT_VOLUME_SIZE: u64 = 1 << 30;
 
 impl Controller {
     pub(super) async fn create(
@@ -34,45 +36,45 @@ impl Controller {
     ) -> Result<csi::Volume, Status> {
         let name = names::volume(&self.tenant, &request.name)?;
         Access::all(&request.volume_capabilities)?;
-        let mut wish = Parameters::of(&request.parameters)?;
+        let mut parameters = Parameters::of(&request.parameters)?;
         let attributes = Attributes::of(&request.mutable_parameters, Limits::default())?;
         if let Some(class) = attributes.class {
-            wish.follow(class);
+            parameters.set_class(class);
         }
-        self.class_of(&wish).await?;
-        let _turn = self.turns.begin(format!("volume {name}"))?;
-        // What it is made of has no say in how many copies there are, and where.
+        self.class_of(&parameters).await?;
+        let _guard = self.locks.try_lock(format!("volume {name}"))?;
+        // The source does not determine the replica count or the placement of the new volume.
         let restore = |bytes, of| RestoreSpec {
             name: name.clone(),
             size_bytes: (bytes > of).then_some(bytes),
-            class: wish.class.clone(),
-            replicas: wish
+            class: parameters.class.clone(),
+            replicas: parameters
                 .replicas
-                .or_else(|| wish.class.is_none().then_some(USUAL_REPLICAS)),
-            pool: wish.pool.clone(),
-            tags: wish.tags.clone(),
-            spread: wish.spread.clone(),
-            together: wish.together.clone(),
-            min_in_sync: wish.min_in_sync,
+                .or_else(|| parameters.class.is_none().then_some(DEFAULT_REPLICAS)),
+            pool: parameters.pool.clone(),
+            tags: parameters.tags.clone(),
+            spread: parameters.spread.clone(),
+            together: parameters.together.clone(),
+            min_in_sync: parameters.min_in_sync,
         };
         let source = request.volume_content_source.as_ref();
         let of = source.map(|source| source.r#type.as_ref());
         let bytes = match of {
             None => {
-                let bytes = bytes(request.capacity_range.as_ref(), USUAL_SIZE)?;
+                let bytes = bytes(request.capacity_range.as_ref(), DEFAULT_VOLUME_SIZE)?;
                 let zone = request.accessibility_requirements.as_ref().and_then(zone);
-                self.create_new(&name, bytes, &wish, zone).await?;
+                self.create_new(&name, bytes, &parameters, zone).await?;
                 bytes
             }
             Some(None) => {
                 return Err(Status::invalid_argument(
-                    "the source names neither a snapshot nor a volume",
+                    "volume_content_source specifies neither a snapshot nor a volume",
                 ));
             }
             Some(Some(Source::Snapshot(of))) => {
                 let snapshot = self.snapshot(&of.snapshot_id).await?;
                 let bytes = at_least(request.capacity_range.as_ref(), snapshot.size_bytes)?;
-                let made = self
+                let result = self
                     .client
                     .restore(
                         &snapshot.volume,
@@ -80,44 +82,44 @@ impl Controller {
                         &restore(bytes, snapshot.size_bytes),
                     )
                     .await;
-                made.map_err(|error| status(&error))?;
+                result.map_err(|error| status(&error))?;
                 bytes
             }
             Some(Some(Source::Volume(of))) => {
                 let from = self.volume(&of.volume_id).await?;
                 let bytes = at_least(request.capacity_range.as_ref(), from.size_bytes)?;
                 if !self.is_being_cloned(&from.name, &name).await? {
-                    self.need_place(&name, bytes, &wish).await?;
+                    self.check_placement(&name, bytes, &parameters).await?;
                 }
-                let made = self
+                let result = self
                     .client
                     .clone_volume(&from.name, &restore(bytes, from.size_bytes))
                     .await;
-                made.map_err(|error| status(&error))?;
-                self.cloned(&from.name, &name, until).await?;
+                result.map_err(|error| status(&error))?;
+                self.wait_for_clone(&from.name, &name, until).await?;
                 bytes
             }
         };
-        let volume = self.ready(&name, until).await?;
-        // It may be there since an earlier call, which asked for something else.
-        let has = volume.size_bytes;
-        let most = request
+        let volume = self.wait_until_ready(&name, until).await?;
+        // The volume may have been created by an earlier call that requested a different size.
+        let actual_bytes = volume.size_bytes;
+        let limit_bytes = request
             .capacity_range
             .as_ref()
             .map_or(0, |range| range.limit_bytes);
-        if has < bytes || most > 0 && signed(has) > most {
+        if actual_bytes < bytes || limit_bytes > 0 && signed(actual_bytes) > limit_bytes {
             return Err(Status::already_exists(format!(
-                "volume {name} is there already and has {has} bytes, which is not what is asked for"
+                "volume {name} already exists with a size of {actual_bytes} bytes, which does not match the request"
             )));
         }
-        let finished = self.finish(&volume, &wish, attributes.limits).await;
-        finished.map_err(|why| unfinished(&name, why))?;
+        let finished = self.finish(&volume, &parameters, attributes.limits).await;
+        finished.map_err(|cause| retryable_after_create(&name, cause))?;
         let mut volume_context = HashMap::new();
-        if let Some(options) = wish.mkfs_options {
+        if let Some(options) = parameters.mkfs_options {
             volume_context.insert(MKFS_OPTIONS.to_owned(), options);
         }
         Ok(csi::Volume {
-            capacity_bytes: signed(has),
+            capacity_bytes: signed(actual_bytes),
             volume_id: name,
             volume_context,
             content_source: request.volume_content_source.clone(),
@@ -129,50 +131,51 @@ impl Controller {
         &self,
         name: &str,
         bytes: u64,
-        wish: &Parameters,
+        parameters: &Parameters,
         zone: Option<&String>,
     ) -> Result<(), Status> {
-        let made = self
+        let result = self
             .client
-            .create_volume(&self.spec(name, bytes, wish, zone))
+            .create_volume(&self.spec(name, bytes, parameters, zone))
             .await;
-        made.map(drop).map_err(|error| status(&error))
+        result.map(drop).map_err(|error| status(&error))
     }
 
-    fn spec(&self, name: &str, bytes: u64, wish: &Parameters, zone: Option<&String>) -> VolumeSpec {
+    fn spec(&self, name: &str, bytes: u64, parameters: &Parameters, zone: Option<&String>) -> VolumeSpec {
         VolumeSpec {
             name: name.to_owned(),
             size_bytes: bytes,
-            class: wish.class.clone(),
-            replicas: wish.replicas,
-            pool: wish.pool.clone(),
-            tags: wish.tags.clone(),
-            spread: wish.spread.clone(),
-            together: wish.together.clone(),
+            class: parameters.class.clone(),
+            replicas: parameters.replicas,
+            pool: parameters.pool.clone(),
+            tags: parameters.tags.clone(),
+            spread: parameters.spread.clone(),
+            together: parameters.together.clone(),
             near: zone
                 .map(|zone| (ZONE.1.to_owned(), zone.clone()))
                 .into_iter()
                 .collect(),
-            min_in_sync: wish.min_in_sync,
+            min_in_sync: parameters.min_in_sync,
             tenant: Some(self.tenant.clone()),
         }
     }
 
-    /// That there is a place for a clone before its source is asked for a snapshot.
-    async fn need_place(&self, name: &str, bytes: u64, wish: &Parameters) -> Result<(), Status> {
-        let spec = self.spec(name, bytes, wish, None);
+    /// Checks with a dry run that the clone can be placed, before a snapshot of its source is taken.
+    async fn check_placement(&self, name: &str, bytes: u64, parameters: &Parameters) -> Result<(), Status> {
+        let spec = self.spec(name, bytes, parameters, None);
         match self.client.plan(&Wish::CreateVolume(&spec)).await {
-            // Whether one that is there is this one, and what the tenant may have, is decided when it is made.
+            // Conflicts (an existing volume with this name, the tenant's quota) are decided when the clone is
+            // created.
             Ok(_) | Err(Error::Conflict(_)) => Ok(()),
             Err(error) => Err(status(&error)),
         }
     }
 
-    /// An earlier call has begun it, and something may come of that.
+    /// Whether an earlier call has started this clone and it can still succeed.
     async fn is_being_cloned(&self, from: &str, into: &str) -> Result<bool, Status> {
         match self.client.snapshot(from, &name::of_clone(into)).await {
-            Ok(one) => Ok(matches!(
-                one.state,
+            Ok(snapshot) => Ok(matches!(
+                snapshot.state,
                 SnapshotState::Creating | SnapshotState::Ready
             )),
             Err(Error::NotFound { .. }) => Ok(false),
@@ -180,59 +183,60 @@ impl Controller {
         }
     }
 
-    /// The class that parameters name.
-    pub(super) async fn class_of(&self, wish: &Parameters) -> Result<Option<ClassSpec>, Status> {
-        match &wish.class {
+    /// Fetches the class that the parameters name, if any.
+    pub(super) async fn class_of(&self, parameters: &Parameters) -> Result<Option<ClassSpec>, Status> {
+        match &parameters.class {
             Some(class) => self.class(class).await.map(Some),
             None => Ok(None),
         }
     }
 
-    /// A class; one that is not there is a mistake of whoever names it.
+    /// Fetches a class. An unknown class is the caller's error (`INVALID_ARGUMENT`).
     pub(super) async fn class(&self, name: &str) -> Result<ClassSpec, Status> {
         match self.client.class(name).await {
             Ok(class) => Ok(class.spec),
             Err(Error::NotFound { .. }) => Err(Status::invalid_argument(format!(
-                "Stor has no class {name:?}; `storctl class list` shows those it has"
+                "Stor class {name:?} not found; list the classes with `storctl class list`"
             ))),
             Err(error) => Err(status(&error)),
         }
     }
 
-    /// A clone is made of a snapshot, which says why it could not be.
-    async fn cloned(&self, from: &str, into: &str, until: Instant) -> Result<(), Status> {
-        let through = name::of_clone(into);
-        let mut patience = Patience::new(until, format!("volume {into}"));
+    /// Waits until the clone exists. A clone is created from an intermediate snapshot, which holds the reason
+    /// if cloning fails.
+    async fn wait_for_clone(&self, from: &str, into: &str, until: Instant) -> Result<(), Status> {
+        let clone_snapshot = name::of_clone(into);
+        let mut poller = Poller::new(until, format!("volume {into}"));
         loop {
             match self.client.volume(into).await {
                 Ok(_) => return Ok(()),
                 Err(Error::NotFound { .. }) => {}
                 Err(error) => return Err(status(&error)),
             }
-            match self.client.snapshot(from, &through).await {
-                // Nothing is left, and nothing will come of it.
-                Ok(one) if one.state == SnapshotState::Failed => {
+            match self.client.snapshot(from, &clone_snapshot).await {
+                // The failure is final and leaves nothing behind.
+                Ok(snapshot) if snapshot.state == SnapshotState::Failed => {
                     return Err(Status::resource_exhausted(format!(
-                        "volume {from} can't be cloned now: {}",
-                        one.reason
+                        "cannot clone volume {from} at this time: {}",
+                        snapshot.reason
                     )));
                 }
                 Ok(_) | Err(Error::NotFound { .. }) => {}
                 Err(error) => return Err(status(&error)),
             }
-            patience.wait(&format!("volume {from} is being cloned")).await?;
+            poller.wait(&format!("volume {from} is being cloned")).await?;
         }
     }
 
-    async fn ready(&self, name: &str, until: Instant) -> Result<Volume, Status> {
-        let mut patience = Patience::new(until, format!("volume {name}"));
+    async fn wait_until_ready(&self, name: &str, until: Instant) -> Result<Volume, Status> {
+        let mut poller = Poller::new(until, format!("volume {name}"));
         loop {
             let volume = self.client.volume(name).await.map_err(|error| status(&error))?;
-            let usual = match volume.state {
+            let default_reason = match volume.state {
                 VolumeState::Healthy | VolumeState::Degraded | VolumeState::Suspended => return Ok(volume),
-                VolumeState::Creating => "its replicas are being made",
-                VolumeState::Unknown => "nothing was heard of it yet",
-                VolumeState::Failed => "none of its replicas can be reached",
+                VolumeState::Creating => "its replicas are being created",
+                VolumeState::Unknown => "its status has not been reported yet",
+                VolumeState::Failed => "none of its replicas is reachable",
                 VolumeState::CatalogueBehind => {
                     return Err(Status::aborted(format!(
                         "volume {name} is locked: {}",
@@ -241,20 +245,21 @@ impl Controller {
                 }
                 VolumeState::Deleting => {
                     return Err(Status::aborted(format!(
-                        "volume {name} is being deleted; ask again"
+                        "volume {name} is being deleted; retry later"
                     )));
                 }
             };
-            patience.wait(reason(&volume, usual)).await?;
+            poller.wait(reason(&volume, default_reason)).await?;
         }
     }
 
-    /// What the making of a volume does not take: limits, whose it is to people.
-    async fn finish(&self, volume: &Volume, wish: &Parameters, limits: Limits) -> Result<(), Status> {
+    /// Applies the settings that the create request cannot carry: rate limits and the properties that
+    /// identify the claim.
+    async fn finish(&self, volume: &Volume, parameters: &Parameters, limits: Limits) -> Result<(), Status> {
         let missing = |(key, value): (&String, &String)| volume.properties.get(key) != Some(value);
-        if wish.properties.iter().any(missing) {
+        if parameters.properties.iter().any(missing) {
             let change = VolumeChange {
-                properties: Some(wish.properties.clone()),
+                properties: Some(parameters.properties.clone()),
                 ..VolumeChange::default()
             };
             self.change(&volume.name, &change).await?;
@@ -270,19 +275,21 @@ impl Controller {
     }
 }
 
-/// The volume is there: an answer that means "nothing was done" would leave it to nobody.
-fn unfinished(name: &str, why: Status) -> Status {
-    match why.code() {
-        Code::Aborted | Code::DeadlineExceeded | Code::Unavailable | Code::Cancelled => why,
+/// Converts an error that occurs after the volume was created into a retryable one. A code that means
+/// "nothing was done" would leak the volume.
+fn retryable_after_create(name: &str, cause: Status) -> Status {
+    match cause.code() {
+        Code::Aborted | Code::DeadlineExceeded | Code::Unavailable | Code::Cancelled => cause,
         _ => Status::aborted(format!(
-            "volume {name} is there, and not as asked for yet: {}",
-            why.message()
+            "volume {name} was created, but its settings are not applied yet: {}",
+            cause.message()
         )),
     }
 }
 
-/// The zone in which a volume will be used, as far as anybody knows: that of the pod it is made for comes first.
+/// Returns the zone in which the volume will probably be used. The zone of the pod that it is created for
+/// comes first.
 fn zone(requirement: &csi::TopologyRequirement) -> Option<&String> {
-    let mut wanted = requirement.preferred.iter().chain(&requirement.requisite);
-    wanted.find_map(|topology| topology.segments.get(ZONE.0))
+    let mut topologies = requirement.preferred.iter().chain(&requirement.requisite);
+    topologies.find_map(|topology| topology.segments.get(ZONE.0))
 }

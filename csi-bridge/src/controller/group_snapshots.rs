@@ -1,6 +1,7 @@
-//! Snapshots of several volumes at one moment.
+//! Snapshot groups: snapshots of several volumes taken at the same instant.
 //!
-//! All of a group have the same name, which is the group's id: what belongs to it is found without anything being kept.
+//! All snapshots of a group have the same name, which is also the group's id. The driver can therefore find
+//! the members of a group without storing any state.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +10,9 @@ use stor_proto::csi;
 use stor_proto::csi::group_controller_service_capability::rpc::Type;
 use tonic::{Request, Response, Status};
 
-use super::snapshots::shown;
+use super::snapshots::to_csi_snapshot;
 use super::{Controller, names};
-use crate::fields::need;
+use crate::fields::required;
 use crate::wait::deadline;
 
 #[tonic::async_trait]
@@ -42,28 +43,28 @@ impl csi::group_controller_server::GroupController for Controller {
         if sources.is_empty() {
             return Err(Status::invalid_argument("source_volume_ids is missing"));
         }
-        let _turn = self.turns.begin(format!("snapshot {name}"))?;
+        let _guard = self.locks.try_lock(format!("snapshot {name}"))?;
         for source in &sources {
             self.volume(source).await?;
         }
-        let known = self.members(&name).await?;
-        let known: BTreeSet<&String> = known
+        let existing = self.members(&name).await?;
+        let existing: BTreeSet<&String> = existing
             .iter()
-            .filter(|one| is_made(one))
-            .map(|one| &one.volume)
+            .filter(|snapshot| is_not_failed(snapshot))
+            .map(|snapshot| &snapshot.volume)
             .collect();
-        if !known.is_empty() && known != sources {
+        if !existing.is_empty() && existing != sources {
             return Err(Status::already_exists(format!(
-                "snapshot {} is of other volumes",
+                "snapshot group {} already exists with different source volumes",
                 request.name
             )));
         }
-        let wish = sources.into_iter().map(|volume| SnapshotSpec {
+        let specs = sources.into_iter().map(|volume| SnapshotSpec {
             volume: volume.clone(),
             name: name.clone(),
         });
-        let made = self.snapped(wish.collect(), until).await?;
-        let snapshots = made.iter().map(shown).collect::<Result<_, _>>()?;
+        let created = self.create_snapshots_and_wait(specs.collect(), until).await?;
+        let snapshots = created.iter().map(to_csi_snapshot).collect::<Result<_, _>>()?;
         Ok(Response::new(csi::CreateVolumeGroupSnapshotResponse {
             group_snapshot: Some(group(name, snapshots)),
         }))
@@ -74,10 +75,11 @@ impl csi::group_controller_server::GroupController for Controller {
         request: Request<csi::DeleteVolumeGroupSnapshotRequest>,
     ) -> Result<Response<csi::DeleteVolumeGroupSnapshotResponse>, Status> {
         let request = request.into_inner();
-        let id = need(&request.group_snapshot_id, "group_snapshot_id")?;
-        // What could not be made of it goes as well.
-        for one in self.of_group(id, &request.snapshot_ids).await? {
-            self.unsnap(&names::snapshot_id(&one.volume, &one.name)).await?;
+        let id = required(&request.group_snapshot_id, "group_snapshot_id")?;
+        // Failed members of the group are deleted too.
+        for snapshot in self.checked_members(id, &request.snapshot_ids).await? {
+            self.delete_snapshot_by_id(&names::snapshot_id(&snapshot.volume, &snapshot.name))
+                .await?;
         }
         Ok(Response::new(csi::DeleteVolumeGroupSnapshotResponse {}))
     }
@@ -87,15 +89,15 @@ impl csi::group_controller_server::GroupController for Controller {
         request: Request<csi::GetVolumeGroupSnapshotRequest>,
     ) -> Result<Response<csi::GetVolumeGroupSnapshotResponse>, Status> {
         let request = request.into_inner();
-        let id = need(&request.group_snapshot_id, "group_snapshot_id")?;
-        let members = self.of_group(id, &request.snapshot_ids).await?;
+        let id = required(&request.group_snapshot_id, "group_snapshot_id")?;
+        let members = self.checked_members(id, &request.snapshot_ids).await?;
         let members: Vec<_> = members
             .iter()
-            .filter(|one| is_made(one))
-            .map(shown)
+            .filter(|snapshot| is_not_failed(snapshot))
+            .map(to_csi_snapshot)
             .collect::<Result<_, _>>()?;
         if members.is_empty() {
-            return Err(Status::not_found(format!("there is no group of snapshots {id}")));
+            return Err(Status::not_found(format!("snapshot group {id} not found")));
         }
         Ok(Response::new(csi::GetVolumeGroupSnapshotResponse {
             group_snapshot: Some(group(id.to_owned(), members)),
@@ -104,41 +106,42 @@ impl csi::group_controller_server::GroupController for Controller {
 }
 
 impl Controller {
-    /// What there is of a group.
+    /// Returns the existing snapshots of a group.
     async fn members(&self, group: &str) -> Result<Vec<Snapshot>, Status> {
-        if !names::is_of_group(group) {
+        if !names::is_group_snapshot(group) {
             return Ok(Vec::new());
         }
         let mut all = self.snapshots(None).await?;
-        all.retain(|one| one.name == group);
+        all.retain(|snapshot| snapshot.name == group);
         Ok(all)
     }
 
-    /// The same, where the caller names those he knows: others must not be among them.
-    async fn of_group(&self, group: &str, named: &[String]) -> Result<Vec<Snapshot>, Status> {
+    /// Like `members`, but fails if the group exists and one of the snapshot ids in `named` does not belong
+    /// to it.
+    async fn checked_members(&self, group: &str, named: &[String]) -> Result<Vec<Snapshot>, Status> {
         let members = self.members(group).await?;
-        let of_another = |id: &&String| names::of_snapshot_id(id).is_none_or(|(_, name)| name != group);
-        if let Some(other) = named.iter().find(of_another)
+        let is_foreign = |id: &&String| names::parse_snapshot_id(id).is_none_or(|(_, name)| name != group);
+        if let Some(other) = named.iter().find(is_foreign)
             && !members.is_empty()
         {
             return Err(Status::invalid_argument(format!(
-                "snapshot {other} is not one of group {group}"
+                "snapshot {other} does not belong to group {group}"
             )));
         }
         Ok(members)
     }
 }
 
-/// It is there, or on its way.
-fn is_made(one: &Snapshot) -> bool {
-    one.state != SnapshotState::Failed
+/// Whether the snapshot exists or is being created.
+fn is_not_failed(snapshot: &Snapshot) -> bool {
+    snapshot.state != SnapshotState::Failed
 }
 
 fn group(id: String, snapshots: Vec<csi::Snapshot>) -> csi::VolumeGroupSnapshot {
     csi::VolumeGroupSnapshot {
         group_snapshot_id: id,
-        creation_time: snapshots.first().and_then(|one| one.creation_time),
-        ready_to_use: snapshots.iter().all(|one| one.ready_to_use),
+        creation_time: snapshots.first().and_then(|snapshot| snapshot.creation_time),
+        ready_to_use: snapshots.iter().all(|snapshot| snapshot.ready_to_use),
         snapshots,
     }
 }

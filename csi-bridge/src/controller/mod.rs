@@ -1,7 +1,9 @@
-//! What runs once in a Kubernetes cluster: calls of its sidecars become requests to Stor's controllers.
+//! The CSI controller plugin. It runs once per Kubernetes cluster and translates calls from the sidecars into
+//! requests to Stor's controllers.
 //!
-//! The process keeps nothing that matters. A volume is known to Kubernetes by its name in Stor, a snapshot by `VOLUME@NAME`, members of
-//! a group by a name they share; so an answer that was lost, or a process that died, costs nothing but asking again.
+//! The process holds no essential state. Kubernetes identifies a volume by its Stor name, a snapshot by
+//! `VOLUME@NAME`, and a snapshot group by the name that its members share. A lost response or a crash
+//! therefore only costs a retry.
 
 mod attach;
 mod capacity;
@@ -23,9 +25,9 @@ use stor_proto::csi;
 use stor_proto::csi::controller_service_capability::rpc::Type;
 use tonic::{Request, Response, Status};
 
-use crate::fields::{capabilities, need};
+use crate::fields::{capabilities, required};
 use crate::identity::Health;
-use crate::operation_lock::OneAtATime;
+use crate::operation_lock::OperationLocks;
 use crate::status_codes::status;
 use crate::volume_capability::Access;
 use crate::wait::deadline;
@@ -48,26 +50,26 @@ const CAPABILITIES: [Type; 15] = [
     Type::VolumeCondition,
 ];
 
-/// How an installation wants it.
+/// Settings of the controller plugin.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
-    /// In which a node that answers has to let go of a volume.
-    pub(crate) cut_off: Duration,
-    /// Nodes say in which zone they are.
+    /// Time that an online node has to release a volume before it is fenced.
+    pub(crate) fence_timeout: Duration,
+    /// Whether nodes report their zone.
     pub(crate) topology: bool,
-    /// Volumes that a node may have; `None`: any number.
-    pub(crate) most_volumes: Option<u32>,
+    /// Maximum number of volumes per node, or `None` for no limit.
+    pub(crate) max_volumes: Option<u32>,
 }
 
-/// The services of the controller's side.
+/// The gRPC services of the controller plugin.
 #[derive(Clone, Debug)]
 pub(crate) struct Controller {
     client: Client,
-    /// Whom volumes are made for; their names begin with it.
+    /// The tenant that owns the volumes. Its name is the prefix of their names.
     tenant: String,
     options: Options,
-    leaving: attach::Leaving,
-    turns: OneAtATime,
+    pending_detaches: attach::PendingDetaches,
+    locks: OperationLocks,
 }
 
 impl Controller {
@@ -76,8 +78,8 @@ impl Controller {
             client,
             tenant,
             options,
-            leaving: attach::Leaving::default(),
-            turns: OneAtATime::default(),
+            pending_detaches: attach::PendingDetaches::default(),
+            locks: OperationLocks::default(),
         }
     }
 }
@@ -86,16 +88,16 @@ impl Health for Controller {
     async fn check(&self) -> Result<(), String> {
         let found = self.client.tenant(&self.tenant).await;
         found.map(drop).map_err(|error| {
-            let answer = status(&error);
+            let failure = status(&error);
             format!(
-                "Stor can't be asked as tenant {}: {}",
+                "cannot access the Stor API as tenant {}: {}",
                 self.tenant,
-                answer.message()
+                failure.message()
             )
         })
     }
 
-    fn serves(&self) -> Vec<csi::plugin_capability::Type> {
+    fn plugin_capabilities(&self) -> Vec<csi::plugin_capability::Type> {
         use csi::plugin_capability::service::Type as Service;
         let mut services = vec![
             Service::ControllerService,
@@ -124,7 +126,7 @@ impl csi::controller_server::Controller for Controller {
         &self,
         request: Request<csi::DeleteVolumeRequest>,
     ) -> Result<Response<csi::DeleteVolumeResponse>, Status> {
-        self.delete(need(&request.get_ref().volume_id, "volume_id")?)
+        self.delete(required(&request.get_ref().volume_id, "volume_id")?)
             .await?;
         Ok(Response::new(csi::DeleteVolumeResponse {}))
     }
@@ -146,8 +148,12 @@ impl csi::controller_server::Controller for Controller {
     ) -> Result<Response<csi::ControllerUnpublishVolumeResponse>, Status> {
         let until = deadline(&request);
         let request = request.into_inner();
-        self.detach(need(&request.volume_id, "volume_id")?, &request.node_id, until)
-            .await?;
+        self.detach(
+            required(&request.volume_id, "volume_id")?,
+            &request.node_id,
+            until,
+        )
+        .await?;
         Ok(Response::new(csi::ControllerUnpublishVolumeResponse {}))
     }
 
@@ -156,12 +162,12 @@ impl csi::controller_server::Controller for Controller {
         request: Request<csi::ValidateVolumeCapabilitiesRequest>,
     ) -> Result<Response<csi::ValidateVolumeCapabilitiesResponse>, Status> {
         let request = request.into_inner();
-        let volume = need(&request.volume_id, "volume_id")?;
+        let volume = required(&request.volume_id, "volume_id")?;
         if request.volume_capabilities.is_empty() {
             return Err(Status::invalid_argument("volume_capabilities is missing"));
         }
         self.volume(volume).await?;
-        let answer = match Access::all(&request.volume_capabilities) {
+        let response = match Access::all(&request.volume_capabilities) {
             Ok(_) => csi::ValidateVolumeCapabilitiesResponse {
                 confirmed: Some(csi::validate_volume_capabilities_response::Confirmed {
                     volume_context: request.volume_context,
@@ -171,12 +177,12 @@ impl csi::controller_server::Controller for Controller {
                 }),
                 message: String::new(),
             },
-            Err(refused) => csi::ValidateVolumeCapabilitiesResponse {
+            Err(rejection) => csi::ValidateVolumeCapabilitiesResponse {
                 confirmed: None,
-                message: refused.message().to_owned(),
+                message: rejection.message().to_owned(),
             },
         };
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn list_volumes(
@@ -212,7 +218,7 @@ impl csi::controller_server::Controller for Controller {
         request: Request<csi::CreateSnapshotRequest>,
     ) -> Result<Response<csi::CreateSnapshotResponse>, Status> {
         let until = deadline(&request);
-        let snapshot = self.snap(request.get_ref(), until).await?;
+        let snapshot = self.create_single_snapshot(request.get_ref(), until).await?;
         Ok(Response::new(csi::CreateSnapshotResponse {
             snapshot: Some(snapshot),
         }))
@@ -222,9 +228,9 @@ impl csi::controller_server::Controller for Controller {
         &self,
         request: Request<csi::DeleteSnapshotRequest>,
     ) -> Result<Response<csi::DeleteSnapshotResponse>, Status> {
-        let id = need(&request.get_ref().snapshot_id, "snapshot_id")?;
-        self.is_single(id).await?;
-        self.unsnap(id).await?;
+        let id = required(&request.get_ref().snapshot_id, "snapshot_id")?;
+        self.check_not_in_group(id).await?;
+        self.delete_snapshot_by_id(id).await?;
         Ok(Response::new(csi::DeleteSnapshotResponse {}))
     }
 
@@ -232,16 +238,16 @@ impl csi::controller_server::Controller for Controller {
         &self,
         request: Request<csi::ListSnapshotsRequest>,
     ) -> Result<Response<csi::ListSnapshotsResponse>, Status> {
-        Ok(Response::new(self.list_snaps(request.get_ref()).await?))
+        Ok(Response::new(self.list_snapshot_page(request.get_ref()).await?))
     }
 
     async fn get_snapshot(
         &self,
         request: Request<csi::GetSnapshotRequest>,
     ) -> Result<Response<csi::GetSnapshotResponse>, Status> {
-        let snapshot = self.snapshot(need(&request.get_ref().snapshot_id, "snapshot_id")?);
+        let snapshot = self.snapshot(required(&request.get_ref().snapshot_id, "snapshot_id")?);
         Ok(Response::new(csi::GetSnapshotResponse {
-            snapshot: Some(snapshots::shown(&snapshot.await?)?),
+            snapshot: Some(snapshots::to_csi_snapshot(&snapshot.await?)?),
         }))
     }
 
@@ -258,14 +264,14 @@ impl csi::controller_server::Controller for Controller {
         request: Request<csi::ControllerGetVolumeRequest>,
     ) -> Result<Response<csi::ControllerGetVolumeResponse>, Status> {
         let volume = self
-            .volume(need(&request.get_ref().volume_id, "volume_id")?)
+            .volume(required(&request.get_ref().volume_id, "volume_id")?)
             .await?;
         Ok(Response::new(csi::ControllerGetVolumeResponse {
             status: Some(csi::controller_get_volume_response::VolumeStatus {
                 published_node_ids: volumes::nodes(&volume),
                 volume_condition: Some(volumes::condition(&volume)),
             }),
-            volume: Some(volumes::shown(&volume)),
+            volume: Some(volumes::to_csi_volume(&volume)),
         }))
     }
 
@@ -275,7 +281,7 @@ impl csi::controller_server::Controller for Controller {
     ) -> Result<Response<csi::ControllerModifyVolumeResponse>, Status> {
         let request = request.into_inner();
         self.modify(
-            need(&request.volume_id, "volume_id")?,
+            required(&request.volume_id, "volume_id")?,
             &request.mutable_parameters,
         )
         .await?;

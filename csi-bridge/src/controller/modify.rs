@@ -1,4 +1,4 @@
-//! What a VolumeAttributesClass changes of a volume in use.
+//! The `ControllerModifyVolume` call: applies a VolumeAttributesClass to a volume, which may be in use.
 
 use std::collections::HashMap;
 
@@ -11,16 +11,16 @@ use super::parameters::Attributes;
 impl Controller {
     pub(super) async fn modify(&self, id: &str, given: &HashMap<String, String>) -> Result<(), Status> {
         let volume = self.volume(id).await?;
-        // All of them are read before any is applied.
-        let wish = Attributes::of(given, volume.limits)?;
-        let _turn = self.turns.begin(format!("volume {id}"))?;
-        if let Some(class) = wish.class {
+        // Validate all parameters before applying any of them.
+        let attributes = Attributes::of(given, volume.limits)?;
+        let _guard = self.locks.try_lock(format!("volume {id}"))?;
+        if let Some(class) = attributes.class {
             self.class(&class).await?;
-            self.follow(id, class).await?;
+            self.change_class(id, class).await?;
         }
-        if wish.limits != volume.limits {
+        if attributes.limits != volume.limits {
             let change = VolumeChange {
-                limits: Some(wish.limits),
+                limits: Some(attributes.limits),
                 ..VolumeChange::default()
             };
             self.change(id, &change).await?;
@@ -28,8 +28,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Has a volume follow a class. Replicas that have to move do so while it is used; nobody waits for them.
-    pub(super) async fn follow(&self, id: &str, class: String) -> Result<(), Status> {
+    /// Changes the class of a volume. Replicas that have to move do so online; this call does not wait for
+    /// them.
+    pub(super) async fn change_class(&self, id: &str, class: String) -> Result<(), Status> {
         let change = VolumeChange {
             class: Some(class),
             ..VolumeChange::default()

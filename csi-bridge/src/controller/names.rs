@@ -1,84 +1,85 @@
-//! What Kubernetes' names are to Stor.
+//! Mapping of Kubernetes names to Stor names.
 //!
-//! Names of volumes are the whole Stor cluster's, those of Kubernetes one cluster's: each begins with the tenant. What Stor
-//! does not take for a name is replaced by its hash, which is the same each time.
+//! Volume names must be unique in the whole Stor cluster, but Kubernetes names are unique only in one
+//! Kubernetes cluster, so each volume name is prefixed with the tenant. A name that is not valid in Stor is
+//! replaced by its deterministic hash.
 
 use stor_api::name::{self, Kind};
 use tonic::Status;
 
-/// Between a volume and the name of its snapshot.
-const AT: char = '@';
-/// What names of snapshots begin with that were made as a group.
-const GROUP: &str = "group.";
+/// Separates the volume name from the snapshot name in a snapshot id.
+const SEPARATOR: char = '@';
+/// Name prefix of snapshots that belong to a group.
+const GROUP_PREFIX: &str = "group.";
 
-fn checked(asked: &str) -> Result<(), Status> {
-    if asked.is_empty() {
+fn checked(requested: &str) -> Result<(), Status> {
+    if requested.is_empty() {
         return Err(Status::invalid_argument("the name is missing"));
     }
-    if asked.chars().any(char::is_control) {
-        return Err(Status::invalid_argument("the name has control characters"));
+    if requested.chars().any(char::is_control) {
+        return Err(Status::invalid_argument("the name contains control characters"));
     }
     Ok(())
 }
 
-fn hashed(asked: &str) -> String {
-    let hash = blake3::hash(asked.as_bytes()).to_hex();
+fn hashed(requested: &str) -> String {
+    let hash = blake3::hash(requested.as_bytes()).to_hex();
     format!("x-{}", hash.get(..32).unwrap_or_default())
 }
 
-/// The volume for a name that Kubernetes gives.
-pub(super) fn volume(tenant: &str, asked: &str) -> Result<String, Status> {
-    checked(asked)?;
-    let own = format!("{tenant}.{asked}");
-    if name::check(Kind::Volume, &own).is_ok() {
-        return Ok(own);
+/// Returns the Stor volume name for a name chosen by Kubernetes.
+pub(super) fn volume(tenant: &str, requested: &str) -> Result<String, Status> {
+    checked(requested)?;
+    let prefixed = format!("{tenant}.{requested}");
+    if name::check(Kind::Volume, &prefixed).is_ok() {
+        return Ok(prefixed);
     }
-    let short = format!("{tenant}.{}", hashed(asked));
+    let short = format!("{tenant}.{}", hashed(requested));
     if name::check(Kind::Volume, &short).is_ok() {
         return Ok(short);
     }
-    Ok(hashed(&own))
+    Ok(hashed(&prefixed))
 }
 
-/// The name of a snapshot, among those of its volume.
-pub(super) fn snapshot(asked: &str) -> Result<String, Status> {
-    checked(asked)?;
-    if name::check(Kind::Snapshot, asked).is_ok() && !asked.starts_with(GROUP) {
-        Ok(asked.to_owned())
+/// Returns the Stor snapshot name, which is unique only within its volume.
+pub(super) fn snapshot(requested: &str) -> Result<String, Status> {
+    checked(requested)?;
+    if name::check(Kind::Snapshot, requested).is_ok() && !requested.starts_with(GROUP_PREFIX) {
+        Ok(requested.to_owned())
     } else {
-        Ok(hashed(asked))
+        Ok(hashed(requested))
     }
 }
 
-/// The name that all snapshots of a group have, which is the group's id.
-pub(super) fn group(asked: &str) -> Result<String, Status> {
-    checked(asked)?;
-    let own = format!("{GROUP}{asked}");
-    if name::check(Kind::Snapshot, &own).is_ok() {
-        Ok(own)
+/// Returns the name shared by all snapshots of a group, which is also the group's id.
+pub(super) fn group(requested: &str) -> Result<String, Status> {
+    checked(requested)?;
+    let prefixed = format!("{GROUP_PREFIX}{requested}");
+    if name::check(Kind::Snapshot, &prefixed).is_ok() {
+        Ok(prefixed)
     } else {
-        Ok(format!("{GROUP}{}", hashed(asked)))
+        Ok(format!("{GROUP_PREFIX}{}", hashed(requested)))
     }
 }
 
-/// Whether a snapshot was made as one of a group.
-pub(super) fn is_of_group(snapshot: &str) -> bool {
-    snapshot.starts_with(GROUP)
+/// Whether a snapshot was created as part of a group.
+pub(super) fn is_group_snapshot(snapshot: &str) -> bool {
+    snapshot.starts_with(GROUP_PREFIX)
 }
 
-/// By what Kubernetes knows a snapshot.
+/// Returns the id by which Kubernetes refers to a snapshot.
 pub(super) fn snapshot_id(volume: &str, snapshot: &str) -> String {
-    format!("{volume}{AT}{snapshot}")
+    format!("{volume}{SEPARATOR}{snapshot}")
 }
 
-/// The volume and the name; `None`: no snapshot was ever known by this.
-pub(super) fn of_snapshot_id(id: &str) -> Option<(&str, &str)> {
-    let (volume, snapshot) = id.split_once(AT)?;
-    let good = name::check(Kind::Volume, volume).is_ok() && name::check(Kind::Snapshot, snapshot).is_ok();
-    good.then_some((volume, snapshot))
+/// Splits a snapshot id into volume name and snapshot name. Returns `None` if the id is malformed.
+pub(super) fn parse_snapshot_id(id: &str) -> Option<(&str, &str)> {
+    let (volume, snapshot) = id.split_once(SEPARATOR)?;
+    let valid = name::check(Kind::Volume, volume).is_ok() && name::check(Kind::Snapshot, snapshot).is_ok();
+    valid.then_some((volume, snapshot))
 }
 
-/// Whether there can be a volume of this name.
+/// Whether `id` is a valid volume name.
 pub(super) fn is_volume(id: &str) -> bool {
     name::check(Kind::Volume, id).is_ok()
 }
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_begin_with_the_tenant_and_are_the_same_each_time() {
+    fn volume_names_are_deterministic_and_prefixed_with_the_tenant() {
         let usual = "pvc-7a8c1d0e-4a36-4d8c-8f6d-0c1f2a3b4c5d";
         assert_eq!(volume("kc1", usual).unwrap(), format!("kc1.{usual}"));
         for odd in ["Ünïcode and spaces", &"x".repeat(128), "a..b", "-"] {
@@ -105,14 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_found_by_its_id() {
+    fn snapshot_id_round_trips() {
         let id = snapshot_id("kc1.pvc-1", &snapshot("snapshot-1").unwrap());
-        assert_eq!(of_snapshot_id(&id), Some(("kc1.pvc-1", "snapshot-1")));
-        for made_up in ["", "reallyfakesnapshotid", "a@", "@b", "a@b@c", "a/b@c"] {
-            assert_eq!(of_snapshot_id(made_up), None, "{made_up}");
+        assert_eq!(parse_snapshot_id(&id), Some(("kc1.pvc-1", "snapshot-1")));
+        for malformed in ["", "reallyfakesnapshotid", "a@", "@b", "a@b@c", "a/b@c"] {
+            assert_eq!(parse_snapshot_id(malformed), None, "{malformed}");
         }
-        assert!(is_of_group(&group("groupsnapshot-1").unwrap()));
-        assert!(is_of_group(&group(&"g".repeat(128)).unwrap()));
-        assert!(!is_of_group(&snapshot("group.1").unwrap()));
+        assert!(is_group_snapshot(&group("groupsnapshot-1").unwrap()));
+        assert!(is_group_snapshot(&group(&"g".repeat(128)).unwrap()));
+        assert!(!is_group_snapshot(&snapshot("group.1").unwrap()));
     }
 }

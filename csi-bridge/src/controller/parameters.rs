@@ -6,24 +6,25 @@ use stor_api::objects::{ClassSpec, Limits};
 use stor_api::size;
 use tonic::Status;
 
-/// Copies of a volume, where nothing else is said.
-pub(super) const USUAL_REPLICAS: u8 = 2;
-/// Before LINSTOR's own names of parameters, which may stay when a class moves here.
-const LINSTOR: &str = "linstor.csi.linbit.com/";
-/// Before what Kubernetes adds by itself.
-const KUBERNETES: &str = "csi.storage.k8s.io/";
-/// Of these, what is kept with the volume for people, and as what.
-const KEPT: [(&str, &str); 3] = [
+/// Replica count used when none is specified.
+pub(super) const DEFAULT_REPLICAS: u8 = 2;
+/// Prefix of LINSTOR's parameter names. They are accepted so that a StorageClass can be migrated from
+/// LINSTOR.
+const LINSTOR_PREFIX: &str = "linstor.csi.linbit.com/";
+/// Prefix of the parameters that Kubernetes adds automatically.
+const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
+/// The Kubernetes parameters that are stored with the volume for information, each with its property name.
+const STORED_PARAMETERS: [(&str, &str); 3] = [
     ("pvc/namespace", NAMESPACE),
     ("pvc/name", CLAIM),
     ("pv/name", "kubernetes/volume"),
 ];
-/// Property of a volume: the namespace of its claim.
+/// Volume property that holds the namespace of the PersistentVolumeClaim.
 pub(super) const NAMESPACE: &str = "kubernetes/namespace";
-/// Property of a volume: the name of its claim.
+/// Volume property that holds the name of the PersistentVolumeClaim.
 pub(super) const CLAIM: &str = "kubernetes/claim";
 
-/// What a StorageClass says.
+/// The parsed parameters of a StorageClass.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Parameters {
     pub(super) class: Option<String>,
@@ -33,15 +34,15 @@ pub(super) struct Parameters {
     pub(super) spread: Option<String>,
     pub(super) together: Option<String>,
     pub(super) min_in_sync: Option<u8>,
-    /// For whoever makes the file system.
+    /// Passed to the node plugin, which creates the file system.
     pub(super) mkfs_options: Option<String>,
-    /// For people.
+    /// Informational properties to store with the volume.
     pub(super) properties: BTreeMap<String, String>,
 }
 
 impl Parameters {
-    /// With what the class says of copies where they say nothing.
-    pub(super) fn filled(self, class: Option<ClassSpec>) -> Self {
+    /// Fills in unset placement parameters from the class.
+    pub(super) fn with_class_defaults(self, class: Option<ClassSpec>) -> Self {
         let Some(class) = class else { return self };
         Self {
             replicas: self.replicas.or(Some(class.replicas)),
@@ -57,8 +58,8 @@ impl Parameters {
         }
     }
 
-    /// The rules of a class in the place of all that is said of copies.
-    pub(super) fn follow(&mut self, class: String) {
+    /// Replaces the replica count and all placement parameters with `class`.
+    pub(super) fn set_class(&mut self, class: String) {
         *self = Self {
             class: Some(class),
             min_in_sync: self.min_in_sync,
@@ -68,99 +69,106 @@ impl Parameters {
         };
     }
 
-    /// Reads them; one that is not known is refused, for it would be expected to do something.
+    /// Parses the parameters. An unknown parameter is rejected, because the user expects it to have an
+    /// effect.
     pub(super) fn of(given: &HashMap<String, String>) -> Result<Self, Status> {
-        let mut read = Self::default();
-        // In the order of their names, so that the same mistake has the same answer.
+        let mut parsed = Self::default();
+        // Sort by name so that the same input always produces the same error.
         for (name, value) in given.iter().collect::<BTreeMap<_, _>>() {
-            if let Some(name) = name.strip_prefix(KUBERNETES) {
-                if let Some((_, kept)) = KEPT.into_iter().find(|(key, _)| *key == name) {
-                    read.properties.insert(kept.to_owned(), value.clone());
+            if let Some(name) = name.strip_prefix(KUBERNETES_PREFIX) {
+                if let Some((_, property)) = STORED_PARAMETERS.into_iter().find(|(key, _)| *key == name) {
+                    parsed.properties.insert(property.to_owned(), value.clone());
                 }
                 continue;
             }
             let text = || (!value.is_empty()).then(|| value.clone());
-            match name.strip_prefix(LINSTOR).unwrap_or(name) {
-                "class" | "resourceGroup" => read.class = text(),
-                "pool" | "storagePool" => read.pool = text(),
-                "replicas" | "autoPlace" | "placementCount" => read.replicas = Some(count(name, value)?),
+            match name.strip_prefix(LINSTOR_PREFIX).unwrap_or(name) {
+                "class" | "resourceGroup" => parsed.class = text(),
+                "pool" | "storagePool" => parsed.pool = text(),
+                "replicas" | "autoPlace" | "placementCount" => parsed.replicas = Some(count(name, value)?),
                 "tags" => {
-                    read.tags = value
+                    parsed.tags = value
                         .split([',', ' '])
                         .filter(|tag| !tag.is_empty())
                         .map(str::to_owned)
                         .collect();
                 }
-                "spread" | "replicasOnDifferent" => read.spread = text(),
-                "together" | "replicasOnSame" => read.together = text(),
-                "minInSync" => read.min_in_sync = Some(count(name, value)?),
-                "mkfsOptions" | "fsOpts" => read.mkfs_options = text(),
+                "spread" | "replicasOnDifferent" => parsed.spread = text(),
+                "together" | "replicasOnSame" => parsed.together = text(),
+                "minInSync" => parsed.min_in_sync = Some(count(name, value)?),
+                "mkfsOptions" | "fsOpts" => parsed.mkfs_options = text(),
                 _ => {
                     return Err(Status::invalid_argument(format!(
-                        "{name:?} is no parameter of a StorageClass of Stor; there are class, pool, replicas, tags, spread, \
-                         together, minInSync and mkfsOptions"
+                        "unknown StorageClass parameter {name:?}; the supported parameters are class, \
+                         pool, replicas, tags, spread, together, minInSync and mkfsOptions"
                     )));
                 }
             }
         }
-        Ok(read)
+        Ok(parsed)
     }
 }
 
 fn count(name: &str, value: &str) -> Result<u8, Status> {
-    let wrong = || Status::invalid_argument(format!("{name} is {value:?}; expected a number from 1 to 8"));
+    let invalid = || {
+        Status::invalid_argument(format!(
+            "invalid value for {name}: {value:?}; expected a number from 1 to 8"
+        ))
+    };
     value
         .trim()
         .parse()
         .ok()
         .filter(|count| (1..=8).contains(count))
-        .ok_or_else(wrong)
+        .ok_or_else(invalid)
 }
 
-/// What a VolumeAttributesClass says.
+/// The parsed parameters of a VolumeAttributesClass.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Attributes {
-    /// With those that it leaves as they are.
+    /// The resulting rate limits, including those that the parameters leave unchanged.
     pub(super) limits: Limits,
-    /// Class to follow.
+    /// The class to change the volume to.
     pub(super) class: Option<String>,
 }
 
 impl Attributes {
-    /// Reads them, over the limits there are.
-    pub(super) fn of(given: &HashMap<String, String>, now: Limits) -> Result<Self, Status> {
-        let mut read = Self {
-            limits: now,
+    /// Parses the parameters and applies them on top of the current rate limits.
+    pub(super) fn of(given: &HashMap<String, String>, current: Limits) -> Result<Self, Status> {
+        let mut parsed = Self {
+            limits: current,
             class: None,
         };
         for (name, value) in given.iter().collect::<BTreeMap<_, _>>() {
-            let wrong = |expected: &str| {
-                Status::invalid_argument(format!("{name} is {value:?}; expected {expected}"))
+            let invalid = |expected: &str| {
+                Status::invalid_argument(format!(
+                    "invalid value for {name}: {value:?}; expected {expected}"
+                ))
             };
             match name.as_str() {
-                "class" if value.is_empty() => return Err(wrong("a class of Stor")),
-                "class" => read.class = Some(value.clone()),
+                "class" if value.is_empty() => return Err(invalid("the name of a Stor class")),
+                "class" => parsed.class = Some(value.clone()),
                 "iops" => {
-                    let most: u64 = value
+                    let limit: u64 = value
                         .trim()
                         .parse()
-                        .map_err(|_| wrong("a number of requests a second, 0 for no limit"))?;
-                    read.limits.iops = (most > 0).then_some(most);
+                        .map_err(|_| invalid("a number of requests per second, or 0 for no limit"))?;
+                    parsed.limits.iops = (limit > 0).then_some(limit);
                 }
                 "bytesPerSecond" => {
-                    let most = size::parse_rate(value)
+                    let limit = size::parse_rate(value)
                         .map_err(|error| Status::invalid_argument(format!("{name}: {error}")))?;
-                    read.limits.bytes_per_second = (most > 0).then_some(most);
+                    parsed.limits.bytes_per_second = (limit > 0).then_some(limit);
                 }
                 _ => {
                     return Err(Status::invalid_argument(format!(
-                        "{name:?} is no parameter of a VolumeAttributesClass of Stor; there are class, iops and \
-                         bytesPerSecond"
+                        "unknown VolumeAttributesClass parameter {name:?}; the supported parameters are \
+                         class, iops and bytesPerSecond"
                     )));
                 }
             }
         }
-        Ok(read)
+        Ok(parsed)
     }
 }
 
@@ -176,21 +184,21 @@ mod tests {
     }
 
     #[test]
-    fn classes_of_linstor_are_understood() {
+    fn linstor_parameter_names_are_accepted() {
         let given = map(&[
             ("linstor.csi.linbit.com/autoPlace", "3"),
             ("storagePool", "fast"),
             ("csi.storage.k8s.io/pvc/name", "db"),
             ("csi.storage.k8s.io/fstype", "xfs"),
         ]);
-        let read = Parameters::of(&given).unwrap();
-        assert_eq!((read.replicas, read.pool.as_deref()), (Some(3), Some("fast")));
-        assert_eq!(read.properties.get(CLAIM).map(String::as_str), Some("db"));
-        assert_eq!(read.properties.len(), 1);
+        let parsed = Parameters::of(&given).unwrap();
+        assert_eq!((parsed.replicas, parsed.pool.as_deref()), (Some(3), Some("fast")));
+        assert_eq!(parsed.properties.get(CLAIM).map(String::as_str), Some("db"));
+        assert_eq!(parsed.properties.len(), 1);
     }
 
     #[test]
-    fn what_is_not_known_is_refused() {
+    fn unknown_parameters_and_invalid_values_are_rejected() {
         for bad in [("replica", "3"), ("replicas", "0"), ("replicas", "many")] {
             assert_eq!(
                 Parameters::of(&map(&[bad])).unwrap_err().code(),
@@ -208,14 +216,17 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_is_not_named_stays() {
-        let now = Limits {
+    fn unspecified_limit_is_unchanged() {
+        let current = Limits {
             iops: Some(500),
             bytes_per_second: None,
         };
-        let limits = |given, now| Attributes::of(&map(&[given]), now).unwrap().limits;
-        let then = limits(("bytesPerSecond", "10Mi"), now);
-        assert_eq!((then.iops, then.bytes_per_second), (Some(500), Some(10 << 20)));
-        assert_eq!(limits(("iops", "0"), then).iops, None);
+        let limits = |given, current| Attributes::of(&map(&[given]), current).unwrap().limits;
+        let updated = limits(("bytesPerSecond", "10Mi"), current);
+        assert_eq!(
+            (updated.iops, updated.bytes_per_second),
+            (Some(500), Some(10 << 20))
+        );
+        assert_eq!(limits(("iops", "0"), updated).iops, None);
     }
 }

@@ -1,4 +1,5 @@
-//! Which blocks of a snapshot hold data, and which differ from an earlier one: for backups.
+//! Changed-block tracking for backups: lists the allocated blocks of a snapshot, or the blocks that differ
+//! from an earlier snapshot.
 
 use std::pin::Pin;
 
@@ -9,40 +10,40 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{Controller, names};
-use crate::fields::{need, signed};
+use crate::fields::{required, signed};
 use crate::status_codes::status;
 
-/// Messages that wait for whoever listens.
-const AHEAD: usize = 4;
-/// Parts in a message, where nobody says how many.
-const USUAL: usize = 1024;
+/// Number of response messages buffered for the client.
+const STREAM_BUFFER: usize = 4;
+/// Default and maximum number of extents per message.
+const MAX_EXTENTS_PER_MESSAGE: usize = 1024;
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Some parts of a snapshot of so many bytes.
-struct Found {
+/// A batch of extents, with the size of the snapshot in bytes.
+struct ExtentBatch {
     size: i64,
-    parts: Vec<csi::BlockMetadata>,
+    extents: Vec<csi::BlockMetadata>,
 }
 
 #[tonic::async_trait]
 impl csi::snapshot_metadata_server::SnapshotMetadata for Controller {
-    type GetMetadataAllocatedStream = Answers<csi::GetMetadataAllocatedResponse>;
-    type GetMetadataDeltaStream = Answers<csi::GetMetadataDeltaResponse>;
+    type GetMetadataAllocatedStream = ResponseStream<csi::GetMetadataAllocatedResponse>;
+    type GetMetadataDeltaStream = ResponseStream<csi::GetMetadataDeltaResponse>;
 
     async fn get_metadata_allocated(
         &self,
         request: Request<csi::GetMetadataAllocatedRequest>,
     ) -> Result<Response<Self::GetMetadataAllocatedStream>, Status> {
         let request = request.into_inner();
-        let id = need(&request.snapshot_id, "snapshot_id")?;
+        let id = required(&request.snapshot_id, "snapshot_id")?;
         let range = (request.starting_offset, request.max_results);
-        let answer = |found: Found| csi::GetMetadataAllocatedResponse {
+        let to_response = |found: ExtentBatch| csi::GetMetadataAllocatedResponse {
             block_metadata_type: csi::BlockMetadataType::VariableLength.into(),
             volume_capacity_bytes: found.size,
-            block_metadata: found.parts,
+            block_metadata: found.extents,
         };
-        Ok(Response::new(self.blocks(id, None, range, answer).await?))
+        Ok(Response::new(self.blocks(id, None, range, to_response).await?))
     }
 
     async fn get_metadata_delta(
@@ -50,15 +51,17 @@ impl csi::snapshot_metadata_server::SnapshotMetadata for Controller {
         request: Request<csi::GetMetadataDeltaRequest>,
     ) -> Result<Response<Self::GetMetadataDeltaStream>, Status> {
         let request = request.into_inner();
-        let id = need(&request.target_snapshot_id, "target_snapshot_id")?;
-        let base = need(&request.base_snapshot_id, "base_snapshot_id")?;
+        let id = required(&request.target_snapshot_id, "target_snapshot_id")?;
+        let base = required(&request.base_snapshot_id, "base_snapshot_id")?;
         let range = (request.starting_offset, request.max_results);
-        let answer = |found: Found| csi::GetMetadataDeltaResponse {
+        let to_response = |found: ExtentBatch| csi::GetMetadataDeltaResponse {
             block_metadata_type: csi::BlockMetadataType::VariableLength.into(),
             volume_capacity_bytes: found.size,
-            block_metadata: found.parts,
+            block_metadata: found.extents,
         };
-        Ok(Response::new(self.blocks(id, Some(base), range, answer).await?))
+        Ok(Response::new(
+            self.blocks(id, Some(base), range, to_response).await?,
+        ))
     }
 }
 
@@ -67,62 +70,68 @@ impl Controller {
         &self,
         id: &str,
         base: Option<&str>,
-        (from, most): (i64, i32),
-        answer: impl Fn(Found) -> T + Send + 'static,
-    ) -> Result<Answers<T>, Status> {
-        let one = self.snapshot(id).await?;
+        (from, max_extents): (i64, i32),
+        to_response: impl Fn(ExtentBatch) -> T + Send + 'static,
+    ) -> Result<ResponseStream<T>, Status> {
+        let snapshot = self.snapshot(id).await?;
         let since = match base {
             None => None,
             Some(base) => {
                 let found = self.snapshot(base).await?;
-                if found.volume != one.volume {
+                if found.volume != snapshot.volume {
                     return Err(Status::invalid_argument(format!(
-                        "{base} and {id} are of different volumes"
+                        "snapshots {base} and {id} belong to different volumes"
                     )));
                 }
                 Some(found.name)
             }
         };
-        let most = match usize::try_from(most) {
-            Ok(0) => USUAL,
-            Ok(most) => most.min(USUAL),
-            Err(_) => return Err(Status::invalid_argument("max_results is below zero")),
+        let max_extents = match usize::try_from(max_extents) {
+            Ok(0) => MAX_EXTENTS_PER_MESSAGE,
+            Ok(max_extents) => max_extents.min(MAX_EXTENTS_PER_MESSAGE),
+            Err(_) => return Err(Status::invalid_argument("max_results must not be negative")),
         };
-        let from = u64::try_from(from).ok().filter(|from| *from < one.size_bytes);
-        let from =
-            from.ok_or_else(|| Status::out_of_range(format!("the snapshot has {} bytes", one.size_bytes)))?;
+        let from = u64::try_from(from)
+            .ok()
+            .filter(|from| *from < snapshot.size_bytes);
+        let from = from.ok_or_else(|| {
+            Status::out_of_range(format!(
+                "starting_offset is outside the snapshot, which has {} bytes",
+                snapshot.size_bytes
+            ))
+        })?;
         let client = self.client.clone();
-        let (tell, told) = mpsc::channel(AHEAD);
+        let (sender, receiver) = mpsc::channel(STREAM_BUFFER);
         tokio::spawn(async move {
             let (mut next, mut sent) = (Some(from), false);
             while let Some(at) = next {
                 let found = client
-                    .snapshot_blocks(&one.volume, &one.name, since.as_deref(), at)
+                    .snapshot_blocks(&snapshot.volume, &snapshot.name, since.as_deref(), at)
                     .await;
                 let found = match found {
                     Ok(found) => found,
                     Err(error) => {
-                        // Whoever listens may be gone, which is then all the same.
-                        drop(tell.send(Err(status(&error))).await);
+                        // The client may have disconnected, in which case the error is not needed.
+                        drop(sender.send(Err(status(&error))).await);
                         return;
                     }
                 };
-                // A look begins at a whole block: what is before the offset was told.
-                let parts: Vec<_> = found
+                // The scan starts at a block boundary. Skip extents that end before the requested offset.
+                let extents: Vec<_> = found
                     .parts
                     .iter()
                     .filter(|part| part.offset + part.length > from)
                     .collect();
-                for parts in parts.chunks(most) {
-                    let parts = parts.iter().map(|part| csi::BlockMetadata {
+                for extents in extents.chunks(max_extents) {
+                    let extents = extents.iter().map(|part| csi::BlockMetadata {
                         byte_offset: signed(part.offset),
                         size_bytes: signed(part.length),
                     });
-                    let found = Found {
-                        size: signed(one.size_bytes),
-                        parts: parts.collect(),
+                    let found = ExtentBatch {
+                        size: signed(snapshot.size_bytes),
+                        extents: extents.collect(),
                     };
-                    if tell.send(Ok(answer(found))).await.is_err() {
+                    if sender.send(Ok(to_response(found))).await.is_err() {
                         return;
                     }
                     sent = true;
@@ -130,18 +139,18 @@ impl Controller {
                 next = found.next;
             }
             if !sent {
-                // One message says at least how large it is.
-                let found = Found {
-                    size: signed(one.size_bytes),
-                    parts: Vec::new(),
+                // Always send one message, so that the client learns the size of the snapshot.
+                let found = ExtentBatch {
+                    size: signed(snapshot.size_bytes),
+                    extents: Vec::new(),
                 };
-                drop(tell.send(Ok(answer(found))).await);
+                drop(sender.send(Ok(to_response(found))).await);
             }
             tracing::debug!(
-                snapshot = names::snapshot_id(&one.volume, &one.name),
-                "its blocks were told"
+                snapshot = names::snapshot_id(&snapshot.volume, &snapshot.name),
+                "sent the snapshot's block metadata"
             );
         });
-        Ok(Box::pin(ReceiverStream::new(told)))
+        Ok(Box::pin(ReceiverStream::new(receiver)))
     }
 }

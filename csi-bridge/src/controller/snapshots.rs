@@ -8,15 +8,15 @@ use tonic::{Code, Status};
 
 use super::volumes::page;
 use super::{Controller, names};
-use crate::fields::{need, signed};
-use crate::status_codes::{gone, status};
-use crate::wait::Patience;
+use crate::fields::{required, signed};
+use crate::status_codes::{ignore_not_found, status};
+use crate::wait::Poller;
 
 impl Controller {
-    /// The snapshot, if it is there and this tenant's.
+    /// Fetches a snapshot. Returns `NOT_FOUND` unless it exists and belongs to this tenant.
     pub(super) async fn snapshot(&self, id: &str) -> Result<Snapshot, Status> {
-        let absent = || Status::not_found(format!("there is no snapshot {id}"));
-        let (volume, name) = names::of_snapshot_id(id).ok_or_else(absent)?;
+        let absent = || Status::not_found(format!("snapshot {id} not found"));
+        let (volume, name) = names::parse_snapshot_id(id).ok_or_else(absent)?;
         let found = self
             .client
             .snapshot(volume, name)
@@ -28,7 +28,8 @@ impl Controller {
         }
     }
 
-    /// The tenant's, or those of one volume of his. Whoever's token sees more sees no more here: other clusters' are not this one's.
+    /// Lists the snapshots of the tenant, or of one of its volumes. The tenant filter hides the snapshots of
+    /// other Kubernetes clusters even if the token has access to them.
     pub(super) async fn snapshots(&self, volume: Option<&str>) -> Result<Vec<Snapshot>, Status> {
         let filter = Filter {
             volume: volume.map(str::to_owned),
@@ -44,23 +45,24 @@ impl Controller {
         Ok(found)
     }
 
-    pub(super) async fn snap(
+    pub(super) async fn create_single_snapshot(
         &self,
         request: &csi::CreateSnapshotRequest,
         until: Instant,
     ) -> Result<csi::Snapshot, Status> {
         let name = names::snapshot(&request.name)?;
-        let source = need(&request.source_volume_id, "source_volume_id")?;
-        let _turn = self.turns.begin(format!("snapshot {name}"))?;
+        let source = required(&request.source_volume_id, "source_volume_id")?;
+        let _guard = self.locks.try_lock(format!("snapshot {name}"))?;
         let volume = self.volume(source).await?;
-        // The name is one of all volumes to Kubernetes, and one of each to Stor.
-        let known = self.snapshots(None).await?;
-        if let Some(other) = known
+        // Kubernetes requires the name to be unique across all volumes; Stor enforces that only within one
+        // volume.
+        let existing = self.snapshots(None).await?;
+        if let Some(other) = existing
             .iter()
             .find(|one| one.name == name && one.volume != volume.name)
         {
             return Err(Status::already_exists(format!(
-                "snapshot {} is of volume {}",
+                "snapshot {} already exists for volume {}",
                 request.name, other.volume
             )));
         }
@@ -68,81 +70,85 @@ impl Controller {
             volume: volume.name.clone(),
             name,
         };
-        let made = self.snapped(vec![spec], until).await?;
-        let one = made
+        let created = self.create_snapshots_and_wait(vec![spec], until).await?;
+        let one = created
             .first()
-            .ok_or_else(|| Status::aborted("the snapshot is gone; ask again"))?;
-        shown(one)
+            .ok_or_else(|| Status::aborted("the snapshot no longer exists; retry later"))?;
+        to_csi_snapshot(one)
     }
 
-    /// Makes snapshots of one moment and waits for them.
-    pub(super) async fn snapped(
+    /// Takes snapshots at the same instant and waits until they are ready.
+    pub(super) async fn create_snapshots_and_wait(
         &self,
         snapshots: Vec<SnapshotSpec>,
         until: Instant,
     ) -> Result<Vec<Snapshot>, Status> {
-        let what = snapshots
+        let id = snapshots
             .first()
             .map_or_else(String::new, |one| names::snapshot_id(&one.volume, &one.name));
-        let wish = SnapshotsSpec { snapshots };
-        let begun = self.client.create_snapshots(&wish).await;
+        let spec = SnapshotsSpec { snapshots };
+        let begun = self.client.create_snapshots(&spec).await;
         begun.map_err(|error| status(&error))?;
-        let mut patience = Patience::new(until, format!("snapshot {what}"));
+        let mut poller = Poller::new(until, format!("snapshot {id}"));
         loop {
-            let mut made = Vec::new();
-            let mut waits = None;
-            for one in &wish.snapshots {
+            let mut created = Vec::new();
+            let mut pending_reason = None;
+            for one in &spec.snapshots {
                 let found = self.client.snapshot(&one.volume, &one.name).await;
                 let found = found.map_err(|error| match error {
                     Error::NotFound { .. } => {
-                        Status::aborted(format!("snapshot {what} was deleted meanwhile"))
+                        Status::aborted(format!("snapshot {id} was deleted while it was being created"))
                     }
                     error => status(&error),
                 })?;
                 match found.state {
-                    SnapshotState::Ready => made.push(found),
-                    SnapshotState::Creating => waits = Some(found.reason),
-                    // Asked for again by the same name, it is made anew.
+                    SnapshotState::Ready => created.push(found),
+                    SnapshotState::Creating => pending_reason = Some(found.reason),
+                    // A retry with the same name creates the snapshot again.
                     SnapshotState::Failed | SnapshotState::Deleting => {
                         return Err(Status::aborted(format!(
-                            "snapshot {what} was not made: {}",
+                            "cannot create snapshot {id}: {}",
                             found.reason
                         )));
                     }
                 }
             }
-            let Some(why) = waits else {
-                return Ok(made);
+            let Some(reason) = pending_reason else {
+                return Ok(created);
             };
-            let why = if why.is_empty() { "it is being made" } else { &why };
-            patience.wait(why).await?;
+            let reason = if reason.is_empty() {
+                "it is being created"
+            } else {
+                &reason
+            };
+            poller.wait(reason).await?;
         }
     }
 
-    /// That a snapshot, if it is there, is not one of a group: these go together.
-    pub(super) async fn is_single(&self, id: &str) -> Result<(), Status> {
-        let group = names::of_snapshot_id(id).filter(|(_, name)| names::is_of_group(name));
+    /// Fails if the snapshot exists and belongs to a group. The members of a group are only deleted together.
+    pub(super) async fn check_not_in_group(&self, id: &str) -> Result<(), Status> {
+        let group = names::parse_snapshot_id(id).filter(|(_, name)| names::is_group_snapshot(name));
         let Some((_, group)) = group else {
             return Ok(());
         };
         match self.snapshot(id).await {
             Ok(_) => Err(Status::invalid_argument(format!(
-                "snapshot {id} is one of group {group}: delete the group"
+                "snapshot {id} belongs to group {group}: delete the group instead"
             ))),
             Err(absent) if absent.code() == Code::NotFound => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    pub(super) async fn unsnap(&self, id: &str) -> Result<(), Status> {
-        let Some((volume, name)) = names::of_snapshot_id(id) else {
+    pub(super) async fn delete_snapshot_by_id(&self, id: &str) -> Result<(), Status> {
+        let Some((volume, name)) = names::parse_snapshot_id(id) else {
             return Ok(());
         };
-        let _turn = self.turns.begin(format!("snapshot {name}"))?;
-        gone(self.client.delete_snapshot(volume, name).await)
+        let _guard = self.locks.try_lock(format!("snapshot {name}"))?;
+        ignore_not_found(self.client.delete_snapshot(volume, name).await)
     }
 
-    pub(super) async fn list_snaps(
+    pub(super) async fn list_snapshot_page(
         &self,
         request: &csi::ListSnapshotsRequest,
     ) -> Result<csi::ListSnapshotsResponse, Status> {
@@ -160,17 +166,17 @@ impl Controller {
             Vec::new()
         };
         let source = &request.source_volume_id;
-        let known = found
+        let listed = found
             .into_iter()
             .filter(|one| one.state != SnapshotState::Failed && (source.is_empty() || one.volume == *source))
             .map(|one| (names::snapshot_id(&one.volume, &one.name), one))
             .collect();
-        let (page, next_token) = page(known, request.max_entries, &request.starting_token, |(id, _)| id)?;
+        let (page, next_token) = page(listed, request.max_entries, &request.starting_token, |(id, _)| id)?;
         let entries: Result<_, Status> = page
             .iter()
             .map(|(_, one)| {
                 Ok(csi::list_snapshots_response::Entry {
-                    snapshot: Some(shown(one)?),
+                    snapshot: Some(to_csi_snapshot(one)?),
                 })
             })
             .collect();
@@ -181,22 +187,28 @@ impl Controller {
     }
 }
 
-/// A snapshot as Kubernetes has it.
-pub(super) fn shown(one: &Snapshot) -> Result<csi::Snapshot, Status> {
-    let created: jiff::Timestamp = one
-        .created
-        .parse()
-        .map_err(|_| Status::internal(format!("snapshot {} was made at {:?}", one.name, one.created)))?;
-    let group = names::is_of_group(&one.name);
+/// Converts a snapshot to its CSI representation.
+pub(super) fn to_csi_snapshot(snapshot: &Snapshot) -> Result<csi::Snapshot, Status> {
+    let created: jiff::Timestamp = snapshot.created.parse().map_err(|_| {
+        Status::internal(format!(
+            "snapshot {} has an invalid creation time {:?}",
+            snapshot.name, snapshot.created
+        ))
+    })?;
+    let group = names::is_group_snapshot(&snapshot.name);
     Ok(csi::Snapshot {
-        size_bytes: signed(one.size_bytes),
-        snapshot_id: names::snapshot_id(&one.volume, &one.name),
-        source_volume_id: one.volume.clone(),
+        size_bytes: signed(snapshot.size_bytes),
+        snapshot_id: names::snapshot_id(&snapshot.volume, &snapshot.name),
+        source_volume_id: snapshot.volume.clone(),
         creation_time: Some(prost_types::Timestamp {
             seconds: created.as_second(),
             nanos: created.subsec_nanosecond(),
         }),
-        ready_to_use: one.state == SnapshotState::Ready,
-        group_snapshot_id: if group { one.name.clone() } else { String::new() },
+        ready_to_use: snapshot.state == SnapshotState::Ready,
+        group_snapshot_id: if group {
+            snapshot.name.clone()
+        } else {
+            String::new()
+        },
     })
 }

@@ -1,4 +1,4 @@
-//! Volumes: found, grown, listed, deleted; and what size one has.
+//! Volume lookup, expansion, listing and deletion, and the calculation of volume sizes.
 
 use stor_api::client::Filter;
 use stor_api::objects::{Volume, VolumeChange, VolumeState};
@@ -8,14 +8,14 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{Controller, names};
-use crate::fields::{need, signed};
-use crate::status_codes::{gone, not_grown, status};
-use crate::wait::Patience;
+use crate::fields::{required, signed};
+use crate::status_codes::{expansion_status, ignore_not_found, status};
+use crate::wait::Poller;
 
 impl Controller {
-    /// The volume, if it is there and this tenant's.
+    /// Fetches a volume. Returns `NOT_FOUND` unless it exists and belongs to this tenant.
     pub(super) async fn volume(&self, id: &str) -> Result<Volume, Status> {
-        let absent = || Status::not_found(format!("there is no volume {id}"));
+        let absent = || Status::not_found(format!("volume {id} not found"));
         if !names::is_volume(id) {
             return Err(absent());
         }
@@ -37,14 +37,16 @@ impl Controller {
             ..VolumeChange::default()
         };
         let changed = self.client.change_volume(name, &change).await;
-        changed.map_err(|error| not_grown(&error))?;
-        let mut patience = Patience::new(until, format!("volume {name}"));
+        changed.map_err(|error| expansion_status(&error))?;
+        let mut poller = Poller::new(until, format!("volume {name}"));
         loop {
             let volume = self.client.volume(name).await.map_err(|error| status(&error))?;
             if volume.size_bytes >= bytes {
                 return Ok(());
             }
-            patience.wait(reason(&volume, "its replicas grow")).await?;
+            poller
+                .wait(reason(&volume, "its replicas are being expanded"))
+                .await?;
         }
     }
 
@@ -53,23 +55,23 @@ impl Controller {
         request: &csi::ControllerExpandVolumeRequest,
         until: Instant,
     ) -> Result<csi::ControllerExpandVolumeResponse, Status> {
-        let id = need(&request.volume_id, "volume_id")?;
+        let id = required(&request.volume_id, "volume_id")?;
         let range = request.capacity_range.as_ref();
         let range = range.ok_or_else(|| Status::invalid_argument("capacity_range is missing"))?;
         let volume = self.volume(id).await?;
-        let _turn = self.turns.begin(format!("volume {id}"))?;
-        // One that has enough already has it, whoever grew it.
+        let _guard = self.locks.try_lock(format!("volume {id}"))?;
+        // A volume that is already large enough satisfies the request, regardless of how it was expanded.
         let bytes = bytes(Some(range), volume.size_bytes)?.max(volume.size_bytes);
         if range.limit_bytes > 0 && signed(bytes) > range.limit_bytes {
             return Err(Status::out_of_range(format!(
-                "volume {id} has {bytes} bytes already, more than the limit of {}",
+                "cannot expand volume {id}: its size of {bytes} bytes already exceeds the limit of {} bytes",
                 range.limit_bytes
             )));
         }
         if bytes > volume.size_bytes {
             self.grow(id, bytes, until).await?;
         }
-        // Who says nothing may have mounted it.
+        // Without a capability in the request, assume that the volume is mounted.
         let mounted = request.volume_capability.as_ref().is_none_or(|capability| {
             !matches!(
                 capability.access_type,
@@ -82,14 +84,15 @@ impl Controller {
         })
     }
 
-    /// It is gone for whoever asked as soon as the catalogue says so; nodes that are away remove their copies when they are
-    /// back. Its snapshots stay, and what is on disk of it for as long as they do.
+    /// Deletes a volume. The call succeeds as soon as the catalogue records the deletion; offline nodes
+    /// remove their replicas when they reconnect. The volume's snapshots are kept, and its data stays on disk
+    /// for as long as they exist.
     pub(super) async fn delete(&self, id: &str) -> Result<(), Status> {
         if !names::is_volume(id) {
             return Ok(());
         }
-        let _turn = self.turns.begin(format!("volume {id}"))?;
-        gone(self.client.retire_volume(id).await)
+        let _guard = self.locks.try_lock(format!("volume {id}"))?;
+        ignore_not_found(self.client.retire_volume(id).await)
     }
 
     pub(super) async fn list(
@@ -102,7 +105,7 @@ impl Controller {
             &volume.name
         })?;
         let entry = |volume: &Volume| csi::list_volumes_response::Entry {
-            volume: Some(shown(volume)),
+            volume: Some(to_csi_volume(volume)),
             status: Some(csi::list_volumes_response::VolumeStatus {
                 published_node_ids: nodes(volume),
                 volume_condition: Some(condition(volume)),
@@ -115,60 +118,61 @@ impl Controller {
     }
 
     pub(super) async fn volumes(&self) -> Result<Vec<Volume>, Status> {
-        let own = Filter {
+        let filter = Filter {
             tenant: Some(self.tenant.clone()),
             ..Filter::default()
         };
-        self.client.volumes(&own).await.map_err(|error| status(&error))
+        self.client.volumes(&filter).await.map_err(|error| status(&error))
     }
 }
 
-pub(super) fn reason<'a>(volume: &'a Volume, usual: &'a str) -> &'a str {
+pub(super) fn reason<'a>(volume: &'a Volume, fallback: &'a str) -> &'a str {
     if volume.reason.is_empty() {
-        usual
+        fallback
     } else {
         &volume.reason
     }
 }
 
-/// Entries of a page for who asks for all: Kubernetes' programs take messages of 4 MiB, and one of these has some 200 bytes.
-const MOST: usize = 5000;
-/// What tokens begin with that say where a page begins.
-const AFTER: &str = "after:";
+/// Default and maximum page size. The Kubernetes sidecars accept messages of up to 4 MiB, and an entry takes
+/// about 200 bytes.
+const MAX_PAGE_SIZE: usize = 5000;
+/// Prefix of pagination tokens.
+const PAGE_TOKEN_PREFIX: &str = "after:";
 
-/// The part of a list that was asked for, and where the next begins. The list is ordered by `key`; what comes and goes
-/// between two pages changes nothing else of them.
+/// Returns the requested page and the token of the next page. The list is sorted by `key`, so entries that
+/// are added or removed between two pages do not cause other entries to be skipped or repeated.
 pub(super) fn page<T>(
     mut all: Vec<T>,
-    most: i32,
+    max_entries: i32,
     token: &str,
     key: impl Fn(&T) -> &str,
 ) -> Result<(Vec<T>, String), Status> {
-    let most = match usize::try_from(most) {
-        Ok(0) => MOST,
-        Ok(most) => most.min(MOST),
-        Err(_) => return Err(Status::invalid_argument("max_entries is below zero")),
+    let max_entries = match usize::try_from(max_entries) {
+        Ok(0) => MAX_PAGE_SIZE,
+        Ok(max_entries) => max_entries.min(MAX_PAGE_SIZE),
+        Err(_) => return Err(Status::invalid_argument("max_entries must not be negative")),
     };
     all.sort_by(|a, b| key(a).cmp(key(b)));
     if !token.is_empty() {
         let after = token
-            .strip_prefix(AFTER)
-            .ok_or_else(|| Status::aborted("starting_token is none that was given; begin again without"))?;
+            .strip_prefix(PAGE_TOKEN_PREFIX)
+            .ok_or_else(|| Status::aborted("invalid starting_token; restart the listing without a token"))?;
         all.retain(|one| key(one) > after);
     }
     let mut next = String::new();
-    if all.len() > most {
-        all.truncate(most);
+    if all.len() > max_entries {
+        all.truncate(max_entries);
         next = all
             .last()
-            .map(|last| format!("{AFTER}{}", key(last)))
+            .map(|last| format!("{PAGE_TOKEN_PREFIX}{}", key(last)))
             .unwrap_or_default();
     }
     Ok((all, next))
 }
 
-/// A volume as Kubernetes has it.
-pub(super) fn shown(volume: &Volume) -> csi::Volume {
+/// Converts a volume to its CSI representation.
+pub(super) fn to_csi_volume(volume: &Volume) -> csi::Volume {
     csi::Volume {
         capacity_bytes: signed(volume.size_bytes),
         volume_id: volume.name.clone(),
@@ -176,39 +180,41 @@ pub(super) fn shown(volume: &Volume) -> csi::Volume {
     }
 }
 
-/// Where it is.
+/// Returns the nodes on which the volume is attached.
 pub(super) fn nodes(volume: &Volume) -> Vec<String> {
     volume.attachments.iter().map(|one| one.node.clone()).collect()
 }
 
-/// Whether all is well with it.
+/// Returns the health of the volume as a CSI volume condition.
 pub(super) fn condition(volume: &Volume) -> csi::VolumeCondition {
     csi::VolumeCondition {
         abnormal: !matches!(volume.state, VolumeState::Healthy | VolumeState::Creating),
         message: if volume.reason.is_empty() {
-            "every replica is in sync".to_owned()
+            "all replicas are in sync".to_owned()
         } else {
             volume.reason.clone()
         },
     }
 }
 
-/// The size to make: the least that was asked for, in whole blocks.
-pub(super) fn bytes(range: Option<&csi::CapacityRange>, usual: u64) -> Result<u64, Status> {
-    let (least, most) = range.map_or((0, 0), |range| (range.required_bytes, range.limit_bytes));
-    let (Ok(least), Ok(most)) = (u64::try_from(least), u64::try_from(most)) else {
-        return Err(Status::invalid_argument("a size is below zero"));
+/// Returns the size to create: the smallest size that satisfies the request, rounded up to whole blocks.
+pub(super) fn bytes(range: Option<&csi::CapacityRange>, default_size: u64) -> Result<u64, Status> {
+    let (min, max) = range.map_or((0, 0), |range| (range.required_bytes, range.limit_bytes));
+    let (Ok(min), Ok(max)) = (u64::try_from(min), u64::try_from(max)) else {
+        return Err(Status::invalid_argument("capacity_range must not be negative"));
     };
-    let wanted = match (least, most) {
-        (0, 0) => usual,
-        (0, most) => usual.min(most / size::BLOCK * size::BLOCK),
-        (least, _) => least,
+    let requested = match (min, max) {
+        (0, 0) => default_size,
+        (0, max) => default_size.min(max / size::BLOCK * size::BLOCK),
+        (min, _) => min,
     };
-    let out = |why: String| Status::out_of_range(why);
-    let bytes = size::check_volume(wanted.max(size::MIN_VOLUME)).map_err(|error| out(error.to_string()))?;
-    if most > 0 && bytes > most {
-        return Err(out(format!(
-            "no volume has between {least} and {most} bytes: sizes are multiples of {}, {} at least",
+    let out_of_range = |message: String| Status::out_of_range(message);
+    let bytes = size::check_volume(requested.max(size::MIN_VOLUME))
+        .map_err(|error| out_of_range(error.to_string()))?;
+    if max > 0 && bytes > max {
+        return Err(out_of_range(format!(
+            "no valid volume size between {min} and {max} bytes: the size must be a multiple of {} \
+             bytes and at least {} bytes",
             size::BLOCK,
             size::MIN_VOLUME
         )));
@@ -216,17 +222,21 @@ pub(super) fn bytes(range: Option<&csi::CapacityRange>, usual: u64) -> Result<u6
     Ok(bytes)
 }
 
-/// The size of what is made of something that has `source` bytes.
+/// Returns the size of a volume that is created from a snapshot or volume of `source` bytes.
 pub(super) fn at_least(range: Option<&csi::CapacityRange>, source: u64) -> Result<u64, Status> {
-    let asked = bytes(range, source)?;
-    if asked < source {
-        let least = range.is_some_and(|range| range.required_bytes > 0);
+    let requested = bytes(range, source)?;
+    if requested < source {
+        let has_minimum = range.is_some_and(|range| range.required_bytes > 0);
         return Err(Status::out_of_range(format!(
-            "the source has {source} bytes, and {asked} {}",
-            if least { "are asked for" } else { "are the most" }
+            "the volume cannot be smaller than its source: the source has {source} bytes, but {requested} {}",
+            if has_minimum {
+                "bytes were requested"
+            } else {
+                "bytes is the limit"
+            }
         )));
     }
-    Ok(asked)
+    Ok(requested)
 }
 
 #[cfg(test)]
@@ -241,22 +251,22 @@ mod tests {
     }
 
     #[test]
-    fn a_size_is_what_was_asked_for_or_refused() {
+    fn size_satisfies_the_capacity_range_or_is_rejected() {
         let gib = 1 << 30;
         assert_eq!(bytes(None, gib).unwrap(), gib);
         assert_eq!(bytes(Some(&range(5000 << 10, 0)), gib).unwrap(), 5000 << 10);
         assert_eq!(bytes(Some(&range((1 << 30) + 1, 0)), gib).unwrap(), gib + 4096);
         assert_eq!(bytes(Some(&range(0, 10 << 20)), gib).unwrap(), 10 << 20);
-        for none in [
+        for unsatisfiable in [
             range((1 << 30) + 1, (1 << 30) + 2),
             range(2 << 30, 1 << 30),
             range(0, 100),
             range(i64::MAX, 0),
         ] {
             assert_eq!(
-                bytes(Some(&none), gib).unwrap_err().code(),
+                bytes(Some(&unsatisfiable), gib).unwrap_err().code(),
                 tonic::Code::OutOfRange,
-                "{none:?}"
+                "{unsatisfiable:?}"
             );
         }
         assert_eq!(
@@ -268,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_lose_and_repeat_nothing_while_others_come_and_go() {
+    fn pagination_is_stable_when_entries_are_added_or_removed() {
         let all = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let (first, token) = page(all(&["d", "a", "c", "b"]), 2, "", String::as_str).unwrap();
         assert_eq!(first, ["a", "b"]);

@@ -1,7 +1,7 @@
-//! Damage that a file system shows when it is mounted, not before: xfs is looked at in no other way, and ext4 not as a whole as long as
-//! it says of itself that it is sound.
+//! Diagnosis of file system corruption that only shows up at mount time. XFS is not checked before mounting,
+//! and ext4 gets no full check while it is marked clean.
 //!
-//! Nothing is repaired here. What a checker throws away may be the only copy of somebody's files.
+//! Nothing is repaired here, because a repair tool may discard the only copy of a user's files.
 
 use std::fmt::Display;
 use std::io;
@@ -11,25 +11,27 @@ use std::process::Output;
 use rustix::io::Errno;
 use tonic::Status;
 
-use super::filesystem::{SAID, run};
+use super::filesystem::{MAX_OUTPUT_BYTES, run};
 
-/// What people are told of damage, and what they can do.
-pub(super) fn told(device: &Path, program: &str, how: &dyn Display, said: &str) -> Status {
+/// Builds the error that reports the corruption and tells the administrator how to repair it.
+pub(super) fn corruption_error(device: &Path, program: &str, cause: &dyn Display, output: &str) -> Status {
     Status::failed_precondition(format!(
-        "the file system on {} has errors that only somebody who knows its files can mend ({program}, {how}): {said}; take a \
-         snapshot of the volume, attach it with storctl and run {program} by hand",
+        "the file system on {} has errors that require manual repair ({program}, {cause}): {output}; take a \
+         snapshot of the volume, attach the volume with storctl and run {program} manually",
         device.display()
     ))
 }
 
-/// Looks whether damage is why a file system could not be mounted, which is an error then. Writes nothing.
-pub(super) async fn look(
+/// Checks whether a mount failed because of corruption, and returns an error if so. Does not write to the
+/// device.
+pub(super) async fn diagnose_mount_failure(
     device: &Path,
     kind: &str,
     error: &io::Error,
     stop: impl Future<Output = Status>,
 ) -> Result<(), Status> {
-    // The kernel says the first of most damage; the second of some, and of a device that can't be read.
+    // The kernel returns `EUCLEAN` for most corruption. `EIO` can mean either corruption or an unreadable
+    // device.
     let is_certain = match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::UCLEAN) => true,
         Some(Errno::IO) => false,
@@ -40,19 +42,20 @@ pub(super) async fn look(
         _ => ("e2fsck", &["-f", "-n"], 4),
     };
     let output = run(program, arguments, device, stop).await?;
-    let mut found = found(&output);
-    // It ends with the same status when it can't read on.
+    let mut found = findings(&output);
+    // The checker exits with the same status when it cannot read the device.
     let is_found =
         output.status.code().is_some_and(|code| code & errors_left != 0) && !found.contains("fatal error");
     if is_certain || is_found {
-        found.truncate(found.floor_char_boundary(SAID));
-        return Err(told(device, program, error, &found));
+        found.truncate(found.floor_char_boundary(MAX_OUTPUT_BYTES));
+        return Err(corruption_error(device, program, error, &found));
     }
     Ok(())
 }
 
-/// What a checker found, from the beginning: the rest follows from that. Lines that say how far it is are left out.
-fn found(output: &Output) -> String {
+/// Returns the checker's findings without its progress lines. The first findings matter most, because the
+/// later ones follow from them.
+fn findings(output: &Output) -> String {
     let is_progress = |line: &str| {
         ["Phase ", "Pass ", "No modify flag ", " "]
             .iter()
@@ -80,25 +83,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_what_a_checker_finds_is_damage_where_the_kernel_may_mean_the_device() {
+    async fn eio_counts_as_corruption_only_if_the_checker_finds_errors() {
         if let Err(error) = std::process::Command::new("xfs_repair").arg("-V").output() {
             return stor_test_support::skipped(
-                "a damaged xfs",
+                "XFS corruption check",
                 format_args!("xfs_repair on the PATH: {error}"),
             );
         }
         let file = tempfile::NamedTempFile::new().unwrap();
         let device = file.path();
         file.as_file().set_len(400 << 20).unwrap();
-        let made = run("mkfs.xfs", &["-q"], device, std::future::pending()).await;
-        assert!(made.unwrap().status.success());
-        let look = async |error: Errno| look(device, "xfs", &error.into(), std::future::pending()).await;
-        look(Errno::IO).await.unwrap();
-        // Its first allocation group does not know its free space any more.
+        let mkfs = run("mkfs.xfs", &["-q"], device, std::future::pending()).await;
+        assert!(mkfs.unwrap().status.success());
+        let diagnose = async |error: Errno| {
+            diagnose_mount_failure(device, "xfs", &error.into(), std::future::pending()).await
+        };
+        diagnose(Errno::IO).await.unwrap();
+        // Corrupt the free-space header of the first allocation group.
         let broken = OpenOptions::new().write(true).open(device).unwrap();
         broken.write_all_at(&[0x55; 512], 512).unwrap();
-        look(Errno::INVAL).await.unwrap();
-        let refused = look(Errno::IO).await.unwrap_err();
-        assert_eq!(refused.code(), Code::FailedPrecondition);
+        diagnose(Errno::INVAL).await.unwrap();
+        let rejection = diagnose(Errno::IO).await.unwrap_err();
+        assert_eq!(rejection.code(), Code::FailedPrecondition);
     }
 }

@@ -1,7 +1,7 @@
-//! File systems on volumes: found, made, checked, grown.
+//! File system operations on volumes: detection, creation, checking and expansion.
 //!
-//! Whether one may be made is never decided by what is found: a read that fails, or a file system of an unknown kind, would
-//! look like nothing. The catalogue knows ([`super::stage`]).
+//! The contents of a device never decide whether it may be formatted: a failed read or an unknown file system
+//! would look like an empty device. The catalogue makes that decision (see [`super::stage`]).
 
 use std::fs::File;
 use std::io;
@@ -17,41 +17,43 @@ use tonic::Status;
 
 use super::corruption;
 
-/// Longer than a file system in use takes to grow on a volume that answers; Kubernetes asks again before.
-const PATIENCE: Duration = Duration::from_mins(30);
-/// Bytes of what a program says, for a message.
-pub(super) const SAID: usize = 400;
-/// What has to be read of a device to know its file system.
-const HEAD: usize = 4096;
+/// Timeout for online expansion. It is longer than an expansion takes on a responsive volume; Kubernetes
+/// retries the call before it expires.
+const GROW_TIMEOUT: Duration = Duration::from_mins(30);
+/// Maximum number of bytes of a tool's output to include in a message.
+pub(super) const MAX_OUTPUT_BYTES: usize = 400;
+/// Number of bytes to read from the start of a device to identify its file system.
+const HEADER_BYTES: usize = 4096;
 
-/// What an ext4 file system has for the place where it was last mounted, while it grows without being mounted. A mount writes over it.
-const GROWING: &str = "(growing)";
+/// Marker stored in the "last mounted on" field of an ext4 file system during offline expansion. Mounting
+/// overwrites it.
+const GROWING_MARKER: &str = "(growing)";
 
-/// A file system as its first block tells.
+/// A file system as described by its superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Found {
-    /// As `mount` names it.
+pub(super) struct FilesystemInfo {
+    /// File system type, as named by `mount`.
     pub(super) kind: &'static str,
-    /// Bytes it takes of its device.
+    /// Size of the file system in bytes.
     pub(super) size: u64,
-    /// [`grow_unmounted`] was cut short: what is wrong with it is that, and nothing else.
-    pub(super) half_grown: bool,
+    /// [`grow_unmounted`] was interrupted, and that is the only cause of any inconsistency.
+    pub(super) grow_interrupted: bool,
 }
 
-/// Looks what is on a device; `None`: neither ext4 nor xfs.
-pub(super) fn find(device: &Path) -> io::Result<Option<Found>> {
-    let mut head = [0; HEAD];
-    File::open(device)?.read_exact_at(&mut head, 0)?;
-    Ok(recognise(&head))
+/// Identifies the file system on a device. Returns `None` if it is neither ext4 nor XFS.
+pub(super) fn find(device: &Path) -> io::Result<Option<FilesystemInfo>> {
+    let mut header = [0; HEADER_BYTES];
+    File::open(device)?.read_exact_at(&mut header, 0)?;
+    Ok(recognise(&header))
 }
 
 /// `struct xfs_dsb` begins at byte 0 and is big-endian, `struct ext4_super_block` at byte 1024 and is little-endian.
-fn recognise(head: &[u8; HEAD]) -> Option<Found> {
-    /// Where ext4 has its superblock.
+fn recognise(header: &[u8; HEADER_BYTES]) -> Option<FilesystemInfo> {
+    /// Byte offset of the ext4 superblock.
     const EXT: usize = 1024;
-    /// `s_feature_incompat`: numbers of blocks have 64 bits.
-    const MANY_BLOCKS: u64 = 0x80;
-    let bytes = |at: usize, len: usize| head.get(at..at + len).unwrap_or_default();
+    /// Flag in `s_feature_incompat`: block numbers have 64 bits.
+    const INCOMPAT_64BIT: u64 = 0x80;
+    let bytes = |at: usize, len: usize| header.get(at..at + len).unwrap_or_default();
     let big = |at, len| {
         bytes(at, len)
             .iter()
@@ -65,41 +67,42 @@ fn recognise(head: &[u8; HEAD]) -> Option<Found> {
     };
     if bytes(0, 4) == b"XFSB" {
         let (block, blocks) = (big(4, 4), big(8, 8));
-        return Some(Found {
+        return Some(FilesystemInfo {
             kind: "xfs",
             size: block.saturating_mul(blocks),
-            half_grown: false,
+            grow_interrupted: false,
         });
     }
     if little(EXT + 56, 2) == 0xEF53 {
-        let high = if little(EXT + 96, 4) & MANY_BLOCKS == 0 {
+        let high = if little(EXT + 96, 4) & INCOMPAT_64BIT == 0 {
             0
         } else {
             little(EXT + 0x150, 4)
         };
         let blocks = high << 32 | little(EXT + 4, 4);
         let block = 1024_u64.checked_shl(u32::try_from(little(EXT + 24, 4)).unwrap_or(u32::MAX));
-        return Some(Found {
+        return Some(FilesystemInfo {
             kind: "ext4",
             size: blocks.saturating_mul(block.unwrap_or(0)),
-            half_grown: bytes(EXT + 136, 64).starts_with(GROWING.as_bytes()),
+            grow_interrupted: bytes(EXT + 136, 64).starts_with(GROWING_MARKER.as_bytes()),
         });
     }
     None
 }
 
-/// Runs a program to its end. `stop` comes with a reason to kill it before; then, too, its end is waited for: what it has asked the
-/// device for may still be written.
+/// Runs a program until it exits. If `stop` completes first, the program is killed and the status from `stop`
+/// is returned. Its exit is awaited in that case too, because writes that it has submitted may still reach
+/// the device.
 pub(super) async fn run(
     program: &str,
     arguments: &[&str],
-    last: &Path,
+    target: &Path,
     stop: impl Future<Output = Status>,
 ) -> Result<Output, Status> {
-    let failed = |error| Status::internal(format!("{program} can't be run: {error}"));
+    let failed = |error| Status::internal(format!("cannot run {program}: {error}"));
     let child = Command::new(program)
         .args(arguments)
-        .arg(last)
+        .arg(target)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -107,22 +110,22 @@ pub(super) async fn run(
         .spawn()
         .map_err(failed)?;
     let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-    let mut ended = pin!(child.wait_with_output());
-    let why = tokio::select! {
+    let mut exited = pin!(child.wait_with_output());
+    let reason = tokio::select! {
         biased;
-        output = &mut ended => return output.map_err(failed),
-        why = stop => why,
+        output = &mut exited => return output.map_err(failed),
+        reason = stop => reason,
     };
-    // Nobody has waited for it yet: the number is its own.
+    // The child has not been reaped yet, so its pid cannot have been reused.
     if let Some(Err(error)) = pid.map(|pid| kill_process(pid, Signal::KILL)) {
-        tracing::warn!(program, %error, "it can't be killed");
+        tracing::warn!(program, %error, "cannot kill the process");
     }
-    drop(ended.await);
-    Err(why)
+    drop(exited.await);
+    Err(reason)
 }
 
-/// The end of what a program said: there it says why.
-fn said(output: &Output) -> String {
+/// Returns the end of a program's output, which is where it explains a failure.
+fn output_tail(output: &Output) -> String {
     let text = format!(
         "{}{}",
         String::from_utf8_lossy(&output.stdout),
@@ -130,51 +133,57 @@ fn said(output: &Output) -> String {
     );
     let text: Vec<&str> = text.split_whitespace().collect();
     let text = text.join(" ");
-    let from = text.len().saturating_sub(SAID);
+    let from = text.len().saturating_sub(MAX_OUTPUT_BYTES);
     text.get(text.ceil_char_boundary(from)..)
         .unwrap_or_default()
         .to_owned()
 }
 
-async fn done(
+async fn run_checked(
     program: &str,
     arguments: &[&str],
-    last: &Path,
+    target: &Path,
     stop: impl Future<Output = Status>,
 ) -> Result<(), Status> {
-    let output = run(program, arguments, last, stop).await?;
+    let output = run(program, arguments, target, stop).await?;
     if output.status.success() {
         return Ok(());
     }
     Err(Status::unavailable(format!(
         "{program} failed on {} ({}): {}",
-        last.display(),
+        target.display(),
         output.status,
-        said(&output)
+        output_tail(&output)
     )))
 }
 
-/// Makes a file system, whatever is on the device. All of it reads as zeroes, so that nothing has to be discarded before.
-pub(super) async fn make(
+/// Creates a file system, regardless of the device's contents. The whole device reads as zeroes, so the
+/// initial discard is skipped.
+pub(super) async fn create(
     device: &Path,
     kind: &str,
     options: &str,
     stop: impl Future<Output = Status>,
 ) -> Result<(), Status> {
-    let (program, usual): (_, &[&str]) = match kind {
+    let (program, default_args): (_, &[&str]) = match kind {
         "xfs" => ("mkfs.xfs", &["-q", "-f", "-K"]),
-        // No blocks are kept for root: there is none of its own on a volume.
+        // Reserve no blocks for root: a data volume does not hold the system's own files.
         _ => ("mkfs.ext4", &["-q", "-F", "-m", "0", "-E", "nodiscard"]),
     };
-    let arguments: Vec<&str> = usual.iter().copied().chain(options.split_whitespace()).collect();
-    done(program, &arguments, device, stop).await
+    let arguments: Vec<&str> = default_args
+        .iter()
+        .copied()
+        .chain(options.split_whitespace())
+        .collect();
+    run_checked(program, &arguments, device, stop).await
 }
 
-/// Puts right what can be without losing anything; what is to `grow` is looked at as a whole. xfs does that when it is mounted.
+/// Repairs what can be repaired without data loss. A file system that is about to be expanded (`grow`) gets a
+/// full check. XFS is skipped, because it recovers when it is mounted.
 pub(super) async fn check(
     device: &Path,
     kind: &str,
-    grow: Option<Found>,
+    grow: Option<FilesystemInfo>,
     stop: impl Future<Output = Status>,
 ) -> Result<(), Status> {
     if kind != "ext4" {
@@ -182,50 +191,63 @@ pub(super) async fn check(
     }
     let arguments: &[&str] = match grow {
         None => &["-p"],
-        // It was sound before, and nobody has used it since. The checker asks before it makes the inode anew that growth begins with.
-        Some(found) if found.half_grown => &["-f", "-y"],
+        // The file system was consistent before the interrupted expansion and has not been used since. `-y`
+        // is needed because e2fsck asks for confirmation before it re-creates the resize inode.
+        Some(found) if found.grow_interrupted => &["-f", "-y"],
         Some(_) => &["-f", "-p"],
     };
-    judge(device, &run("e2fsck", arguments, device, stop).await?)
+    interpret_e2fsck(device, &run("e2fsck", arguments, device, stop).await?)
 }
 
-/// What e2fsck found. Its status is a sum: 1 and 2 for what it mended, 4 for what it did not, more where it did not come to that.
-fn judge(device: &Path, output: &Output) -> Result<(), Status> {
+/// Interprets the exit status of e2fsck, which is a bit mask: 1 and 2 mean that errors were repaired, 4 that
+/// errors remain, and higher bits that the check did not complete.
+fn interpret_e2fsck(device: &Path, output: &Output) -> Result<(), Status> {
     match output.status.code() {
         Some(0) => Ok(()),
         Some(1..4) => {
-            tracing::warn!(device = %device.display(), said = said(output), "the file system had errors, which are mended");
+            tracing::warn!(device = %device.display(), said = output_tail(output), "repaired errors in the file system");
             Ok(())
         }
-        Some(code) if code & 4 != 0 => Err(corruption::told(device, "e2fsck", &output.status, &said(output))),
+        Some(code) if code & 4 != 0 => Err(corruption::corruption_error(
+            device,
+            "e2fsck",
+            &output.status,
+            &output_tail(output),
+        )),
         _ => Err(Status::unavailable(format!(
-            "e2fsck could not look at {} ({}): {}",
+            "e2fsck cannot check {} ({}): {}",
             device.display(),
             output.status,
-            said(output)
+            output_tail(output)
         ))),
     }
 }
 
-/// Grows a file system in use to its device. The kernel does it, whatever becomes of the program.
+/// Expands a mounted file system to the size of its device. The kernel completes the expansion even if the
+/// program is killed.
 pub(super) async fn grow(device: &Path, mounted: &Path, kind: &str) -> Result<(), Status> {
-    let late = async {
-        tokio::time::sleep(PATIENCE).await;
-        Status::deadline_exceeded(format!("the file system on {} does not grow", device.display()))
+    let timed_out = async {
+        tokio::time::sleep(GROW_TIMEOUT).await;
+        Status::deadline_exceeded(format!(
+            "timed out expanding the file system on {}",
+            device.display()
+        ))
     };
     match kind {
-        "xfs" => done("xfs_growfs", &["-d"], mounted, late).await,
-        _ => done("resize2fs", &[], device, late).await,
+        "xfs" => run_checked("xfs_growfs", &["-d"], mounted, timed_out).await,
+        _ => run_checked("resize2fs", &[], device, timed_out).await,
     }
 }
 
-/// Grows an ext4 file system that is not mounted, after a [`check`]. Cut short anywhere, by the end of this process or of the node, it
-/// leaves one that `e2fsck -p` does not dare to mend; it says of itself why, so that the next `check` does.
+/// Expands an unmounted ext4 file system after a [`check`]. If a crash of this process or of the node
+/// interrupts the expansion, `e2fsck -p` refuses to repair the result. A marker in the superblock records the
+/// cause, so that the next `check` repairs it.
 pub(super) async fn grow_unmounted(device: &Path) -> Result<(), Status> {
-    let say = async |what| done("tune2fs", &["-M", what], device, std::future::pending()).await;
-    say(GROWING).await?;
-    done("resize2fs", &[], device, std::future::pending()).await?;
-    say("").await
+    let set_marker =
+        async |marker| run_checked("tune2fs", &["-M", marker], device, std::future::pending()).await;
+    set_marker(GROWING_MARKER).await?;
+    run_checked("resize2fs", &[], device, std::future::pending()).await?;
+    set_marker("").await
 }
 
 #[cfg(test)]
@@ -234,7 +256,7 @@ mod tests {
 
     use super::*;
 
-    fn made(program: &str, arguments: &[&str], bytes: u64) -> Option<Found> {
+    fn mkfs_and_detect(program: &str, arguments: &[&str], bytes: u64) -> Option<FilesystemInfo> {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(bytes).unwrap();
         assert_eq!(find(file.path()).unwrap(), None);
@@ -244,28 +266,30 @@ mod tests {
             .arg(file.path())
             .output()
             .unwrap();
-        assert!(output.status.success(), "{}", said(&output));
+        assert!(output.status.success(), "{}", output_tail(&output));
         find(file.path()).unwrap()
     }
 
     #[test]
-    fn what_mkfs_makes_is_found_with_its_size() {
+    fn detects_type_and_size_of_new_file_systems() {
         let mib = 1 << 20;
-        let ext4 = made("mkfs.ext4", &["-q", "-F"], 64 * mib).unwrap();
+        let ext4 = mkfs_and_detect("mkfs.ext4", &["-q", "-F"], 64 * mib).unwrap();
         assert_eq!((ext4.kind, ext4.size), ("ext4", 64 * mib));
-        let small = made("mkfs.ext4", &["-q", "-F", "-b", "1024", "-O", "^64bit"], 9 * mib).unwrap();
+        let small =
+            mkfs_and_detect("mkfs.ext4", &["-q", "-F", "-b", "1024", "-O", "^64bit"], 9 * mib).unwrap();
         assert_eq!(small.size, 9 * mib);
-        let xfs = made("mkfs.xfs", &["-q"], 400 * mib).unwrap();
+        let xfs = mkfs_and_detect("mkfs.xfs", &["-q"], 400 * mib).unwrap();
         assert_eq!((xfs.kind, xfs.size), ("xfs", 400 * mib));
     }
 
     #[tokio::test]
-    async fn what_was_cut_short_while_it_grew_is_mended_and_grows() {
+    async fn interrupted_expansion_is_repaired_and_completed() {
         const MIB: u64 = 1 << 20;
-        // Of e2fsprogs, like the others; people who are not root may have to add /usr/sbin.
+        // Part of e2fsprogs, like the other tools. Users other than root may have to add /usr/sbin to the
+        // PATH.
         if let Err(error) = std::process::Command::new("tune2fs").output() {
             return stor_test_support::skipped(
-                "growth that is cut short",
+                "interrupted expansion",
                 format_args!("tune2fs on the PATH: {error}"),
             );
         }
@@ -282,57 +306,61 @@ mod tests {
         file.as_file().set_len(64 * MIB).unwrap();
         assert!(succeeds("mkfs.ext4", &["-q", "-F"]).await);
         file.as_file().set_len(256 * MIB).unwrap();
-        // It is killed where it first writes behind what there was.
-        let dies = ["-c", "ulimit -f 131072; exec resize2fs \"$0\""];
-        assert!(!succeeds("sh", &dies).await);
+        // The file size limit kills resize2fs at its first write beyond the old size.
+        let killed_resize = ["-c", "ulimit -f 131072; exec resize2fs \"$0\""];
+        assert!(!succeeds("sh", &killed_resize).await);
         assert_eq!(
             check().await.unwrap_err().code(),
             Code::FailedPrecondition,
-            "nobody can say that this is all that is wrong with it"
+            "without the marker, the errors could have another cause"
         );
-        assert!(!succeeds("e2fsck", &["-f", "-y"]).await, "it was not hurt");
+        assert!(
+            !succeeds("e2fsck", &["-f", "-y"]).await,
+            "the interrupted expansion caused no errors"
+        );
 
-        assert!(succeeds("tune2fs", &["-M", GROWING]).await);
-        assert!(!succeeds("sh", &dies).await);
+        assert!(succeeds("tune2fs", &["-M", GROWING_MARKER]).await);
+        assert!(!succeeds("sh", &killed_resize).await);
         check().await.unwrap();
         grow_unmounted(device).await.unwrap();
         let grown = find(device).unwrap().unwrap();
-        assert_eq!((grown.size, grown.half_grown), (256 * MIB, false));
+        assert_eq!((grown.size, grown.grow_interrupted), (256 * MIB, false));
         assert!(succeeds("e2fsck", &["-f", "-n"]).await);
     }
 
     #[test]
-    fn only_damage_waits_for_somebody_who_knows_the_files() {
+    fn only_corruption_requires_manual_repair() {
         use std::os::unix::process::ExitStatusExt as _;
-        let judged = |status: i32| {
+        let interpret = |status: i32| {
             let output = Output {
                 status: std::process::ExitStatus::from_raw(status),
                 stdout: Vec::new(),
                 stderr: Vec::new(),
             };
-            judge(Path::new("/dev/x"), &output).map_err(|refused| refused.code())
+            interpret_e2fsck(Path::new("/dev/x"), &output).map_err(|rejection| rejection.code())
         };
-        let exited = |code: i32| judged(code << 8);
+        let exited = |code: i32| interpret(code << 8);
         assert_eq!((exited(0), exited(1), exited(3)), (Ok(()), Ok(()), Ok(())));
         assert_eq!(
             (exited(4), exited(5)),
             (Err(Code::FailedPrecondition), Err(Code::FailedPrecondition))
         );
-        // The device is in use or can't be read; and a checker that was killed.
+        // Exit code 8 means that the device is busy or unreadable. Raw status 9 means that the checker was
+        // killed.
         assert_eq!(
-            (exited(8), judged(9)),
+            (exited(8), interpret(9)),
             (Err(Code::Unavailable), Err(Code::Unavailable))
         );
     }
 
     #[test]
-    fn numbers_that_make_no_sense_do_no_harm() {
-        let mut head = [0xFF; HEAD];
-        assert_eq!(recognise(&head), None);
-        head[..4].copy_from_slice(b"XFSB");
-        assert_eq!(recognise(&head).unwrap().size, u64::MAX);
-        head[..4].fill(0);
-        head[1024 + 56..1024 + 58].copy_from_slice(&0xEF53_u16.to_le_bytes());
-        assert_eq!(recognise(&head).unwrap().kind, "ext4");
+    fn invalid_superblock_values_do_not_panic() {
+        let mut header = [0xFF; HEADER_BYTES];
+        assert_eq!(recognise(&header), None);
+        header[..4].copy_from_slice(b"XFSB");
+        assert_eq!(recognise(&header).unwrap().size, u64::MAX);
+        header[..4].fill(0);
+        header[1024 + 56..1024 + 58].copy_from_slice(&0xEF53_u16.to_le_bytes());
+        assert_eq!(recognise(&header).unwrap().kind, "ext4");
     }
 }

@@ -1,12 +1,14 @@
-//! What runs on every node: the devices of attached volumes are made file systems, mounted, and given to pods.
+//! The CSI node plugin. It runs on every node, where it formats and mounts the devices of attached volumes
+//! and publishes them to pods.
 //!
 //! ```text
 //! stage     device ─► (file system, once) ─► mounted at the staging path     block: the device is checked
 //! publish   staging path ─► bound to the pod's path                            block: the device's node bound to a file
 //! ```
 //!
-//! Nothing is kept here: what is mounted where is asked of the kernel, whose device is which of the satellite, and whether a
-//! file system may be made of the catalogue. So every call can be repeated, after a restart too. Taking away needs the kernel alone.
+//! The plugin is stateless. The kernel reports what is mounted where, the satellite maps volumes to devices,
+//! and the catalogue decides whether a volume may be formatted. Every call can therefore be retried, even
+//! after a restart. Unpublishing and unstaging need only the kernel.
 
 mod corruption;
 mod filesystem;
@@ -26,13 +28,13 @@ use stor_proto::csi::node_service_capability::rpc::Type;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::fields::{self, ZONE, need, path};
+use crate::fields::{self, ZONE, path, required};
 use crate::identity::Health;
-use crate::operation_lock::{OneAtATime, Turn};
-use crate::wait::Patience;
+use crate::operation_lock::{OperationGuard, OperationLocks};
+use crate::wait::Poller;
 use crate::wait::deadline;
 use satellite::Satellite;
-use stage_tracker::Stagings;
+use stage_tracker::StagingTracker;
 use unmount::Unmounts;
 
 const CAPABILITIES: [Type; 5] = [
@@ -43,25 +45,26 @@ const CAPABILITIES: [Type; 5] = [
     Type::SingleNodeMultiWriter,
 ];
 
-/// What a node may be asked for.
+/// Limits of the node plugin.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// Volumes; 0: any number.
+    /// Maximum number of volumes, or 0 for no limit.
     pub(crate) volumes: u32,
-    /// For how long whoever takes a volume away waits for one that does not serve, or for its staging to end.
+    /// How long unpublishing and unstaging wait for a volume that does not serve I/O, or for a staging
+    /// operation to finish.
     pub(crate) unmount: Duration,
 }
 
-/// The services of a node's side.
+/// The gRPC services of the node plugin.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     satellite: Satellite,
     unmounts: Unmounts,
     limits: Limits,
-    /// Where it is; empty: nobody says.
+    /// The zone of this node, or empty if none is configured.
     zone: String,
-    turns: OneAtATime,
-    stagings: Stagings,
+    locks: OperationLocks,
+    stagings: StagingTracker,
 }
 
 impl Node {
@@ -72,56 +75,61 @@ impl Node {
             satellite,
             limits,
             zone,
-            turns: OneAtATime::default(),
-            stagings: Stagings::default(),
+            locks: OperationLocks::default(),
+            stagings: StagingTracker::default(),
         }
     }
 
-    fn turn(&self, volume: &str) -> Result<Turn, Status> {
-        self.turns.begin(format!("volume {volume}"))
+    fn lock_volume(&self, volume: &str) -> Result<OperationGuard, Status> {
+        self.locks.try_lock(format!("volume {volume}"))
     }
 
-    /// One call at a time for the path of a pod, whatever the volume is waited for.
-    fn turn_at(&self, path: &Path) -> Result<Turn, Status> {
-        self.turns.begin(format!("path {}", path.display()))
+    /// Locks a pod's target path. This lock is independent of the volume lock, which another call may hold
+    /// while it waits.
+    fn lock_path(&self, path: &Path) -> Result<OperationGuard, Status> {
+        self.locks.try_lock(format!("path {}", path.display()))
     }
 
-    /// A kubelet whose directory was moved leaves mounts behind that nobody asks for any more. They would keep the device in use until
-    /// the node is cut off from it, with what is not written out yet.
-    async fn unmount_left(&self, volume: &str, staging: &Path, until: Instant) -> Result<(), Status> {
-        let unreadable = |error| stage::unreadable(&error);
-        let Some(is) = mounts::at(staging).map_err(unreadable)? else {
+    /// Unmounts other mounts of the staged device. A kubelet whose directory was moved leaves stale mounts
+    /// that it never unmounts. They would keep the device busy until the node is fenced, which would lose the
+    /// data that is not yet flushed.
+    async fn unmount_stale(&self, volume: &str, staging: &Path, until: Instant) -> Result<(), Status> {
+        let unreadable = |error| stage::mount_table_error(&error);
+        let Some(staged) = mounts::at(staging).map_err(unreadable)? else {
             return Ok(());
         };
-        for left in mounts::elsewhere(is.device, &[staging]).map_err(unreadable)? {
-            let path = left.display();
-            match self.unmounts.unmount(volume, &left, until).await {
-                Ok(()) => tracing::warn!(volume, %path, "was mounted there as well, and is not any more"),
-                Err(why) => tracing::warn!(volume, %path, why = why.message(), "is mounted there as well"),
+        for stale in mounts::elsewhere(staged.device, &[staging]).map_err(unreadable)? {
+            let path = stale.display();
+            match self.unmounts.unmount(volume, &stale, until).await {
+                Ok(()) => tracing::warn!(volume, %path, "removed a stale mount of the volume"),
+                Err(failure) => {
+                    tracing::warn!(volume, %path, failure = failure.message(), "cannot remove a stale mount of the volume")
+                }
             }
         }
         Ok(())
     }
 
-    /// The turn of who takes a volume from the node: a staging that is under way has to end. `None`: it does not in the time that an
-    /// unmount has; whenever it ends, it leaves nothing behind.
-    async fn last_turn(&self, volume: &str, until: Instant) -> Result<Option<Turn>, Status> {
-        let Some(since) = self.stagings.end(volume) else {
-            return self.turn(volume).map(Some);
+    /// Locks the volume for unstaging, after cancelling any staging operation in progress. Returns `None` if
+    /// that operation does not finish within the unmount timeout; it then undoes its own mount whenever it
+    /// finishes.
+    async fn lock_for_unstage(&self, volume: &str, until: Instant) -> Result<Option<OperationGuard>, Status> {
+        let Some(since) = self.stagings.cancel(volume) else {
+            return self.lock_volume(volume).map(Some);
         };
-        let last = since + self.limits.unmount;
-        let mut patience = Patience::new(until.min(last), format!("volume {volume}"));
+        let unmount_deadline = since + self.limits.unmount;
+        let mut poller = Poller::new(until.min(unmount_deadline), format!("volume {volume}"));
         loop {
-            if let Ok(turn) = self.turn(volume) {
-                return Ok(Some(turn));
+            if let Ok(guard) = self.lock_volume(volume) {
+                return Ok(Some(guard));
             }
-            match patience.wait("its staging has not ended yet").await {
+            match poller.wait("its staging has not finished yet").await {
                 Ok(()) => {}
-                Err(late) if until < last => return Err(late),
+                Err(timed_out) if until < unmount_deadline => return Err(timed_out),
                 Err(_) => {
                     tracing::error!(
                         volume,
-                        "its staging does not end; it is taken from the node without"
+                        "timed out waiting for staging to finish; unstaging the volume anyway"
                     );
                     return Ok(None);
                 }
@@ -136,7 +144,7 @@ impl Health for Node {
         node.map(drop).map_err(|error| error.message().to_owned())
     }
 
-    fn serves(&self) -> Vec<csi::plugin_capability::Type> {
+    fn plugin_capabilities(&self) -> Vec<csi::plugin_capability::Type> {
         use csi::plugin_capability::service::Type as Service;
         let mut services = vec![Service::ControllerService];
         if !self.zone.is_empty() {
@@ -146,16 +154,17 @@ impl Health for Node {
     }
 }
 
-/// Does what must not be cut off when Kubernetes gives the call up, such as the check of a large file system. Whoever asks
-/// again hears that it is at work, until it is done.
-async fn apart<T: Send + 'static>(
+/// Runs `work` in a separate task, so that it is not interrupted when Kubernetes cancels the call (for
+/// example during the check of a large file system). A retried call gets `ABORTED` until the work has
+/// finished.
+async fn run_detached<T: Send + 'static>(
     until: Instant,
     work: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<T, Status> {
     match tokio::time::timeout_at(until, tokio::spawn(work)).await {
-        Ok(Ok(done)) => done,
-        Ok(Err(_)) => Err(Status::unavailable("the driver ends")),
-        Err(_) => Err(Status::aborted("it takes longer, and goes on; ask again")),
+        Ok(Ok(result)) => result,
+        Ok(Err(_)) => Err(Status::unavailable("the driver is shutting down")),
+        Err(_) => Err(Status::aborted("the operation is still in progress; retry later")),
     }
 }
 
@@ -167,7 +176,7 @@ impl csi::node_server::Node for Node {
     ) -> Result<Response<csi::NodeStageVolumeResponse>, Status> {
         let until = deadline(&request);
         let (node, request) = (self.clone(), request.into_inner());
-        apart(until, async move { node.stage(&request, until).await }).await?;
+        run_detached(until, async move { node.stage(&request, until).await }).await?;
         Ok(Response::new(csi::NodeStageVolumeResponse {}))
     }
 
@@ -177,10 +186,10 @@ impl csi::node_server::Node for Node {
     ) -> Result<Response<csi::NodeUnstageVolumeResponse>, Status> {
         let until = deadline(&request);
         let request = request.into_inner();
-        let volume = need(&request.volume_id, "volume_id")?;
+        let volume = required(&request.volume_id, "volume_id")?;
         let staging = path(&request.staging_target_path, "staging_target_path")?;
-        let _turn = self.last_turn(volume, until).await?;
-        self.unmount_left(volume, &staging, until).await?;
+        let _guard = self.lock_for_unstage(volume, until).await?;
+        self.unmount_stale(volume, &staging, until).await?;
         self.unmounts.unmount(volume, &staging, until).await?;
         tracing::info!(volume, staging = %staging.display(), "unstaged");
         Ok(Response::new(csi::NodeUnstageVolumeResponse {}))
@@ -201,9 +210,9 @@ impl csi::node_server::Node for Node {
     ) -> Result<Response<csi::NodeUnpublishVolumeResponse>, Status> {
         let until = deadline(&request);
         let request = request.into_inner();
-        let volume = need(&request.volume_id, "volume_id")?;
+        let volume = required(&request.volume_id, "volume_id")?;
         let target = path(&request.target_path, "target_path")?;
-        let _turn = self.turn_at(&target)?;
+        let _guard = self.lock_path(&target)?;
         self.unmounts.unmount(volume, &target, until).await?;
         mounts::remove(&target)?;
         tracing::info!(volume, target = %target.display(), "unpublished");
@@ -216,7 +225,7 @@ impl csi::node_server::Node for Node {
     ) -> Result<Response<csi::NodeGetVolumeStatsResponse>, Status> {
         let until = deadline(&request);
         let request = request.into_inner();
-        let volume = need(&request.volume_id, "volume_id")?;
+        let volume = required(&request.volume_id, "volume_id")?;
         let at = path(&request.volume_path, "volume_path")?;
         Ok(Response::new(self.usage(volume, &at, until).await?))
     }
@@ -227,7 +236,7 @@ impl csi::node_server::Node for Node {
     ) -> Result<Response<csi::NodeExpandVolumeResponse>, Status> {
         let until = deadline(&request);
         let (node, request) = (self.clone(), request.into_inner());
-        let capacity_bytes = apart(until, async move { node.expand(&request, until).await }).await?;
+        let capacity_bytes = run_detached(until, async move { node.expand(&request, until).await }).await?;
         Ok(Response::new(csi::NodeExpandVolumeResponse { capacity_bytes }))
     }
 

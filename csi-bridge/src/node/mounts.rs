@@ -1,4 +1,4 @@
-//! What is mounted where.
+//! Mount table lookups and mount operations.
 
 use std::ffi::CString;
 use std::io;
@@ -9,29 +9,30 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use stor_host::mountinfo;
 use tonic::Status;
 
-/// A mount as the kernel tells it.
+/// An entry of the kernel's mount table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Mount {
-    /// Major and minor number of what is mounted.
+    /// Major and minor number of the mounted device.
     pub(super) device: (u32, u32),
-    /// Which part of it: a bound device is a file of the file system that devices are in.
+    /// The path within the file system that is mounted. For a bind-mounted device, this is the device node
+    /// within the file system that holds the device nodes.
     pub(super) root: PathBuf,
-    /// Where.
+    /// The mount point.
     pub(super) at: PathBuf,
-    /// Writes are refused, here or everywhere.
+    /// Whether this mount or the whole file system is read-only.
     pub(super) read_only: bool,
-    /// What else is said of this place.
+    /// The per-mount flags.
     flags: MountFlags,
 }
 
-/// What is mounted at a path: the last, which covers the others.
+/// Returns the topmost mount at a path, which hides any earlier ones.
 pub(super) fn at(path: &Path) -> io::Result<Option<Mount>> {
     let table = mountinfo::read()?;
     let mut from_last = mountinfo::parse(&table).rev().map(Mount::from);
     Ok(from_last.find(|mount| mount.at == path))
 }
 
-/// Where a device is mounted beside these places.
+/// Returns the mount points of a device, except those in `known`.
 pub(super) fn elsewhere(device: (u32, u32), known: &[&Path]) -> io::Result<Vec<PathBuf>> {
     let table = mountinfo::read()?;
     let mounts = mountinfo::parse(&table).map(Mount::from);
@@ -39,15 +40,15 @@ pub(super) fn elsewhere(device: (u32, u32), known: &[&Path]) -> io::Result<Vec<P
     Ok(found.map(|mount| mount.at).collect())
 }
 
-/// Where a block device is bound beside this place.
+/// Returns a path other than `known` at which a block device is bind-mounted, if there is one.
 pub(super) fn bound_elsewhere(device: &Path, known: &Path) -> io::Result<Option<PathBuf>> {
     let device = std::fs::canonicalize(device)?;
     let on = rustix::fs::stat(device.parent().unwrap_or(Path::new("/")))?.st_dev;
     let on = (rustix::fs::major(on), rustix::fs::minor(on));
     let table = mountinfo::read()?;
     let mut mounts = mountinfo::parse(&table).map(Mount::from);
-    let is_it = |mount: &Mount| mount.device == on && mount.root.file_name() == device.file_name();
-    let found = mounts.find(|mount| is_it(mount) && mount.at != known && mount.at != device);
+    let is_expected = |mount: &Mount| mount.device == on && mount.root.file_name() == device.file_name();
+    let found = mounts.find(|mount| is_expected(mount) && mount.at != known && mount.at != device);
     Ok(found.map(|mount| mount.at))
 }
 
@@ -63,10 +64,10 @@ impl From<mountinfo::Mount<'_>> for Mount {
     }
 }
 
-/// Options as `mount -o` has them: those of the kernel, and the file system's own.
+/// Splits options in `mount -o` format into kernel mount flags and options specific to the file system.
 pub(super) fn options(given: &[String]) -> (MountFlags, String) {
     let mut flags = MountFlags::empty();
-    let mut own = Vec::new();
+    let mut fs_options = Vec::new();
     for option in given
         .iter()
         .flat_map(|one| one.split(','))
@@ -86,76 +87,90 @@ pub(super) fn options(given: &[String]) -> (MountFlags, String) {
             "nosymfollow" => flags |= MountFlags::NOSYMFOLLOW,
             "sync" => flags |= MountFlags::SYNCHRONOUS,
             "dirsync" => flags |= MountFlags::DIRSYNC,
-            option => own.push(option),
+            option => fs_options.push(option),
         }
     }
-    (flags, own.join(","))
+    (flags, fs_options.join(","))
 }
 
 /// Mounts a file system.
-pub(super) fn mount(device: &Path, at: &Path, kind: &str, flags: MountFlags, own: &str) -> io::Result<()> {
-    let own = CString::new(own).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    Ok(rustix::mount::mount(device, at, kind, flags, own.as_c_str())?)
+pub(super) fn mount(
+    device: &Path,
+    at: &Path,
+    kind: &str,
+    flags: MountFlags,
+    fs_options: &str,
+) -> io::Result<()> {
+    let fs_options = CString::new(fs_options).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+    Ok(rustix::mount::mount(
+        device,
+        at,
+        kind,
+        flags,
+        fs_options.as_c_str(),
+    )?)
 }
 
-/// Shows what is at one path at another one, too, if `is_it` says there that it is what it should be: it may have been taken away
-/// just before, and a directory of the node's disk be left.
+/// Bind-mounts `source` at `at`, and undoes the mount unless `is_expected` confirms the result. The source
+/// may just have been unmounted, which would expose a directory on the node's own disk.
 pub(super) fn bind(
-    what: &Path,
+    source: &Path,
     at: &Path,
     read_only: bool,
-    is_it: impl FnOnce() -> io::Result<bool>,
+    is_expected: impl FnOnce() -> io::Result<bool>,
 ) -> io::Result<()> {
-    rustix::mount::mount_bind(what, at)?;
-    let done = match is_it() {
+    rustix::mount::mount_bind(source, at)?;
+    let result = match is_expected() {
         Ok(true) if read_only => make_read_only(at),
         Ok(true) => Ok(()),
         Ok(false) => Err(io::Error::other(format!(
-            "it is not at {} any more",
-            what.display()
+            "the volume is no longer mounted at {}",
+            source.display()
         ))),
         Err(error) => Err(error),
     };
-    if done.is_err() {
+    if result.is_err() {
         rustix::mount::unmount(at, UnmountFlags::DETACH)?;
     }
-    done
+    result
 }
 
-/// Has writes refused at one place. The kernel takes that with a call of its own only, and forgets all that is not said again.
-pub(super) fn make_read_only(place: &Path) -> io::Result<()> {
-    let known = at(place)?.map_or(MountFlags::empty(), |is| is.flags);
-    let flags = MountFlags::BIND | MountFlags::RDONLY | known;
-    Ok(rustix::mount::mount_remount(place, flags, c"")?)
+/// Makes one mount read-only. The kernel requires a separate remount call for this, and clears every flag
+/// that the call does not repeat.
+pub(super) fn make_read_only(path: &Path) -> io::Result<()> {
+    let current_flags = at(path)?.map_or(MountFlags::empty(), |existing| existing.flags);
+    let flags = MountFlags::BIND | MountFlags::RDONLY | current_flags;
+    Ok(rustix::mount::mount_remount(path, flags, c"")?)
 }
 
-/// That the kubelet's directories are those that this process has. What a path is in is made by the kubelet; were it made here
-/// instead, the mount would be seen by nobody, and the pod would write to the disk of its node.
-pub(super) fn is_seen(path: &Path) -> Result<(), Status> {
+/// Checks that this process sees the kubelet's directories. The kubelet creates the parent of `path`. If the
+/// driver created it instead, the kubelet would not see the mount, and the pod would write to the node's own
+/// disk.
+pub(super) fn check_kubelet_dir(path: &Path) -> Result<(), Status> {
     let parent = path.parent().unwrap_or(path);
     match std::fs::metadata(parent) {
         Ok(found) if found.is_dir() => Ok(()),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Status::unavailable(format!(
-            "cannot look at {}: {error}",
+            "cannot access {}: {error}",
             parent.display()
         ))),
         _ => Err(Status::failed_precondition(format!(
-            "the kubelet has a directory {} and the driver does not: set kubeletDir of the chart to where this node's kubelet has its \
-             data (its --root-dir)",
+            "the kubelet directory {} is not visible to the driver: set kubeletDir in the Helm chart to \
+             the data directory of this node's kubelet (its --root-dir)",
             parent.display()
         ))),
     }
 }
 
-/// Makes a directory to mount on, unless it is there.
-pub(super) fn make_directory(path: &Path) -> io::Result<()> {
+/// Creates a mount point directory unless it already exists.
+pub(super) fn create_mount_point(path: &Path) -> io::Result<()> {
     match std::fs::create_dir(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Removes the file or directory that something was mounted on. Whatever is in a directory stays.
+/// Removes the file or directory that served as a mount point. Never deletes the contents of a directory.
 pub(super) fn remove(path: &Path) -> Result<(), Status> {
     let removed = match std::fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => std::fs::remove_dir(path),
@@ -171,7 +186,7 @@ pub(super) fn remove(path: &Path) -> Result<(), Status> {
     }
 }
 
-/// For what is said of a path.
+/// Whether a path from a request is absolute and contains no NUL byte.
 pub(super) fn is_absolute(path: &Path) -> bool {
     path.is_absolute() && !path.as_os_str().as_bytes().contains(&0)
 }
@@ -185,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernels_table_is_understood() {
+    fn parses_mountinfo() {
         let line =
             br"36 35 98:0 /mnt1 /var/lib/my\040pod rw,noatime master:1 - ext4 /dev/root rw,errors=continue";
         let mount = parse(line).unwrap();
@@ -202,15 +217,15 @@ mod tests {
     }
 
     #[test]
-    fn options_are_the_kernels_or_the_file_systems() {
+    fn options_are_split_into_flags_and_file_system_options() {
         let given = [
             "noatime,discard".to_owned(),
             "ro".to_owned(),
             "defaults".to_owned(),
         ];
-        let (flags, own) = options(&given);
+        let (flags, fs_options) = options(&given);
         assert_eq!(
-            (flags, own.as_str()),
+            (flags, fs_options.as_str()),
             (MountFlags::NOATIME | MountFlags::RDONLY, "discard")
         );
     }

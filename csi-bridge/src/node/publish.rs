@@ -1,4 +1,5 @@
-//! A staged volume is given to a pod; and a mounted one grows.
+//! The `NodePublishVolume` and `NodeExpandVolume` calls: publishing a staged volume to a pod, and expanding a
+//! mounted volume.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -9,11 +10,11 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::satellite::Device;
-use super::stage::unreadable;
+use super::stage::mount_table_error;
 use super::{Node, mounts};
-use crate::fields::{need, path, signed};
+use crate::fields::{path, required, signed};
 use crate::volume_capability::Access;
-use crate::wait::Patience;
+use crate::wait::Poller;
 
 impl Node {
     pub(super) async fn publish(
@@ -21,76 +22,77 @@ impl Node {
         request: &csi::NodePublishVolumeRequest,
         until: Instant,
     ) -> Result<(), Status> {
-        let volume = need(&request.volume_id, "volume_id")?;
+        let volume = required(&request.volume_id, "volume_id")?;
         let target = path(&request.target_path, "target_path")?;
         let access = Access::of(request.volume_capability.as_ref())?;
         if !mounts::is_absolute(&target) {
-            return Err(Status::invalid_argument("target_path is not absolute"));
+            return Err(Status::invalid_argument("target_path must be an absolute path"));
         }
         if request.staging_target_path.is_empty() {
             return Err(Status::failed_precondition(
-                "staging_target_path is missing: the volume is staged first",
+                "staging_target_path is missing: the volume must be staged first",
             ));
         }
         let staging = Path::new(&request.staging_target_path);
-        mounts::is_seen(&target)?;
-        let _turns = (self.turn(volume)?, self.turn_at(&target)?);
-        self.unmounts.settle(volume, staging, until).await?;
-        self.unmounts.settle(volume, &target, until).await?;
+        mounts::check_kubelet_dir(&target)?;
+        let _guards = (self.lock_volume(volume)?, self.lock_path(&target)?);
+        self.unmounts.wait_for_pending(volume, staging, until).await?;
+        self.unmounts.wait_for_pending(volume, &target, until).await?;
         let device = self.satellite.device(volume, until).await?;
         let read_only = request.readonly || access.read_only;
         if access.mount.is_none() {
-            return publish_block(volume, &device, &target, (read_only, access.several_places));
+            return publish_block(volume, &device, &target, (read_only, access.multiple_targets));
         }
-        let staged = mounts::at(staging).map_err(|error| unreadable(&error))?;
-        if staged.is_none_or(|is| is.device != device.number) {
+        let staged = mounts::at(staging).map_err(|error| mount_table_error(&error))?;
+        if staged.is_none_or(|existing| existing.device != device.number) {
             return Err(Status::failed_precondition(format!(
                 "volume {volume} is not staged at {}",
                 staging.display()
             )));
         }
-        if let Some(is) = mounts::at(&target).map_err(|error| unreadable(&error))? {
+        if let Some(existing) = mounts::at(&target).map_err(|error| mount_table_error(&error))? {
             let read_only = read_only || device.read_only;
-            if is.device != device.number || is.read_only && !read_only {
-                return Err(taken(volume, &target));
+            if existing.device != device.number || existing.read_only && !read_only {
+                return Err(target_conflict_error(volume, &target));
             }
-            if read_only && !is.read_only {
-                // An earlier call was cut short before that.
-                mounts::make_read_only(&target).map_err(|error| not_given(volume, &target, &error))?;
+            if read_only && !existing.read_only {
+                // An earlier call was interrupted before it made the mount read-only.
+                mounts::make_read_only(&target).map_err(|error| publish_error(volume, &target, &error))?;
             }
             return Ok(());
         }
-        if !access.several_places
+        if !access.multiple_targets
             && let Some(other) = mounts::elsewhere(device.number, &[staging, &target])
-                .map_err(|error| unreadable(&error))?
+                .map_err(|error| mount_table_error(&error))?
                 .first()
         {
-            return Err(used(volume, other));
+            return Err(already_published_error(volume, other));
         }
-        let failed = |error| not_given(volume, &target, &error);
-        mounts::make_directory(&target).map_err(failed)?;
-        let is_it = || {
+        let failed = |error| publish_error(volume, &target, &error);
+        mounts::create_mount_point(&target).map_err(failed)?;
+        let is_expected = || {
             let on = rustix::fs::stat(&target)?.st_dev;
             Ok((rustix::fs::major(on), rustix::fs::minor(on)) == device.number)
         };
-        mounts::bind(staging, &target, read_only, is_it).map_err(failed)?;
+        mounts::bind(staging, &target, read_only, is_expected).map_err(failed)?;
         tracing::info!(volume, target = %target.display(), read_only, "published");
         Ok(())
     }
 
-    /// Returns the bytes that the volume has.
+    /// Expands the volume on this node and returns its size in bytes.
     pub(super) async fn expand(
         &self,
         request: &csi::NodeExpandVolumeRequest,
         until: Instant,
     ) -> Result<i64, Status> {
-        let volume = need(&request.volume_id, "volume_id")?;
+        let volume = required(&request.volume_id, "volume_id")?;
         let at = path(&request.volume_path, "volume_path")?;
-        // Who takes the volume away does not wait for a file system that grows where storage does not answer.
-        let under_way = self.stagings.begin(volume, self.turn(volume)?);
+        // Register the expansion like a staging operation, so that unstaging can cancel it if it hangs on
+        // unresponsive storage.
+        let operation = self.stagings.begin(volume, self.lock_volume(volume)?);
         tokio::select! {
             bytes = self.expand_at(request, (volume, &at), until) => bytes,
-            why = under_way.unwanted() => Err(why),
+            reason = operation.cancelled() => Err(reason),
         }
     }
 
@@ -100,56 +102,59 @@ impl Node {
         (volume, at): (&str, &Path),
         until: Instant,
     ) -> Result<i64, Status> {
-        let absent = || Status::not_found(format!("volume {volume} is not at {}", at.display()));
+        let absent = || Status::not_found(format!("volume {volume} not found at {}", at.display()));
         if self.satellite.condition(volume).await?.is_none() {
             return Err(absent());
         }
-        let wanted = request.capacity_range.map_or(0, |range| range.required_bytes);
-        let mut patience = Patience::new(until, format!("volume {volume}"));
+        let required_bytes = request.capacity_range.map_or(0, |range| range.required_bytes);
+        let mut poller = Poller::new(until, format!("volume {volume}"));
         let device = loop {
             let device = self.satellite.device(volume, until).await?;
-            if signed(device.size) >= wanted {
+            if signed(device.size) >= required_bytes {
                 break device;
             }
-            patience
-                .wait("the node has not heard yet that it has grown")
-                .await?;
+            poller.wait("the node has not received the new size yet").await?;
         };
-        let mounted = mounts::at(at).map_err(|error| unreadable(&error))?;
+        let mounted = mounts::at(at).map_err(|error| mount_table_error(&error))?;
         match mounted {
-            Some(is) if is.device == device.number => self.fill(volume, &device, at, until).await?,
-            // A block device, or one that is only staged so.
+            Some(existing) if existing.device == device.number => {
+                self.expand_filesystem(volume, &device, at, until).await?
+            }
+            // A block volume, either published or only staged.
             _ if is_device(at, device.number) || at.is_dir() && mounted.is_none() => {}
             _ => return Err(absent()),
         }
-        // With this code the kubelet goes on without, and asks again when the volume is mounted anew.
-        if device.keeps_size && signed(device.bytes()?) < wanted {
+        // With this status code, the kubelet continues without the expansion and retries when the volume is
+        // next mounted.
+        if device.keeps_size && signed(device.bytes()?) < required_bytes {
             return Err(Status::failed_precondition(format!(
-                "the device of volume {volume} keeps its size until the volume is attached anew, when no pod of the node has used it for \
-                 a moment: this kernel can't resize ublk devices (Linux 6.16 can)"
+                "cannot expand the device of volume {volume} online: this kernel cannot resize ublk \
+                 devices (Linux 6.16 can); stop all pods on this node that use the volume, so that it is \
+                 attached again with the new size"
             )));
         }
         Ok(signed(device.size))
     }
 }
 
-fn not_given(volume: &str, target: &Path, error: &io::Error) -> Status {
+fn publish_error(volume: &str, target: &Path, error: &io::Error) -> Status {
     Status::unavailable(format!(
-        "cannot give volume {volume} to {}: {error}",
+        "cannot publish volume {volume} at {}: {error}",
         target.display()
     ))
 }
 
-fn used(volume: &str, other: &Path) -> Status {
+fn already_published_error(volume: &str, other: &Path) -> Status {
     Status::failed_precondition(format!(
-        "volume {volume} is used by one pod at a time, and one has it at {}",
+        "volume {volume} can be used by only one pod at a time and is already published at {}",
         other.display()
     ))
 }
 
-fn taken(volume: &str, target: &Path) -> Status {
+fn target_conflict_error(volume: &str, target: &Path) -> Status {
     Status::already_exists(format!(
-        "something else than volume {volume}, or in another way, is at {}",
+        "cannot publish volume {volume}: another volume, or this volume with different options, is already \
+         mounted at {}",
         target.display()
     ))
 }
@@ -161,28 +166,32 @@ pub(super) fn is_device(at: &Path, number: (u32, u32)) -> bool {
     })
 }
 
-/// Kubernetes wants a file there that is the device.
+/// Publishes a block volume by bind-mounting its device node on a file at `target`, as Kubernetes expects.
 fn publish_block(
     volume: &str,
     device: &Device,
     target: &Path,
-    (read_only, several_places): (bool, bool),
+    (read_only, multiple_targets): (bool, bool),
 ) -> Result<(), Status> {
     if read_only && !device.read_only {
         return Err(Status::failed_precondition(format!(
-            "volume {volume} is attached writable, and a device can't be given read-only to one pod: attach it read-only"
+            "cannot publish volume {volume} as a read-only block device because it is attached read-write: \
+             attach it read-only"
         )));
     }
-    if mounts::at(target).map_err(|error| unreadable(&error))?.is_some() {
+    if mounts::at(target)
+        .map_err(|error| mount_table_error(&error))?
+        .is_some()
+    {
         return if is_device(target, device.number) {
             Ok(())
         } else {
-            Err(taken(volume, target))
+            Err(target_conflict_error(volume, target))
         };
     }
-    let failed = |error| not_given(volume, target, &error);
-    if !several_places && let Some(other) = mounts::bound_elsewhere(&device.path, target).map_err(failed)? {
-        return Err(used(volume, &other));
+    let failed = |error| publish_error(volume, target, &error);
+    if !multiple_targets && let Some(other) = mounts::bound_elsewhere(&device.path, target).map_err(failed)? {
+        return Err(already_published_error(volume, &other));
     }
     OpenOptions::new()
         .write(true)
@@ -190,8 +199,8 @@ fn publish_block(
         .truncate(false)
         .open(target)
         .map_err(failed)?;
-    let is_it = || Ok(is_device(target, device.number));
-    mounts::bind(&device.path, target, false, is_it).map_err(failed)?;
+    let is_expected = || Ok(is_device(target, device.number));
+    mounts::bind(&device.path, target, false, is_expected).map_err(failed)?;
     tracing::info!(volume, target = %target.display(), "published as a block device");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The node's satellite, as it is asked over its socket.
+//! Client for the local API of the node's satellite.
 
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom};
@@ -13,14 +13,16 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::wait::Patience;
+use crate::wait::Poller;
 
-/// It answers out of memory, but for one question.
-const ANSWER: Duration = Duration::from_secs(10);
-/// It has heard of an attachment within this time, or there is none.
-const HEARD: Duration = Duration::from_secs(4);
+/// Timeout of a request to the satellite. The satellite responds from memory, except when it must ask the
+/// catalogue whether a volume is unformatted.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time within which the satellite learns of a new attachment. After that, the volume is treated as not
+/// attached.
+const ATTACHMENT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// See the module.
+/// A gRPC client for the satellite's unix socket.
 #[derive(Clone, Debug)]
 pub(super) struct Satellite {
     client: LocalClient<Channel>,
@@ -30,25 +32,25 @@ pub(super) struct Satellite {
 /// The device of an attached volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Device {
-    /// The device itself, not one of its names.
+    /// Path of the device node itself, not of a symbolic link to it.
     pub(super) path: PathBuf,
     /// Major and minor number.
     pub(super) number: (u32, u32),
-    /// Bytes of the volume.
+    /// Size of the volume in bytes.
     pub(super) size: u64,
     pub(super) read_only: bool,
-    /// What is wrong though it serves; empty otherwise.
+    /// A problem that the volume has although it serves I/O, or empty.
     pub(super) reason: String,
-    /// It does not grow with the volume.
+    /// The device cannot be resized when the volume is expanded.
     pub(super) keeps_size: bool,
 }
 
 impl Satellite {
-    /// Connects when it is asked.
+    /// Creates a client that connects on first use.
     pub(super) fn new(socket: &Path) -> Self {
         let path = socket.to_owned();
-        // The address is never looked at.
-        let endpoint = Endpoint::from_static("http://satellite").timeout(ANSWER);
+        // The connector ignores this address.
+        let endpoint = Endpoint::from_static("http://satellite").timeout(REQUEST_TIMEOUT);
         let channel = endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
             let path = path.clone();
             async move { UnixStream::connect(path).await.map(TokioIo::new) }
@@ -59,14 +61,15 @@ impl Satellite {
         }
     }
 
-    fn answer<T>(&self, answer: Result<tonic::Response<T>, Status>) -> Result<T, Status> {
-        match answer {
-            Ok(answer) => Ok(answer.into_inner()),
+    fn into_reply<T>(&self, response: Result<tonic::Response<T>, Status>) -> Result<T, Status> {
+        match response {
+            Ok(response) => Ok(response.into_inner()),
             Err(status)
                 if status.code() == Code::Unavailable && std::error::Error::source(&status).is_some() =>
             {
                 Err(Status::unavailable(format!(
-                    "the node's satellite does not answer on {}: is it running, and is its directory mounted here?",
+                    "cannot reach the node's satellite at {}: check that it is running and that its state \
+                     directory is mounted in this container",
                     self.socket.display()
                 )))
             }
@@ -74,105 +77,108 @@ impl Satellite {
         }
     }
 
-    /// Its node's name.
+    /// Returns the name of the satellite's node.
     pub(super) async fn node(&self) -> Result<String, Status> {
-        let answer = self.client.clone().node(local::NodeRequest {}).await;
-        Ok(self.answer(answer)?.node)
+        let response = self.client.clone().node(local::NodeRequest {}).await;
+        Ok(self.into_reply(response)?.node)
     }
 
-    async fn told(&self, volume: &str) -> Result<local::DeviceReply, Status> {
+    async fn query_device(&self, volume: &str) -> Result<local::DeviceReply, Status> {
         let volume = volume.to_owned();
-        let answer = self.client.clone().device(local::DeviceRequest { volume }).await;
-        self.answer(answer)
+        let response = self.client.clone().device(local::DeviceRequest { volume }).await;
+        self.into_reply(response)
     }
 
-    /// The volume's device, as soon as it serves.
+    /// Waits until the volume serves I/O, and returns its device.
     pub(super) async fn device(&self, volume: &str, until: Instant) -> Result<Device, Status> {
-        let mut patience = Patience::new(until, format!("volume {volume}"));
-        let heard = Instant::now() + HEARD;
+        let mut poller = Poller::new(until, format!("volume {volume}"));
+        let attachment_deadline = Instant::now() + ATTACHMENT_TIMEOUT;
         loop {
-            let told = match self.told(volume).await {
-                Ok(told) => told,
-                // It is told a moment after the catalogue has the attachment.
+            let reply = match self.query_device(volume).await {
+                Ok(reply) => reply,
+                // The satellite learns of an attachment shortly after the catalogue records it.
                 Err(absent) if absent.code() == Code::NotFound => {
-                    if Instant::now() >= heard {
+                    if Instant::now() >= attachment_deadline {
                         return Err(absent);
                     }
-                    patience.wait(absent.message()).await?;
+                    poller.wait(absent.message()).await?;
                     continue;
                 }
                 Err(error) => return Err(error),
             };
-            if told.transport == "socket" {
+            if reply.transport == "socket" {
                 return Err(Status::failed_precondition(format!(
-                    "volume {volume} has no device: this node has none of the transports ublk, nbd and fuse; `storctl node \
-                     describe` says what they lack"
+                    "volume {volume} has no block device: this node supports none of the transports ublk, \
+                     nbd and fuse; run `storctl node describe` to see what is missing"
                 )));
             }
-            if told.device.is_empty() || !told.serves {
-                let why = if told.reason.is_empty() {
-                    "its device is being made"
+            if reply.device.is_empty() || !reply.serves {
+                let reason = if reply.reason.is_empty() {
+                    "its device is being created"
                 } else {
-                    &told.reason
+                    &reply.reason
                 };
-                patience.wait(why).await?;
+                poller.wait(reason).await?;
                 continue;
             }
             let device = Device {
-                path: PathBuf::from(told.device),
-                number: (told.major, told.minor),
-                size: told.size_bytes,
-                read_only: told.read_only,
-                reason: told.reason,
-                keeps_size: told.keeps_size,
+                path: PathBuf::from(reply.device),
+                number: (reply.major, reply.minor),
+                size: reply.size_bytes,
+                read_only: reply.read_only,
+                reason: reply.reason,
+                keeps_size: reply.keeps_size,
             };
             device.check(volume)?;
             return Ok(device);
         }
     }
 
-    /// What the satellite knows at once; `None`: the volume is not attached here.
+    /// Returns the current device status without waiting, or `None` if the volume is not attached on this
+    /// node.
     pub(super) async fn condition(&self, volume: &str) -> Result<Option<local::DeviceReply>, Status> {
-        match self.told(volume).await {
-            Ok(told) => Ok(Some(told)),
+        match self.query_device(volume).await {
+            Ok(reply) => Ok(Some(reply)),
             Err(absent) if absent.code() == Code::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Whether a file system may be made on it.
+    /// Whether the volume has never been used and may therefore be formatted.
     pub(super) async fn is_blank(&self, volume: &str) -> Result<bool, Status> {
         let volume = volume.to_owned();
-        let answer = self.client.clone().blank(local::BlankRequest { volume }).await;
-        Ok(self.answer(answer)?.blank)
+        let response = self.client.clone().blank(local::BlankRequest { volume }).await;
+        Ok(self.into_reply(response)?.blank)
     }
 
-    /// From now on none may.
-    pub(super) async fn used(&self, volume: &str) -> Result<(), Status> {
+    /// Marks the volume as used, so that it is never formatted again.
+    pub(super) async fn mark_used(&self, volume: &str) -> Result<(), Status> {
         let volume = volume.to_owned();
-        let answer = self.client.clone().r#use(local::UseRequest { volume }).await;
-        self.answer(answer).map(drop)
+        let response = self.client.clone().r#use(local::UseRequest { volume }).await;
+        self.into_reply(response).map(drop)
     }
 }
 
 impl Device {
-    /// Bytes that the device has now: it follows the volume a moment later, or not at all.
+    /// Returns the current size of the device in bytes. The device is resized shortly after the volume, or
+    /// not at all.
     pub(super) fn bytes(&self) -> Result<u64, Status> {
         let size = File::open(&self.path).and_then(|mut device| device.seek(SeekFrom::End(0)));
         size.map_err(|error| {
             Status::unavailable(format!(
-                "the size of {} can't be read: {error}",
+                "cannot read the size of {}: {error}",
                 self.path.display()
             ))
         })
     }
 
-    /// That what is found here under the device's name is that device.
+    /// Checks that the device node visible to this process is the device that the satellite reported.
     fn check(&self, volume: &str) -> Result<(), Status> {
         let path = self.path.display();
         let found = rustix::fs::stat(&self.path).map_err(|error| {
             Status::unavailable(format!(
-                "the device {path} of volume {volume} is not to be seen here ({error}): is /dev mounted?"
+                "cannot access device {path} of volume {volume} ({error}): check that /dev is mounted in \
+                 this container"
             ))
         })?;
         let number = (rustix::fs::major(found.st_rdev), rustix::fs::minor(found.st_rdev));
@@ -180,7 +186,8 @@ impl Device {
             return Ok(());
         }
         Err(Status::unavailable(format!(
-            "{path} is device {}:{} here and {}:{} to the satellite: volume {volume} is not touched",
+            "device number mismatch: {path} is {}:{} here, but the satellite reports {}:{}; volume \
+             {volume} was left unchanged",
             number.0, number.1, self.number.0, self.number.1
         )))
     }

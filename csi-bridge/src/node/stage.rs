@@ -1,11 +1,13 @@
-//! An attached volume becomes something that pods can have: its file system mounted once on the node, or its device checked.
+//! The `NodeStageVolume` call: prepares an attached volume for pods. A file system is mounted once per node;
+//! a block volume only has its device checked.
 //!
 //! ```text
-//! the catalogue says nobody ever used it  ─► mkfs ─► "used" is in the catalogue ─► mount
-//! it was used                             ─► what is on it is mounted, or refused; never made anew
+//! never used, according to the catalogue  ─► mkfs ─► record "used" in the catalogue ─► mount
+//! used before                             ─► mount the existing file system, or fail; never reformat
 //! ```
 //!
-//! A death in the midst of `mkfs` leaves it blank to the catalogue, and the next one begins again, on whatever node.
+//! After a crash during `mkfs`, the catalogue still lists the volume as unformatted, so the next staging
+//! formats it again, on any node.
 
 use std::fs::File;
 use std::io;
@@ -18,14 +20,14 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::satellite::Device;
-use super::stage_tracker::{Hold, Staging};
+use super::stage_tracker::{DeviceGuard, Staging};
 use super::{Node, corruption, filesystem, mounts};
-use crate::fields::{MKFS_OPTIONS, need, path};
+use crate::fields::{MKFS_OPTIONS, path, required};
 use crate::volume_capability::{Access, Mount};
-use crate::wait::Patience;
+use crate::wait::Poller;
 
-/// A device that serves is there in this time.
-const SOON: Duration = Duration::from_secs(5);
+/// Time within which the device of a working volume appears.
+const DEVICE_READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
     pub(super) async fn stage(
@@ -33,53 +35,55 @@ impl Node {
         request: &csi::NodeStageVolumeRequest,
         until: Instant,
     ) -> Result<(), Status> {
-        let volume = need(&request.volume_id, "volume_id")?;
+        let volume = required(&request.volume_id, "volume_id")?;
         let staging = path(&request.staging_target_path, "staging_target_path")?;
         let access = Access::of(request.volume_capability.as_ref())?;
-        mounts::is_seen(&staging)?;
-        let under_way = self.stagings.begin(volume, self.turn(volume)?);
+        mounts::check_kubelet_dir(&staging)?;
+        let operation = self.stagings.begin(volume, self.lock_volume(volume)?);
         let options = request.volume_context.get(MKFS_OPTIONS);
         let options = options.map_or("", String::as_str);
         tokio::select! {
-            staged = self.stage_at(volume, &staging, (access, options), &under_way, until) => staged,
-            why = under_way.unwanted() => Err(why),
+            staged = self.stage_at(volume, &staging, (access, options), &operation, until) => staged,
+            reason = operation.cancelled() => Err(reason),
         }
     }
 
-    /// Cancel-safe: what is done to the device goes on, or comes to its end, and the volume is nobody else's for as long.
+    /// Cancel-safe: work on the device continues or is stopped in the background, and the volume stays locked
+    /// until it has finished.
     async fn stage_at(
         &self,
         volume: &str,
         staging: &Path,
         (access, options): (Access, &str),
-        under_way: &Arc<Staging>,
+        operation: &Arc<Staging>,
         until: Instant,
     ) -> Result<(), Status> {
         let Some(mount) = access.mount else {
             return self.satellite.device(volume, until).await.map(drop);
         };
-        self.unmounts.settle(volume, staging, until).await?;
+        self.unmounts.wait_for_pending(volume, staging, until).await?;
         let device = self.device_for(volume, staging, until).await?;
         let read_only = access.read_only || device.read_only;
-        if let Some(is) = mounts::at(staging).map_err(|error| unreadable(&error))? {
-            if is.device == device.number && is.read_only == read_only {
+        if let Some(existing) = mounts::at(staging).map_err(|error| mount_table_error(&error))? {
+            if existing.device == device.number && existing.read_only == read_only {
                 return if read_only {
                     Ok(())
                 } else {
-                    self.fill(volume, &device, staging, until).await
+                    self.expand_filesystem(volume, &device, staging, until).await
                 };
             }
-            // What a device that is gone has left, of this volume from before the node was cut off.
-            if is.device == device.number {
+            // A mount of a different device is stale: it is left over from this volume's previous device,
+            // before the node was fenced.
+            if existing.device == device.number {
                 return Err(Status::already_exists(format!(
-                    "volume {volume} is mounted at {} in another way",
+                    "volume {volume} is already mounted at {} with different options",
                     staging.display()
                 )));
             }
-            tracing::warn!(volume, staging = %staging.display(), "something else is mounted there, and is taken away");
+            tracing::warn!(volume, staging = %staging.display(), "another device is mounted at the staging path; unmounting it");
             self.unmounts.unmount(volume, staging, until).await?;
         }
-        let hold = self.hold(volume, &device, under_way).await?;
+        let hold = self.open_device(volume, &device, operation).await?;
         let mounted = tokio::spawn({
             let (node, volume, device) = (self.clone(), volume.to_owned(), device.clone());
             let (staging, options) = (staging.to_owned(), options.to_owned());
@@ -91,43 +95,44 @@ impl Node {
         });
         mounted
             .await
-            .unwrap_or_else(|ends| Err(Status::unavailable(ends.to_string())))?;
+            .unwrap_or_else(|join_error| Err(Status::unavailable(join_error.to_string())))?;
         if !read_only {
-            self.fill(volume, &device, staging, until).await?;
+            self.expand_filesystem(volume, &device, staging, until).await?;
         }
         Ok(())
     }
 
-    /// Opens the volume's device. The kernel gives a device that is open to no other volume: were the node cut off from this one, the
-    /// file system would be made on, or mounted of, whatever came after it.
-    async fn hold(
+    /// Opens the volume's device and keeps it open. The kernel does not reassign an open device to another
+    /// volume. Without this, if the node were fenced from the volume, the next volume to get the device could
+    /// be formatted or mounted by mistake.
+    async fn open_device(
         &self,
         volume: &str,
         device: &Device,
-        under_way: &Arc<Staging>,
-    ) -> Result<Arc<Hold>, Status> {
+        operation: &Arc<Staging>,
+    ) -> Result<Arc<DeviceGuard>, Status> {
         let path = device.path.clone();
         let opened = tokio::task::spawn_blocking(move || File::open(path)).await;
         let held = opened
-            .unwrap_or_else(|ends| Err(io::Error::other(ends)))
+            .unwrap_or_else(|join_error| Err(io::Error::other(join_error)))
             .map_err(|error| {
                 Status::unavailable(format!(
                     "cannot open {} of volume {volume}: {error}",
                     device.path.display()
                 ))
             })?;
-        let held = Hold::new(Arc::clone(under_way), held);
-        // It may have been another's by then.
-        let told = self.satellite.condition(volume).await?;
-        if told.is_some_and(|told| (told.major, told.minor) == device.number) {
+        let held = DeviceGuard::new(Arc::clone(operation), held);
+        // The device may have been reassigned to another volume before it was opened.
+        let reply = self.satellite.condition(volume).await?;
+        if reply.is_some_and(|reply| (reply.major, reply.minor) == device.number) {
             return Ok(held);
         }
         Err(Status::aborted(format!(
-            "volume {volume} has another device now; ask again"
+            "the device of volume {volume} has changed; retry later"
         )))
     }
 
-    /// Mounts what is on the device, as soon as that is fit for it.
+    /// Formats, checks and expands the file system as needed, then mounts it.
     async fn mount(
         &self,
         volume: &str,
@@ -135,43 +140,46 @@ impl Node {
         staging: &Path,
         mount: &Mount,
         (read_only, options): (bool, &str),
-        (hold, until): (&Arc<Hold>, Instant),
+        (hold, until): (&Arc<DeviceGuard>, Instant),
     ) -> Result<(), Status> {
-        mounts::make_directory(staging)
-            .map_err(|error| Status::unavailable(format!("cannot make {}: {error}", staging.display())))?;
+        mounts::create_mount_point(staging)
+            .map_err(|error| Status::unavailable(format!("cannot create {}: {error}", staging.display())))?;
         let kind = self
             .file_system(volume, device, mount, (read_only, options), hold)
             .await?;
-        // A pod may have it though it is not staged any more. It was looked at then, and nobody else may touch it now.
-        let elsewhere = mounts::elsewhere(device.number, &[]).map_err(|error| unreadable(&error))?;
+        // A pod may still have the file system mounted although it is no longer staged. It was checked before
+        // that mount, and must not be checked or resized while it is mounted.
+        let elsewhere = mounts::elsewhere(device.number, &[]).map_err(|error| mount_table_error(&error))?;
         if !read_only && elsewhere.is_empty() {
-            // Not mounted yet, ext4 grows without a right that containers may lack.
-            let small = match kind {
-                "ext4" => self.is_small(volume, device, until).await?,
+            // Expand ext4 before mounting it: offline expansion does not need a capability that containers
+            // may lack.
+            let undersized = match kind {
+                "ext4" => self.undersized_filesystem(volume, device, until).await?,
                 _ => None,
             };
-            filesystem::check(&device.path, kind, small, hold.staging.unwanted()).await?;
-            if small.is_some() {
+            filesystem::check(&device.path, kind, undersized, hold.staging.cancelled()).await?;
+            if undersized.is_some() {
                 filesystem::grow_unmounted(&device.path).await?;
             }
         }
         let (from, at, flags) = (device.path.clone(), staging.to_owned(), mount.flags.clone());
-        let under_way = Arc::clone(&hold.staging);
-        // It reads the device, and may wait for it.
-        let put = tokio::task::spawn_blocking(move || {
-            put(&from, &at, kind, &flags, read_only)?;
-            under_way.leave(&at)
+        let operation = Arc::clone(&hold.staging);
+        // Mounting reads the device and may block.
+        let mounted = tokio::task::spawn_blocking(move || {
+            mount_filesystem(&from, &at, kind, &flags, read_only)?;
+            operation.keep_unless_cancelled(&at)
         })
         .await;
-        if let Err(error) = put.unwrap_or_else(|ends| Err(io::Error::other(ends))) {
-            // The file system's log has to be replayed, which takes writing.
+        if let Err(error) = mounted.unwrap_or_else(|join_error| Err(io::Error::other(join_error))) {
+            // The journal must be replayed, which requires write access.
             if read_only && error.kind() == io::ErrorKind::ReadOnlyFilesystem {
                 return Err(Status::failed_precondition(format!(
-                    "volume {volume} can't be read without being written to: its file system was in use when its snapshot was taken or \
-                     its node ended, and its last changes are in its journal; use it writable once"
+                    "cannot mount volume {volume} read-only: its journal must be replayed, because the \
+                     file system was in use when the snapshot was taken or the node crashed; mount it \
+                     read-write once"
                 )));
             }
-            corruption::look(&device.path, kind, &error, hold.staging.unwanted()).await?;
+            corruption::diagnose_mount_failure(&device.path, kind, &error, hold.staging.cancelled()).await?;
             return Err(Status::unavailable(format!(
                 "cannot mount volume {volume} at {}: {error}",
                 staging.display()
@@ -181,141 +189,158 @@ impl Node {
         Ok(())
     }
 
-    /// The volume's device. What is mounted of one that the node was cut off from keeps the next one from being made. One whose I/O
-    /// waits is left as it is: pods have it, and go on when its storage nodes are back.
+    /// Returns the volume's device. If the node was fenced from the volume, the stale mount blocks the
+    /// creation of a new device and is unmounted. The mount of a volume whose I/O is only suspended is kept:
+    /// pods are using it and continue when the storage nodes reconnect.
     async fn device_for(&self, volume: &str, staging: &Path, until: Instant) -> Result<Device, Status> {
-        let soon = until.min(Instant::now() + SOON);
-        match self.satellite.device(volume, soon).await {
-            Err(late) if late.code() == Code::Aborted && soon < until => {}
+        let short_deadline = until.min(Instant::now() + DEVICE_READY_TIMEOUT);
+        match self.satellite.device(volume, short_deadline).await {
+            Err(timed_out) if timed_out.code() == Code::Aborted && short_deadline < until => {}
             found => return found,
         }
-        let told = self.satellite.condition(volume).await?;
-        if told.is_some_and(|told| told.cut_off)
-            && mounts::at(staging).map_err(|error| unreadable(&error))?.is_some()
+        let reply = self.satellite.condition(volume).await?;
+        if reply.is_some_and(|reply| reply.fenced)
+            && mounts::at(staging)
+                .map_err(|error| mount_table_error(&error))?
+                .is_some()
         {
-            tracing::warn!(volume, staging = %staging.display(), "what is mounted there is taken away, as the node was cut off from it");
+            tracing::warn!(volume, staging = %staging.display(), "the node was fenced from the volume; unmounting the stale mount");
             self.unmounts.unmount(volume, staging, until).await?;
         }
         self.satellite.device(volume, until).await
     }
 
-    /// The file system on the device, which is made if nobody ever used the volume.
+    /// Returns the type of the file system on the device. Formats the device first if the volume has never
+    /// been used.
     async fn file_system(
         &self,
         volume: &str,
         device: &Device,
-        wanted: &Mount,
+        requested: &Mount,
         (read_only, options): (bool, &str),
-        hold: &Hold,
+        hold: &DeviceGuard,
     ) -> Result<&'static str, Status> {
         if !self.satellite.is_blank(volume).await? {
             let found = find(volume, device).await?;
             return match found {
-                Some(found) if found.kind == wanted.kind => Ok(found.kind),
+                Some(found) if found.kind == requested.kind => Ok(found.kind),
                 Some(found) => Err(Status::failed_precondition(format!(
-                    "volume {volume} has a file system {}, and {} is asked for: it is left as it is",
-                    found.kind, wanted.kind
+                    "volume {volume} contains an {} file system, but {} was requested: the volume was left \
+                     unchanged",
+                    found.kind, requested.kind
                 ))),
                 None => Err(Status::failed_precondition(format!(
-                    "volume {volume} was used, and has no file system that is known here: it is left as it is"
+                    "volume {volume} has been used but contains no supported file system: the volume was \
+                     left unchanged"
                 ))),
             };
         }
         if read_only {
             return Err(Status::failed_precondition(format!(
-                "volume {volume} is empty, and can't be written to here: use it writable once, or make it of a snapshot"
+                "cannot format empty volume {volume} because it is read-only here: use it read-write once, \
+                 or create it from a snapshot"
             )));
         }
         tracing::info!(
             volume,
-            kind = wanted.kind,
-            "nobody has used the volume yet; its file system is made"
+            kind = requested.kind,
+            "the volume has never been used; creating its file system"
         );
-        filesystem::make(&device.path, wanted.kind, options, hold.staging.unwanted()).await?;
-        self.satellite.used(volume).await?;
-        Ok(wanted.kind)
+        filesystem::create(&device.path, requested.kind, options, hold.staging.cancelled()).await?;
+        self.satellite.mark_used(volume).await?;
+        Ok(requested.kind)
     }
 
-    /// Gives the file system what the volume has: it may be a clone of a smaller one, or have grown.
-    pub(super) async fn fill(
+    /// Expands the mounted file system to the size of the volume, which may be a clone of a smaller volume or
+    /// may have been expanded.
+    pub(super) async fn expand_filesystem(
         &self,
         volume: &str,
         device: &Device,
         mounted: &Path,
         until: Instant,
     ) -> Result<(), Status> {
-        if let Some(filesystem::Found { kind, .. }) = self.is_small(volume, device, until).await? {
+        if let Some(filesystem::FilesystemInfo { kind, .. }) =
+            self.undersized_filesystem(volume, device, until).await?
+        {
             filesystem::grow(&device.path, mounted, kind).await?;
-            tracing::info!(volume, kind, bytes = device.size, "the file system has grown");
+            tracing::info!(volume, kind, bytes = device.size, "expanded the file system");
         }
         Ok(())
     }
 
-    /// A file system that does not take all that its device can have, or may not, when the device has all of it.
-    async fn is_small(
+    /// Returns the file system if it is smaller than the size that its device can reach, or if its expansion
+    /// was interrupted. Waits until the device has reached that size.
+    async fn undersized_filesystem(
         &self,
         volume: &str,
         device: &Device,
         until: Instant,
-    ) -> Result<Option<filesystem::Found>, Status> {
+    ) -> Result<Option<filesystem::FilesystemInfo>, Status> {
         let Some(found) = find(volume, device).await? else {
             return Ok(None);
         };
-        let room = if device.keeps_size {
+        let target_size = if device.keeps_size {
             device.bytes()?
         } else {
             device.size
         };
-        // Both leave a rest at the end that is less than they count in.
-        if room.saturating_sub(found.size) < LEFT_OVER && !found.half_grown {
+        // Both ext4 and XFS leave a remainder at the end of the device that is too small for another group.
+        if target_size.saturating_sub(found.size) < UNUSED_TAIL_BYTES && !found.grow_interrupted {
             return Ok(None);
         }
-        // The device follows the volume a moment later.
-        let mut patience = Patience::new(until, format!("volume {volume}"));
+        // The device is resized shortly after the volume.
+        let mut poller = Poller::new(until, format!("volume {volume}"));
         loop {
-            if device.bytes()? >= room {
+            if device.bytes()? >= target_size {
                 break;
             }
-            let why = if device.reason.is_empty() {
-                "its device grows"
+            let reason = if device.reason.is_empty() {
+                "its device is being expanded"
             } else {
                 &device.reason
             };
-            patience.wait(why).await?;
+            poller.wait(reason).await?;
         }
         Ok(Some(found))
     }
 }
 
-/// An ext4 file system leaves a last group out that would hold nothing but its own tables; xfs does likewise with the last
-/// allocation group, which has 16 MiB at least.
-const LEFT_OVER: u64 = 16 << 20;
+/// Unused space at the end of a device that does not trigger an expansion. ext4 omits a last block group that
+/// would hold only its own metadata. XFS likewise omits a last allocation group that is smaller than 16 MiB.
+const UNUSED_TAIL_BYTES: u64 = 16 << 20;
 
-async fn find(volume: &str, device: &Device) -> Result<Option<filesystem::Found>, Status> {
+async fn find(volume: &str, device: &Device) -> Result<Option<filesystem::FilesystemInfo>, Status> {
     let path = device.path.clone();
     let found = tokio::task::spawn_blocking(move || filesystem::find(&path)).await;
     let found = found.map_err(|error| Status::unavailable(error.to_string()))?;
-    found.map_err(|error| Status::unavailable(format!("volume {volume} can't be read: {error}")))
+    found.map_err(|error| Status::unavailable(format!("cannot read volume {volume}: {error}")))
 }
 
-/// Clones have the identifier of what they are clones of, which xfs would mount only once on a node. A journal that is not replayed is never
-/// passed over: a pod would miss what was synced.
-fn put(device: &Path, at: &Path, kind: &str, flags: &[String], read_only: bool) -> io::Result<()> {
-    let (mut flags, mut own) = mounts::options(flags);
+/// Mounts the file system. XFS gets `nouuid`, because a clone has the UUID of its source and XFS mounts each
+/// UUID only once per node. Journal replay is never skipped, because a pod would then miss synced data.
+fn mount_filesystem(
+    device: &Path,
+    at: &Path,
+    kind: &str,
+    flags: &[String],
+    read_only: bool,
+) -> io::Result<()> {
+    let (mut flags, mut fs_options) = mounts::options(flags);
     if read_only {
         flags |= rustix::mount::MountFlags::RDONLY;
     }
-    if kind == "xfs" && !own.split(',').any(|one| one == "nouuid") {
-        if !own.is_empty() {
-            own.push(',');
+    if kind == "xfs" && !fs_options.split(',').any(|one| one == "nouuid") {
+        if !fs_options.is_empty() {
+            fs_options.push(',');
         }
-        own.push_str("nouuid");
+        fs_options.push_str("nouuid");
     }
-    mounts::mount(device, at, kind, flags, &own)
+    mounts::mount(device, at, kind, flags, &fs_options)
 }
 
-pub(super) fn unreadable(error: &io::Error) -> Status {
-    Status::unavailable(format!("what is mounted can't be read: {error}"))
+pub(super) fn mount_table_error(error: &io::Error) -> Status {
+    Status::unavailable(format!("cannot read the mount table: {error}"))
 }
 
 #[cfg(test)]
@@ -332,11 +357,11 @@ mod tests {
     use super::*;
     use crate::node::Limits;
 
-    /// A satellite whose volumes all have the device of this minor number.
-    struct Told(Arc<AtomicU32>);
+    /// A mock satellite that reports the device with this minor number for every volume.
+    struct MockSatellite(Arc<AtomicU32>);
 
     #[tonic::async_trait]
-    impl Local for Told {
+    impl Local for MockSatellite {
         async fn node(&self, _: Request<local::NodeRequest>) -> Result<Response<local::NodeReply>, Status> {
             Ok(Response::new(local::NodeReply::default()))
         }
@@ -367,30 +392,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_device_that_is_another_volumes_by_now_is_not_touched() {
+    async fn device_reassigned_to_another_volume_is_left_unchanged() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("local.sock");
         let listener = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
         let minor = Arc::new(AtomicU32::new(3));
-        let satellite = Server::builder().add_service(LocalServer::new(Told(Arc::clone(&minor))));
+        let satellite = Server::builder().add_service(LocalServer::new(MockSatellite(Arc::clone(&minor))));
         tokio::spawn(satellite.serve_with_incoming(listener));
         let limits = Limits {
             volumes: 0,
             unmount: Duration::ZERO,
         };
         let node = Node::new(&socket, limits, String::new());
-        let device = || node.satellite.device("a", Instant::now() + SOON);
+        let device = || node.satellite.device("a", Instant::now() + DEVICE_READY_TIMEOUT);
         let first = device().await.unwrap();
-        let under_way = node.stagings.begin("a", node.turn("a").unwrap());
-        node.hold("a", &first, &under_way).await.unwrap();
+        let operation = node.stagings.begin("a", node.lock_volume("a").unwrap());
+        node.open_device("a", &first, &operation).await.unwrap();
         minor.store(5, Ordering::Relaxed);
-        let refused = node.hold("a", &first, &under_way).await.unwrap_err();
-        assert_eq!(refused.code(), Code::Aborted);
-        // What has the device's name here is not the satellite's device.
-        let refused = device().await.unwrap_err();
+        let rejection = node.open_device("a", &first, &operation).await.unwrap_err();
+        assert_eq!(rejection.code(), Code::Aborted);
+        // The device node at this path is not the device that the satellite reports.
+        let rejection = device().await.unwrap_err();
         assert!(
-            refused.message().contains("volume a is not touched"),
-            "{refused:?}"
+            rejection.message().contains("volume a was left unchanged"),
+            "{rejection:?}"
         );
     }
 }

@@ -1,8 +1,9 @@
-//! Stagings that are under way, and how one is ended by whoever takes the volume away.
+//! Tracking of staging operations in progress, so that unstaging can cancel them.
 //!
-//! One may hang for as long as the volume does not answer: a program that makes or checks a file system, or the kernel as it
-//! mounts it. Who unstages does not wait for that for ever. What can't be cut short comes to its end by itself, keeps others from
-//! staging the volume until then, and takes away again what it has mounted.
+//! Staging can hang for as long as the volume is unresponsive, in `mkfs`, in the file system check or in the
+//! kernel's mount call. Unstaging waits only for a limited time. An operation that cannot be interrupted
+//! finishes in the background, blocks other attempts to stage the volume until then, and undoes its own
+//! mount.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,44 +17,46 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::operation_lock::Turn;
+use crate::operation_lock::OperationGuard;
 
-/// All of a node, by volume; each is told since when it is not wanted any more.
+/// The staging operations of this node, by volume. Each channel carries the time at which its operation was
+/// cancelled.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Stagings(Arc<Mutex<BTreeMap<String, watch::Sender<Option<Instant>>>>>);
+pub(super) struct StagingTracker(Arc<Mutex<BTreeMap<String, watch::Sender<Option<Instant>>>>>);
 
-/// The right to stage a volume, for as long as anything of that is under way.
+/// A staging operation. It holds the volume lock for as long as any part of the operation is running.
 #[derive(Debug)]
 pub(super) struct Staging {
-    all: Stagings,
+    tracker: StagingTracker,
     volume: String,
-    unwanted: watch::Receiver<Option<Instant>>,
-    _turn: Turn,
+    cancelled_at: watch::Receiver<Option<Instant>>,
+    _guard: OperationGuard,
 }
 
-impl Stagings {
-    /// Begins one.
-    pub(super) fn begin(&self, volume: &str, turn: Turn) -> Arc<Staging> {
-        let (say, unwanted) = watch::channel(None);
-        self.lock().insert(volume.to_owned(), say);
+impl StagingTracker {
+    /// Registers a new staging operation.
+    pub(super) fn begin(&self, volume: &str, guard: OperationGuard) -> Arc<Staging> {
+        let (sender, cancelled_at) = watch::channel(None);
+        self.lock().insert(volume.to_owned(), sender);
         Arc::new(Staging {
-            all: self.clone(),
+            tracker: self.clone(),
             volume: volume.to_owned(),
-            unwanted,
-            _turn: turn,
+            cancelled_at,
+            _guard: guard,
         })
     }
 
-    /// Says that the volume is not wanted any more, and since when that was said; `None`: it is not being staged.
-    pub(super) fn end(&self, volume: &str) -> Option<Instant> {
+    /// Cancels the staging of a volume and returns the time of the first cancellation. Returns `None` if the
+    /// volume is not being staged.
+    pub(super) fn cancel(&self, volume: &str) -> Option<Instant> {
         let all = self.lock();
-        let say = all.get(volume)?;
-        say.send_if_modified(|since| {
+        let sender = all.get(volume)?;
+        sender.send_if_modified(|since| {
             let is_first = since.is_none();
             since.get_or_insert_with(Instant::now);
             is_first
         });
-        *say.borrow()
+        *sender.borrow()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, watch::Sender<Option<Instant>>>> {
@@ -62,43 +65,44 @@ impl Stagings {
 }
 
 impl Staging {
-    /// Waits until the volume is not wanted any more, and says so. Cancel-safe.
-    pub(super) async fn unwanted(&self) -> Status {
-        let mut unwanted = self.unwanted.clone();
-        // Whoever could say so is there as long as this is.
-        drop(unwanted.wait_for(Option::is_some).await);
+    /// Waits until the operation is cancelled, and returns the status to report. Cancel-safe.
+    pub(super) async fn cancelled(&self) -> Status {
+        let mut cancelled_at = self.cancelled_at.clone();
+        // The sender lives as long as this operation, so the wait cannot fail.
+        drop(cancelled_at.wait_for(Option::is_some).await);
         Status::aborted(format!(
-            "volume {} is not wanted on this node any more",
+            "operation cancelled: volume {} is being unstaged from this node",
             self.volume
         ))
     }
 
-    /// Leaves what was mounted at a path if it is wanted still. Who took the volume away may have looked there before.
-    pub(super) fn leave(&self, at: &Path) -> io::Result<()> {
-        if self.unwanted.borrow().is_none() {
+    /// Keeps the mount at `at` unless the operation was cancelled. The unstage call may have checked the path
+    /// before the mount existed.
+    pub(super) fn keep_unless_cancelled(&self, at: &Path) -> io::Result<()> {
+        if self.cancelled_at.borrow().is_none() {
             return Ok(());
         }
         unmount(at, UnmountFlags::DETACH)?;
-        Err(io::Error::other("it is not wanted here any more"))
+        Err(io::Error::other("staging was cancelled"))
     }
 }
 
 impl Drop for Staging {
-    /// The turn ends after this: nobody has begun another one yet.
+    /// The volume lock is released after this runs, so no other operation can have replaced the entry yet.
     fn drop(&mut self) {
-        self.all.lock().remove(&self.volume);
+        self.tracker.lock().remove(&self.volume);
     }
 }
 
-/// What nobody else may have meanwhile: the volume, and its device.
+/// Keeps the volume locked and its device open during staging.
 #[derive(Debug)]
-pub(super) struct Hold {
+pub(super) struct DeviceGuard {
     pub(super) staging: Arc<Staging>,
     device: Option<File>,
 }
 
-impl Hold {
-    /// Keeps a device open.
+impl DeviceGuard {
+    /// Keeps `device` open until the guard is dropped.
     pub(super) fn new(staging: Arc<Staging>, device: File) -> Arc<Self> {
         Arc::new(Self {
             staging,
@@ -107,8 +111,8 @@ impl Hold {
     }
 }
 
-impl Drop for Hold {
-    /// Who closes a device last waits for what was written to it.
+impl Drop for DeviceGuard {
+    /// Closes the device on a blocking thread, because the last close waits for outstanding writes.
     fn drop(&mut self) {
         let device = self.device.take();
         if let Ok(runtime) = Handle::try_current() {
@@ -128,7 +132,7 @@ mod tests {
     use crate::node::{Limits, Node, mounts};
 
     #[tokio::test]
-    async fn what_is_mounted_after_the_volume_was_taken_away_does_not_stay() {
+    async fn mount_completed_after_cancellation_is_undone() {
         let directory = tempfile::tempdir().unwrap();
         let at = directory.path();
         let mount = || rustix::mount::mount("none", at, "tmpfs", rustix::mount::MountFlags::empty(), None);
@@ -141,38 +145,38 @@ mod tests {
             unmount: Duration::from_secs(1),
         };
         let node = Node::new(&at.join("local.sock"), limits, String::new());
-        let under_way = node.stagings.begin("a", node.turn("a").unwrap());
-        under_way.leave(at).unwrap();
-        assert!(is_mounted(), "it is wanted");
-        node.stagings.end("a");
-        under_way.leave(at).unwrap_err();
+        let operation = node.stagings.begin("a", node.lock_volume("a").unwrap());
+        operation.keep_unless_cancelled(at).unwrap();
+        assert!(is_mounted(), "the mount is kept while staging is not cancelled");
+        node.stagings.cancel("a");
+        operation.keep_unless_cancelled(at).unwrap_err();
         assert!(!is_mounted());
     }
 
     #[tokio::test]
-    async fn who_takes_a_volume_away_does_not_wait_for_ever() {
+    async fn unstage_times_out_waiting_for_hung_staging() {
         let directory = tempfile::tempdir().unwrap();
         let limits = Limits {
             volumes: 0,
             unmount: Duration::from_millis(300),
         };
         let node = Node::new(&directory.path().join("local.sock"), limits, String::new());
-        let unstage = |seconds| {
+        let unstage = |millis| {
             let mut request = Request::new(csi::NodeUnstageVolumeRequest {
                 volume_id: "a".to_owned(),
                 staging_target_path: directory.path().join("staging").display().to_string(),
             });
-            request.set_timeout(Duration::from_millis(seconds));
+            request.set_timeout(Duration::from_millis(millis));
             node.node_unstage_volume(request)
         };
-        let hangs = node.stagings.begin("a", node.turn("a").unwrap());
+        let hung_staging = node.stagings.begin("a", node.lock_volume("a").unwrap());
         let early = unstage(100).await.unwrap_err();
         assert_eq!(early.code(), Code::Aborted, "{early:?}");
-        hangs.unwanted().await;
+        hung_staging.cancelled().await;
         unstage(10_000).await.unwrap();
-        node.turn("a").unwrap_err();
-        drop(hangs);
+        node.lock_volume("a").unwrap_err();
+        drop(hung_staging);
         unstage(100).await.unwrap();
-        node.turn("a").unwrap();
+        node.lock_volume("a").unwrap();
     }
 }

@@ -1,6 +1,8 @@
-//! Taking away what is mounted. That ends when everything that was written is on the volume, however slow that is; only a volume
-//! that does not serve is given up. The satellite says which that is; while it is away or has just begun, the device does by what it
-//! gets done.
+//! Unmounting with a timeout for unresponsive volumes.
+//!
+//! An unmount completes when all written data has reached the volume, however long that takes. It is
+//! abandoned only if the volume does not serve I/O. The satellite reports whether it does; while the
+//! satellite is down or still starting, the device's count of completed requests is used instead.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,116 +19,125 @@ use tonic::Status;
 use super::mounts::{at, elsewhere};
 use super::satellite::Satellite;
 
-/// Between questions whether the volume serves. It is in memory there.
-const LOOK: Duration = Duration::from_secs(1);
+/// Interval between checks whether the volume serves I/O. The satellite responds from memory.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How far an unmount is.
+/// The progress of an unmount.
 #[derive(Clone, Copy, Debug)]
-enum Way {
-    /// What was written goes to the volume, or will when that serves again.
-    Goes,
-    /// The volume has not served for as long as one waits for it. It may again.
-    Hangs,
-    /// It has ended.
-    Over(Result<(), Errno>),
+enum Progress {
+    /// Written data is being flushed to the volume, or will be when the volume serves I/O again.
+    Flushing,
+    /// The volume has not served I/O for the whole timeout. It may still recover.
+    Stalled,
+    /// The unmount has finished with this result.
+    Finished(Result<(), Errno>),
 }
 
-/// An unmount that is under way.
+/// An unmount in progress.
 #[derive(Clone, Debug)]
 struct Unmount {
-    way: watch::Receiver<Way>,
-    taken: Taken,
+    progress: watch::Receiver<Progress>,
+    owner_flag: OwnerFlag,
 }
 
-/// Who takes a mount away: the thread that has written it out, or who has lost patience with that. Never both: what the later one
-/// finds there may be new.
+/// Decides who removes the mount: the thread that flushed the file system, or the caller that timed out
+/// waiting for it. Only one may, because the later one could find a new mount at the path.
 #[derive(Clone, Debug, Default)]
-struct Taken(Arc<AtomicBool>);
+struct OwnerFlag(Arc<AtomicBool>);
 
-impl Taken {
+impl OwnerFlag {
     fn claim(&self) -> bool {
         !self.0.swap(true, Ordering::SeqCst)
     }
 }
 
-/// Unmounts that are under way. One waits for everything that was written to reach the volume, and with a volume that does
-/// not answer, for ever.
+/// The unmounts in progress. An unmount waits until all written data has reached the volume, so it can block
+/// indefinitely on an unresponsive volume.
 #[derive(Clone, Debug)]
 pub(super) struct Unmounts {
     satellite: Satellite,
-    patience: Duration,
-    /// By path.
-    under_way: Arc<Mutex<BTreeMap<PathBuf, Unmount>>>,
+    timeout: Duration,
+    /// Keyed by mount point.
+    in_progress: Arc<Mutex<BTreeMap<PathBuf, Unmount>>>,
 }
 
 impl Unmounts {
-    /// `patience`: for how long a volume that does not serve is waited for.
-    pub(super) fn new(satellite: Satellite, patience: Duration) -> Self {
+    /// `timeout` is how long to wait for a volume that does not serve I/O.
+    pub(super) fn new(satellite: Satellite, timeout: Duration) -> Self {
         Self {
             satellite,
-            patience,
-            under_way: Arc::default(),
+            timeout,
+            in_progress: Arc::default(),
         }
     }
 
-    /// Waits for an unmount that an earlier call began: what it takes away is still to be seen.
-    pub(super) async fn settle(&self, volume: &str, path: &Path, until: Instant) -> Result<(), Status> {
-        if self.is_under_way(path) {
+    /// Waits for an unmount that an earlier call started, because the mount that it will remove is still
+    /// visible.
+    pub(super) async fn wait_for_pending(
+        &self,
+        volume: &str,
+        path: &Path,
+        until: Instant,
+    ) -> Result<(), Status> {
+        if self.is_in_progress(path) {
             self.unmount(volume, path, until).await?;
         }
         Ok(())
     }
 
-    /// Takes away all that is mounted of a volume at a path; nothing may be. When the patience with a volume that does not serve is
-    /// over, the path is freed all the same: what was not written by then is written if the volume ever answers, and lost with its
-    /// device.
+    /// Removes all mounts of a volume at a path, and succeeds if nothing is mounted there. If the volume does
+    /// not serve I/O for the whole timeout, the mount is detached anyway. Unflushed data is then written if
+    /// the volume recovers, and is lost if its device is removed first.
     pub(super) async fn unmount(&self, volume: &str, path: &Path, until: Instant) -> Result<(), Status> {
         let failed = |error: &dyn std::fmt::Display| {
             Status::unavailable(format!("cannot unmount {}: {error}", path.display()))
         };
-        let is_there = || {
+        let is_mounted = || {
             let found = at(path).map_err(|error| failed(&error))?;
             Ok::<_, Status>(found.is_some())
         };
-        let late = || {
+        let timed_out = || {
             Status::deadline_exceeded(format!(
-                "what was written at {} is not on its volume yet; it goes on, ask again",
+                "the data written at {} is still being flushed to the volume; retry later",
                 path.display()
             ))
         };
-        // Mounted more than once, by whoever did not look. What is being unmounted is gone from the kernel's table before all
-        // of it is written.
-        while self.is_under_way(path) || is_there()? {
-            let Unmount { mut way, taken } = self.begin(volume, path);
-            let moved = way.wait_for(|way| !matches!(way, Way::Goes));
-            let moved = tokio::time::timeout_at(until, moved).await;
-            match moved.map(|way| way.map(|way| *way)) {
-                Err(_) | Ok(Ok(Way::Goes)) => return Err(late()),
+        // Loop because the path may have been mounted more than once. A mount disappears from the mount table
+        // before all its data is flushed, so also check for an unmount in progress.
+        while self.is_in_progress(path) || is_mounted()? {
+            let Unmount {
+                mut progress,
+                owner_flag,
+            } = self.begin(volume, path);
+            let changed = progress.wait_for(|progress| !matches!(progress, Progress::Flushing));
+            let changed = tokio::time::timeout_at(until, changed).await;
+            match changed.map(|progress| progress.map(|progress| *progress)) {
+                Err(_) | Ok(Ok(Progress::Flushing)) => return Err(timed_out()),
                 Ok(Err(_)) => self.forget(path),
-                Ok(Ok(Way::Over(end))) => {
+                Ok(Ok(Progress::Finished(result))) => {
                     self.forget(path);
-                    match end {
+                    match result {
                         Err(Errno::INVAL | Errno::NOENT) | Ok(()) => {}
                         Err(Errno::BUSY) => {
                             return Err(Status::aborted(format!(
-                                "{} is still in use; ask again",
+                                "{} is still in use; retry later",
                                 path.display()
                             )));
                         }
                         Err(error) => return Err(failed(&error)),
                     }
                 }
-                Ok(Ok(Way::Hangs)) => {
-                    if !taken.claim() && is_there()? {
-                        return Err(late());
+                Ok(Ok(Progress::Stalled)) => {
+                    if !owner_flag.claim() && is_mounted()? {
+                        return Err(timed_out());
                     }
                     tracing::error!(
                         volume,
                         path = %path.display(),
-                        "the volume does not take what was written to it; the path is freed without"
+                        "timed out flushing data to the volume; detaching the mount without flushing"
                     );
                     self.forget(path);
-                    if is_there()? {
+                    if is_mounted()? {
                         rustix::mount::unmount(path, UnmountFlags::DETACH).map_err(|error| failed(&error))?;
                     }
                 }
@@ -135,92 +146,100 @@ impl Unmounts {
         Ok(())
     }
 
-    /// The unmount of a path: the one under way, or a new one.
+    /// Returns the unmount in progress at a path, or starts one.
     fn begin(&self, volume: &str, path: &Path) -> Unmount {
-        let mut under_way = self.under_way.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_progress = self.in_progress.lock().unwrap_or_else(PoisonError::into_inner);
         let begin = || {
-            let (say, way) = watch::channel(Way::Goes);
-            let taken = Taken::default();
-            let (all, volume) = (self.clone(), volume.to_owned());
-            let (path, takes) = (path.to_owned(), taken.clone());
-            tokio::spawn(async move { all.go(&volume, path, takes, say).await });
-            Unmount { way, taken }
+            let (sender, progress) = watch::channel(Progress::Flushing);
+            let owner_flag = OwnerFlag::default();
+            let (unmounts, volume) = (self.clone(), volume.to_owned());
+            let (path, task_flag) = (path.to_owned(), owner_flag.clone());
+            tokio::spawn(async move { unmounts.run_unmount(&volume, path, task_flag, sender).await });
+            Unmount { progress, owner_flag }
         };
-        under_way.entry(path.to_owned()).or_insert_with(begin).clone()
+        in_progress.entry(path.to_owned()).or_insert_with(begin).clone()
     }
 
-    /// Goes to the end of an unmount, and says meanwhile whether that is still to be waited for. Nobody else looks between two calls.
-    async fn go(&self, volume: &str, path: PathBuf, takes: Taken, say: watch::Sender<Way>) {
-        // Another device may be the volume's by now.
+    /// Runs an unmount and publishes whether it is still making progress. This task also monitors the volume
+    /// between two CSI calls.
+    async fn run_unmount(
+        &self,
+        volume: &str,
+        path: PathBuf,
+        owner_flag: OwnerFlag,
+        sender: watch::Sender<Progress>,
+    ) {
+        // Use the mounted device, because the volume may have a different device by now.
         let device = at(&path).ok().flatten().map(|mount| mount.device);
         let mut unmounted = tokio::task::spawn_blocking(move || {
-            write_out(&path);
-            if takes.claim() {
+            flush_if_last_mount(&path);
+            if owner_flag.claim() {
                 rustix::mount::unmount(&path, UnmountFlags::NOFOLLOW)
             } else {
                 Ok(())
             }
         });
-        let (mut served, mut done) = (Instant::now(), device.and_then(requests_done));
-        // Until nobody wants to know any more: the thread may hang for ever.
-        while !say.is_closed() {
-            let look = async {
-                tokio::time::sleep(LOOK).await;
+        let (mut last_progress, mut completed) = (Instant::now(), device.and_then(completed_requests));
+        // Stop when no receiver is left, because the thread may hang forever.
+        while !sender.is_closed() {
+            let poll = async {
+                tokio::time::sleep(POLL_INTERVAL).await;
                 self.satellite.condition(volume).await
             };
-            let told = tokio::select! {
+            let reply = tokio::select! {
                 biased;
-                end = &mut unmounted => {
-                    // It was cut short only if this process ends.
-                    say.send_replace(Way::Over(end.unwrap_or(Ok(()))));
+                result = &mut unmounted => {
+                    // The blocking task is cancelled only when this process exits.
+                    sender.send_replace(Progress::Finished(result.unwrap_or(Ok(()))));
                     return;
                 }
-                told = look => told,
+                reply = poll => reply,
             };
-            let serves = told
+            let serves = reply
                 .ok()
                 .flatten()
-                .is_some_and(|told| told.serves && device == Some((told.major, told.minor)));
-            let more = device.and_then(requests_done);
-            if serves || more > done {
-                served = Instant::now();
+                .is_some_and(|reply| reply.serves && device == Some((reply.major, reply.minor)));
+            let now_completed = device.and_then(completed_requests);
+            if serves || now_completed > completed {
+                last_progress = Instant::now();
             }
-            done = more;
-            let way = if !serves && served.elapsed() >= self.patience {
-                Way::Hangs
+            completed = now_completed;
+            let progress = if !serves && last_progress.elapsed() >= self.timeout {
+                Progress::Stalled
             } else {
-                Way::Goes
+                Progress::Flushing
             };
-            say.send_replace(way);
+            sender.send_replace(progress);
         }
     }
 
-    fn is_under_way(&self, path: &Path) -> bool {
-        let under_way = self.under_way.lock().unwrap_or_else(PoisonError::into_inner);
-        under_way.contains_key(path)
+    fn is_in_progress(&self, path: &Path) -> bool {
+        let in_progress = self.in_progress.lock().unwrap_or_else(PoisonError::into_inner);
+        in_progress.contains_key(path)
     }
 
     fn forget(&self, path: &Path) {
-        let mut under_way = self.under_way.lock().unwrap_or_else(PoisonError::into_inner);
-        under_way.remove(path);
+        let mut in_progress = self.in_progress.lock().unwrap_or_else(PoisonError::into_inner);
+        in_progress.remove(path);
     }
 }
 
-/// How many requests a device has answered; `None`: nobody knows.
-fn requests_done((major, minor): (u32, u32)) -> Option<u64> {
-    /// Where reads, writes, discards and flushes are counted when they end; see Documentation/admin-guide/iostats.rst of Linux.
-    const COUNTED: [usize; 4] = [0, 4, 11, 15];
+/// Returns the number of requests that a device has completed, or `None` if it cannot be read.
+fn completed_requests((major, minor): (u32, u32)) -> Option<u64> {
+    /// Indexes of the fields that count completed reads, writes, discards and flushes; see
+    /// Documentation/admin-guide/iostats.rst in Linux.
+    const COMPLETION_FIELDS: [usize; 4] = [0, 4, 11, 15];
     let counted = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
     let counted: Vec<u64> = counted
         .split_whitespace()
         .map_while(|one| one.parse().ok())
         .collect();
-    Some(COUNTED.iter().filter_map(|at| counted.get(*at)).sum())
+    Some(COMPLETION_FIELDS.iter().filter_map(|at| counted.get(*at)).sum())
 }
 
-/// Has a file system written out before its last mount goes: should this process die meanwhile, the next one still finds the
-/// mount, and waits for the rest.
-fn write_out(path: &Path) {
+/// Flushes a file system before its last mount is removed. If this process crashes during the flush, the next
+/// one still finds the mount and waits for the remaining data.
+fn flush_if_last_mount(path: &Path) {
     let written = at(path).and_then(|mount| {
         let Some(mount) = mount else { return Ok(()) };
         if !elsewhere(mount.device, &[path])?.is_empty() {
@@ -229,6 +248,6 @@ fn write_out(path: &Path) {
         Ok(rustix::fs::syncfs(std::fs::File::open(path)?)?)
     });
     if let Err(error) = written {
-        tracing::warn!(path = %path.display(), %error, "not all that was written there is on its volume");
+        tracing::warn!(path = %path.display(), %error, "cannot flush all written data to the volume");
     }
 }

@@ -1,4 +1,4 @@
-//! How full a published volume is, and how it is.
+//! The `NodeGetVolumeStats` call: usage and health of a published volume.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::publish::is_device;
-use super::stage::unreadable;
+use super::stage::mount_table_error;
 use super::{Node, mounts};
 use crate::fields::signed;
 
@@ -19,21 +19,21 @@ impl Node {
         at: &Path,
         until: Instant,
     ) -> Result<csi::NodeGetVolumeStatsResponse, Status> {
-        let absent = || Status::not_found(format!("volume {volume} is not at {}", at.display()));
-        let told = self.satellite.condition(volume).await?.ok_or_else(absent)?;
+        let absent = || Status::not_found(format!("volume {volume} not found at {}", at.display()));
+        let reply = self.satellite.condition(volume).await?.ok_or_else(absent)?;
         let volume_condition = Some(csi::VolumeCondition {
-            abnormal: !told.serves,
-            message: if told.reason.is_empty() {
-                "it serves".to_owned()
+            abnormal: !reply.serves,
+            message: if reply.reason.is_empty() {
+                "the volume is serving I/O".to_owned()
             } else {
-                told.reason
+                reply.reason
             },
         });
-        let number = (told.major, told.minor);
-        let mounted = mounts::at(at).map_err(|error| unreadable(&error))?;
+        let number = (reply.major, reply.minor);
+        let mounted = mounts::at(at).map_err(|error| mount_table_error(&error))?;
         if is_device(at, number) {
             let usage = csi::VolumeUsage {
-                total: signed(told.size_bytes),
+                total: signed(reply.size_bytes),
                 unit: Unit::Bytes.into(),
                 ..csi::VolumeUsage::default()
             };
@@ -42,19 +42,19 @@ impl Node {
                 volume_condition,
             });
         }
-        if mounted.is_none_or(|is| is.device != number) {
+        if mounted.is_none_or(|existing| existing.device != number) {
             return Err(absent());
         }
-        // A file system whose volume does not answer may not either.
+        // `statvfs` can hang if the volume is unresponsive.
         let path = at.to_owned();
-        let look = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&path));
-        let found = match tokio::time::timeout_at(until, look).await {
+        let statvfs = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&path));
+        let found = match tokio::time::timeout_at(until, statvfs).await {
             Ok(Ok(Ok(found))) => found,
             Ok(Ok(Err(error))) => return Err(Status::unavailable(format!("{}: {error}", at.display()))),
             Ok(Err(error)) => return Err(Status::unavailable(error.to_string())),
             Err(_) => {
                 return Err(Status::deadline_exceeded(format!(
-                    "{} does not answer",
+                    "timed out reading the file system statistics of {}",
                     at.display()
                 )));
             }

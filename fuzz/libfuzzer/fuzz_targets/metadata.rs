@@ -1,4 +1,4 @@
-//! See `stor_fuzz`.
+//! libFuzzer target for the `metadata` entry of `stor_fuzz`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| stor_fuzz::run("metadata", input));

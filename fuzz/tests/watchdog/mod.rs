@@ -1,7 +1,8 @@
-//! Ends the process when an input takes too long, and says which one it was. Whoever ends a test from outside can't.
+//! Watchdog that aborts the process when an input takes too long and prints that input. An external test
+//! timeout could not identify the input.
 //!
-//! What counts is the CPU time of the process, not the clock: no input is slow because the machine is busy. One that
-//! waited for something without working would not be noticed; nothing here waits.
+//! It measures the CPU time of the process instead of wall-clock time, so a busy machine does not make an
+//! input look slow. It would not detect an input that blocks without using the CPU, but no entry blocks.
 
 use std::io::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,46 +10,46 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// How often it looks.
-const LOOKS_EVERY: Duration = Duration::from_millis(50);
+/// How often the watchdog checks the running input.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What is under way.
+/// The input that is being processed.
 struct Running {
     entry: &'static str,
     input: Vec<u8>,
-    /// CPU time of the process when it began.
-    began: Duration,
+    /// CPU time of the process when the input started.
+    started: Duration,
 }
 
-/// Looks after one input at a time.
+/// Enforces a CPU time limit on one input at a time.
 pub(crate) struct Watchdog {
     running: Arc<Mutex<Option<Running>>>,
 }
 
 impl Watchdog {
-    /// From here on no input may take more CPU time than this.
+    /// Starts the watchdog thread. Each input may use at most `limit` of CPU time.
     pub(crate) fn new(limit: Duration) -> Self {
         let running = Arc::new(Mutex::new(None));
         let watched = Arc::clone(&running);
         std::thread::spawn(move || {
             loop {
-                std::thread::sleep(LOOKS_EVERY);
-                end_if_late(lock(&watched).as_ref(), limit);
+                std::thread::sleep(POLL_INTERVAL);
+                abort_if_over_limit(lock(&watched).as_ref(), limit);
             }
         });
         Self { running }
     }
 
-    /// An input begins.
+    /// Records the start of an input.
     pub(crate) fn begin(&self, entry: &'static str, input: &[u8]) {
         *lock(&self.running) = Some(Running {
             entry,
             input: input.to_vec(),
-            began: cpu_time(),
+            started: cpu_time(),
         });
     }
 
-    /// It is over.
+    /// Records that the current input has finished.
     pub(crate) fn end(&self) {
         *lock(&self.running) = None;
     }
@@ -58,21 +59,22 @@ fn lock(running: &Mutex<Option<Running>>) -> MutexGuard<'_, Option<Running>> {
     running.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Asks for no memory unless it ends the process: that is counted meanwhile.
-fn end_if_late(running: Option<&Running>, limit: Duration) {
+/// Allocates only when it aborts the process, because the test counts all allocations while an input runs.
+fn abort_if_over_limit(running: Option<&Running>, limit: Duration) {
     let Some(running) = running else { return };
-    let took = cpu_time().saturating_sub(running.began);
-    if took <= limit {
+    let elapsed = cpu_time().saturating_sub(running.started);
+    if elapsed <= limit {
         return;
     }
-    // Not by `eprintln`: what a test prints is kept until it is over, and this one never is.
-    let told = writeln!(
+    // Do not use `eprintln`: the test harness captures its output until the test finishes, which never
+    // happens here.
+    let written = writeln!(
         std::io::stderr(),
-        "{}: {took:?} of CPU time and not done, {limit:?} allowed, by the input {}",
+        "{}: still running after {elapsed:?} of CPU time (limit {limit:?}) on input {}",
         running.entry,
         crate::hex(&running.input)
     );
-    drop(told);
+    drop(written);
     std::process::abort();
 }
 

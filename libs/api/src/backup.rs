@@ -1,4 +1,5 @@
-//! The file of a backup: the catalogue as one SQLite database behind a head that says whose it is.
+//! Backup file format: a header that identifies the cluster, followed by the catalogue as one SQLite
+//! database.
 //!
 //! ```text
 //!  0  magic "STORBKUP"
@@ -11,7 +12,7 @@
 //!  …  the database
 //! ```
 //!
-//! The checksum covers every byte but itself. Nothing of a file is used before it was compared.
+//! The checksum covers every byte except its own. Callers must not use the content until it is verified.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -19,119 +20,124 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// The newest version this program reads, and the one it writes.
+/// The format version that is written, and the newest version that can be read.
 pub const VERSION: u32 = 1;
-/// Bytes before the description.
+/// Length in bytes of the fixed header that precedes the description.
 pub const HEAD: usize = 64;
 
 const MAGIC: &[u8; 8] = b"STORBKUP";
-const CHECKED: usize = 32;
-/// No description is longer.
-const LONGEST: usize = 64 << 10;
-const CHUNK: usize = 256 << 10;
+const CHECKSUM_OFFSET: usize = 32;
+/// Maximum length of the description in bytes.
+const MAX_DESCRIPTION_BYTES: usize = 64 << 10;
+const COPY_BUFFER_BYTES: usize = 256 << 10;
 
-/// What a backup is of. Fields of later versions are ignored.
+/// Metadata of a backup. Fields added by later versions are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Description {
-    /// Identity of the cluster.
+    /// ID of the cluster.
     pub cluster_id: String,
-    /// History of the catalogue; another one begins with each restore.
+    /// Timeline of the catalogue. Each restore starts a new timeline.
     pub history: String,
-    /// Restores before it.
+    /// Number of times the catalogue had been restored before this backup.
     pub generation: u64,
-    /// Last entry in it.
+    /// Index of the last applied log entry that the backup contains.
     pub applied: u64,
-    /// When it was made, RFC 3339.
+    /// Creation time, RFC 3339.
     pub at: String,
-    /// Version of the controller that made it.
+    /// Version of the controller that created the backup.
     pub version: String,
-    /// Name of that controller.
+    /// Name of the controller that created the backup.
     pub controller: String,
-    /// It holds everything that was acknowledged before it was made; otherwise what that controller had, without
-    /// asking the others.
+    /// Whether the backup contains every change that was acknowledged before it was created. If false, it
+    /// contains the local state of one controller, which did not consult the others.
     pub complete: bool,
-    /// Controllers of the cluster, by name.
+    /// Names of the cluster's controllers.
     pub controllers: Vec<String>,
 }
 
-/// A backup can't be used.
+/// An error while creating, verifying or extracting a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The system refused.
+    /// A file operation failed.
     #[error("cannot {doing} {}: {source}", path.display())]
     File {
-        /// What was tried.
+        /// The operation that failed.
         doing: &'static str,
-        /// With which file.
+        /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Something else.
-    #[error("{} is no backup of a catalogue: it does not begin like one", path.display())]
+    /// The file does not start with the backup magic number.
+    #[error("{} is not a catalogue backup: the magic number does not match", path.display())]
     Foreign {
         /// The file.
         path: PathBuf,
     },
-    /// Of a later version.
-    #[error("{} has version {found}, this program reads up to {VERSION}: use the newer one", path.display())]
+    /// The file has a newer format version.
+    #[error("{} has format version {found}, but this binary supports only up to {VERSION}: use a newer release", path.display())]
     Newer {
         /// The file.
         path: PathBuf,
-        /// Its version.
+        /// The format version of the file.
         found: u32,
     },
-    /// Not what was written.
-    #[error("{} is damaged: {what}; use another copy of it", path.display())]
+    /// The file is corrupt or truncated.
+    #[error("{} is corrupt: {what}; use another copy of the backup", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// Description of the corruption.
         what: &'static str,
     },
 }
 
-fn file_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+fn file_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     let path = path.to_owned();
-    move |source| BackupError::File { doing, path, source }
+    move |source| BackupError::File {
+        doing: operation,
+        path,
+        source,
+    }
 }
 
-/// Everything before the database, for the database in `database`, which is read once.
+/// Builds the header and description that precede `database` in a backup file. Reads the database once to
+/// compute the checksum.
 pub fn head(description: &Description, database: &Path) -> Result<Vec<u8>, BackupError> {
     let json = serde_json::to_vec(description).map_err(|error| BackupError::File {
-        doing: "describe",
+        doing: "encode the backup description for",
         path: database.to_owned(),
         source: io::Error::other(error),
     })?;
     let mut file = File::open(database).map_err(file_error("open", database))?;
-    let length = file.metadata().map_err(file_error("look at", database))?.len();
-    let mut head = Vec::with_capacity(HEAD + json.len());
-    head.extend_from_slice(MAGIC);
-    head.extend_from_slice(&VERSION.to_le_bytes());
-    head.extend_from_slice(&u32::try_from(json.len()).unwrap_or(u32::MAX).to_le_bytes());
-    head.extend_from_slice(&length.to_le_bytes());
-    head.extend_from_slice(&[0; 8]);
+    let length = file.metadata().map_err(file_error("stat", database))?.len();
+    let mut header = Vec::with_capacity(HEAD + json.len());
+    header.extend_from_slice(MAGIC);
+    header.extend_from_slice(&VERSION.to_le_bytes());
+    header.extend_from_slice(&u32::try_from(json.len()).unwrap_or(u32::MAX).to_le_bytes());
+    header.extend_from_slice(&length.to_le_bytes());
+    header.extend_from_slice(&[0; 8]);
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&head).update(&json);
-    let read =
-        pass(&mut file, u64::MAX, &mut hasher, &mut io::sink()).map_err(file_error("read", database))?;
+    hasher.update(&header).update(&json);
+    let read = copy_and_hash(&mut file, u64::MAX, &mut hasher, &mut io::sink())
+        .map_err(file_error("read", database))?;
     if read != length {
         return Err(BackupError::Damaged {
             path: database.to_owned(),
-            what: "its length changed while it was read",
+            what: "its length changed while it was being read",
         });
     }
-    head.extend_from_slice(hasher.finalize().as_bytes());
-    head.extend_from_slice(&json);
-    Ok(head)
+    header.extend_from_slice(hasher.finalize().as_bytes());
+    header.extend_from_slice(&json);
+    Ok(header)
 }
 
-/// Checks a file to its last byte.
+/// Verifies a whole backup file and returns its description.
 pub fn check(path: &Path) -> Result<Description, BackupError> {
     read(path, &mut io::sink(), path)
 }
 
-/// Checks a file and writes its database to `to`, durably. When it fails, `to` holds nothing to be used.
+/// Verifies a backup file and writes its database durably to `to`. After an error, `to` must not be used.
 pub fn extract(path: &Path, to: &Path) -> Result<Description, BackupError> {
     let mut file = File::create(to).map_err(file_error("create", to))?;
     let description = read(path, &mut file, to)?;
@@ -140,77 +146,79 @@ pub fn extract(path: &Path, to: &Path) -> Result<Description, BackupError> {
 }
 
 fn read(path: &Path, out: &mut impl Write, to: &Path) -> Result<Description, BackupError> {
-    let damaged = |what| BackupError::Damaged {
+    let corrupt = |what| BackupError::Damaged {
         path: path.to_owned(),
         what,
     };
-    let short = |source: io::Error| match source.kind() {
-        io::ErrorKind::UnexpectedEof => damaged("it is cut off"),
+    let read_error = |source: io::Error| match source.kind() {
+        io::ErrorKind::UnexpectedEof => corrupt("the file is truncated"),
         _ => file_error("read", path)(source),
     };
     let mut file = File::open(path).map_err(file_error("open", path))?;
-    let mut head = [0; HEAD];
-    let mut begin = Vec::new();
-    let begun = (&mut file).take(HEAD as u64).read_to_end(&mut begin);
-    begun.map_err(file_error("read", path))?;
-    if !begin.starts_with(MAGIC) {
+    let mut header = [0; HEAD];
+    let mut prefix = Vec::new();
+    let result = (&mut file).take(HEAD as u64).read_to_end(&mut prefix);
+    result.map_err(file_error("read", path))?;
+    if !prefix.starts_with(MAGIC) {
         return Err(BackupError::Foreign {
             path: path.to_owned(),
         });
     }
-    if begin.len() < HEAD {
-        return Err(damaged("it is cut off"));
+    if prefix.len() < HEAD {
+        return Err(corrupt("the file is truncated"));
     }
-    head.copy_from_slice(&begin);
-    // Before the checksum: a later version may compute another one.
-    let found = word(&head, 8);
+    header.copy_from_slice(&prefix);
+    // Check the version before the checksum: a later version may compute the checksum differently.
+    let found = read_u32(&header, 8);
     if found > VERSION {
         return Err(BackupError::Newer {
             path: path.to_owned(),
             found,
         });
     }
-    let described = usize::try_from(word(&head, 12)).unwrap_or(usize::MAX);
-    if described > LONGEST {
-        return Err(damaged("its description is too long"));
+    let description_len = usize::try_from(read_u32(&header, 12)).unwrap_or(usize::MAX);
+    if description_len > MAX_DESCRIPTION_BYTES {
+        return Err(corrupt("the description is too long"));
     }
-    let mut json = vec![0; described];
-    file.read_exact(&mut json).map_err(short)?;
-    let length = u64::from(word(&head, 16)) | u64::from(word(&head, 20)) << 32;
-    let (checked, sum) = head.split_at(CHECKED);
+    let mut json = vec![0; description_len];
+    file.read_exact(&mut json).map_err(read_error)?;
+    let length = u64::from(read_u32(&header, 16)) | u64::from(read_u32(&header, 20)) << 32;
+    let (fields, checksum) = header.split_at(CHECKSUM_OFFSET);
     let mut hasher = blake3::Hasher::new();
-    hasher.update(checked).update(&json);
-    let passed = pass(&mut file, length, &mut hasher, out).map_err(file_error("copy", to))?;
-    if passed != length {
-        return Err(damaged("it is cut off"));
+    hasher.update(fields).update(&json);
+    let copied = copy_and_hash(&mut file, length, &mut hasher, out).map_err(file_error("copy", to))?;
+    if copied != length {
+        return Err(corrupt("the file is truncated"));
     }
     if file.read(&mut [0]).map_err(file_error("read", path))? != 0 {
-        return Err(damaged("it is longer than it says"));
+        return Err(corrupt("the file is longer than its header specifies"));
     }
-    if hasher.finalize().as_bytes() != sum {
-        return Err(damaged("its checksum is wrong"));
+    if hasher.finalize().as_bytes() != checksum {
+        return Err(corrupt("checksum mismatch"));
     }
-    serde_json::from_slice(&json).map_err(|_| damaged("its description can't be read"))
+    serde_json::from_slice(&json).map_err(|_| corrupt("the description cannot be parsed"))
 }
 
-fn word(head: &[u8; HEAD], at: usize) -> u32 {
-    let bytes = head.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
+fn read_u32(header: &[u8; HEAD], offset: usize) -> u32 {
+    let bytes = header
+        .get(offset..offset + 4)
+        .and_then(|bytes| bytes.try_into().ok());
     u32::from_le_bytes(bytes.unwrap_or_default())
 }
 
-/// Reads up to `limit` bytes into the hash and `out`; says how many there were.
-fn pass(
+/// Copies up to `limit` bytes into `hasher` and `out`. Returns the number of bytes copied.
+fn copy_and_hash(
     from: &mut impl Read,
     limit: u64,
     hasher: &mut blake3::Hasher,
     out: &mut impl Write,
 ) -> io::Result<u64> {
     let mut from = from.take(limit);
-    let mut buffer = vec![0; CHUNK];
-    let mut passed = 0;
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
+    let mut copied = 0;
     loop {
         let read = match from.read(&mut buffer) {
-            Ok(0) => return Ok(passed),
+            Ok(0) => return Ok(copied),
             Ok(read) => read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
@@ -218,7 +226,7 @@ fn pass(
         let bytes = buffer.get(..read).unwrap_or_default();
         hasher.update(bytes);
         out.write_all(bytes)?;
-        passed += read as u64;
+        copied += read as u64;
     }
 }
 
@@ -252,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_comes_back() {
+    fn backup_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let (path, _) = backup(dir.path());
         assert_eq!(check(&path).unwrap(), description());
@@ -265,11 +273,11 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_damage_is_noticed() {
+    fn corruption_truncation_and_newer_version_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let (path, bytes) = backup(dir.path());
-        let places = (0..300).chain([bytes.len() / 2, bytes.len() - 1]);
-        for at in places {
+        let offsets = (0..300).chain([bytes.len() / 2, bytes.len() - 1]);
+        for at in offsets {
             let mut broken = bytes.clone();
             broken[at] ^= 0x10;
             std::fs::write(&path, &broken).unwrap();
@@ -280,7 +288,7 @@ mod tests {
             assert!(check(&path).is_err(), "length {length}");
         }
         std::fs::write(&path, [bytes.as_slice(), &[0]].concat()).unwrap();
-        assert!(check(&path).is_err(), "a byte too many");
+        assert!(check(&path).is_err(), "trailing byte");
         let mut newer = bytes;
         newer[8] = 2;
         std::fs::write(&path, newer).unwrap();

@@ -1,13 +1,16 @@
-//! The client of the REST API, as `storctl` and the Kubernetes bridge use it.
+//! REST API client, used by `storctl` and the CSI driver.
 //!
-//! Takes the base URLs of several controllers; any of them answers everything. Promises:
+//! The client takes the base URLs of several controllers. Any controller can handle any request.
 //!
-//! * A request that found no controller, or one that is between leaders (503, 504), goes to the next URL, until
-//!   its deadline. Every request may be sent twice: creates are idempotent by name, and a delete whose first
-//!   answer was lost takes "not found" for done.
-//! * Each call ends within the timeout given at the start, with a typed [`Error`].
+//! Guarantees:
 //!
-//! Does not wait for what a request began (a volume's replicas, an engine): callers look again.
+//! * If a controller is unreachable or has no leader (503, 504), the request is retried on the next URL until
+//!   its deadline. Every request is safe to send twice: creates are idempotent by name, and a delete whose
+//!   first response was lost treats "not found" as success.
+//! * Each call returns within the configured timeout. Failures are reported as a typed [`Error`].
+//!
+//! Non-goals: waiting for the work that a request starts, such as creating replicas or starting an engine.
+//! Callers poll for the result.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -34,14 +37,15 @@ pub use error::{Error, SetupError, Tried};
 pub use events::EventStream;
 pub use mutation::Wish;
 
-use endpoint::{Access, Endpoint};
+use endpoint::{Endpoint, EndpointConfig};
 
-/// Where a controller listens when nothing else is said.
+/// Default URL of the controller.
 const DEFAULT_URL: &str = "https://127.0.0.1:3370";
-/// Where its data is when nothing else is said.
+/// Default data directory of the controller.
 const DEFAULT_DIR: &str = "/var/lib/stor/controller";
 
-/// The controller on this machine: by its socket, for whoever may use that and shows no token.
+/// Returns the URL of the controller on this machine: its unix socket if the caller has no token and can
+/// connect to the socket, otherwise the default HTTPS address.
 pub fn default_url(has_token: bool) -> String {
     let socket = std::path::Path::new(DEFAULT_DIR).join(LOCAL_SOCKET);
     if !has_token && std::os::unix::net::UnixStream::connect(&socket).is_ok() {
@@ -51,44 +55,45 @@ pub fn default_url(has_token: bool) -> String {
     }
 }
 
-/// Rounds over all URLs before a call gives up, deadline or not.
+/// Maximum number of rounds over all URLs in one call, even if the deadline has not passed.
 const MAX_ROUNDS: u32 = 64;
-/// Pause after the first fruitless round; doubles up to [`LONGEST_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// One that took the request and does not answer in this time is passed over too, where there is another.
+/// Delay after the first failed round. It doubles after each round, up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Timeout for one attempt when there are several URLs. After it, the client tries the next controller.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest answer that is read.
-const MAX_ANSWER: usize = 64 << 20;
-/// Pages of one list; the server's pages hold at least a hundred objects.
+/// Maximum size of a response body.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// Maximum number of pages read for one list. A full page from the server holds at least 100 objects.
 const MAX_PAGES: usize = 100_000;
 
-/// How to reach the cluster.
+/// Connection settings of a [`Client`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `https://HOST:PORT` of one or more controllers; `http://…` on the same machine, or where they take that;
-    /// `unix:PATH` for the socket in a controller's directory, which needs no token.
+    /// Base URLs of one or more controllers: `https://HOST:PORT`; `http://…` for the local machine, or for
+    /// controllers that accept plaintext; or `unix:PATH` for the socket in a controller's directory, which
+    /// needs no token.
     pub urls: Vec<String>,
-    /// File with a token; it says, too, by what the controllers are known.
+    /// File with an API token. The token also contains the CA fingerprint used to verify the controllers.
     pub token_file: Option<PathBuf>,
-    /// File with certificates of authorities; for controllers behind a name or proxy of somebody else.
+    /// File with CA certificates, for controllers behind a third-party host name or proxy.
     pub ca_file: Option<PathBuf>,
-    /// Each call ends within this time.
+    /// Timeout for each call, including retries.
     pub timeout: Duration,
 }
 
-/// A client; cheap to clone.
+/// A REST API client. Cheap to clone.
 #[derive(Clone)]
 pub struct Client {
     urls: Vec<String>,
-    /// One for each URL.
+    /// One endpoint for each URL, in the same order.
     endpoints: Vec<Endpoint>,
     timeout: Duration,
 }
 
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Not the endpoints: their headers hold the token.
+        // Omit the endpoints: their headers contain the token.
         f.debug_struct("Client")
             .field("urls", &self.urls)
             .field("timeout", &self.timeout)
@@ -96,31 +101,31 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// Which events, volumes or replicas a list is about. Empty fields do not narrow it.
+/// Filter for lists of events, volumes or replicas. A field that is `None` matches everything.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Filter {
-    /// Of this node.
+    /// Only objects on this node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Of this volume.
+    /// Only objects of this volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,
-    /// Of volumes and snapshots: of this tenant.
+    /// Only volumes and snapshots of this tenant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
 impl Client {
-    /// Reads the files and checks the URLs; sends nothing yet.
+    /// Reads the token and CA files and validates the URLs. Does not connect.
     pub fn new(options: &Options) -> Result<Self, SetupError> {
-        let access = Access::new(options)?;
+        let access = EndpointConfig::new(options)?;
         let mut client = Self {
             urls: Vec::new(),
             endpoints: Vec::new(),
             timeout: options.timeout,
         };
-        for given in options.urls.iter().flat_map(|url| endpoint::candidates(url)) {
-            let (url, endpoint) = access.to(&given)?;
+        for raw_url in options.urls.iter().flat_map(|url| endpoint::candidates(url)) {
+            let (url, endpoint) = access.endpoint(&raw_url)?;
             client.urls.push(url);
             client.endpoints.push(endpoint);
         }
@@ -130,7 +135,7 @@ impl Client {
         Ok(client)
     }
 
-    /// The same client with another time limit for each call.
+    /// Returns a clone of the client with a different timeout for each call.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self {
@@ -144,13 +149,13 @@ impl Client {
         &self.urls
     }
 
-    fn each(&self) -> impl Iterator<Item = (&String, &Endpoint)> {
+    fn urls_and_endpoints(&self) -> impl Iterator<Item = (&String, &Endpoint)> {
         self.urls.iter().zip(&self.endpoints)
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
-        let answer = self.call(&reqwest::Method::GET, path, None).await?;
-        answer.read(path)
+        let response = self.call(&reqwest::Method::GET, path, None).await?;
+        response.read(path)
     }
 
     async fn list<T: DeserializeOwned>(&self, path: &str, filter: &Filter) -> Result<Vec<T>, Error> {
@@ -187,73 +192,73 @@ impl Client {
         })
     }
 
-    async fn send<T: DeserializeOwned>(&self, wish: &Wish<'_>, dry_run: bool) -> Result<T, Error> {
-        let request = wish.request(dry_run);
-        let answer = self.call(&request.method, &request.path, request.body).await?;
-        answer.read(&request.path)
+    async fn send<T: DeserializeOwned>(&self, mutation: &Wish<'_>, dry_run: bool) -> Result<T, Error> {
+        let request = mutation.request(dry_run);
+        let response = self.call(&request.method, &request.path, request.body).await?;
+        response.read(&request.path)
     }
 
-    async fn send_unit(&self, wish: &Wish<'_>) -> Result<Answer, Error> {
-        let request = wish.request(false);
+    async fn send_unit(&self, mutation: &Wish<'_>) -> Result<Response, Error> {
+        let request = mutation.request(false);
         self.call(&request.method, &request.path, request.body).await
     }
 
-    async fn send_delete(&self, wish: &Wish<'_>) -> Result<(), Error> {
-        match self.send_unit(wish).await {
-            // An earlier attempt of this very call may have done it.
+    async fn send_delete(&self, mutation: &Wish<'_>) -> Result<(), Error> {
+        match self.send_unit(mutation).await {
+            // An earlier attempt of this call may have deleted the object.
             Err(Error::NotFound { retried: true, .. }) => Ok(()),
             other => other.map(|_| ()),
         }
     }
 
-    /// One request, sent until somebody answers it. Cancel-safe: what was sent may have been done, and may be
-    /// asked for again.
+    /// Sends one request and retries until a controller responds. Cancel-safe: a request that was sent may
+    /// have been applied, and is safe to repeat.
     async fn call(
         &self,
         method: &reqwest::Method,
         path: &str,
         body: Option<Vec<u8>>,
-    ) -> Result<Answer, Error> {
+    ) -> Result<Response, Error> {
         let deadline = Instant::now() + self.timeout;
         let mut tried: Vec<Tried> = Vec::new();
         let mut ambiguous = false;
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         for _ in 0..MAX_ROUNDS {
             let mut round: Vec<Tried> = Vec::new();
-            for (url, endpoint) in self.each() {
-                let left = deadline.saturating_duration_since(Instant::now());
-                if left.is_zero() {
+            for (url, endpoint) in self.urls_and_endpoints() {
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                if remaining.is_zero() {
                     let last = if round.is_empty() { tried } else { round };
-                    return Err(Error::ended(path, self.timeout, last));
+                    return Err(Error::from_attempts(path, self.timeout, last));
                 }
-                let limit = if self.urls.len() > 1 {
-                    left.min(ATTEMPT_TIMEOUT)
+                let attempt_timeout = if self.urls.len() > 1 {
+                    remaining.min(ATTEMPT_TIMEOUT)
                 } else {
-                    left
+                    remaining
                 };
-                match Self::attempt(endpoint, method, path, body.clone(), limit).await {
-                    Ok(answer) if matches!(answer.status, 503 | 504) => {
-                        // 504: it was passed on, and what became of it is not known.
-                        ambiguous |= answer.status == 504;
-                        round.push(Tried::busy(url, &answer));
+                match Self::attempt(endpoint, method, path, body.clone(), attempt_timeout).await {
+                    Ok(response) if matches!(response.status, 503 | 504) => {
+                        // 504: the request was forwarded and its outcome is unknown.
+                        ambiguous |= response.status == 504;
+                        round.push(Tried::busy(url, &response));
                     }
-                    Ok(answer) => return answer.check(ambiguous),
-                    Err(Failure { error, sent }) => {
+                    Ok(response) => return response.check(ambiguous),
+                    Err(AttemptError { error, sent }) => {
                         ambiguous |= sent;
                         round.push(Tried::failed(url, &error));
                     }
                 }
             }
             tried = round;
-            let left = deadline.saturating_duration_since(Instant::now());
-            let after = self.timeout.saturating_sub(left);
-            if tried.iter().all(|t| t.refused) && after >= REFUSED_FOR {
-                return Err(Error::ended(path, after, tried));
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let after = self.timeout.saturating_sub(remaining);
+            if tried.iter().all(|t| t.unavailable) && after >= FAIL_FAST_AFTER {
+                return Err(Error::from_attempts(path, after, tried));
             }
-            tokio::time::sleep(pause.min(left)).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            tokio::time::sleep(backoff.min(remaining)).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
-        Err(Error::ended(path, self.timeout, tried))
+        Err(Error::from_attempts(path, self.timeout, tried))
     }
 
     async fn attempt(
@@ -261,38 +266,38 @@ impl Client {
         method: &reqwest::Method,
         path: &str,
         body: Option<Vec<u8>>,
-        limit: Duration,
-    ) -> Result<Answer, Failure> {
-        let mut request = endpoint.request(method.clone(), path).timeout(limit);
+        timeout: Duration,
+    ) -> Result<Response, AttemptError> {
+        let mut request = endpoint.request(method.clone(), path).timeout(timeout);
         if let Some(body) = body {
             request = request.header(CONTENT_TYPE, "application/json").body(body);
         }
-        let mut response = request.send().await.map_err(Failure::from)?;
+        let mut response = request.send().await.map_err(AttemptError::from)?;
         let status = response.status().as_u16();
         let mut content = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(Failure::from)? {
-            if content.len() + chunk.len() > MAX_ANSWER {
-                return Ok(Answer {
+        while let Some(chunk) = response.chunk().await.map_err(AttemptError::from)? {
+            if content.len() + chunk.len() > MAX_RESPONSE_BYTES {
+                return Ok(Response {
                     status: 502,
-                    content: b"the answer is too long".to_vec(),
+                    content: b"the response is too large".to_vec(),
                 });
             }
             content.extend_from_slice(&chunk);
         }
-        Ok(Answer { status, content })
+        Ok(Response { status, content })
     }
 }
 
-/// When every URL refuses connections, or says that there is no quorum, for this long, nobody is there; waiting for the deadline says no more.
-/// Long enough for a controller that is just being restarted.
-const REFUSED_FOR: Duration = Duration::from_secs(2);
+/// A call fails before its deadline if, after this time, every URL refuses connections or reports that there
+/// is no quorum. The time is long enough for a controller to restart.
+const FAIL_FAST_AFTER: Duration = Duration::from_secs(2);
 
-struct Answer {
+struct Response {
     status: u16,
     content: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     fn check(self, retried: bool) -> Result<Self, Error> {
         if (200..300).contains(&self.status) {
             return Ok(self);
@@ -304,9 +309,9 @@ impl Answer {
         serde_json::from_slice(&self.content).unwrap_or_else(|_| Problem {
             kind: "urn:stor:problem:unknown".to_owned(),
             status: self.status,
-            title: format!("the server answered {}", self.status),
+            title: format!("the server returned HTTP status {}", self.status),
             detail: String::from_utf8_lossy(&self.content).chars().take(400).collect(),
-            remedy: "check that the URL is that of a Stor controller".to_owned(),
+            remedy: "check that the URL points to a Stor controller".to_owned(),
             placement: Vec::new(),
         })
     }
@@ -319,14 +324,14 @@ impl Answer {
     }
 }
 
-/// An attempt without an answer.
-struct Failure {
+/// An attempt that received no response.
+struct AttemptError {
     error: reqwest::Error,
-    /// The request may have arrived.
+    /// Whether the request may have reached the server.
     sent: bool,
 }
 
-impl From<reqwest::Error> for Failure {
+impl From<reqwest::Error> for AttemptError {
     fn from(error: reqwest::Error) -> Self {
         Self {
             sent: !error.is_connect() && !error.is_builder(),

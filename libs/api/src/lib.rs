@@ -1,8 +1,8 @@
-//! Stor's REST API: the objects that travel, what a name and a size may be, and a client.
+//! Stor's REST API: request and response types, validation of names and sizes, and a client.
 //!
-//! The controller serves these types, `storctl` and the Kubernetes bridge use them through [`client`].
-//! Sizes are bytes, times RFC 3339 strings in UTC. Unknown fields are ignored when read, so that an
-//! older client understands a newer controller.
+//! The controller serves these types. `storctl` and the CSI driver use them through [`client`]. Sizes are in
+//! bytes, and times are RFC 3339 strings in UTC. Unknown fields are ignored on read, so an older client works
+//! with a newer controller.
 
 pub mod backup;
 #[cfg(feature = "client")]
@@ -13,5 +13,5 @@ pub mod objects;
 pub mod problem;
 pub mod size;
 
-/// The socket of a controller, in its directory.
+/// File name of the API's unix socket in the controller's directory.
 pub const LOCAL_SOCKET: &str = "api.sock";

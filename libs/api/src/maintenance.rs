@@ -1,4 +1,4 @@
-//! The objects of pool maintenance, as JSON shows them.
+//! JSON objects for pool maintenance: storage replacement and rebalancing.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -19,27 +19,28 @@ pub struct PoolReplacement {
     /// Use a volume group that Stor did not create.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub adopt: bool,
-    /// Overwrite what is on the devices.
+    /// Overwrite existing data on the devices.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wipe: bool,
-    /// With `wipe`: the `version` of each disk that may be overwritten; empty: all, as last reported.
+    /// With `wipe`: the `version` of each disk that may be overwritten. If empty, all disks may be
+    /// overwritten in the state last reported.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shown: Vec<String>,
 }
 
-/// How to run a rebalance.
+/// Options for a rebalance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RebalanceSpec {
-    /// How many replicas move at a time, 1 to 16; absent: 4.
+    /// Maximum number of concurrent replica moves, 1 to 16. Default: 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_moves: Option<u32>,
 }
 
-/// The moves that would even out the pools, and whether the cluster is carrying them out.
+/// The moves that would balance the pools, and whether a rebalance is running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Rebalance {
-    /// A rebalance is running.
+    /// Whether a rebalance is running.
     pub running: bool,
     /// Moves that have started, including those of a drain, a rebuild or a user.
     pub moving: Vec<ReplicaMove>,
@@ -50,16 +51,16 @@ pub struct Rebalance {
 /// A replica that moves to another pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaMove {
-    /// Volume.
+    /// Volume name.
     pub volume: String,
-    /// The node that it leaves.
+    /// Source node.
     pub from_node: String,
-    /// The pool that it leaves.
+    /// Source pool.
     pub from_pool: String,
-    /// The node that it moves to.
+    /// Destination node.
     pub to_node: String,
-    /// The pool that it moves to.
+    /// Destination pool.
     pub to_pool: String,
-    /// Bytes to copy, with its snapshots.
+    /// Bytes to copy, including snapshots.
     pub bytes: u64,
 }

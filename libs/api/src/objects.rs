@@ -1,4 +1,4 @@
-//! The objects of the API, as JSON shows them. `…Spec` is what a client sends to create one.
+//! JSON objects of the API. A `…Spec` is the request body that creates an object.
 
 use std::collections::BTreeMap;
 
@@ -35,24 +35,24 @@ pub use volume::{
 pub struct Page<T> {
     /// The objects, ordered by name.
     pub items: Vec<T>,
-    /// Pass as `?after=` for the next page; absent on the last.
+    /// Pass as `?after=` to get the next page. Absent on the last page.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub next: Option<String>,
 }
 
-/// The catalogue as the leader has it.
+/// Information about the leader's catalogue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CatalogueInfo {
-    /// Identity of the cluster.
+    /// ID of the cluster.
     pub cluster_id: String,
-    /// Of this history; another one begins with each restore.
+    /// ID of the catalogue's timeline. Each restore starts a new timeline.
     pub history: String,
-    /// Restores so far.
+    /// Number of times the catalogue has been restored.
     pub generation: u64,
-    /// When it was restored from a backup, if it was.
+    /// When the catalogue was restored from a backup. Absent if it was never restored.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub restored: Option<String>,
-    /// Last entry applied.
+    /// Index of the last applied log entry.
     pub applied: u64,
 }
 
@@ -60,18 +60,18 @@ pub struct CatalogueInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ControllerRole {
-    /// Leads.
+    /// The Raft leader.
     Leader,
-    /// Votes.
+    /// A voting member.
     Follower,
-    /// Receives, does not vote yet.
+    /// Receives the log but does not vote yet.
     Learner,
 }
 
 /// A controller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Controller {
-    /// Name.
+    /// Controller name.
     pub name: String,
     /// Raft id.
     pub id: u64,
@@ -79,93 +79,93 @@ pub struct Controller {
     pub api_address: String,
     /// gRPC address, `http://host:port`.
     pub peer_address: String,
-    /// Role.
+    /// Raft role.
     pub role: ControllerRole,
-    /// The leader heard it lately.
+    /// Whether the leader has had recent contact with the controller.
     pub online: bool,
-    /// Log entries it is behind the leader, where known.
+    /// Number of log entries by which the controller lags behind the leader, if known.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub lag: Option<u64>,
 }
 
-/// Weight of an event or check.
+/// Severity of an event or health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Severity {
-    /// For the record.
+    /// Informational; no action is needed.
     Info,
-    /// Someone should look.
+    /// Needs the attention of an administrator.
     Warning,
-    /// Something does not work.
+    /// A component or operation has failed.
     Error,
 }
 
-/// Something that happened.
+/// An entry in the cluster's event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
-    /// Rises by one.
+    /// Sequence number. Increases by one with each event.
     pub seq: u64,
-    /// When.
+    /// When the event occurred.
     pub time: String,
-    /// Weight.
+    /// Severity of the event.
     pub severity: Severity,
-    /// `volume-created`, `replica-removed`, …
+    /// Kind of event, such as `volume-created` or `replica-removed`.
     pub kind: String,
-    /// `volume/db1`, `node/s1`, …
+    /// The affected object, such as `volume/db1` or `node/s1`.
     pub object: String,
-    /// One sentence.
+    /// Description of the event in one sentence.
     pub message: String,
 }
 
 /// Overall health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 pub enum Health {
-    /// Nothing to do.
+    /// No action is needed.
     #[serde(rename = "HEALTH_OK")]
     Ok,
-    /// Works, with less than full redundancy or headroom.
+    /// The cluster works, but with reduced redundancy or spare capacity.
     #[serde(rename = "HEALTH_WARN")]
     Warn,
-    /// Something does not work.
+    /// Part of the cluster has failed.
     #[serde(rename = "HEALTH_ERR")]
     Err,
 }
 
-/// One reason why health is not OK.
+/// A failed health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Check {
-    /// `NODE_OFFLINE`, `VOLUME_DEGRADED`, …
+    /// Code of the check, such as `NODE_OFFLINE` or `VOLUME_DEGRADED`.
     pub code: String,
-    /// Weight.
+    /// Severity of the problem.
     pub severity: Severity,
-    /// One sentence.
+    /// Description of the problem in one sentence.
     pub message: String,
-    /// What it is about: `node/s1`, `volume/db1`.
+    /// The affected objects, such as `node/s1` or `volume/db1`.
     pub objects: Vec<String>,
-    /// What to do.
+    /// Recommended action.
     pub remedy: String,
 }
 
-/// The cluster on one screen.
+/// A summary of the cluster's status.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Status {
-    /// Identity of the cluster.
+    /// ID of the cluster.
     pub cluster_id: String,
-    /// Version of the controller that answered as leader.
+    /// Software version of the leader.
     pub version: String,
-    /// The worst of the checks.
+    /// Overall health, determined by the most severe check.
     pub health: Health,
-    /// Why.
+    /// The health checks that failed.
     pub checks: Vec<Check>,
-    /// Controllers.
+    /// All controllers.
     pub controllers: Vec<Controller>,
-    /// Storage nodes, diskless nodes; online of all.
+    /// Online and total counts of storage nodes and diskless nodes.
     pub nodes: StatusNodes,
-    /// Pools by name, all nodes together.
+    /// Pools by name, summed over all nodes.
     pub pools: Vec<StatusPool>,
-    /// Volumes by state.
+    /// Number of volumes in each state.
     pub volumes: BTreeMap<String, u64>,
-    /// Running resyncs and other work, a line each.
+    /// Running resyncs and other background work, one line each.
     pub work: Vec<String>,
 }
 
@@ -174,26 +174,27 @@ pub struct Status {
 pub struct StatusNodes {
     /// Storage nodes online.
     pub storage_online: u64,
-    /// Storage nodes.
+    /// Total number of storage nodes.
     pub storage: u64,
     /// Diskless nodes online.
     pub diskless_online: u64,
-    /// Diskless nodes.
+    /// Total number of diskless nodes.
     pub diskless: u64,
 }
 
-/// A pool over all its nodes.
+/// Totals of a pool over all its nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StatusPool {
-    /// Name.
+    /// Pool name.
     pub name: String,
-    /// Nodes that have it.
+    /// Number of nodes that have the pool.
     pub nodes: u64,
-    /// File systems it is on; fewer than nodes where satellites of one machine share one.
+    /// Number of file systems that hold the pool. Lower than `nodes` if satellites on one machine share a
+    /// file system.
     #[serde(default)]
     pub filesystems: u64,
-    /// Bytes.
+    /// Total capacity in bytes.
     pub capacity_bytes: u64,
-    /// Bytes.
+    /// Free space in bytes.
     pub free_bytes: u64,
 }

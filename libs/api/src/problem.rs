@@ -1,29 +1,29 @@
-//! Errors as `application/problem+json` (RFC 9457): what, why, and what to do.
+//! Error responses in the `application/problem+json` format (RFC 9457), with a summary, a cause and a remedy.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::objects::PlacementVerdict;
 
-/// Content type of a problem.
+/// Content type of an error response.
 pub const CONTENT_TYPE: &str = "application/problem+json";
 
-/// A refused or failed request.
+/// The error response to a rejected or failed request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
-    /// `urn:stor:problem:CODE`.
+    /// Problem type, in the form `urn:stor:problem:CODE`.
     #[serde(rename = "type")]
     pub kind: String,
     /// HTTP status.
     pub status: u16,
-    /// What: "volume db1 is attached".
+    /// Short summary, such as "volume db1 is attached".
     pub title: String,
-    /// Why, in a sentence or two.
+    /// Explanation in one or two sentences.
     pub detail: String,
-    /// What to do; empty when there is nothing.
+    /// Recommended action. May be empty.
     #[serde(default)]
     pub remedy: String,
-    /// For refused placements: every node with its rule.
+    /// If placement failed: the decision for every node, with the rule that excluded it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub placement: Vec<PlacementVerdict>,
 }

@@ -7,16 +7,16 @@ use thiserror::Error;
 
 /// Volume sizes are multiples of this many bytes.
 pub const BLOCK: u64 = 4096;
-/// Smallest volume.
+/// Minimum volume size in bytes.
 pub const MIN_VOLUME: u64 = 1 << 20;
-/// Largest volume.
+/// Maximum volume size in bytes.
 pub const MAX_VOLUME: u64 = 64 << 40;
 
-/// Longest text that is parsed as a size, in characters.
-const MAX_TEXT: usize = 40;
+/// Maximum length of a size string in characters.
+const MAX_INPUT_CHARS: usize = 40;
 
-const FORM: &str = "write a number of bytes, or a number with Ki, Mi, Gi, Ti (powers of 1024) or k, M, G, T \
-                    (powers of 1000), such as 10Gi";
+const FORMAT_HINT: &str = "expected a number of bytes, or a number with Ki, Mi, Gi, Ti (powers of 1024) or k, M, G, T (powers of \
+     1000), such as 10Gi";
 
 /// An invalid size.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -72,7 +72,7 @@ fn form_hint(text: &str) -> &'static str {
     if text.contains(',') {
         "a comma can separate thousands or mark a fraction; write 1500G or 1.5G"
     } else {
-        FORM
+        FORMAT_HINT
     }
 }
 
@@ -80,7 +80,7 @@ fn unit_hint(suffix: &str) -> &'static str {
     if is_bit_rate(suffix) {
         "it usually means bits per second; write bytes per second, such as 25MB/s"
     } else {
-        FORM
+        FORMAT_HINT
     }
 }
 
@@ -103,8 +103,8 @@ pub fn parse_rate(text: &str) -> Result<u64, SizeError> {
 
 fn parse_with(text: &str, unit: impl Fn(&str) -> Option<u128>) -> Result<u64, SizeError> {
     let input = text.trim();
-    let owned = || input.chars().take(MAX_TEXT).collect::<String>();
-    if input.chars().count() > MAX_TEXT {
+    let owned = || input.chars().take(MAX_INPUT_CHARS).collect::<String>();
+    if input.chars().count() > MAX_INPUT_CHARS {
         return Err(SizeError::Form { text: owned() });
     }
     if input.starts_with('-') {
@@ -126,8 +126,8 @@ fn parse_with(text: &str, unit: impl Fn(&str) -> Option<u128>) -> Result<u64, Si
         text: owned(),
         suffix: suffix.to_owned(),
     })?;
-    let places = u32::try_from(fraction.len()).map_err(|_| overflow())?;
-    let divisor = 10_u128.checked_pow(places).ok_or_else(overflow)?;
+    let decimals = u32::try_from(fraction.len()).map_err(|_| overflow())?;
+    let divisor = 10_u128.checked_pow(decimals).ok_or_else(overflow)?;
     let product = mantissa.checked_mul(unit).ok_or_else(overflow)?;
     if unit == 1 && product % divisor != 0 {
         return Err(SizeError::Fraction { text: owned() });
@@ -158,25 +158,25 @@ fn unit(suffix: &str) -> Option<u128> {
     base.checked_pow(power)
 }
 
-/// A size for people: `10.0 GiB`, `512 B`.
+/// Formats a size in human-readable form: `10.0 GiB`, `512 B`.
 pub fn format(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     if bytes < 1024 {
         return format!("{bytes} B");
     }
-    let mut shown = "";
+    let mut suffix = "";
     let mut tenths = u128::from(bytes) * 10;
     for unit in UNITS {
         tenths = (tenths + 512) / 1024;
-        shown = unit;
+        suffix = unit;
         if tenths < 10_240 {
             break;
         }
     }
-    format!("{}.{} {shown}", tenths / 10, tenths % 10)
+    format!("{}.{} {suffix}", tenths / 10, tenths % 10)
 }
 
-/// The size a volume gets that was asked for with `bytes`: rounded up to a multiple of [`BLOCK`].
+/// Validates a requested volume size and rounds it up to a multiple of [`BLOCK`].
 pub fn check_volume(bytes: u64) -> Result<u64, SizeError> {
     if bytes < MIN_VOLUME {
         return Err(SizeError::VolumeTooSmall { bytes });
@@ -193,7 +193,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_people_write() {
+    fn valid_sizes_are_parsed() {
         for (text, bytes) in [
             ("0", 0),
             ("4096", 4096),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused() {
+    fn invalid_sizes_are_rejected() {
         let text = |t: &str| t.to_owned();
         for bad in ["", ".", "Gi", "1.2.3", "ten", "+5", &"1".repeat(41)] {
             assert!(
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn shown_for_people() {
+    fn sizes_are_formatted_with_binary_units() {
         for (bytes, text) in [
             (0, "0 B"),
             (1023, "1023 B"),
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_of_volumes() {
+    fn volume_size_is_range_checked_and_rounded_up() {
         assert_eq!(check_volume(0), Err(SizeError::VolumeTooSmall { bytes: 0 }));
         assert_eq!(
             check_volume(MIN_VOLUME - 1),
@@ -303,37 +303,37 @@ mod tests {
             check_volume(u64::MAX),
             Err(SizeError::VolumeTooLarge { bytes: u64::MAX })
         );
-        let told = check_volume(0).unwrap_err().to_string();
-        assert!(told.contains("1Mi") && told.contains("64Ti"), "{told}");
+        let message = check_volume(0).unwrap_err().to_string();
+        assert!(message.contains("1Mi") && message.contains("64Ti"), "{message}");
     }
 
     proptest! {
         #[test]
-        fn bytes_come_back(bytes: u64) {
+        fn plain_byte_count_round_trips(bytes: u64) {
             prop_assert_eq!(parse(&bytes.to_string()), Ok(bytes));
         }
 
         #[test]
-        fn binary_units_are_shifts(n in 0_u64..1 << 20, power in 0_usize..4) {
+        fn binary_units_are_powers_of_1024(n in 0_u64..1 << 20, power in 0_usize..4) {
             let suffix = ["Ki", "Mi", "Gi", "Ti"][power];
             let shift = 10 * (u32::try_from(power).unwrap() + 1);
             prop_assert_eq!(parse(&format!("{n}{suffix}")), Ok(n << shift));
         }
 
         #[test]
-        fn anything_else_is_an_error_and_no_panic(text in "\\PC{0,50}|[0-9.kKMGTPEiB-]{0,45}") {
+        fn arbitrary_input_never_panics_and_errors_are_bounded(text in "\\PC{0,50}|[0-9.kKMGTPEiB-]{0,45}") {
             if let Err(error) = parse(&text) {
                 prop_assert!(error.to_string().len() < 400);
             }
         }
 
         #[test]
-        fn what_is_shown_is_within_a_twentieth(bytes in 1024_u64..) {
-            let shown = format(bytes).replace(' ', "");
-            let tenths: u128 = shown.chars().filter(char::is_ascii_digit).collect::<String>().parse().unwrap();
-            let unit = unit(shown.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.')).unwrap();
-            let (near, exact) = (tenths * unit / 10, u128::from(bytes));
-            prop_assert!(near.abs_diff(exact) * 20 <= exact, "{} shown as {}", bytes, shown);
+        fn formatted_size_is_within_five_percent(bytes in 1024_u64..) {
+            let formatted = format(bytes).replace(' ', "");
+            let tenths: u128 = formatted.chars().filter(char::is_ascii_digit).collect::<String>().parse().unwrap();
+            let unit = unit(formatted.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.')).unwrap();
+            let (rounded, exact) = (tenths * unit / 10, u128::from(bytes));
+            prop_assert!(rounded.abs_diff(exact) * 20 <= exact, "{} formatted as {}", bytes, formatted);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a right says, as bytes. All numbers are little-endian:
+//! Binary encoding of an attach token's claims. All numbers are little-endian:
 //!
 //! ```text
 //!  0 magic "StR1"      4 version u8   5 flags u8 (1: read-only, 2: to forward)   6 zero u16
@@ -8,30 +8,30 @@
 //!  … Ed25519 signature [64] of everything before
 //! ```
 //!
-//! The magic is signed too: a signature of anything else by the same key is no right. A right to forward has the number of an
-//! attachment in the place of the epoch.
+//! The signature covers the magic, so other data signed by the same key is never a valid token. In a
+//! forwarding token, the epoch field holds the attachment number.
 
-use stor_replication::authorization::RightRefusal;
+use stor_replication::authorization::AttachTokenRejection;
 use stor_replication::ids::{Epoch, VolumeId};
 use uuid::Uuid;
 
 use crate::Seconds;
 
 const MAGIC: &[u8; 4] = b"StR1";
-/// Version written, and the newest that is read.
+/// The format version that is written, and the newest version that can be read.
 const VERSION: u8 = 1;
 const READ_ONLY: u8 = 1;
 const FORWARD: u8 = 2;
-/// Longest name of a node.
-pub const MAX_NODE: usize = 255;
-/// Bytes of a signature.
-pub(crate) const SIGNATURE: usize = 64;
-/// Longest right.
-pub const MAX_RIGHT: usize = 57 + MAX_NODE + SIGNATURE;
+/// Maximum length of a node name in bytes.
+pub const MAX_NODE_NAME_BYTES: usize = 255;
+/// Length of an Ed25519 signature.
+pub(crate) const SIGNATURE_BYTES: usize = 64;
+/// Maximum length of an encoded attach token.
+pub const MAX_TOKEN_BYTES: usize = 57 + MAX_NODE_NAME_BYTES + SIGNATURE_BYTES;
 
-const _: () = assert!(MAX_RIGHT <= stor_replication::wire::MAX_RIGHT as usize);
+const _: () = assert!(MAX_TOKEN_BYTES <= stor_replication::wire::MAX_TOKEN_SIZE as usize);
 
-/// Names a public key: the beginning of its SHA-256.
+/// ID of a public key: the first eight bytes of its SHA-256 hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub [u8; 8]);
 
@@ -47,45 +47,48 @@ impl std::fmt::Display for KeyId {
     }
 }
 
-/// What a right is good for.
+/// The operation that an attach token authorizes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Use {
-    /// To open replicas, as the engine of the epoch.
+pub enum Scope {
+    /// Open replicas as the engine of the token's epoch.
     Open,
-    /// To have requests done by that engine, as a guest. It opens nothing; `epoch` is the number of the guest's attachment.
+    /// Forward requests to the primary's engine as a secondary attachment. Does not allow opening replicas.
+    /// `epoch` holds the number of the secondary attachment.
     Forward,
 }
 
-/// What a right says.
+/// The signed fields of an attach token.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Statement {
-    /// What for.
-    pub to: Use,
-    /// The volume it is for.
+pub struct Claims {
+    /// The operation that the token authorizes.
+    pub scope: Scope,
+    /// The volume for which the token is valid.
     pub volume: VolumeId,
-    /// The epoch it is for, and no other.
+    /// The only epoch for which the token is valid.
     pub epoch: Epoch,
-    /// The node that may run the engine. Replicas hold it against the peer's certificate: stolen, a right is of no use.
+    /// The node that may run the engine. Replicas compare it with the peer's certificate, so a stolen token
+    /// cannot be used from another node.
     pub node: String,
-    /// Clients of the engine may not write. The engine itself may: it makes copies equal under such an
-    /// attachment too, so that replicas take this as information.
+    /// Whether the engine's clients are denied writes. Replicas do not enforce this, because the engine
+    /// itself still writes to repair them.
     pub read_only: bool,
-    /// When it was signed, by the controller's clock.
+    /// When the token was signed, according to the controller's clock.
     pub issued: Seconds,
-    /// From then on it opens no new epoch.
+    /// After this time, the token cannot open a new epoch.
     pub expires: Seconds,
 }
 
-impl Statement {
-    /// The signed part. A node's name longer than [`MAX_NODE`] is a defect of the caller and is cut.
+impl Claims {
+    /// Encodes the signed part of the token. A node name longer than [`MAX_NODE_NAME_BYTES`] is a bug in the
+    /// caller and is truncated.
     pub(crate) fn encode(&self, key: KeyId) -> Vec<u8> {
         let node = self.node.as_bytes();
-        let node = node.get(..MAX_NODE).unwrap_or(node);
-        let mut out = Vec::with_capacity(MAX_RIGHT);
+        let node = node.get(..MAX_NODE_NAME_BYTES).unwrap_or(node);
+        let mut out = Vec::with_capacity(MAX_TOKEN_BYTES);
         out.extend(MAGIC);
-        let forward = match self.to {
-            Use::Open => 0,
-            Use::Forward => FORWARD,
+        let forward = match self.scope {
+            Scope::Open => 0,
+            Scope::Forward => FORWARD,
         };
         out.extend([VERSION, (u8::from(self.read_only) * READ_ONLY) | forward, 0, 0]);
         out.extend(key.0);
@@ -99,61 +102,61 @@ impl Statement {
     }
 }
 
-/// A right taken apart. Nothing it says is true before its signature was checked.
+/// A parsed attach token. Its claims are untrusted until the signature is verified.
 #[derive(Debug)]
 pub(crate) struct Parsed<'a> {
     pub(crate) key: KeyId,
-    pub(crate) statement: Statement,
+    pub(crate) claims: Claims,
     pub(crate) signed: &'a [u8],
     pub(crate) signature: &'a [u8],
 }
 
-/// Takes a right apart.
-pub(crate) fn parse(right: &[u8]) -> Result<Parsed<'_>, RightRefusal> {
-    if right.is_empty() {
-        return Err(RightRefusal::Absent);
+/// Parses an attach token without verifying its signature.
+pub(crate) fn parse(token: &[u8]) -> Result<Parsed<'_>, AttachTokenRejection> {
+    if token.is_empty() {
+        return Err(AttachTokenRejection::Missing);
     }
-    let mut from = Bytes(right);
-    let (Some(magic), Some([version])) = (from.take::<4>(), from.take::<1>()) else {
-        return Err(RightRefusal::Malformed);
+    let mut reader = Reader(token);
+    let (Some(magic), Some([version])) = (reader.take::<4>(), reader.take::<1>()) else {
+        return Err(AttachTokenRejection::Malformed);
     };
     if magic != *MAGIC {
-        return Err(RightRefusal::Malformed);
+        return Err(AttachTokenRejection::Malformed);
     }
     if version > VERSION {
-        return Err(RightRefusal::Newer);
+        return Err(AttachTokenRejection::UnsupportedVersion);
     }
-    let (key, statement) = body(version, &mut from).ok_or(RightRefusal::Malformed)?;
-    let signature = from.0;
-    let signed = right.get(..right.len().saturating_sub(signature.len()));
+    let (key, claims) = parse_body(version, &mut reader).ok_or(AttachTokenRejection::Malformed)?;
+    let signature = reader.0;
+    let signed = token.get(..token.len().saturating_sub(signature.len()));
     match signed {
-        Some(signed) if signature.len() == SIGNATURE => Ok(Parsed {
+        Some(signed) if signature.len() == SIGNATURE_BYTES => Ok(Parsed {
             key,
-            statement,
+            claims,
             signed,
             signature,
         }),
-        _ => Err(RightRefusal::Malformed),
+        _ => Err(AttachTokenRejection::Malformed),
     }
 }
 
-fn body(version: u8, from: &mut Bytes<'_>) -> Option<(KeyId, Statement)> {
-    let [flags] = from.take::<1>()?;
-    let zero = from.take::<2>()?;
+fn parse_body(version: u8, reader: &mut Reader<'_>) -> Option<(KeyId, Claims)> {
+    let [flags] = reader.take::<1>()?;
+    let zero = reader.take::<2>()?;
     if version == 0 || flags & !(READ_ONLY | FORWARD) != 0 || zero != [0; 2] {
         return None;
     }
-    let key = KeyId(from.take::<8>()?);
-    let volume = VolumeId(Uuid::from_bytes(from.take::<16>()?));
-    let [epoch, issued, expires] = [from.take::<8>()?, from.take::<8>()?, from.take::<8>()?];
-    let [length] = from.take::<1>()?;
-    let (node, rest) = from.0.split_at_checked(usize::from(length))?;
-    from.0 = rest;
-    let statement = Statement {
-        to: if flags & FORWARD == 0 {
-            Use::Open
+    let key = KeyId(reader.take::<8>()?);
+    let volume = VolumeId(Uuid::from_bytes(reader.take::<16>()?));
+    let [epoch, issued, expires] = [reader.take::<8>()?, reader.take::<8>()?, reader.take::<8>()?];
+    let [length] = reader.take::<1>()?;
+    let (node, rest) = reader.0.split_at_checked(usize::from(length))?;
+    reader.0 = rest;
+    let claims = Claims {
+        scope: if flags & FORWARD == 0 {
+            Scope::Open
         } else {
-            Use::Forward
+            Scope::Forward
         },
         volume,
         epoch: Epoch(u64::from_le_bytes(epoch)),
@@ -162,12 +165,12 @@ fn body(version: u8, from: &mut Bytes<'_>) -> Option<(KeyId, Statement)> {
         issued: Seconds(u64::from_le_bytes(issued)),
         expires: Seconds(u64::from_le_bytes(expires)),
     };
-    Some((key, statement))
+    Some((key, claims))
 }
 
-struct Bytes<'a>(&'a [u8]);
+struct Reader<'a>(&'a [u8]);
 
-impl Bytes<'_> {
+impl Reader<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (first, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;

@@ -1,4 +1,4 @@
-//! The public keys a replica trusts, and the check of a right.
+//! The public keys that a replica trusts, and verification of attach tokens.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,31 +6,32 @@ use std::time::Duration;
 
 use ring::signature::{ED25519, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
-use stor_replication::authorization::{Authorised, RightRefusal};
+use stor_replication::authorization::{AttachTokenRejection, Authorised};
 use stor_replication::ids::{Epoch, VolumeId};
 use thiserror::Error;
 
-use crate::{KeyId, Seconds, Statement, Use, claims};
+use crate::{Claims, KeyId, Scope, Seconds, claims};
 
-/// How far the clock of a replica's node may be from the controllers'. Beyond it, nothing new can be attached
-/// there; what is attached goes on.
-pub const SKEW: Duration = Duration::from_mins(5);
+/// Maximum clock skew between a replica's node and the controllers. With a larger skew, replicas on that node
+/// reject new attachments. Existing attachments keep working.
+pub const MAX_CLOCK_SKEW: Duration = Duration::from_mins(5);
 
-/// Keys of one keyring. A cluster has a few controllers; the rest are keys of controllers that were removed.
+/// Maximum number of keys in a keyring. A cluster has only a few controllers; the other keys belong to
+/// removed controllers.
 pub const MAX_KEYS: usize = 64;
 
-/// The public half of a controller's key. As text: 64 hexadecimal digits.
+/// The public part of a controller's token signing key. Its text form is 64 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PublicKey(pub [u8; 32]);
 
-/// Not the text of a key.
+/// A string is not a valid public key.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-#[error("{0:?} is not a public key: 64 hexadecimal digits")]
-pub struct KeyTextError(String);
+#[error("invalid public key {0:?}: expected 64 hexadecimal digits")]
+pub struct ParseKeyError(String);
 
 impl PublicKey {
-    /// Its name in rights.
+    /// The ID by which attach tokens refer to this key.
     pub fn id(&self) -> KeyId {
         let digest = ring::digest::digest(&ring::digest::SHA256, &self.0);
         KeyId(digest.as_ref().first_chunk().copied().unwrap_or_default())
@@ -44,10 +45,10 @@ impl fmt::Display for PublicKey {
 }
 
 impl FromStr for PublicKey {
-    type Err = KeyTextError;
+    type Err = ParseKeyError;
 
-    fn from_str(text: &str) -> Result<Self, KeyTextError> {
-        let wrong = || KeyTextError(text.chars().take(80).collect());
+    fn from_str(text: &str) -> Result<Self, ParseKeyError> {
+        let invalid = || ParseKeyError(text.chars().take(80).collect());
         let (pairs, rest) = text.as_bytes().as_chunks::<2>();
         let digit = |digit: u8| {
             char::from(digit)
@@ -60,15 +61,15 @@ impl FromStr for PublicKey {
             .collect();
         match bytes.and_then(|bytes| bytes.try_into().ok()) {
             Some(key) if rest.is_empty() => Ok(Self(key)),
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 }
 
 impl TryFrom<String> for PublicKey {
-    type Error = KeyTextError;
+    type Error = ParseKeyError;
 
-    fn try_from(text: String) -> Result<Self, KeyTextError> {
+    fn try_from(text: String) -> Result<Self, ParseKeyError> {
         text.parse()
     }
 }
@@ -79,44 +80,46 @@ impl From<PublicKey> for String {
     }
 }
 
-/// A key and what it is good for.
+/// A trusted signing key and its status.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TrustedKey {
-    /// The key.
+    /// The public key.
     pub key: PublicKey,
-    /// Its controller has another one or is no more: it opens no new epoch. What it signed for the epoch a
-    /// replica serves stays good, or the removal of a controller could take a volume away.
+    /// The controller has replaced this key or was removed, so the key cannot open a new epoch. Tokens for
+    /// the epoch that a replica already serves stay valid; otherwise, removing a controller could make a
+    /// volume unavailable.
     pub retired: bool,
 }
 
-/// What an engine asks for, and what the replica has stored.
+/// An engine's request to open a replica, together with the replica's stored fence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Asked<'a> {
-    /// The node that asks, as its certificate says.
+pub struct OpenRequest<'a> {
+    /// The requesting node, as named in its certificate.
     pub node: &'a str,
-    /// Volume of the Open.
+    /// The volume in the Open message.
     pub volume: VolumeId,
-    /// Its epoch.
+    /// The epoch in the Open message.
     pub epoch: Epoch,
-    /// The highest epoch this replica was opened for before ([`stor_replication::metadata_format::Superblock::fence`]).
+    /// The highest epoch for which this replica has been opened
+    /// ([`stor_replication::metadata_format::Superblock::fence`]).
     pub fenced: Epoch,
 }
 
-/// A right that was checked.
+/// A verified attach token.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Granted {
-    /// For the core.
+pub struct VerifiedToken {
+    /// Proof of authorization for the replica's state machine.
     pub authorised: Authorised,
-    /// What the right says.
-    pub statement: Statement,
+    /// The token's claims.
+    pub claims: Claims,
 }
 
-/// The keys of a cluster's controllers, oldest first.
+/// The token signing keys of a cluster's controllers, oldest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Keyring(Vec<TrustedKey>);
 
 impl Keyring {
-    /// Of these keys; of more than [`MAX_KEYS`] the newest.
+    /// Creates a keyring. If there are more than [`MAX_KEYS`] keys, it keeps the newest.
     pub fn new(mut keys: Vec<TrustedKey>) -> Self {
         keys.drain(..keys.len().saturating_sub(MAX_KEYS));
         Self(keys)
@@ -127,82 +130,90 @@ impl Keyring {
         &self.0
     }
 
-    /// Checks a right for an Open. What is cheap comes first: an Ed25519 check costs a few hundred times as
-    /// much as all the rest.
+    /// Verifies an attach token for an Open. The signature is checked last, because Ed25519 verification
+    /// costs a few hundred times as much as all other checks.
     ///
-    /// Time counts only when the epoch is above all this replica has stored. For the one it was opened for
-    /// before, a right is good whatever its age: the engine goes on for as long as it is attached, and no
-    /// controller may be there to renew anything. An older epoch is the core's to refuse (R5).
+    /// The validity period is checked only if the epoch is above the replica's stored fence. For the epoch
+    /// that the replica was already opened for, a token of any age is valid: the engine keeps running for as
+    /// long as the volume is attached, and no controller may be available to renew the token. The replica's
+    /// state machine rejects older epochs (R5).
     //= docs/replication.md#R14
-    pub fn verify(&self, right: &[u8], asked: Asked<'_>, now: Seconds) -> Result<Granted, RightRefusal> {
-        let parsed = claims::parse(right)?;
+    pub fn verify(
+        &self,
+        token: &[u8],
+        request: OpenRequest<'_>,
+        now: Seconds,
+    ) -> Result<VerifiedToken, AttachTokenRejection> {
+        let parsed = claims::parse(token)?;
         let trusted = self.0.iter().find(|trusted| trusted.key.id() == parsed.key);
-        let trusted = trusted.ok_or(RightRefusal::UnknownKey)?;
-        let statement = parsed.statement;
-        if statement.to != Use::Open {
-            return Err(RightRefusal::OtherUse);
+        let trusted = trusted.ok_or(AttachTokenRejection::UnknownKey)?;
+        let claims = parsed.claims;
+        if claims.scope != Scope::Open {
+            return Err(AttachTokenRejection::WrongPurpose);
         }
-        if statement.volume != asked.volume {
-            return Err(RightRefusal::OtherVolume);
+        if claims.volume != request.volume {
+            return Err(AttachTokenRejection::WrongVolume);
         }
-        if statement.epoch != asked.epoch {
-            return Err(RightRefusal::OtherEpoch);
+        if claims.epoch != request.epoch {
+            return Err(AttachTokenRejection::WrongEpoch);
         }
-        if statement.node != asked.node {
-            return Err(RightRefusal::OtherNode);
+        if claims.node != request.node {
+            return Err(AttachTokenRejection::WrongNode);
         }
-        if asked.epoch > asked.fenced {
+        if request.epoch > request.fenced {
             if trusted.retired {
-                return Err(RightRefusal::RetiredKey);
+                return Err(AttachTokenRejection::RetiredKey);
             }
-            if now > statement.expires.after(SKEW) {
-                return Err(RightRefusal::Expired);
+            if now > claims.expires.after(MAX_CLOCK_SKEW) {
+                return Err(AttachTokenRejection::Expired);
             }
-            if statement.issued > now.after(SKEW) {
-                return Err(RightRefusal::NotYetValid);
+            if claims.issued > now.after(MAX_CLOCK_SKEW) {
+                return Err(AttachTokenRejection::NotYetValid);
             }
         }
-        check(trusted, parsed.signed, parsed.signature)?;
+        verify_signature(trusted, parsed.signed, parsed.signature)?;
         #[expect(
             clippy::disallowed_methods,
-            reason = "the one place where a signature was checked"
+            reason = "this is the only place that verifies the signature"
         )]
-        let authorised = Authorised::checked(statement.volume, statement.epoch);
-        Ok(Granted {
-            authorised,
-            statement,
-        })
+        let authorised = Authorised::checked(claims.volume, claims.epoch);
+        Ok(VerifiedToken { authorised, claims })
     }
 
-    /// Checks the right of a guest to have its requests done by the engine of a volume. Its age does not count: that engine
-    /// knows its guests, and lets go of one whose attachment has ended.
+    /// Verifies the token that allows a secondary attachment to forward requests to the volume's engine. The
+    /// token's age is not checked: the engine knows its secondary attachments and disconnects one that has
+    /// been detached.
     //= docs/replication.md#R14
-    pub fn verify_guest(
+    pub fn verify_secondary(
         &self,
-        right: &[u8],
+        token: &[u8],
         node: &str,
         volume: VolumeId,
-    ) -> Result<Statement, RightRefusal> {
-        let parsed = claims::parse(right)?;
+    ) -> Result<Claims, AttachTokenRejection> {
+        let parsed = claims::parse(token)?;
         let trusted = self.0.iter().find(|trusted| trusted.key.id() == parsed.key);
-        let trusted = trusted.ok_or(RightRefusal::UnknownKey)?;
-        let statement = parsed.statement;
-        if statement.to != Use::Forward {
-            return Err(RightRefusal::OtherUse);
+        let trusted = trusted.ok_or(AttachTokenRejection::UnknownKey)?;
+        let claims = parsed.claims;
+        if claims.scope != Scope::Forward {
+            return Err(AttachTokenRejection::WrongPurpose);
         }
-        if statement.volume != volume {
-            return Err(RightRefusal::OtherVolume);
+        if claims.volume != volume {
+            return Err(AttachTokenRejection::WrongVolume);
         }
-        if statement.node != node {
-            return Err(RightRefusal::OtherNode);
+        if claims.node != node {
+            return Err(AttachTokenRejection::WrongNode);
         }
-        check(trusted, parsed.signed, parsed.signature)?;
-        Ok(statement)
+        verify_signature(trusted, parsed.signed, parsed.signature)?;
+        Ok(claims)
     }
 }
 
-fn check(trusted: &TrustedKey, signed: &[u8], signature: &[u8]) -> Result<(), RightRefusal> {
+fn verify_signature(
+    trusted: &TrustedKey,
+    signed: &[u8],
+    signature: &[u8],
+) -> Result<(), AttachTokenRejection> {
     UnparsedPublicKey::new(&ED25519, trusted.key.0)
         .verify(signed, signature)
-        .map_err(|_| RightRefusal::Forged)
+        .map_err(|_| AttachTokenRejection::InvalidSignature)
 }

@@ -1,16 +1,19 @@
-//! The right to attach a volume: a statement that a controller signs and every replica checks before it
-//! listens to an engine (R14).
+//! Attach tokens: claims that a controller signs and that every replica verifies before it accepts requests
+//! from an engine (R14).
 //!
 //! ```text
-//! controller --[Signer::sign]--> SignedRight --agent, engine, Open--> replica --[Keyring::verify]--> Authorised
+//! controller --[Signer::sign]--> AttachToken --agent, engine, Open--> replica --[Keyring::verify]--> Authorised
 //! ```
 //!
-//! Each controller has a key pair of its own ([`Signer`]), whose private half never leaves its directory; the
-//! catalogue holds the public halves of all, and every satellite keeps them ([`Keyring`]).
+//! Each controller has its own key pair ([`Signer`]). The private key never leaves the controller's
+//! directory. The catalogue holds the public keys of all controllers, and every satellite stores them
+//! ([`Keyring`]).
 //!
-//! Promises: nothing but a key of the keyring makes a right, a right is for one volume and one epoch, and
-//! whatever comes from outside is refused by value, never by a panic. Does not: open files or sockets, or say
-//! who may attach what; that is the catalogue's.
+//! Guarantees: only a key in the keyring can sign a valid token. A token is valid for one volume and one
+//! epoch. Invalid input returns an error and never causes a panic.
+//!
+//! Non-goals: file or socket I/O, and deciding which node may attach which volume. The catalogue decides
+//! that.
 
 mod claims;
 mod keyring;
@@ -23,53 +26,55 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-pub use claims::{KeyId, MAX_NODE, MAX_RIGHT, Statement, Use};
-pub use keyring::{Asked, Granted, KeyTextError, Keyring, MAX_KEYS, PublicKey, SKEW, TrustedKey};
+pub use claims::{Claims, KeyId, MAX_NODE_NAME_BYTES, MAX_TOKEN_BYTES, Scope};
+pub use keyring::{
+    Keyring, MAX_CLOCK_SKEW, MAX_KEYS, OpenRequest, ParseKeyError, PublicKey, TrustedKey, VerifiedToken,
+};
 pub use signer::{KeyError, Signer};
 
-/// A moment by a wall clock, in seconds since 1970, UTC.
+/// A wall-clock time in seconds since the Unix epoch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Seconds(pub u64);
 
 impl Seconds {
-    /// By this machine's clock. One that stands before 1970 says 1970.
+    /// The current time of this machine. A clock set before 1970 yields 0.
     pub fn now() -> Self {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         Self(since.map_or(0, |since| since.as_secs()))
     }
 
-    /// Later by `by`.
+    /// Returns this time plus `duration`, saturating on overflow.
     #[must_use]
-    pub fn after(self, by: Duration) -> Self {
-        Self(self.0.saturating_add(by.as_secs()))
+    pub fn after(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(duration.as_secs()))
     }
 }
 
-/// A right as it travels. Whoever has its bytes can use it: they are shown to nobody but replicas, and
-/// [`fmt::Debug`] does not tell them.
+/// An encoded, signed attach token. It is a credential: present it only to replicas. The [`fmt::Debug`]
+/// output omits its content.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct SignedRight(Vec<u8>);
+pub struct AttachToken(Vec<u8>);
 
-impl SignedRight {
-    /// From a message. Nothing is checked: that is the replicas' business.
+impl AttachToken {
+    /// Wraps the bytes from a message without validation. Replicas verify the token.
     pub fn new(bytes: Vec<u8>) -> Self {
         Self(bytes)
     }
 
-    /// For a message.
+    /// The encoded token, for use in a message.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// There is none.
+    /// Whether the token is absent.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-impl fmt::Debug for SignedRight {
+impl fmt::Debug for AttachToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SignedRight({} bytes)", self.0.len())
+        write!(f, "AttachToken({} bytes)", self.0.len())
     }
 }

@@ -1,5 +1,5 @@
-//! The private half of a controller's key. It is only in memory and in the bytes [`Signer::generate`] hands out
-//! for the controller's own file.
+//! A controller's private token signing key. It exists only in memory and in the bytes that
+//! [`Signer::generate`] returns for the controller's key file.
 
 use std::fmt;
 
@@ -7,20 +7,20 @@ use ring::rand::SystemRandom;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use thiserror::Error;
 
-use crate::{PublicKey, SignedRight, Statement};
+use crate::{AttachToken, Claims, PublicKey};
 
-/// Why there is no key.
+/// An error while generating or loading a signing key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum KeyError {
-    /// The system gave no random numbers.
-    #[error("the system gives no random numbers for a key")]
+    /// The system's random number generator failed.
+    #[error("the system's random number generator failed")]
     Random,
-    /// The bytes are no key of this kind, or damaged.
-    #[error("it holds no Ed25519 key pair (PKCS#8), or a damaged one")]
-    Damaged,
+    /// The bytes are corrupt or are not an Ed25519 key pair.
+    #[error("the data is not a valid Ed25519 key pair in PKCS#8 format")]
+    Invalid,
 }
 
-/// Signs rights.
+/// Signs attach tokens.
 pub struct Signer {
     pair: Ed25519KeyPair,
     public: PublicKey,
@@ -35,37 +35,39 @@ impl fmt::Debug for Signer {
 }
 
 impl Signer {
-    /// A new key pair: as a signer, and as PKCS#8 to be kept where nobody else can read it.
+    /// Generates a key pair. Returns the signer and its PKCS#8 encoding, which the caller must store as a
+    /// secret.
     pub fn generate() -> Result<(Self, Vec<u8>), KeyError> {
         let secret = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).map_err(|_| KeyError::Random)?;
         let secret = secret.as_ref().to_vec();
         Ok((Self::from_pkcs8(&secret)?, secret))
     }
 
-    /// From what [`Signer::generate`] handed out. Both halves are in it and are held against each other.
+    /// Loads the PKCS#8 bytes returned by [`Signer::generate`]. Checks that the public key matches the
+    /// private key.
     pub fn from_pkcs8(secret: &[u8]) -> Result<Self, KeyError> {
-        let pair = Ed25519KeyPair::from_pkcs8(secret).map_err(|_| KeyError::Damaged)?;
+        let pair = Ed25519KeyPair::from_pkcs8(secret).map_err(|_| KeyError::Invalid)?;
         let public = pair
             .public_key()
             .as_ref()
             .try_into()
-            .map_err(|_| KeyError::Damaged)?;
+            .map_err(|_| KeyError::Invalid)?;
         Ok(Self {
             pair,
             public: PublicKey(public),
         })
     }
 
-    /// The public half.
+    /// The public key.
     pub fn public(&self) -> PublicKey {
         self.public
     }
 
-    /// Makes a right. The same statement gives the same bytes.
-    pub fn sign(&self, statement: &Statement) -> SignedRight {
-        let mut bytes = statement.encode(self.public.id());
+    /// Creates an attach token. Signing is deterministic: the same claims produce the same bytes.
+    pub fn sign(&self, claims: &Claims) -> AttachToken {
+        let mut bytes = claims.encode(self.public.id());
         let signature = self.pair.sign(&bytes);
         bytes.extend(signature.as_ref());
-        SignedRight(bytes)
+        AttachToken(bytes)
     }
 }

@@ -1,9 +1,9 @@
-//! What a right opens, and what it does not.
+//! Tests for signing and verifying attach tokens.
 
 use std::time::Duration;
 
 use proptest::prelude::*;
-use stor_replication::authorization::RightRefusal;
+use stor_replication::authorization::AttachTokenRejection;
 use stor_replication::ids::{Epoch, VolumeId};
 use uuid::Uuid;
 
@@ -11,13 +11,13 @@ use super::*;
 
 const VOLUME: VolumeId = VolumeId(Uuid::from_u128(7));
 const ISSUED: Seconds = Seconds(1_700_000_000);
-const LIFE: Duration = Duration::from_mins(10);
+const LIFETIME: Duration = Duration::from_mins(10);
 
 fn signer() -> Signer {
     Signer::generate().unwrap().0
 }
 
-fn ring_of(signers: &[&Signer]) -> Keyring {
+fn keyring_of(signers: &[&Signer]) -> Keyring {
     let trusted = |signer: &&Signer| TrustedKey {
         key: signer.public(),
         retired: false,
@@ -25,20 +25,20 @@ fn ring_of(signers: &[&Signer]) -> Keyring {
     Keyring::new(signers.iter().map(trusted).collect())
 }
 
-fn statement() -> Statement {
-    Statement {
-        to: Use::Open,
+fn sample_claims() -> Claims {
+    Claims {
+        scope: Scope::Open,
         volume: VOLUME,
         epoch: Epoch(5),
         node: "k1".into(),
         read_only: true,
         issued: ISSUED,
-        expires: ISSUED.after(LIFE),
+        expires: ISSUED.after(LIFETIME),
     }
 }
 
-fn asked(epoch: u64, fenced: u64) -> Asked<'static> {
-    Asked {
+fn open_request(epoch: u64, fenced: u64) -> OpenRequest<'static> {
+    OpenRequest {
         node: "k1",
         volume: VOLUME,
         epoch: Epoch(epoch),
@@ -46,179 +46,213 @@ fn asked(epoch: u64, fenced: u64) -> Asked<'static> {
     }
 }
 
-fn refusal(keys: &Keyring, right: &SignedRight, asked: Asked<'_>, now: Seconds) -> Option<RightRefusal> {
-    keys.verify(right.bytes(), asked, now).err()
+fn rejection(
+    keys: &Keyring,
+    token: &AttachToken,
+    request: OpenRequest<'_>,
+    now: Seconds,
+) -> Option<AttachTokenRejection> {
+    keys.verify(token.bytes(), request, now).err()
 }
 
 #[test]
-fn a_right_opens_its_volume_under_its_epoch() {
+fn token_authorizes_its_volume_and_epoch() {
     let signer = signer();
-    let right = signer.sign(&statement());
-    let granted = ring_of(&[&signer])
-        .verify(right.bytes(), asked(5, 4), ISSUED)
+    let token = signer.sign(&sample_claims());
+    let verified = keyring_of(&[&signer])
+        .verify(token.bytes(), open_request(5, 4), ISSUED)
         .unwrap();
-    assert_eq!(granted.statement, statement());
-    #[expect(clippy::disallowed_methods, reason = "to compare with")]
+    assert_eq!(verified.claims, sample_claims());
+    #[expect(clippy::disallowed_methods, reason = "the test needs an expected value")]
     let expected = stor_replication::authorization::Authorised::checked(VOLUME, Epoch(5));
-    assert_eq!(granted.authorised, expected);
+    assert_eq!(verified.authorised, expected);
     assert_eq!(
-        right,
-        signer.sign(&statement()),
-        "the same statement gives the same bytes"
+        token,
+        signer.sign(&sample_claims()),
+        "the same claims produce the same bytes"
     );
 }
 
 #[test]
-fn nothing_else() {
-    let (signer, stranger) = (signer(), signer());
-    let keys = ring_of(&[&signer]);
-    let right = signer.sign(&statement());
-    let see = |right: &SignedRight, asked| refusal(&keys, right, asked, ISSUED);
-    assert_eq!(see(&right, asked(6, 4)), Some(RightRefusal::OtherEpoch));
-    assert_eq!(see(&right, asked(u64::MAX, 4)), Some(RightRefusal::OtherEpoch));
-    let other = Asked {
+fn mismatched_missing_or_forged_token_is_rejected() {
+    let (signer, untrusted) = (signer(), signer());
+    let keys = keyring_of(&[&signer]);
+    let token = signer.sign(&sample_claims());
+    let verify = |token: &AttachToken, request| rejection(&keys, token, request, ISSUED);
+    assert_eq!(
+        verify(&token, open_request(6, 4)),
+        Some(AttachTokenRejection::WrongEpoch)
+    );
+    assert_eq!(
+        verify(&token, open_request(u64::MAX, 4)),
+        Some(AttachTokenRejection::WrongEpoch)
+    );
+    let other = OpenRequest {
         volume: VolumeId(Uuid::from_u128(8)),
-        ..asked(5, 4)
+        ..open_request(5, 4)
     };
-    assert_eq!(see(&right, other), Some(RightRefusal::OtherVolume));
-    let thief = Asked {
+    assert_eq!(verify(&token, other), Some(AttachTokenRejection::WrongVolume));
+    let other_node = OpenRequest {
         node: "k2",
-        ..asked(5, 4)
+        ..open_request(5, 4)
     };
-    assert_eq!(see(&right, thief), Some(RightRefusal::OtherNode));
-    // Nor when it was let in before.
-    let thief = Asked {
+    assert_eq!(verify(&token, other_node), Some(AttachTokenRejection::WrongNode));
+    // Another node is also rejected if the replica was already opened for this epoch.
+    let other_node = OpenRequest {
         fenced: Epoch(5),
-        ..thief
+        ..other_node
     };
-    assert_eq!(see(&right, thief), Some(RightRefusal::OtherNode));
+    assert_eq!(verify(&token, other_node), Some(AttachTokenRejection::WrongNode));
     assert_eq!(
-        see(&SignedRight::default(), asked(5, 4)),
-        Some(RightRefusal::Absent)
+        verify(&AttachToken::default(), open_request(5, 4)),
+        Some(AttachTokenRejection::Missing)
     );
-    let foreign = stranger.sign(&statement());
-    assert_eq!(see(&foreign, asked(5, 4)), Some(RightRefusal::UnknownKey));
-    // Under the name of a key that is trusted.
-    let mut posed = foreign.bytes().to_vec();
-    posed[8..16].copy_from_slice(&right.bytes()[8..16]);
+    let foreign = untrusted.sign(&sample_claims());
     assert_eq!(
-        see(&SignedRight::new(posed), asked(5, 4)),
-        Some(RightRefusal::Forged)
+        verify(&foreign, open_request(5, 4)),
+        Some(AttachTokenRejection::UnknownKey)
+    );
+    // A token from an untrusted signer that carries the ID of a trusted key.
+    let mut forged = foreign.bytes().to_vec();
+    forged[8..16].copy_from_slice(&token.bytes()[8..16]);
+    assert_eq!(
+        verify(&AttachToken::new(forged), open_request(5, 4)),
+        Some(AttachTokenRejection::InvalidSignature)
     );
     assert_eq!(
-        refusal(&Keyring::default(), &right, asked(5, 4), ISSUED),
-        Some(RightRefusal::UnknownKey)
+        rejection(&Keyring::default(), &token, open_request(5, 4), ISSUED),
+        Some(AttachTokenRejection::UnknownKey)
     );
 }
 
 #[test]
-fn time_counts_above_the_fence_only() {
+fn validity_period_applies_only_to_new_epochs() {
     let signer = signer();
-    let keys = ring_of(&[&signer]);
-    let right = signer.sign(&statement());
-    let end = ISSUED.after(LIFE).after(SKEW);
-    let begin = Seconds(ISSUED.0 - SKEW.as_secs());
-    let see = |fenced, now| refusal(&keys, &right, asked(5, fenced), now);
-    assert_eq!(see(4, end), None);
-    assert_eq!(see(4, Seconds(end.0 + 1)), Some(RightRefusal::Expired));
-    assert_eq!(see(4, begin), None);
-    assert_eq!(see(4, Seconds(begin.0 - 1)), Some(RightRefusal::NotYetValid));
+    let keys = keyring_of(&[&signer]);
+    let token = signer.sign(&sample_claims());
+    let end = ISSUED.after(LIFETIME).after(MAX_CLOCK_SKEW);
+    let begin = Seconds(ISSUED.0 - MAX_CLOCK_SKEW.as_secs());
+    let verify = |fenced, now| rejection(&keys, &token, open_request(5, fenced), now);
+    assert_eq!(verify(4, end), None);
+    assert_eq!(verify(4, Seconds(end.0 + 1)), Some(AttachTokenRejection::Expired));
+    assert_eq!(verify(4, begin), None);
+    assert_eq!(
+        verify(4, Seconds(begin.0 - 1)),
+        Some(AttachTokenRejection::NotYetValid)
+    );
     for now in [Seconds(0), Seconds(end.0 + 1), Seconds(u64::MAX)] {
-        assert_eq!(see(5, now), None, "the epoch it was opened for before");
-        assert_eq!(see(6, now), None, "an older one is the core's to refuse");
+        assert_eq!(
+            verify(5, now),
+            None,
+            "the replica was already opened for this epoch"
+        );
+        assert_eq!(
+            verify(6, now),
+            None,
+            "the state machine rejects older epochs, not the keyring"
+        );
     }
 }
 
 #[test]
-fn a_retired_key_opens_no_new_epoch_and_keeps_the_present_one() {
+fn retired_key_is_valid_only_for_current_epoch() {
     let signer = signer();
     let keys = Keyring::new(vec![TrustedKey {
         key: signer.public(),
         retired: true,
     }]);
-    let right = signer.sign(&statement());
+    let token = signer.sign(&sample_claims());
     assert_eq!(
-        refusal(&keys, &right, asked(5, 4), ISSUED),
-        Some(RightRefusal::RetiredKey)
+        rejection(&keys, &token, open_request(5, 4), ISSUED),
+        Some(AttachTokenRejection::RetiredKey)
     );
-    assert_eq!(refusal(&keys, &right, asked(5, 5), ISSUED), None);
+    assert_eq!(rejection(&keys, &token, open_request(5, 5), ISSUED), None);
 }
 
 #[test]
-fn every_byte_counts() {
+fn modified_truncated_or_extended_token_is_rejected() {
     let signer = signer();
-    let keys = ring_of(&[&signer]);
-    let right = signer.sign(&statement());
-    // As a replica sees it that was opened for this epoch before: nothing but the signature is left to fail.
-    let lax = asked(5, 5);
-    assert_eq!(refusal(&keys, &right, lax, ISSUED), None);
-    for at in 0..right.bytes().len() {
+    let keys = keyring_of(&[&signer]);
+    let token = signer.sign(&sample_claims());
+    // The replica was already opened for this epoch, so only the signature protects the timestamps.
+    let reopen = open_request(5, 5);
+    assert_eq!(rejection(&keys, &token, reopen, ISSUED), None);
+    for at in 0..token.bytes().len() {
         for bit in 0..8 {
-            let mut bytes = right.bytes().to_vec();
+            let mut bytes = token.bytes().to_vec();
             bytes[at] ^= 1 << bit;
-            let seen = refusal(&keys, &SignedRight::new(bytes), lax, ISSUED);
-            assert!(seen.is_some(), "byte {at} bit {bit}");
+            let error = rejection(&keys, &AttachToken::new(bytes), reopen, ISSUED);
+            assert!(error.is_some(), "byte {at} bit {bit}");
         }
     }
-    let whole = right.bytes();
-    for cut in 1..whole.len() {
-        let seen = refusal(&keys, &SignedRight::new(whole[..cut].to_vec()), lax, ISSUED);
-        assert!(seen.is_some(), "{cut} bytes");
+    let encoded = token.bytes();
+    for length in 1..encoded.len() {
+        let error = rejection(
+            &keys,
+            &AttachToken::new(encoded[..length].to_vec()),
+            reopen,
+            ISSUED,
+        );
+        assert!(error.is_some(), "{length} bytes");
     }
-    let longer = [whole, &[0]].concat();
+    let longer = [encoded, &[0]].concat();
     assert_eq!(
-        refusal(&keys, &SignedRight::new(longer), lax, ISSUED),
-        Some(RightRefusal::Malformed)
+        rejection(&keys, &AttachToken::new(longer), reopen, ISSUED),
+        Some(AttachTokenRejection::Malformed)
     );
 }
 
 #[test]
-fn a_later_version_is_told_apart() {
+fn newer_version_is_reported() {
     let signer = signer();
-    let mut bytes = signer.sign(&statement()).bytes().to_vec();
+    let mut bytes = signer.sign(&sample_claims()).bytes().to_vec();
     bytes[4] = 2;
-    let seen = refusal(
-        &ring_of(&[&signer]),
-        &SignedRight::new(bytes),
-        asked(5, 4),
+    let error = rejection(
+        &keyring_of(&[&signer]),
+        &AttachToken::new(bytes),
+        open_request(5, 4),
         ISSUED,
     );
-    assert_eq!(seen, Some(RightRefusal::Newer));
+    assert_eq!(error, Some(AttachTokenRejection::UnsupportedVersion));
 }
 
-/// The format of version 1, byte by byte, from a fixed key: every later version must make and read these.
+/// Pins format version 1 byte by byte, using a fixed key. Every later release must write and read these
+/// bytes.
 #[test]
-fn the_format_stays() {
+fn format_version_1_is_stable() {
     let secret = include_bytes!("fixtures/key-1.p8");
     let signer = Signer::from_pkcs8(secret).unwrap();
-    let right = signer.sign(&statement());
-    assert_eq!(right.bytes(), include_bytes!("fixtures/right-1.bin"));
-    assert_eq!(refusal(&ring_of(&[&signer]), &right, asked(5, 4), ISSUED), None);
+    let token = signer.sign(&sample_claims());
+    assert_eq!(token.bytes(), include_bytes!("fixtures/right-1.bin"));
+    assert_eq!(
+        rejection(&keyring_of(&[&signer]), &token, open_request(5, 4), ISSUED),
+        None
+    );
 }
 
 #[test]
-fn a_key_is_read_back_and_a_damaged_one_is_not() {
+fn key_round_trips_and_corrupt_key_is_rejected() {
     let (signer, secret) = Signer::generate().unwrap();
-    let again = Signer::from_pkcs8(&secret).unwrap();
-    assert_eq!(again.public(), signer.public());
+    let loaded = Signer::from_pkcs8(&secret).unwrap();
+    assert_eq!(loaded.public(), signer.public());
     for at in 0..secret.len() {
         let mut bytes = secret.clone();
         bytes[at] ^= 1;
-        // A byte that only says how the halves are written may be another one; the key never.
+        // A flipped bit in the PKCS#8 framing may be accepted, but it must never yield a different key.
         if let Ok(read) = Signer::from_pkcs8(&bytes) {
             assert_eq!(read.public(), signer.public(), "byte {at}");
         }
     }
-    assert_eq!(Signer::from_pkcs8(&[]).unwrap_err(), KeyError::Damaged);
+    assert_eq!(Signer::from_pkcs8(&[]).unwrap_err(), KeyError::Invalid);
 }
 
 #[test]
-fn keys_are_hexadecimal_and_nothing_is_shown() {
+fn public_key_is_hexadecimal_and_debug_hides_secrets() {
     let (signer, secret) = Signer::generate().unwrap();
     let key = signer.public();
     assert_eq!(key.to_string().parse(), Ok(key));
     let text = key.to_string();
-    for wrong in [
+    for invalid in [
         "",
         "00",
         &text[1..],
@@ -226,21 +260,21 @@ fn keys_are_hexadecimal_and_nothing_is_shown() {
         &format!("{text}00"),
         &format!("{}g", &text[1..]),
     ] {
-        assert!(wrong.parse::<PublicKey>().is_err(), "{wrong}");
+        assert!(invalid.parse::<PublicKey>().is_err(), "{invalid}");
     }
-    let right = signer.sign(&statement());
-    let shown = format!("{signer:?} {right:?}");
+    let token = signer.sign(&sample_claims());
+    let debug = format!("{signer:?} {token:?}");
     let expected = format!(
-        "Signer {{ key: {}, .. }} SignedRight({} bytes)",
+        "Signer {{ key: {}, .. }} AttachToken({} bytes)",
         key.id(),
-        right.bytes().len()
+        token.bytes().len()
     );
-    assert_eq!(shown, expected);
+    assert_eq!(debug, expected);
     assert_eq!(Signer::from_pkcs8(&secret).unwrap().public(), key);
 }
 
 #[test]
-fn a_keyring_keeps_the_newest() {
+fn keyring_keeps_newest_keys() {
     let keys = (0..=MAX_KEYS).map(|n| {
         let mut key = [0; 32];
         key[0] = u8::try_from(n).unwrap();
@@ -255,32 +289,32 @@ fn a_keyring_keeps_the_newest() {
 
 proptest! {
     #[test]
-    fn garbage_is_refused(bytes in proptest::collection::vec(any::<u8>(), 0..600), fenced in any::<u64>()) {
-        let keys = ring_of(&[&signer()]);
-        prop_assert!(keys.verify(&bytes, asked(5, fenced), ISSUED).is_err());
+    fn random_bytes_are_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..600), fenced in any::<u64>()) {
+        let keys = keyring_of(&[&signer()]);
+        prop_assert!(keys.verify(&bytes, open_request(5, fenced), ISSUED).is_err());
     }
 
     #[test]
-    fn garbage_that_looks_like_one_is_refused(
+    fn random_bytes_after_valid_header_are_rejected(
         tail in proptest::collection::vec(any::<u8>(), 0..400),
         node in 0_usize..300,
     ) {
         let signer = signer();
-        let right = signer.sign(&statement());
-        let mut bytes = right.bytes()[..56].to_vec();
+        let token = signer.sign(&sample_claims());
+        let mut bytes = token.bytes()[..56].to_vec();
         bytes.push(u8::try_from(node % 256).unwrap());
         bytes.extend(tail);
-        prop_assert!(ring_of(&[&signer]).verify(&bytes, asked(5, 5), ISSUED).is_err());
+        prop_assert!(keyring_of(&[&signer]).verify(&bytes, open_request(5, 5), ISSUED).is_err());
     }
 
     #[test]
-    fn what_was_signed_is_what_is_read(
+    fn signed_claims_round_trip(
         volume in any::<u128>(), epoch in any::<u64>(), node in ".{0,60}", read_only in any::<bool>(),
         issued in any::<u64>(), expires in any::<u64>(),
     ) {
         let signer = signer();
-        let said = Statement {
-            to: Use::Open,
+        let claims = Claims {
+            scope: Scope::Open,
             volume: VolumeId(Uuid::from_u128(volume)),
             epoch: Epoch(epoch),
             node,
@@ -288,10 +322,10 @@ proptest! {
             issued: Seconds(issued),
             expires: Seconds(expires),
         };
-        let asked = Asked { node: &said.node, volume: said.volume, epoch: said.epoch, fenced: said.epoch };
-        let right = signer.sign(&said);
-        prop_assert!(right.bytes().len() <= MAX_RIGHT);
-        let granted = ring_of(&[&signer]).verify(right.bytes(), asked, ISSUED).unwrap();
-        prop_assert_eq!(&granted.statement, &said);
+        let request = OpenRequest { node: &claims.node, volume: claims.volume, epoch: claims.epoch, fenced: claims.epoch };
+        let token = signer.sign(&claims);
+        prop_assert!(token.bytes().len() <= MAX_TOKEN_BYTES);
+        let verified = keyring_of(&[&signer]).verify(token.bytes(), request, ISSUED).unwrap();
+        prop_assert_eq!(&verified.claims, &claims);
     }
 }

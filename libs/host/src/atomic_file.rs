@@ -40,7 +40,7 @@ impl<'a> Draft<'a> {
         let Some(name) = path.file_name() else {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "not the path of a file",
+                "the path has no file name",
             ));
         };
         let mut name = name.to_owned();
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leftover_temporary_file_passes_on_neither_content_nor_mode() {
+    fn leftover_temporary_file_does_not_affect_content_or_mode() {
         let dir = tempfile::tempdir().unwrap();
         let (path, leftover) = (dir.path().join("state.json"), dir.path().join("state.json.new"));
         fs::write(&leftover, "half of a longer file").unwrap();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_content_stays_until_the_commit() {
+    fn old_content_is_kept_until_commit() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
         fs::write(&path, "old").unwrap();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_without_a_file_name_is_rejected() {
+    fn path_without_file_name_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let error = replace(&dir.path().join(".."), b"", OWNER_ONLY).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidInput);

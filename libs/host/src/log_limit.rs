@@ -50,16 +50,16 @@ impl LogLimiter {
     /// Returns `Some` if the caller should log it, with the number of occurrences since it was last logged,
     /// including this one.
     pub fn admit(&mut self, now: Duration, key: &str) -> Option<u64> {
-        if let Some(seen) = self.keys.get_mut(key) {
-            seen.since_logged += 1;
-            if now.saturating_sub(seen.logged_at) < LOG_INTERVAL {
+        if let Some(entry) = self.keys.get_mut(key) {
+            entry.since_logged += 1;
+            if now.saturating_sub(entry.logged_at) < LOG_INTERVAL {
                 return None;
             }
-            seen.logged_at = now;
-            return Some(std::mem::take(&mut seen.since_logged));
+            entry.logged_at = now;
+            return Some(std::mem::take(&mut entry.since_logged));
         }
         if self.keys.len() >= self.max_keys {
-            let oldest = self.keys.iter().min_by_key(|(_, seen)| seen.logged_at);
+            let oldest = self.keys.iter().min_by_key(|(_, entry)| entry.logged_at);
             if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
                 self.keys.remove(&oldest);
             }
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_logged_once_and_then_with_its_count() {
+    fn key_is_logged_once_then_with_its_count() {
         let mut limiter = LogLimiter::default();
         assert_eq!(limiter.admit(at(0), "full"), Some(1));
         for _ in 0..999 {
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_key_is_evicted() {
+    fn oldest_key_is_evicted() {
         let mut limiter = LogLimiter::default();
         for key in 0..50 {
             assert_eq!(limiter.admit(at(key), &key.to_string()), Some(1));
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shared_limiter_suppresses_repeats_and_is_bounded() {
+    fn shared_limiter_suppresses_repeats_and_is_bounded() {
         let shared = SharedLogLimiter::default();
         assert_eq!(shared.admit("there is no node s9"), Some(1));
         assert_eq!(shared.admit("there is no node s9"), None);

@@ -22,7 +22,7 @@ const CRATE_ALIASES: [(&str, &str); 5] = [
 
 /// `STOR_LOG` is not a valid filter. The message includes the cause.
 #[derive(Debug, Error)]
-#[error("STOR_LOG={directives:?} is no log filter: {cause}")]
+#[error("STOR_LOG={directives:?} is not a valid log filter: {cause}")]
 pub struct FilterError {
     directives: String,
     cause: ParseError,
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_directives_for_a_whole_crate_get_aliases() {
+    fn only_whole_crate_directives_get_aliases() {
         assert_eq!(
             with_aliases("warn,stor_controller=debug"),
             "stor_catalogue=debug,stor_cluster=debug,stor_rest=debug,warn,stor_controller=debug"
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_enables_the_new_crate_unless_that_has_its_own_directive() {
+    fn alias_enables_new_crate_unless_overridden() {
         let directives = "warn,stor_rest=error,stor_controller=debug,stor_trust=trace";
         let subscriber = tracing_subscriber::fmt()
             .with_env_filter(filter(directives.to_owned()).unwrap())
@@ -101,10 +101,10 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_filter_is_quoted_as_it_was_given() {
+    fn invalid_filter_error_quotes_original_text() {
         let error = filter("stor_trust=loud".to_owned()).unwrap_err().to_string();
         assert!(
-            error.starts_with("STOR_LOG=\"stor_trust=loud\" is no log filter: "),
+            error.starts_with("STOR_LOG=\"stor_trust=loud\" is not a valid log filter: "),
             "{error}"
         );
     }

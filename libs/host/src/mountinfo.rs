@@ -34,7 +34,7 @@ pub struct Mount<'a> {
     pub device: (u32, u32),
     /// The directory or file within the file system that is mounted.
     pub root: Escaped<'a>,
-    /// Where it is mounted.
+    /// The mount point.
     pub mount_point: Escaped<'a>,
     /// Options of this mount, separated by commas.
     pub options: &'a [u8],
@@ -75,7 +75,8 @@ impl<'a> Mount<'a> {
     }
 }
 
-/// A path as the table has it: space, tab, newline and backslash are a backslash and three octal digits.
+/// A path as it appears in the table: space, tab, newline and backslash are escaped as a backslash and three
+/// octal digits.
 ///
 /// `Display` keeps the escapes, so the text fits on one line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -146,12 +147,12 @@ mod tests {
     }
 
     #[test]
-    fn a_backslash_that_starts_no_escape_is_kept() {
+    fn backslash_without_valid_escape_is_kept() {
         assert_eq!(Escaped(br"/a\x\400\04").to_path(), Path::new(r"/a\x\400\04"));
     }
 
     #[test]
-    fn every_line_of_the_real_table_is_parsed() {
+    fn every_line_of_real_mount_table_is_parsed() {
         for table in [read().unwrap(), read_for_thread().unwrap()] {
             let lines = table.split_inclusive(|byte| *byte == b'\n').count();
             assert_eq!(parse(&table).count(), lines);
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn any_path_survives_the_kernels_escaping() {
+    fn any_path_round_trips_through_kernel_escaping() {
         let path = || vec(prop_oneof![any::<u8>(), select(&b" \t\n\\-/0134"[..])], 0..24);
         let mounts = vec((any::<(u32, u32)>(), [path(), path(), path()], 0..3_usize), 0..5);
         let seeded = TestRng::deterministic_rng(RngAlgorithm::ChaCha);

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_line_is_split_into_program_and_arguments() {
+    fn command_line_is_split_into_program_and_arguments() {
         let line = CommandLine::parse(b"/opt/stor-satellite\0engine\0--volume\0v 1\0--last\0");
         assert_eq!(line.program_name().unwrap(), "stor-satellite");
         assert!(line.has_subcommand("engine") && !line.has_subcommand("run"));
@@ -112,14 +112,14 @@ mod tests {
     }
 
     #[test]
-    fn the_start_time_is_found_after_any_name_and_a_zombie_has_none() {
+    fn start_time_handles_any_process_name_and_zombies() {
         let stat = |state: &str| format!("7 (a) S (b) {state} {}4242 0\n", "0 ".repeat(18));
         assert_eq!(parse_start_time(&stat("R")), Some(4242));
         assert_eq!(parse_start_time(&stat("Z")), None);
     }
 
     #[test]
-    fn this_process_is_found_with_its_open_files() {
+    fn current_process_is_found_with_its_open_files() {
         let own = i32::try_from(std::process::id()).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         assert!(pids().any(|pid| pid == own));

@@ -1,57 +1,59 @@
-//! Validation of the addresses under which other machines reach a node or a controller.
+//! Validation of the addresses at which other machines reach a node or a controller.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use thiserror::Error;
 
-/// Longest host name, characters.
+/// Maximum length of a host name in characters.
 const MAX_HOST: usize = 255;
-/// Characters of a wrong address that an error repeats.
-const MAX_SHOWN: usize = 80;
+/// Maximum number of characters of an invalid address that an error message quotes.
+const MAX_QUOTED_CHARS: usize = 80;
 
-/// An address that other machines cannot dial. Each variant has the text that was given.
+/// An address that other machines cannot connect to. Each variant contains the input.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum AddressError {
     /// Neither a host name nor an IP address.
-    #[error("{0:?} is not an address")]
+    #[error("{0:?} is not a valid host name or IP address")]
     Malformed(String),
-    /// A host was expected.
-    #[error("{0:?} is not an address without a port")]
+    /// The address has a port, but only a host was expected.
+    #[error("address {0:?} must not include a port")]
     HasPort(String),
-    /// `HOST:PORT` was expected.
-    #[error("{0:?} does not end with a port from 1 to 65535")]
+    /// `HOST:PORT` was expected, but the port is missing or invalid.
+    #[error("address {0:?} must end with a port from 1 to 65535")]
     NoPort(String),
     /// A wildcard, multicast or broadcast address.
-    #[error("{0:?} is not the address of one machine")]
+    #[error("{0:?} is not a unicast address of a single machine")]
     NotUnicast(String),
 }
 
 /// Checks a host name or an IP address. An IPv6 address may have brackets and a zone.
 pub fn check_host(host: &str) -> Result<(), AddressError> {
     match ip(host) {
-        Some(IpAddr::V4(ip)) if ip.is_broadcast() => Err(AddressError::NotUnicast(shown(host))),
-        Some(ip) if ip.is_unspecified() || ip.is_multicast() => Err(AddressError::NotUnicast(shown(host))),
-        Some(_) => Ok(()),
-        None if is_name(host) => Ok(()),
-        None if split(host).is_some_and(|host| ip(host).is_some() || is_name(host)) => {
-            Err(AddressError::HasPort(shown(host)))
+        Some(IpAddr::V4(ip)) if ip.is_broadcast() => Err(AddressError::NotUnicast(truncated(host))),
+        Some(ip) if ip.is_unspecified() || ip.is_multicast() => {
+            Err(AddressError::NotUnicast(truncated(host)))
         }
-        None => Err(AddressError::Malformed(shown(host))),
+        Some(_) => Ok(()),
+        None if is_host_name(host) => Ok(()),
+        None if strip_port(host).is_some_and(|host| ip(host).is_some() || is_host_name(host)) => {
+            Err(AddressError::HasPort(truncated(host)))
+        }
+        None => Err(AddressError::Malformed(truncated(host))),
     }
 }
 
 /// Checks `HOST:PORT`. An IPv6 address needs brackets.
 pub fn check_host_and_port(address: &str) -> Result<(), AddressError> {
-    let host = split(address).ok_or_else(|| AddressError::NoPort(shown(address)))?;
+    let host = strip_port(address).ok_or_else(|| AddressError::NoPort(truncated(address)))?;
     match check_host(host) {
         Ok(()) if !host.contains(':') || host.starts_with('[') => Ok(()),
-        Err(AddressError::NotUnicast(_)) => Err(AddressError::NotUnicast(shown(address))),
-        _ => Err(AddressError::Malformed(shown(address))),
+        Err(AddressError::NotUnicast(_)) => Err(AddressError::NotUnicast(truncated(address))),
+        _ => Err(AddressError::Malformed(truncated(address))),
     }
 }
 
-/// The part before a valid port.
-fn split(address: &str) -> Option<&str> {
+/// Returns the host part of an address that ends with a valid port.
+fn strip_port(address: &str) -> Option<&str> {
     let (host, port) = address.rsplit_once(':')?;
     port.parse::<u16>().is_ok_and(|port| port > 0).then_some(host)
 }
@@ -63,22 +65,25 @@ fn ip(host: &str) -> Option<IpAddr> {
     let bracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let inner = bracketed.unwrap_or(host);
     let (address, zone) = inner.split_once('%').unwrap_or((inner, "0"));
-    let ip = address.parse::<Ipv6Addr>().ok().filter(|_| is_word(zone))?;
+    let ip = address
+        .parse::<Ipv6Addr>()
+        .ok()
+        .filter(|_| has_host_syntax(zone))?;
     Some(ip.to_canonical())
 }
 
-fn is_word(text: &str) -> bool {
+fn has_host_syntax(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     !text.is_empty() && text.len() <= MAX_HOST && text.chars().all(allowed)
 }
 
-/// Digits and dots alone are a mistyped IPv4 address.
-fn is_name(host: &str) -> bool {
-    is_word(host) && !host.chars().all(|c| c.is_ascii_digit() || c == '.')
+/// Whether `host` is a host name. A string of only digits and dots is a mistyped IPv4 address.
+fn is_host_name(host: &str) -> bool {
+    has_host_syntax(host) && !host.chars().all(|c| c.is_ascii_digit() || c == '.')
 }
 
-fn shown(text: &str) -> String {
-    text.chars().take(MAX_SHOWN).collect()
+fn truncated(text: &str) -> String {
+    text.chars().take(MAX_QUOTED_CHARS).collect()
 }
 
 #[cfg(test)]
@@ -86,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_one_machine_and_has_no_port() {
+    fn host_must_be_unicast_and_have_no_port() {
         for good in [
             "10.0.0.14",
             "n1",
@@ -125,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_address_has_exactly_one_port() {
+    fn server_address_has_exactly_one_port() {
         for good in ["10.0.0.14:3371", "n1:1", "[fd00::50]:3371"] {
             assert_eq!(check_host_and_port(good), Ok(()), "{good}");
         }

@@ -1,11 +1,12 @@
-//! What a name, a tag and a property may be.
+//! Validation of names, tags and properties.
 //!
-//! A name is one or more parts joined by dots; each part is lower-case letters, digits and hyphens and begins
-//! and ends with a letter or digit; 63 characters at most. That is a DNS name that also fits a Kubernetes
-//! object name *and* label value, and a file name that needs no quoting anywhere: a volume's name becomes
-//! `/dev/stor/NAME`, an NBD export and a directory entry as it stands. There is no case to confuse.
+//! A name has at most 63 characters and consists of one or more parts joined by dots. Each part contains
+//! lower-case letters, digits and hyphens, and begins and ends with a letter or digit. Such a name is a valid
+//! DNS name, Kubernetes object name *and* label value, and a file name that never needs quoting. A volume's
+//! name is used unchanged as `/dev/stor/NAME`, as an NBD export name and as a directory entry. Names cannot
+//! differ only in case.
 //!
-//! Promises: a checked name is never `.` or `..`, has no `/`, no white space and no character a shell reads.
+//! Guarantees: a valid name is never `.` or `..`, and contains no `/`, white space or shell metacharacter.
 
 pub mod address;
 
@@ -14,48 +15,49 @@ use std::fmt;
 
 use thiserror::Error;
 
-/// Longest name, characters.
+/// Maximum length of a name in characters.
 pub const MAX_NAME: usize = 63;
-/// Longest tag, characters.
+/// Maximum length of a tag in characters.
 pub const MAX_TAG: usize = 63;
-/// Most tags on one object.
+/// Maximum number of tags on one object.
 pub const MAX_TAGS: usize = 32;
-/// Longest key of a property, characters.
+/// Maximum length of a property key in characters.
 pub const MAX_PROPERTY_KEY: usize = 128;
-/// Longest value of a property, bytes.
+/// Maximum length of a property value in bytes.
 pub const MAX_PROPERTY_VALUE: usize = 255;
-/// Most properties on one node.
+/// Maximum number of properties on one node.
 pub const MAX_PROPERTIES: usize = 64;
 
-/// Name of the snapshot that is made for a volume of that name.
+/// Returns the name of the snapshot that is taken to create the clone `volume`.
 pub fn of_clone(volume: &str) -> String {
     shortened(format!("clone-{volume}"), volume)
 }
 
-/// Name of the node that a machine is. Machines may have longer names than objects, as nodes of Kubernetes have: of such a name it is the
-/// beginning, and the same each time.
+/// Returns the node name for a machine. A machine name, such as that of a Kubernetes node, can exceed the
+/// limit for object names. It is then shortened deterministically.
 pub fn of_machine(machine: &str) -> String {
     shortened(machine.to_owned(), machine)
 }
 
-/// A name that is too long by its beginning, and by a hash (FNV-1a) of what tells it from others that begin alike.
-fn shortened(whole: String, of: &str) -> String {
-    if whole.len() <= MAX_NAME {
-        return whole;
+/// Shortens a name that is too long to a prefix plus an FNV-1a hash of `hash_input`. The hash distinguishes
+/// names with the same prefix.
+fn shortened(full_name: String, hash_input: &str) -> String {
+    if full_name.len() <= MAX_NAME {
+        return full_name;
     }
     let mix = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    let hash = of.bytes().fold(0x811c_9dc5, mix);
-    let begin: String = whole.chars().take(MAX_NAME - 9).collect();
-    format!("{}-{hash:08x}", begin.trim_end_matches(['-', '.']))
+    let hash = hash_input.bytes().fold(0x811c_9dc5, mix);
+    let prefix: String = full_name.chars().take(MAX_NAME - 9).collect();
+    format!("{}-{hash:08x}", prefix.trim_end_matches(['-', '.']))
 }
 
-/// Words that mean something else where a name may stand.
+/// Keywords that have a special meaning where a name is expected.
 pub const RESERVED: [&str; 4] = ["all", "none", "self", "new"];
 
-/// What is named.
+/// The kind of object that a name refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A machine.
+    /// A node.
     Node,
     /// A pool.
     Pool,
@@ -67,7 +69,7 @@ pub enum Kind {
     Snapshot,
     /// A controller.
     Controller,
-    /// A token for the API.
+    /// An API token.
     Token,
     /// A tenant.
     Tenant,
@@ -88,93 +90,97 @@ impl fmt::Display for Kind {
     }
 }
 
-/// The form a name must have, for messages.
-pub const NAME_FORM: &str = "1 to 63 lower-case letters, digits, hyphens and dots, every part between dots \
-                             beginning and ending with a letter or digit";
+/// Description of the valid name format, for error messages.
+pub const NAME_FORM: &str = "1 to 63 lower-case letters, digits, hyphens and dots, where each dot-separated part begins and ends \
+     with a letter or digit";
 const TAG_FORM: &str = "1 to 63 letters, digits, hyphens, underscores and dots, beginning and ending with a \
                         letter or digit";
 const KEY_FORM: &str = "1 to 128 letters, digits, hyphens, underscores, dots and slashes, beginning and \
                         ending with a letter or digit";
 
-/// Why a name, tag or property is not allowed.
+/// Why a name, tag or property is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum NameError {
-    /// Nothing there.
-    #[error("the name of a {kind} is empty; allowed are {NAME_FORM}")]
+    /// The name is empty.
+    #[error("the {kind} name is empty; expected {NAME_FORM}")]
     Empty {
-        /// What was to be named.
+        /// The kind of object.
         kind: Kind,
     },
-    /// More than [`MAX_NAME`].
-    #[error("the name of a {kind} has {length} characters; at most {MAX_NAME} are allowed")]
+    /// The name is longer than [`MAX_NAME`].
+    #[error("the {kind} name has {length} characters; at most {MAX_NAME} are allowed")]
     TooLong {
-        /// What was to be named.
+        /// The kind of object.
         kind: Kind,
-        /// Characters it has.
+        /// Length of the name in characters.
         length: usize,
     },
-    /// A character that may not be in a name.
-    #[error("{name:?} can't name a {kind}: {found:?} is not allowed; allowed are {NAME_FORM}")]
+    /// The name contains an invalid character.
+    #[error("invalid {kind} name {name:?}: the character {found:?} is not allowed; expected {NAME_FORM}")]
     Character {
-        /// What was to be named.
+        /// The kind of object.
         kind: Kind,
         /// The name.
         name: String,
-        /// The first such character.
+        /// The first invalid character.
         found: char,
     },
-    /// Begins or ends with a hyphen or dot, or has them around a dot.
+    /// A dot-separated part of the name is empty, or begins or ends with a hyphen.
     #[error(
-        "{name:?} can't name a {kind}: its parts must begin and end with a letter or digit; allowed are {NAME_FORM}"
+        "invalid {kind} name {name:?}: a part does not begin and end with a letter or digit; expected \
+         {NAME_FORM}"
     )]
     Part {
-        /// What was to be named.
+        /// The kind of object.
         kind: Kind,
         /// The name.
         name: String,
     },
-    /// One of [`RESERVED`].
-    #[error("{name:?} can't name a {kind}: the word is reserved; choose another name")]
+    /// The name is in [`RESERVED`].
+    #[error("invalid {kind} name {name:?}: the name is reserved; choose another name")]
     Reserved {
-        /// What was to be named.
+        /// The kind of object.
         kind: Kind,
         /// The name.
         name: String,
     },
-    /// Not a tag.
-    #[error("{tag:?} is not a tag; allowed are {TAG_FORM}")]
+    /// A tag is invalid.
+    #[error("invalid tag {tag:?}: expected {TAG_FORM}")]
     Tag {
-        /// What was given, cut to a printable length.
+        /// The input, truncated to a printable length.
         tag: String,
     },
-    /// The same tag twice.
-    #[error("the tag {tag:?} is given twice")]
+    /// A tag is specified more than once.
+    #[error("duplicate tag {tag:?}")]
     TagTwice {
         /// The tag.
         tag: String,
     },
-    /// More than [`MAX_TAGS`].
-    #[error("{count} tags are given; at most {MAX_TAGS} are allowed")]
+    /// There are more than [`MAX_TAGS`] tags.
+    #[error("too many tags: {count} specified, at most {MAX_TAGS} are allowed")]
     TooManyTags {
-        /// How many.
+        /// The number of tags.
         count: usize,
     },
-    /// Not the key of a property.
-    #[error("{key:?} is not the key of a property; allowed are {KEY_FORM}")]
+    /// A property key is invalid.
+    #[error("invalid property key {key:?}: expected {KEY_FORM}")]
     PropertyKey {
-        /// What was given, cut to a printable length.
+        /// The input, truncated to a printable length.
         key: String,
     },
-    /// Not the value of a property.
-    #[error("the value of property {key:?} has control characters or more than {MAX_PROPERTY_VALUE} bytes")]
+    /// A property value is invalid.
+    #[error(
+        "the value of property {key:?} contains control characters or is longer than {MAX_PROPERTY_VALUE} \
+         bytes"
+    )]
     PropertyValue {
-        /// Its key.
+        /// The key of the property.
         key: String,
     },
-    /// More than [`MAX_PROPERTIES`].
-    #[error("{count} properties are given; at most {MAX_PROPERTIES} are allowed")]
+    /// There are more than [`MAX_PROPERTIES`] properties.
+    #[error("too many properties: {count} specified, at most {MAX_PROPERTIES} are allowed")]
     TooManyProperties {
-        /// How many.
+        /// The number of properties.
         count: usize,
     },
 }
@@ -225,7 +231,7 @@ pub fn check_tags(tags: &[String]) -> Result<(), NameError> {
     Ok(())
 }
 
-/// Checks the key of a property, as `--property`, `spread` and `together` name one.
+/// Checks a property key, as used by `--property`, `spread` and `together`.
 pub fn check_property_key(key: &str) -> Result<(), NameError> {
     if is_label(key, MAX_PROPERTY_KEY, &['-', '_', '.', '/']) {
         Ok(())
@@ -254,9 +260,9 @@ fn is_name_character(c: char) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '.'
 }
 
-fn is_label(text: &str, longest: usize, inner: &[char]) -> bool {
+fn is_label(text: &str, max_len: usize, inner: &[char]) -> bool {
     let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    text.len() <= longest
+    text.len() <= max_len
         && edge(text.chars().next())
         && edge(text.chars().next_back())
         && text
@@ -264,7 +270,7 @@ fn is_label(text: &str, longest: usize, inner: &[char]) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || inner.contains(&c))
 }
 
-/// What a message quotes of something that may be megabytes of anything.
+/// Truncates input of any length so that an error message can quote it.
 fn printable(text: &str) -> String {
     text.chars().take(80).collect()
 }
@@ -275,7 +281,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn ordinary_names_pass() {
+    fn valid_names_are_accepted() {
         let longest = "a".repeat(MAX_NAME);
         let other = format!("{}b", "a".repeat(MAX_NAME - 1));
         assert_eq!(of_clone("db2"), "clone-db2");
@@ -301,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_with_a_long_name_is_recognised_by_its_node() {
+    fn long_machine_name_maps_to_stable_unique_node_name() {
         let machine = |number: u8| {
             let domain = "europe-west4-a.c.a-project-of-somebody.internal";
             format!("kc1.gke-production-general-purpose-pool-1a2b3c4d-{number:04}.{domain}")
@@ -322,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn others_are_refused_each_with_its_reason() {
+    fn invalid_names_are_rejected_with_specific_errors() {
         let kind = Kind::Volume;
         let name = |n: &str| n.to_owned();
         assert_eq!(check(kind, ""), Err(NameError::Empty { kind }));
@@ -330,7 +336,7 @@ mod tests {
             check(kind, &"a".repeat(64)),
             Err(NameError::TooLong { kind, length: 64 })
         );
-        for (given, found) in [
+        for (input, found) in [
             ("DB1", 'D'),
             ("a b", ' '),
             ("a/b", '/'),
@@ -339,46 +345,46 @@ mod tests {
             ("a\n", '\n'),
         ] {
             assert_eq!(
-                check(kind, given),
+                check(kind, input),
                 Err(NameError::Character {
                     kind,
-                    name: name(given),
+                    name: name(input),
                     found
                 })
             );
         }
-        for given in [".", "..", "-a", "a-", ".a", "a.", "a..b", "a.-b", "a-.b"] {
+        for input in [".", "..", "-a", "a-", ".a", "a.", "a..b", "a.-b", "a-.b"] {
             assert_eq!(
-                check(kind, given),
+                check(kind, input),
                 Err(NameError::Part {
                     kind,
-                    name: name(given)
+                    name: name(input)
                 }),
-                "{given}"
+                "{input}"
             );
         }
-        for given in RESERVED {
+        for input in RESERVED {
             assert_eq!(
-                check(kind, given),
+                check(kind, input),
                 Err(NameError::Reserved {
                     kind,
-                    name: name(given)
+                    name: name(input)
                 })
             );
         }
     }
 
     #[test]
-    fn a_refusal_says_the_allowed_form() {
-        let told = check(Kind::Pool, "My Pool").unwrap_err().to_string();
+    fn error_message_describes_valid_format() {
+        let message = check(Kind::Pool, "My Pool").unwrap_err().to_string();
         assert!(
-            told.contains("can't name a pool") && told.contains("'M'") && told.contains(NAME_FORM),
-            "{told}"
+            message.contains("invalid pool name") && message.contains("'M'") && message.contains(NAME_FORM),
+            "{message}"
         );
     }
 
     #[test]
-    fn tags_and_properties() {
+    fn tags_and_properties_are_validated() {
         let tags = |t: &[&str]| check_tags(&t.iter().map(|s| (*s).to_owned()).collect::<Vec<_>>());
         assert_eq!(tags(&["nvme", "Rack_2", "gen4.1"]), Ok(()));
         assert_eq!(tags(&["a", "a"]), Err(NameError::TagTwice { tag: "a".into() }));
@@ -407,7 +413,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_accepted_name_is_a_safe_file_name(name in "\\PC{0,70}|[a-z0-9.-]{1,70}") {
+        fn valid_name_is_a_safe_file_name(name in "\\PC{0,70}|[a-z0-9.-]{1,70}") {
             if check(Kind::Volume, &name).is_ok() {
                 let path = std::path::Path::new("/dev/stor").join(&name);
                 prop_assert_eq!(path.parent(), Some(std::path::Path::new("/dev/stor")));

@@ -1,5 +1,6 @@
-//! Connections that come in: TCP, then the handshake, then they are handed out. Strangers are bounded, before and after it
-//! (`crowd.rs`); members of the cluster are not.
+//! TLS listener. Accepts TCP connections and yields each one after its handshake. The number of
+//! unauthenticated connections is limited during and after the handshake (`preauth_limit.rs`). Authenticated
+//! cluster members are not limited.
 
 use std::io;
 use std::pin::Pin;
@@ -18,31 +19,33 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::server::Connected;
 
 use crate::peer_identity::Caller;
-use crate::preauth_limit::{Crowd, Place};
+use crate::preauth_limit::{Permit, PreauthLimit};
 use crate::tls::Trust;
 
-/// For a handshake; on a LAN it takes a few milliseconds. Longer than a busy machine needs.
-const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Handshakes under way.
-const AT_ONCE: usize = 256;
-/// Connections of those who have shown no certificate: to join takes one, for a moment.
-const STRANGERS: usize = 256;
-/// After an error of the system, such as too many open files.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Handed out and not yet taken.
-const READY: usize = 16;
+/// Timeout for a TLS handshake. A handshake takes a few milliseconds on a LAN; the margin is for busy
+/// machines.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent handshakes.
+const MAX_HANDSHAKES: usize = 256;
+/// Maximum number of connections without a client certificate. Joining the cluster needs one, briefly.
+const MAX_UNAUTHENTICATED: usize = 256;
+/// Delay after `accept` fails, for example because too many files are open.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Capacity of the queue of established connections that the server has not taken yet.
+const READY_QUEUE_LEN: usize = 16;
 
-/// Accepts connections until it is dropped.
+/// A stream of incoming TLS connections. Stops accepting when it is dropped.
 #[derive(Debug)]
 pub struct Incoming {
-    ready: mpsc::Receiver<Secured>,
+    ready: mpsc::Receiver<TlsConnection>,
     _accepting: AbortOnDropHandle<()>,
 }
 
 impl Incoming {
-    /// On a bound listener. `trust` is asked at each connection, so that new credentials count from then on.
+    /// Starts to accept on a bound listener. `trust` is read for each connection, so replaced credentials
+    /// apply to all later connections.
     pub fn new(listener: TcpListener, trust: Trust) -> Self {
-        let (sender, ready) = mpsc::channel(READY);
+        let (sender, ready) = mpsc::channel(READY_QUEUE_LEN);
         let accepting = tokio::spawn(accept(listener, trust, sender));
         Self {
             ready,
@@ -52,62 +55,65 @@ impl Incoming {
 }
 
 impl Stream for Incoming {
-    type Item = io::Result<Secured>;
+    type Item = io::Result<TlsConnection>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.ready.poll_recv(cx).map(|one| one.map(Ok))
+        self.ready.poll_recv(cx).map(|connection| connection.map(Ok))
     }
 }
 
-async fn accept(listener: TcpListener, trust: Trust, ready: mpsc::Sender<Secured>) {
-    let (shaking, strangers) = (Crowd::new(AT_ONCE), Crowd::new(STRANGERS));
+async fn accept(listener: TcpListener, trust: Trust, ready: mpsc::Sender<TlsConnection>) {
+    let (handshakes, unauthenticated) = (
+        PreauthLimit::new(MAX_HANDSHAKES),
+        PreauthLimit::new(MAX_UNAUTHENTICATED),
+    );
     loop {
-        let (stream, place) = match listener.accept().await {
-            Ok((stream, from)) => (stream, shaking.enter(Some(from.ip()))),
+        let (stream, permit) = match listener.accept().await {
+            Ok((stream, from)) => (stream, handshakes.admit(Some(from.ip()))),
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be taken");
-                tokio::time::sleep(PAUSE).await;
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                 continue;
             }
         };
         let (acceptor, ready) = (TlsAcceptor::from(trust.server()), ready.clone());
-        let strangers = strangers.clone();
+        let unauthenticated = unauthenticated.clone();
         tokio::spawn(async move {
-            let shaken = shake_hands(acceptor, stream);
-            let secured = place.lost.run_until_cancelled(shaken).await.flatten();
-            drop(place);
-            if let Some(mut secured) = secured {
-                if secured.caller.identity().is_none() {
-                    let from = secured.caller.address().map(|from| from.ip());
-                    secured.stranger = Some(Stranger::new(strangers.enter(from)));
+            let pending = handshake(acceptor, stream);
+            let connection = permit.evicted.run_until_cancelled(pending).await.flatten();
+            drop(permit);
+            if let Some(mut connection) = connection {
+                if connection.caller.identity().is_none() {
+                    let from = connection.caller.address().map(|from| from.ip());
+                    connection.unauthenticated = Some(UnauthenticatedPeer::new(unauthenticated.admit(from)));
                 }
-                // Nobody takes connections any more.
-                let _closed = ready.send(secured).await;
+                // Sending fails only if the receiver was dropped.
+                let _closed = ready.send(connection).await;
             }
         });
     }
 }
 
-async fn shake_hands(acceptor: TlsAcceptor, stream: TcpStream) -> Option<Secured> {
+async fn handshake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<TlsConnection> {
     let address = stream.peer_addr().ok();
     let prepared = stream
         .set_nodelay(true)
-        .and_then(|()| crate::connect::keep_alive(&stream));
+        .and_then(|()| crate::connect::enable_keepalive(&stream));
     if let Err(error) = prepared {
-        tracing::debug!(%error, "a connection ended before it began");
+        tracing::debug!(%error, "cannot set socket options on an accepted connection");
         return None;
     }
-    match timeout(HANDSHAKE, acceptor.accept(stream)).await {
+    match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => {
             let caller = Caller::new(address, stream.get_ref().1.peer_certificates());
-            Some(Secured {
+            Some(TlsConnection {
                 stream,
                 caller,
-                stranger: None,
+                unauthenticated: None,
             })
         }
         Ok(Err(error)) => {
-            tracing::debug!(?address, %error, "a connection was refused");
+            tracing::debug!(?address, %error, "TLS handshake with a client failed");
             None
         }
         Err(_) => None,
@@ -115,37 +121,38 @@ async fn shake_hands(acceptor: TlsAcceptor, stream: TcpStream) -> Option<Secured
 }
 
 impl Trust {
-    /// The handshake with a client of the REST API, who shows no certificate. Without a deadline of its own.
+    /// Performs the TLS handshake with a REST API client, which presents no certificate. The caller must
+    /// apply a timeout.
     pub async fn accept_client(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         TlsAcceptor::from(self.api()).accept(stream).await
     }
 }
 
-/// A connection whose other end is known.
+/// An accepted TLS connection and the identity of its peer.
 #[derive(Debug)]
-pub struct Secured {
+pub struct TlsConnection {
     stream: TlsStream<TcpStream>,
     caller: Caller,
-    stranger: Option<Stranger>,
+    unauthenticated: Option<UnauthenticatedPeer>,
 }
 
-/// Somebody without a certificate: his connection ends when others need its place.
+/// The permit of a connection without a client certificate. Reads fail once the connection is evicted.
 #[derive(Debug)]
-struct Stranger {
-    lost: Pin<Box<WaitForCancellationFutureOwned>>,
-    _place: Place,
+struct UnauthenticatedPeer {
+    evicted: Pin<Box<WaitForCancellationFutureOwned>>,
+    _permit: Permit,
 }
 
-impl Stranger {
-    fn new(place: Place) -> Self {
+impl UnauthenticatedPeer {
+    fn new(permit: Permit) -> Self {
         Self {
-            lost: Box::pin(place.lost.clone().cancelled_owned()),
-            _place: place,
+            evicted: Box::pin(permit.evicted.clone().cancelled_owned()),
+            _permit: permit,
         }
     }
 }
 
-impl Connected for Secured {
+impl Connected for TlsConnection {
     type ConnectInfo = Caller;
 
     fn connect_info(&self) -> Caller {
@@ -153,14 +160,14 @@ impl Connected for Secured {
     }
 }
 
-impl AsyncRead for Secured {
+impl AsyncRead for TlsConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(stranger) = &mut self.stranger
-            && stranger.lost.as_mut().poll(cx).is_ready()
+        if let Some(peer) = &mut self.unauthenticated
+            && peer.evicted.as_mut().poll(cx).is_ready()
         {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
@@ -168,7 +175,7 @@ impl AsyncRead for Secured {
     }
 }
 
-impl AsyncWrite for Secured {
+impl AsyncWrite for TlsConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }

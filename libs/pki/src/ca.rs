@@ -1,7 +1,8 @@
-//! The cluster's certificate authority.
+//! The cluster's certificate authority (CA).
 //!
-//! Made with the cluster; every controller has it, so that the one that leads can issue. It is a file of a
-//! certificate and a key, `authority.pem`, and nowhere else: not in the catalogue, not in backups of it.
+//! The CA is created with the cluster. Every controller has it, so that any leader can issue certificates.
+//! Its certificate and key are stored only in the file `authority.pem`, never in the catalogue or its
+//! backups.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,130 +19,133 @@ use crate::identity::{Identity, Role};
 use crate::public_key::PublicKey;
 use crate::token::Pin;
 
-/// How long a certificate of a program is good. It is renewed when a third of that is over.
-pub(crate) const LIFETIME: Duration = Duration::from_hours(365 * 24);
-/// How long that of the authority is.
-const OWN_LIFETIME: Duration = Duration::from_hours(20 * 365 * 24);
-/// Certificates begin to be good this long before they are made: clocks differ.
-pub(crate) const EARLIER: Duration = Duration::from_hours(48);
-/// Host names and addresses in one certificate.
+/// Validity period of a node or controller certificate. It is renewed after a third of this time.
+pub(crate) const CERTIFICATE_LIFETIME: Duration = Duration::from_hours(365 * 24);
+/// Validity period of the CA certificate.
+const CA_LIFETIME: Duration = Duration::from_hours(20 * 365 * 24);
+/// Certificates are backdated by this much to tolerate clock skew.
+pub(crate) const BACKDATE_MARGIN: Duration = Duration::from_hours(48);
+/// Maximum number of host names and addresses in one certificate.
 const MAX_HOSTS: usize = 16;
 
-/// No authority, or no certificate of it.
+/// An error while loading the CA or issuing a certificate.
 #[derive(Debug, Error)]
-pub enum AuthorityError {
-    /// The file is not what it should be.
-    #[error("it holds no certificate and key of an authority: {0}")]
-    Damaged(String),
-    /// A certificate could not be made.
-    #[error("a certificate could not be made: {0}")]
+pub enum CaError {
+    /// The PEM data does not contain a valid CA certificate and key.
+    #[error("invalid CA certificate or key: {0}")]
+    Invalid(String),
+    /// Creating a certificate failed.
+    #[error("cannot issue a certificate: {0}")]
     Issue(#[from] rcgen::Error),
-    /// More names than fit.
-    #[error("{0} host names and addresses are more than the {MAX_HOSTS} that fit into a certificate")]
-    Hosts(usize),
+    /// There are too many host names for one certificate.
+    #[error("cannot issue a certificate for {0} host names and addresses: at most {MAX_HOSTS} are allowed")]
+    TooManyHosts(usize),
 }
 
-/// Issues certificates.
-pub struct Authority {
+/// The CA's certificate and private key.
+pub struct CertificateAuthority {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-impl std::fmt::Debug for Authority {
+impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authority")
+        f.debug_struct("CertificateAuthority")
             .field("pin", &self.pin())
             .finish_non_exhaustive()
     }
 }
 
-impl Authority {
-    /// A new one.
-    pub fn generate() -> Result<Self, AuthorityError> {
+impl CertificateAuthority {
+    /// Generates a new CA with a self-signed certificate.
+    pub fn generate() -> Result<Self, CaError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let mut params = own();
-        (params.not_before, params.not_after) = validity(SystemTime::now(), OWN_LIFETIME);
+        let mut params = ca_params();
+        (params.not_before, params.not_after) = validity(SystemTime::now(), CA_LIFETIME);
         let certificate = params.self_signed(&key)?;
         let pem = format!("{}{}", certificate.pem(), key.serialize_pem());
         Ok(Self {
             certificate: certificate.der().clone(),
-            issuer: Issuer::new(own(), key),
+            issuer: Issuer::new(ca_params(), key),
             pem,
         })
     }
 
-    /// From [`Authority::to_pem`].
-    pub fn from_pem(pem: &str) -> Result<Self, AuthorityError> {
+    /// Parses the output of [`CertificateAuthority::to_pem`].
+    pub fn from_pem(pem: &str) -> Result<Self, CaError> {
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes())
-            .map_err(|error| AuthorityError::Damaged(error.to_string()))?;
+            .map_err(|error| CaError::Invalid(error.to_string()))?;
         let key = pem
             .find("-----BEGIN PRIVATE KEY-----")
             .and_then(|at| pem.get(at..));
-        let key = key.ok_or_else(|| AuthorityError::Damaged("the key is missing".to_owned()))?;
-        let key = KeyPair::from_pem(key).map_err(|error| AuthorityError::Damaged(error.to_string()))?;
+        let key = key.ok_or_else(|| CaError::Invalid("the private key is missing".to_owned()))?;
+        let key = KeyPair::from_pem(key).map_err(|error| CaError::Invalid(error.to_string()))?;
         Ok(Self {
             certificate,
-            issuer: Issuer::new(own(), key),
+            issuer: Issuer::new(ca_params(), key),
             pem: pem.to_owned(),
         })
     }
 
-    /// Certificate and private key, for `authority.pem`. Whoever has it is the cluster.
+    /// The certificate and private key, for `authority.pem`. This secret gives full access to the cluster.
     pub fn to_pem(&self) -> &str {
         &self.pem
     }
 
-    /// Its certificate: what everybody believes.
+    /// The CA certificate, which all cluster members trust.
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 
-    /// The same for people and other programs.
+    /// The CA certificate in PEM format.
     pub fn certificate_pem(&self) -> String {
         certificate_pem(&self.certificate)
     }
 
-    /// Its fingerprint, for tokens.
+    /// The CA fingerprint that tokens contain.
     pub fn pin(&self) -> Pin {
         Pin::of(&self.certificate)
     }
 
-    /// The key of this authority, vouched for by another one: whoever believes that one believes this one's certificates.
-    pub fn bridge(&self, by: &Self) -> Result<CertificateDer<'static>, AuthorityError> {
-        let mut params = own();
-        (params.not_before, params.not_after) = validity(SystemTime::now(), OWN_LIFETIME);
+    /// Returns a certificate for this CA's key, signed by `signer`. A peer that trusts `signer` can use it to
+    /// verify the certificates that this CA issues.
+    pub fn cross_sign(&self, signer: &Self) -> Result<CertificateDer<'static>, CaError> {
+        let mut params = ca_params();
+        (params.not_before, params.not_after) = validity(SystemTime::now(), CA_LIFETIME);
         params.serial_number = Some(serial()?);
         params.use_authority_key_identifier_extension = true;
-        Ok(params.signed_by(self.issuer.key(), &by.issuer)?.der().clone())
+        Ok(params.signed_by(self.issuer.key(), &signer.issuer)?.der().clone())
     }
 
-    /// A certificate, good for a year from now. `hosts`: DNS names and addresses under which people reach a controller,
-    /// besides its name in the cluster. A node has none, and nobody a name that stands for a member of the cluster.
+    /// Issues a certificate that is valid for one year. `hosts` are the DNS names and addresses at which
+    /// clients reach a controller, in addition to its cluster-internal name. They are ignored for a node.
+    /// Names in the cluster-internal domain are always ignored, so that they cannot be used to impersonate
+    /// another member.
     pub fn issue(
         &self,
-        who: &Identity,
+        identity: &Identity,
         key: &PublicKey,
         hosts: &[String],
-    ) -> Result<CertificateDer<'static>, AuthorityError> {
-        self.issue_at(SystemTime::now(), who, key, hosts)
+    ) -> Result<CertificateDer<'static>, CaError> {
+        self.issue_at(SystemTime::now(), identity, key, hosts)
     }
 
-    /// The one that was, or will be, issued at another time.
+    /// Like [`CertificateAuthority::issue`], with `at` as the time of issue.
     pub fn issue_at(
         &self,
         at: SystemTime,
-        who: &Identity,
+        identity: &Identity,
         key: &PublicKey,
         hosts: &[String],
-    ) -> Result<CertificateDer<'static>, AuthorityError> {
+    ) -> Result<CertificateDer<'static>, CaError> {
         if hosts.len() > MAX_HOSTS {
-            return Err(AuthorityError::Hosts(hosts.len()));
+            return Err(CaError::TooManyHosts(hosts.len()));
         }
-        let mut params = CertificateParams::new(vec![who.dns(), who.role.dns().to_owned()])?;
-        let theirs = hosts.iter().filter(|_| who.role == Role::Controller);
-        for host in theirs.filter(|host| !is_ours(host)) {
-            // What is neither name nor address can't be expected of anybody.
+        let mut params = CertificateParams::new(vec![identity.dns(), identity.role.dns().to_owned()])?;
+        let controller_hosts = hosts.iter().filter(|_| identity.role == Role::Controller);
+        for host in controller_hosts.filter(|host| !is_reserved_name(host)) {
+            // Skip a host that is neither a DNS name nor an IP address: no client can verify it.
             let name = match ServerName::try_from(host.as_str()) {
                 Ok(ServerName::DnsName(name)) => SanType::DnsName(name.as_ref().try_into()?),
                 Ok(ServerName::IpAddress(PkiIp::V4(ip))) => {
@@ -159,8 +163,8 @@ impl Authority {
         params.distinguished_name.remove(DnType::CommonName);
         params
             .distinguished_name
-            .push(DnType::CommonName, who.to_string());
-        (params.not_before, params.not_after) = validity(at, LIFETIME);
+            .push(DnType::CommonName, identity.to_string());
+        (params.not_before, params.not_after) = validity(at, CERTIFICATE_LIFETIME);
         params.serial_number = Some(serial()?);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![
@@ -172,15 +176,16 @@ impl Authority {
     }
 }
 
-/// A name that only the cluster gives.
-pub(crate) fn is_ours(host: &str) -> bool {
+/// Whether `host` is in the domain `stor`, which is reserved for cluster identities.
+pub(crate) fn is_reserved_name(host: &str) -> bool {
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     host.rsplit('.').next() == Some("stor")
 }
 
-/// What its certificate says; its issuer's name in others is taken from here. All authorities have one name: so a bridge
-/// counts as issued by itself, and the length of the path stays what this allows.
-fn own() -> CertificateParams {
+/// Parameters of the CA certificate. They also provide the issuer name in issued certificates. All CAs have
+/// the same name, so a cross-signed certificate counts as self-issued and does not exceed the path length
+/// constraint.
+fn ca_params() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::OrganizationName, "Stor");
@@ -194,17 +199,17 @@ fn own() -> CertificateParams {
 
 fn validity(at: SystemTime, lifetime: Duration) -> (OffsetDateTime, OffsetDateTime) {
     let at = OffsetDateTime::from(at);
-    (at - EARLIER, at + lifetime)
+    (at - BACKDATE_MARGIN, at + lifetime)
 }
 
-/// 127 random bits: positive in DER.
-fn serial() -> Result<SerialNumber, AuthorityError> {
+/// Generates a serial number of 127 random bits, so that it is positive in DER.
+fn serial() -> Result<SerialNumber, CaError> {
     let mut bytes = crate::token::random::<16>().ok_or(rcgen::Error::RingUnspecified)?;
     bytes[0] &= 0x7f;
     Ok(SerialNumber::from_slice(&bytes))
 }
 
-/// A certificate as text.
+/// Encodes a certificate in PEM format.
 pub fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
     pem("CERTIFICATE", certificate)
 }

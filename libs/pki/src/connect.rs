@@ -1,4 +1,4 @@
-//! Connections that go out, for tonic: TCP, then the handshake, in which the other side has to be who is expected.
+//! Outgoing TLS connections for tonic. The handshake verifies that the server has the expected identity.
 
 use std::future::Future;
 use std::io;
@@ -19,23 +19,23 @@ use tonic::codegen::http::Uri;
 
 use crate::credentials::TrustError;
 use crate::identity::{Identity, Role};
-use crate::tls::{self, Trust, Whom};
+use crate::tls::{self, ServerTrust, Trust};
 use crate::token::Pin;
 
-/// A connection that is silent for so long is asked whether it is still there.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// Idle time before the first TCP keepalive probe.
+const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(15);
 
-pub(crate) fn keep_alive(stream: &TcpStream) -> io::Result<()> {
-    SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE))
+pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
+    SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE_TIME))
 }
 
 #[derive(Clone, Debug)]
 enum Settings {
     Member(Trust),
-    Stranger(Arc<ClientConfig>),
+    Unauthenticated(Arc<ClientConfig>),
 }
 
-/// Makes the connections of a channel: `endpoint.connect_with_connector(connector)`.
+/// Opens the connections of a tonic channel: `endpoint.connect_with_connector(connector)`.
 #[derive(Clone, Debug)]
 pub struct Connector {
     settings: Settings,
@@ -43,15 +43,15 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// To one program. An error when its name is none.
-    pub fn to(trust: &Trust, whom: &Identity) -> Result<Self, InvalidDnsNameError> {
+    /// A connector to one specific node or controller. Fails if its name is not a valid DNS name.
+    pub fn to(trust: &Trust, peer: &Identity) -> Result<Self, InvalidDnsNameError> {
         Ok(Self {
             settings: Settings::Member(trust.clone()),
-            expected: ServerName::try_from(whom.dns())?,
+            expected: ServerName::try_from(peer.dns())?,
         })
     }
 
-    /// To any of a role.
+    /// A connector to any cluster member with this role.
     pub fn to_any(trust: &Trust, role: Role) -> Self {
         Self {
             settings: Settings::Member(trust.clone()),
@@ -59,19 +59,21 @@ impl Connector {
         }
     }
 
-    /// To any controller of the cluster whose authority has this fingerprint, by somebody who has no certificate yet.
+    /// A connector for a client that has no certificate yet. It accepts any controller of the cluster whose
+    /// CA has this fingerprint.
     pub fn pinned(pin: Pin) -> Result<Self, TrustError> {
-        Self::stranger(Whom::Pinned(pin))
+        Self::unauthenticated(ServerTrust::Pinned(pin))
     }
 
-    /// To whoever is there. Good for nothing but asking whether somebody is: all that is heard may be false.
+    /// A connector that does not verify the server. Use it only to probe whether a server is listening: its
+    /// responses cannot be trusted.
     pub fn unchecked() -> Result<Self, TrustError> {
-        Self::stranger(Whom::Anybody)
+        Self::unauthenticated(ServerTrust::AcceptAll)
     }
 
-    fn stranger(whom: Whom) -> Result<Self, TrustError> {
+    fn unauthenticated(server_trust: ServerTrust) -> Result<Self, TrustError> {
         Ok(Self {
-            settings: Settings::Stranger(Arc::new(tls::stranger(whom)?)),
+            settings: Settings::Unauthenticated(Arc::new(tls::unauthenticated_client(server_trust)?)),
             expected: Role::Controller.server_name(),
         })
     }
@@ -89,18 +91,18 @@ impl Service<Uri> for Connector {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let config = match &self.settings {
             Settings::Member(trust) => trust.client(),
-            Settings::Stranger(config) => Arc::clone(config),
+            Settings::Unauthenticated(config) => Arc::clone(config),
         };
         let expected = self.expected.clone();
         Box::pin(async move {
             let (Some(host), Some(port)) = (uri.host(), uri.port_u16()) else {
-                let why = format!("{uri} has no host and port");
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+                let message = format!("{uri} must include a host and a port");
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             };
             let host = host.trim_start_matches('[').trim_end_matches(']');
             let stream = TcpStream::connect((host, port)).await?;
             stream.set_nodelay(true)?;
-            keep_alive(&stream)?;
+            enable_keepalive(&stream)?;
             let stream = TlsConnector::from(config).connect(expected, stream).await?;
             Ok(TokioIo::new(stream))
         })

@@ -1,5 +1,5 @@
-//! What a program shows and whom it believes: its key, its certificate, the certificates of the authorities it trusts, and
-//! keys it does not, all in one file, so that they are replaced together.
+//! Credentials of a node or controller: its private key, its certificate, the trusted CA certificates and the
+//! revoked keys. They are stored in one file, so that they are replaced atomically.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -10,21 +10,23 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use thiserror::Error;
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::ca::{Authority, AuthorityError, EARLIER, LIFETIME, is_ours, pem};
+use crate::ca::{
+    BACKDATE_MARGIN, CERTIFICATE_LIFETIME, CaError, CertificateAuthority, is_reserved_name, pem,
+};
 use crate::identity::Identity;
 use crate::public_key::PublicKey;
-use crate::revocation::Revoked;
+use crate::revocation::RevokedKeys;
 use crate::secret_file::{SecretFileError, read as read_secret, write as write_secret};
-use crate::trust_bundle::Believed;
+use crate::trust_bundle::TrustBundle;
 
-/// What the file names beside keys and certificates.
-const BRIDGE: &str = "STOR BRIDGE";
-const REVOKED: &str = "STOR REVOKED KEYS";
-/// At most between looks whether a certificate is to be renewed. Before a machine's clock is set it may be years off, and nobody takes
-/// what was issued by it.
-const LOOK: Duration = Duration::from_mins(1);
+/// PEM labels of the cross-signed certificate and the revoked keys in the credentials file.
+const CROSS_SIGNED_LABEL: &str = "STOR BRIDGE";
+const REVOKED_LABEL: &str = "STOR REVOKED KEYS";
+/// Maximum time between two checks for certificate renewal. It is short because a clock can be wrong by years
+/// until it is set, and peers reject a certificate that was issued with such a clock.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The key of a program that has no certificate yet.
+/// The private key of a node or controller that has no certificate yet.
 pub struct PrivateKey(KeyPair);
 
 impl std::fmt::Debug for PrivateKey {
@@ -34,17 +36,17 @@ impl std::fmt::Debug for PrivateKey {
 }
 
 impl PrivateKey {
-    /// A new one.
+    /// Generates a new key.
     pub fn generate() -> Result<Self, CredentialsError> {
-        let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(CredentialsError::Make)?;
+        let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(CredentialsError::Key)?;
         Ok(Self(pair))
     }
 
-    /// That of `path`, or a new one that is there from then on: who is asked twice for a certificate is asked with the
-    /// same key.
+    /// Loads the key from `path`, or generates one and stores it there. A repeated certificate request
+    /// therefore uses the same key.
     pub fn open(path: &Path) -> Result<Self, CredentialsError> {
         if let Some(bytes) = read_secret(path)? {
-            // One that is damaged was shown to nobody.
+            // A corrupt key was never used in a request, so it is safe to replace.
             if let Ok(pair) = KeyPair::from_pem(&String::from_utf8_lossy(&bytes)) {
                 return Ok(Self(pair));
             }
@@ -54,47 +56,50 @@ impl PrivateKey {
         Ok(key)
     }
 
-    /// The public half.
+    /// The public key.
     pub fn public(&self) -> Result<PublicKey, CredentialsError> {
         PublicKey::from_bytes(self.0.public_key_raw())
-            .ok_or(CredentialsError::Make(rcgen::Error::RingUnspecified))
+            .ok_or(CredentialsError::Key(rcgen::Error::RingUnspecified))
     }
 }
 
-/// There are no credentials.
+/// An error while creating, loading or storing credentials.
 #[derive(Debug, Error)]
 pub enum CredentialsError {
-    /// The file.
+    /// The credentials file cannot be read or written.
     #[error(transparent)]
     File(#[from] SecretFileError),
-    /// Not what it should be.
-    #[error("{0} is no key with its certificate and those of the cluster")]
-    Damaged(String),
-    /// No key.
-    #[error("a key could not be made: {0}")]
-    Make(#[source] rcgen::Error),
-    /// No certificate.
+    /// The credentials are corrupt or incomplete.
+    #[error(
+        "{0} is corrupt or incomplete: expected a private key, its certificate and the cluster's CA \
+         certificates"
+    )]
+    Invalid(String),
+    /// Generating or decoding a key failed.
+    #[error("cannot create a key pair: {0}")]
+    Key(#[source] rcgen::Error),
+    /// Issuing a certificate failed.
     #[error(transparent)]
-    Issue(#[from] AuthorityError),
+    Issue(#[from] CaError),
 }
 
-/// Credentials that can't be used.
+/// An error while building a TLS configuration from credentials.
 #[derive(Debug, Error)]
 pub enum TrustError {
-    /// Key, certificate and authorities do not fit together.
-    #[error("the key and certificate can't be used: {0}")]
+    /// The key, the certificate or a CA certificate is invalid, or they do not match.
+    #[error("cannot use the key and certificate for TLS: {0}")]
     Tls(#[from] rustls::Error),
-    /// No client can be checked.
-    #[error("the authorities' certificates can't be used: {0}")]
+    /// No certificate verifier can be built from the CA certificates.
+    #[error("cannot use the CA certificates: {0}")]
     Roots(#[from] rustls::client::VerifierBuilderError),
 }
 
-/// See the module.
+/// A private key, its certificate and the trust bundle.
 #[derive(Debug)]
 pub struct Credentials {
     pub(crate) key: PrivateKeyDer<'static>,
     pub(crate) certificate: CertificateDer<'static>,
-    pub(crate) believed: Believed,
+    pub(crate) trust_bundle: TrustBundle,
 }
 
 impl Clone for Credentials {
@@ -102,174 +107,188 @@ impl Clone for Credentials {
         Self {
             key: self.key.clone_key(),
             certificate: self.certificate.clone(),
-            believed: self.believed.clone(),
+            trust_bundle: self.trust_bundle.clone(),
         }
     }
 }
 
 impl Credentials {
-    /// Of a key and what was issued for it.
+    /// Combines a key, the certificate issued for it and a trust bundle.
     pub fn new(
         key: &PrivateKey,
         certificate: CertificateDer<'static>,
-        believed: impl Into<Believed>,
+        trust_bundle: impl Into<TrustBundle>,
     ) -> Result<Self, CredentialsError> {
         let key = PrivateKeyDer::try_from(key.0.serialize_der())
-            .map_err(|error| CredentialsError::Damaged(format!("the key ({error})")))?;
+            .map_err(|error| CredentialsError::Invalid(format!("the private key ({error})")))?;
         Ok(Self {
             key,
             certificate,
-            believed: believed.into(),
+            trust_bundle: trust_bundle.into(),
         })
     }
 
-    /// The same key with a new certificate, and whom to believe today.
-    pub(crate) fn renewed(&self, certificate: CertificateDer<'static>, believed: Believed) -> Self {
+    /// Returns credentials with the same key, a new certificate and a new trust bundle.
+    pub(crate) fn renewed(&self, certificate: CertificateDer<'static>, trust_bundle: TrustBundle) -> Self {
         Self {
             key: self.key.clone_key(),
             certificate,
-            believed,
+            trust_bundle,
         }
     }
 
-    /// The same key and certificate, which believe others from now on. `None`: another authority issues certificates now, and a
-    /// new one is needed.
+    /// Returns the same key and certificate with a new trust bundle. Returns `None` if the bundle has a
+    /// different issuing CA, in which case a new certificate is needed.
     #[must_use]
-    pub fn believing(&self, believed: &Believed) -> Option<Self> {
-        (self.believed.authorities.first() == believed.authorities.first())
-            .then(|| self.renewed(self.certificate.clone(), believed.clone()))
+    pub fn with_trust_bundle(&self, trust_bundle: &TrustBundle) -> Option<Self> {
+        (self.trust_bundle.ca_certificates.first() == trust_bundle.ca_certificates.first())
+            .then(|| self.renewed(self.certificate.clone(), trust_bundle.clone()))
     }
 
-    /// The public half of its key.
+    /// The public key.
     pub fn public_key(&self) -> Result<PublicKey, CredentialsError> {
-        let pair = KeyPair::try_from(&self.key).map_err(CredentialsError::Make)?;
+        let pair = KeyPair::try_from(&self.key).map_err(CredentialsError::Key)?;
         PrivateKey(pair).public()
     }
 
-    /// For a program beside the authority itself: a new key, and a certificate for it.
-    pub fn issue(authority: &Authority, who: &Identity, hosts: &[String]) -> Result<Self, CredentialsError> {
+    /// Generates a key and issues a certificate for it, for a process that has the CA key locally.
+    pub fn issue(
+        ca: &CertificateAuthority,
+        identity: &Identity,
+        hosts: &[String],
+    ) -> Result<Self, CredentialsError> {
         let key = PrivateKey::generate()?;
-        let certificate = authority.issue(who, &key.public()?, hosts)?;
-        Self::new(&key, certificate, vec![authority.certificate().clone()])
+        let certificate = ca.issue(identity, &key.public()?, hosts)?;
+        Self::new(&key, certificate, vec![ca.certificate().clone()])
     }
 
-    /// Those of a file; `None` when there is none.
+    /// Loads credentials from a file. Returns `None` if the file does not exist.
     pub fn load(path: &Path) -> Result<Option<Self>, CredentialsError> {
         let Some(pem) = read_secret(path)? else {
             return Ok(None);
         };
-        let damaged = || CredentialsError::Damaged(path.display().to_string());
-        let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| damaged())?;
+        let invalid = || CredentialsError::Invalid(path.display().to_string());
+        let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| invalid())?;
         let mut certificates = CertificateDer::pem_slice_iter(&pem)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|_| damaged())?
+            .map_err(|_| invalid())?
             .into_iter();
-        let certificate = certificates.next().ok_or_else(damaged)?;
+        let certificate = certificates.next().ok_or_else(invalid)?;
         let roots: Vec<_> = certificates.collect();
         if roots.is_empty() {
-            return Err(damaged());
+            return Err(invalid());
         }
-        let others = pem::parse_many(&pem).map_err(|_| damaged())?;
-        let other = |label: &str| {
-            others
+        let sections = pem::parse_many(&pem).map_err(|_| invalid())?;
+        let section = |label: &str| {
+            sections
                 .iter()
-                .find(|one| one.tag() == label)
+                .find(|block| block.tag() == label)
                 .map(pem::Pem::contents)
         };
-        let believed = Believed {
-            authorities: roots,
-            bridge: other(BRIDGE).map(|der| der.to_vec().into()),
-            revoked: other(REVOKED).map(Revoked::from_bytes).unwrap_or_default(),
+        let trust_bundle = TrustBundle {
+            ca_certificates: roots,
+            cross_signed: section(CROSS_SIGNED_LABEL).map(|der| der.to_vec().into()),
+            revoked: section(REVOKED_LABEL)
+                .map(RevokedKeys::from_bytes)
+                .unwrap_or_default(),
         };
         Ok(Some(Self {
             key,
             certificate,
-            believed,
+            trust_bundle,
         }))
     }
 
-    /// Into a file that only its owner reads: key, certificate, authorities, and the rest.
+    /// Writes the key, the certificate and the trust bundle to a file that only its owner can read.
     pub fn store(&self, path: &Path) -> Result<(), CredentialsError> {
-        Ok(write_secret(path, self.text().as_bytes())?)
+        Ok(write_secret(path, self.to_pem().as_bytes())?)
     }
 
-    fn text(&self) -> String {
+    fn to_pem(&self) -> String {
         let mut text = pem("PRIVATE KEY", self.key.secret_der());
         text.push_str(&pem("CERTIFICATE", &self.certificate));
         for root in self.roots() {
             text.push_str(&pem("CERTIFICATE", root));
         }
-        if let Some(bridge) = &self.believed.bridge {
-            text.push_str(&pem(BRIDGE, bridge));
+        if let Some(bridge) = &self.trust_bundle.cross_signed {
+            text.push_str(&pem(CROSS_SIGNED_LABEL, bridge));
         }
-        let revoked = self.believed.revoked.to_bytes();
+        let revoked = self.trust_bundle.revoked.to_bytes();
         if !revoked.is_empty() {
-            text.push_str(&pem(REVOKED, &revoked));
+            text.push_str(&pem(REVOKED_LABEL, &revoked));
         }
         text
     }
 
-    /// The authorities that are believed.
+    /// The trusted CA certificates.
     pub fn roots(&self) -> &[CertificateDer<'static>] {
-        &self.believed.authorities
+        &self.trust_bundle.ca_certificates
     }
 
-    /// The same, and who is not believed.
-    pub fn believed(&self) -> &Believed {
-        &self.believed
+    /// The trusted CA certificates and the revoked keys.
+    pub fn trust_bundle(&self) -> &TrustBundle {
+        &self.trust_bundle
     }
 
-    /// Its own certificate.
+    /// The certificate of this node or controller.
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 
-    /// Whether its certificate names this host, or no certificate can.
+    /// Whether the certificate is valid for `host`. Also true for a host that no certificate can contain: an
+    /// invalid or reserved name.
     pub fn covers(&self, host: &str) -> bool {
-        let Some(name) = ServerName::try_from(host).ok().filter(|_| !is_ours(host)) else {
+        let Some(name) = ServerName::try_from(host)
+            .ok()
+            .filter(|_| !is_reserved_name(host))
+        else {
             return true;
         };
         let certificate = EndEntityCert::try_from(&self.certificate);
         certificate.is_ok_and(|certificate| certificate.verify_is_valid_for_subject_name(&name).is_ok())
     }
 
-    /// Whether its certificate is to be renewed by now: a third of its time is over, or none of it has begun.
+    /// Whether the certificate is due for renewal: a third of its lifetime has passed, or it is not valid
+    /// yet.
     pub fn is_due(&self) -> bool {
         self.due_in().is_zero()
     }
 
-    /// How long ago its certificate expired, if it has.
+    /// The time since the certificate expired, or `None` if it has not expired.
     pub fn expired(&self) -> Option<Duration> {
-        SystemTime::now().duration_since(end(&self.certificate)).ok()
+        SystemTime::now()
+            .duration_since(expiry_time(&self.certificate))
+            .ok()
     }
 
-    /// For whoever has just renewed the certificate, or tried to, when it was due: how long until he has to look again.
-    pub fn next_look(&self) -> Duration {
+    /// How long to wait before the next renewal check. The caller must first attempt the renewal if it is
+    /// due.
+    pub fn next_renewal_check(&self) -> Duration {
         match self.due_in() {
-            Duration::ZERO => LOOK,
-            left => left.min(LOOK),
+            Duration::ZERO => RENEWAL_CHECK_INTERVAL,
+            remaining => remaining.min(RENEWAL_CHECK_INTERVAL),
         }
     }
 
     fn due_in(&self) -> Duration {
-        let due = end(&self.certificate) - LIFETIME * 2 / 3;
-        let left = due.duration_since(SystemTime::now()).unwrap_or_default();
-        // Issued by a clock that was ahead: nobody takes it yet.
-        if left > LIFETIME / 3 + EARLIER {
+        let due = expiry_time(&self.certificate) - CERTIFICATE_LIFETIME * 2 / 3;
+        let remaining = due.duration_since(SystemTime::now()).unwrap_or_default();
+        // The issuer's clock was ahead, so peers reject the certificate as not yet valid.
+        if remaining > CERTIFICATE_LIFETIME / 3 + BACKDATE_MARGIN {
             Duration::ZERO
         } else {
-            left
+            remaining
         }
     }
 }
 
-/// Until when a certificate is good. One that can't be read never was.
-fn end(certificate: &CertificateDer<'_>) -> SystemTime {
-    // It is said only to those who come too late.
-    let never = UnixTime::since_unix_epoch(Duration::MAX);
+/// Returns the expiry time of a certificate, or the Unix epoch if it cannot be parsed.
+fn expiry_time(certificate: &CertificateDer<'_>) -> SystemTime {
+    // webpki exposes the expiry time only in its `CertExpired` error, so verify at a time far in the future.
+    let far_future = UnixTime::since_unix_epoch(Duration::MAX);
     let checked = EndEntityCert::try_from(certificate).and_then(|certificate| {
         let usage = KeyUsage::client_auth();
-        let path = certificate.verify_for_usage(&[], &[], &[], never, usage, None, None);
+        let path = certificate.verify_for_usage(&[], &[], &[], far_future, usage, None, None);
         path.map(drop)
     });
     let seconds = match checked {
@@ -279,7 +298,7 @@ fn end(certificate: &CertificateDer<'_>) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
 }
 
-/// From [`certificate_pem`].
+/// Parses a certificate in PEM format, as written by [`certificate_pem`].
 pub fn certificate_from_pem(text: &str) -> Option<CertificateDer<'static>> {
     CertificateDer::from_pem_slice(text.as_bytes()).ok()
 }
@@ -291,14 +310,14 @@ mod tests {
     const DAY: Duration = Duration::from_hours(24);
 
     #[test]
-    fn a_certificate_is_renewed_when_a_third_of_its_time_is_over() {
-        let authority = Authority::generate().unwrap();
+    fn certificate_is_due_for_renewal_after_a_third_of_lifetime() {
+        let ca = CertificateAuthority::generate().unwrap();
         let key = PrivateKey::generate().unwrap();
         let aged = |days| {
             let at = SystemTime::now() - DAY * days;
-            let who = Identity::node("s1");
-            let certificate = authority.issue_at(at, &who, &key.public().unwrap(), &[]);
-            Credentials::new(&key, certificate.unwrap(), vec![authority.certificate().clone()]).unwrap()
+            let identity = Identity::node("s1");
+            let certificate = ca.issue_at(at, &identity, &key.public().unwrap(), &[]);
+            Credentials::new(&key, certificate.unwrap(), vec![ca.certificate().clone()]).unwrap()
         };
         for (days, is_due, expired) in [
             (0, false, None),
@@ -310,16 +329,16 @@ mod tests {
             let aged = aged(days);
             assert_eq!(aged.is_due(), is_due, "{days}");
             assert_eq!(aged.expired().map(|ago| ago.as_secs() / DAY.as_secs()), expired);
-            assert_eq!(aged.next_look(), LOOK, "{days}");
+            assert_eq!(aged.next_renewal_check(), RENEWAL_CHECK_INTERVAL, "{days}");
         }
-        let soon = SystemTime::now() - LIFETIME / 3 + LOOK / 2;
-        let certificate = authority.issue_at(soon, &Identity::node("s1"), &key.public().unwrap(), &[]);
-        let soon = aged(0).renewed(certificate.unwrap(), Believed::default());
-        assert!(!soon.is_due() && soon.next_look() < LOOK);
+        let soon = SystemTime::now() - CERTIFICATE_LIFETIME / 3 + RENEWAL_CHECK_INTERVAL / 2;
+        let certificate = ca.issue_at(soon, &Identity::node("s1"), &key.public().unwrap(), &[]);
+        let soon = aged(0).renewed(certificate.unwrap(), TrustBundle::default());
+        assert!(!soon.is_due() && soon.next_renewal_check() < RENEWAL_CHECK_INTERVAL);
         for (days, is_due) in [(1, false), (3, true)] {
             let then = SystemTime::now() + DAY * days;
-            let certificate = authority.issue_at(then, &Identity::node("s1"), &key.public().unwrap(), &[]);
-            let ahead = aged(0).renewed(certificate.unwrap(), Believed::default());
+            let certificate = ca.issue_at(then, &Identity::node("s1"), &key.public().unwrap(), &[]);
+            let ahead = aged(0).renewed(certificate.unwrap(), TrustBundle::default());
             assert_eq!(ahead.is_due(), is_due, "in {days} days");
         }
     }

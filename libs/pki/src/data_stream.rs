@@ -1,5 +1,5 @@
-//! A data connection for those who ask one question after the other and wait for the answer. Engines and replica servers
-//! have their own, without a thread for each.
+//! Blocking data connection for clients that send one request at a time. Engines and replica servers use
+//! their own implementation, which does not need a thread for each connection.
 
 use std::fmt;
 use std::io::{self, BufReader, IoSlice, Read, Write};
@@ -10,27 +10,28 @@ use rustls::{ClientConnection, StreamOwned};
 use crate::data_tls::{Wire, data_name};
 use crate::tls::Trust;
 
-/// A data connection for somebody who may block: one question after the other.
+/// A blocking data connection to a node, encrypted or plaintext.
 pub struct DataStream(Kind);
 
 enum Kind {
-    Sealed(Box<StreamOwned<ClientConnection, Records>>),
+    Encrypted(Box<StreamOwned<ClientConnection, BufferedSocket>>),
     Plain(TcpStream),
 }
 
-/// Takes records from the system some at a time: rustls asks for 4 KiB, a quarter of one.
-struct Records(BufReader<TcpStream>);
+/// Buffers socket reads to fetch several TLS records per system call. rustls reads only 4 KiB at a time, a
+/// quarter of a record.
+struct BufferedSocket(BufReader<TcpStream>);
 
-/// Nearly four records.
-const AT_ONCE: usize = 64 << 10;
+/// Size of the read buffer: almost four TLS records.
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
-impl Read for Records {
+impl Read for BufferedSocket {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         self.0.read(buf)
     }
 }
 
-impl Write for Records {
+impl Write for BufferedSocket {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         self.0.get_mut().write(buf)
     }
@@ -51,7 +52,8 @@ impl fmt::Debug for DataStream {
 }
 
 impl DataStream {
-    /// Shakes hands over a connection to `node`. Each step has the time that the connection has for reading and writing.
+    /// Performs the TLS handshake on a connection to `node`. The socket's read and write timeouts apply to
+    /// each step.
     pub fn new(trust: &Trust, node: &str, plain: bool, mut stream: TcpStream) -> io::Result<Self> {
         let mut tls =
             ClientConnection::new(trust.data_client(plain), data_name(node)?).map_err(io::Error::other)?;
@@ -61,33 +63,33 @@ impl DataStream {
             } else if tls.read_tls(&mut stream)? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             } else if let Err(error) = tls.process_new_packets() {
-                // So that the other end knows; it may have gone.
+                // Try to send the TLS alert. The peer may already have disconnected.
                 drop(tls.write_tls(&mut stream));
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));
             }
         }
-        match Wire::agreed(tls.alpn_protocol()) {
-            Some(Wire::Sealed) => {
-                let records = Records(BufReader::with_capacity(AT_ONCE, stream));
-                Ok(Self(Kind::Sealed(Box::new(StreamOwned::new(tls, records)))))
+        match Wire::from_alpn(tls.alpn_protocol()) {
+            Some(Wire::Encrypted) => {
+                let socket = BufferedSocket(BufReader::with_capacity(READ_BUFFER_BYTES, stream));
+                Ok(Self(Kind::Encrypted(Box::new(StreamOwned::new(tls, socket)))))
             }
             Some(Wire::Plain) => Ok(Self(Kind::Plain(stream))),
             None => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "it is no node's data port",
+                "the peer is not a node's data port: it did not negotiate the data protocol",
             )),
         }
     }
 
-    /// Whether what is said is encrypted.
-    pub fn is_sealed(&self) -> bool {
-        matches!(self.0, Kind::Sealed(_))
+    /// Whether the traffic is encrypted.
+    pub fn is_encrypted(&self) -> bool {
+        matches!(self.0, Kind::Encrypted(_))
     }
 
-    /// The connection below.
+    /// The underlying TCP connection.
     pub fn tcp(&self) -> &TcpStream {
         match &self.0 {
-            Kind::Sealed(stream) => stream.sock.0.get_ref(),
+            Kind::Encrypted(stream) => stream.sock.0.get_ref(),
             Kind::Plain(stream) => stream,
         }
     }
@@ -96,7 +98,7 @@ impl DataStream {
 impl Read for DataStream {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match &mut self.0 {
-            Kind::Sealed(stream) => stream.read(buf),
+            Kind::Encrypted(stream) => stream.read(buf),
             Kind::Plain(stream) => stream.read(buf),
         }
     }
@@ -105,14 +107,14 @@ impl Read for DataStream {
 impl Write for DataStream {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         match &mut self.0 {
-            Kind::Sealed(stream) => stream.write(buf),
+            Kind::Encrypted(stream) => stream.write(buf),
             Kind::Plain(stream) => stream.write(buf),
         }
     }
 
     fn flush(&mut self) -> io::Result<()> {
         match &mut self.0 {
-            Kind::Sealed(stream) => stream.flush(),
+            Kind::Encrypted(stream) => stream.flush(),
             Kind::Plain(stream) => stream.flush(),
         }
     }

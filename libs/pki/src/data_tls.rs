@@ -1,12 +1,13 @@
-//! Data connections: between engines and replicas, and between nodes that copy snapshots. Both ends are nodes, and each
-//! shows its certificate.
+//! TLS for data connections: between engines and replicas, and between nodes that copy snapshots. Both ends
+//! are nodes, and each presents its certificate.
 //!
-//! What follows the handshake is encrypted, unless both ends were told that it need not be. They agree on that in the
-//! handshake itself (ALPN), so that nobody in between can talk them into it.
+//! Traffic after the handshake is encrypted unless both ends are configured to allow plaintext. They
+//! negotiate this inside the handshake (ALPN), so an attacker on the network cannot force a downgrade.
 //!
-//! **Dates do not count here.** A certificate says who somebody is; what he may do, a signed right says, which is short-lived.
-//! A node whose clock is wrong, or that has heard no controller for a year, keeps the access to data it has: else a
-//! flat battery, or an outage of the control plane that nobody mends, would end in an outage of every volume.
+//! **Certificate validity periods are not checked here.** A certificate only authenticates the peer; a
+//! short-lived attach token authorizes it. A node keeps its existing access to data even if its clock is
+//! wrong or it has not reached a controller for a year. Otherwise a dead clock battery or a long control
+//! plane outage would make every volume unavailable.
 
 use std::io;
 use std::sync::Arc;
@@ -21,40 +22,40 @@ use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig, version};
 use crate::credentials::{Credentials, TrustError};
 use crate::identity::{Identity, Role};
 use crate::peer_identity::identity_of;
-use crate::verifier::Direct;
+use crate::verifier::ClusterVerifier;
 
-/// What the two ends of a data connection speak after the handshake, as ALPN names it.
+/// The protocol of a data connection after the handshake, negotiated with ALPN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wire {
-    /// Everything is encrypted.
-    Sealed,
-    /// Nothing is: both ends were told that the network is theirs alone.
+    /// All traffic is encrypted.
+    Encrypted,
+    /// Traffic is plaintext. Both ends are configured to treat the network as trusted.
     Plain,
 }
 
 impl Wire {
-    const ALL: [Self; 2] = [Self::Sealed, Self::Plain];
+    const ALL: [Self; 2] = [Self::Encrypted, Self::Plain];
 
     fn protocol(self) -> &'static [u8] {
         match self {
-            Self::Sealed => b"stor-data",
+            Self::Encrypted => b"stor-data",
             Self::Plain => b"stor-data-plain",
         }
     }
 
-    /// What the handshake came to; `None`: the other end speaks something else.
-    pub fn agreed(protocol: Option<&[u8]>) -> Option<Self> {
+    /// Maps the negotiated ALPN protocol. Returns `None` if it is absent or not a data protocol.
+    pub fn from_alpn(protocol: Option<&[u8]>) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|wire| protocol == Some(wire.protocol()))
     }
 
-    /// What an end offers or takes, the best first.
+    /// The ALPN protocols to offer or accept, in order of preference.
     fn offered(plain: bool) -> Vec<Vec<u8>> {
         let all: &[Self] = if plain {
-            &[Self::Plain, Self::Sealed]
+            &[Self::Plain, Self::Encrypted]
         } else {
-            &[Self::Sealed]
+            &[Self::Encrypted]
         };
         all.iter().map(|wire| wire.protocol().to_vec()).collect()
     }
@@ -75,22 +76,22 @@ impl DataSettings {
     ) -> Result<Self, TrustError> {
         let provider = Arc::new(fastest(provider.clone()));
         let mut chain = vec![credentials.certificate.clone()];
-        chain.extend(credentials.believed.bridge.clone());
-        let revoked = Arc::new(credentials.believed.revoked.clone());
+        chain.extend(credentials.trust_bundle.cross_signed.clone());
+        let revoked = Arc::new(credentials.trust_bundle.revoked.clone());
         let clients =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&version::TLS13])?
-            .with_client_cert_verifier(Arc::new(Direct::undated(clients, &revoked)))
+            .with_client_cert_verifier(Arc::new(ClusterVerifier::ignoring_validity(clients, &revoked)))
             .with_single_cert(chain.clone(), credentials.key.clone_key())?;
-        // Nothing comes after the handshake but what the two ends say.
+        // Disable session tickets, so that only application data follows the handshake.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         let servers = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?;
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&version::TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Direct::undated(servers, &revoked)))
+            .with_custom_certificate_verifier(Arc::new(ClusterVerifier::ignoring_validity(servers, &revoked)))
             .with_client_auth_cert(chain, credentials.key.clone_key())?;
         client.resumption = Resumption::disabled();
         Ok(Self { server, client })
@@ -109,8 +110,9 @@ impl DataSettings {
     }
 }
 
-/// AES with a key of 128 bits takes a quarter less than with one of 256, and is as far out of reach. X25519 takes a fraction
-/// of P-384, which the provider names first; nobody else is spoken with, so nothing else is offered.
+/// Selects the fastest algorithms. AES-128 takes a quarter less time than AES-256 and is equally infeasible
+/// to break. X25519 takes a fraction of the time of P-384, which the provider prefers. All peers are Stor
+/// nodes, so no other key exchange is offered.
 fn fastest(mut provider: CryptoProvider) -> CryptoProvider {
     provider.kx_groups = vec![kx_group::X25519];
     let is_slower = |suite: CipherSuite| suite != CipherSuite::TLS13_AES_128_GCM_SHA256;
@@ -120,15 +122,15 @@ fn fastest(mut provider: CryptoProvider) -> CryptoProvider {
     provider
 }
 
-/// What the certificate of a node has to say for a data connection to it.
+/// The name that a node's certificate must contain for a data connection to that node.
 pub fn data_name(node: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(Identity::node(node).dns()).map_err(io::Error::other)
 }
 
-/// The node that a checked certificate is of; `None`: it is no node's.
+/// Returns the node name from a verified certificate, or `None` if it is not a node certificate.
 pub fn node_of(certificates: Option<&[CertificateDer<'_>]>) -> Option<String> {
-    let (who, _) = identity_of(certificates)?;
-    (who.role == Role::Node).then_some(who.name)
+    let (identity, _) = identity_of(certificates)?;
+    (identity.role == Role::Node).then_some(identity.name)
 }
 
 #[cfg(test)]
@@ -136,25 +138,24 @@ mod tests {
     use rustls::{ClientConnection, ServerConnection};
 
     use super::*;
-    use crate::{Authority, Trust};
+    use crate::{CertificateAuthority, Trust};
 
     #[test]
-    fn the_cheapest_sums_are_done() {
-        let authority = Authority::generate().unwrap();
-        let trust =
-            |node| Trust::new(Credentials::issue(&authority, &Identity::node(node), &[]).unwrap()).unwrap();
+    fn handshake_negotiates_x25519_and_aes_128() {
+        let ca = CertificateAuthority::generate().unwrap();
+        let trust = |node| Trust::new(Credentials::issue(&ca, &Identity::node(node), &[]).unwrap()).unwrap();
         let client = trust("k1").data_client(false);
         let mut client = ClientConnection::new(client, data_name("s1").unwrap()).unwrap();
         let mut server = ServerConnection::new(trust("s1").data_server(false)).unwrap();
         while client.is_handshaking() || server.is_handshaking() {
-            let (mut there, mut back) = (Vec::new(), Vec::new());
-            client.write_tls(&mut there).unwrap();
-            server.read_tls(&mut &*there).unwrap();
+            let (mut to_server, mut to_client) = (Vec::new(), Vec::new());
+            client.write_tls(&mut to_server).unwrap();
+            server.read_tls(&mut &*to_server).unwrap();
             server.process_new_packets().unwrap();
             while server.wants_write() {
-                server.write_tls(&mut back).unwrap();
+                server.write_tls(&mut to_client).unwrap();
             }
-            client.read_tls(&mut &*back).unwrap();
+            client.read_tls(&mut &*to_client).unwrap();
             client.process_new_packets().unwrap();
         }
         let group = client

@@ -1,4 +1,4 @@
-//! Coming into a cluster, and getting new certificates from it: the client's side.
+//! Enrollment client: joins a cluster and renews certificates.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,109 +11,112 @@ use tokio::time::{Instant, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::ca::{Authority, AuthorityError};
+use crate::ca::{CaError, CertificateAuthority};
 use crate::connect::Connector;
 use crate::credentials::{Credentials, CredentialsError, PrivateKey, TrustError};
 use crate::identity::{Identity, Role};
 use crate::tls::Trust;
 use crate::token::JoinToken;
-use crate::trust_bundle::Believed;
+use crate::trust_bundle::TrustBundle;
 
-/// For one controller to take the connection.
-const CONNECT: Duration = Duration::from_secs(2);
-/// For one to answer: a change of the catalogue, a certificate.
-const ANSWER: Duration = Duration::from_secs(10);
-/// Between rounds.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Timeout for connecting to one controller.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for one request, which may commit a catalogue change and issue a certificate.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay between rounds over all controllers.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Not taken in.
+/// An error while joining the cluster or renewing a certificate.
 #[derive(Debug, Error)]
 pub enum JoinError {
-    /// For good.
+    /// The request was rejected permanently.
     #[error(
-        "the cluster does not take {who} in: {reason}; a new token is made by: {}",
-        remedy(who)
+        "the cluster rejected {identity}: {reason}; create a new join token with: {}",
+        join_token_command(identity)
     )]
-    Refused {
-        /// Who asked.
-        who: Identity,
-        /// Why not.
+    Rejected {
+        /// The node or controller that sent the request.
+        identity: Identity,
+        /// The reason for the rejection.
         reason: String,
     },
-    /// No leader answered.
-    #[error("no controller of the cluster answers ({})", answers.join("; "))]
+    /// No leader responded in time.
+    #[error("cannot reach any controller of the cluster ({})", errors.join("; "))]
     Unreachable {
-        /// What each address said last.
-        answers: Vec<String>,
+        /// The last error for each address.
+        errors: Vec<String>,
     },
-    /// What was answered, or what is here.
+    /// The received or local credentials are invalid.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The same.
+    /// The received CA certificate or key is invalid.
     #[error(transparent)]
-    Authority(#[from] AuthorityError),
-    /// The same.
+    Authority(#[from] CaError),
+    /// The TLS configuration cannot be built.
     #[error(transparent)]
     Trust(#[from] TrustError),
 }
 
-fn remedy(who: &Identity) -> String {
-    match who.role {
-        Role::Node => format!("storctl node token {}", who.name),
-        Role::Controller => format!("storctl controller token {}", who.name),
+fn join_token_command(identity: &Identity) -> String {
+    match identity.role {
+        Role::Node => format!("storctl node token {}", identity.name),
+        Role::Controller => format!("storctl controller token {}", identity.name),
     }
 }
 
-/// Joins through any of `controllers` (`host:port`), at most for `limit`. `key` has to be the same when it is repeated.
-/// Cancel-safe: repeat it.
+/// Joins the cluster through any of `controllers` (`host:port`), retrying for at most `timeout`. Cancel-safe:
+/// call it again with the same `key`.
 pub async fn join(
     controllers: &[String],
     token: &JoinToken,
-    who: &Identity,
+    identity: &Identity,
     key: &PrivateKey,
     hosts: &[String],
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Credentials, JoinError> {
     let request = proto::JoinRequest {
         token: token.id.to_string(),
         secret: token.secret.to_bytes(),
-        role: who.role.word().to_owned(),
-        name: who.name.clone(),
+        role: identity.role.as_str().to_owned(),
+        name: identity.name.clone(),
         key: key.public()?.to_bytes(),
         hosts: hosts.to_vec(),
     };
     let connector = Connector::pinned(token.pin)?;
-    let answer = ask(controllers, &connector, limit, &Call::Join(request))
+    let response = call_leader(controllers, &connector, timeout, &Call::Join(request))
         .await
-        .map_err(|failed| failed.of(who))?;
-    let (certificate, believed) = unpacked(answer);
-    Ok(Credentials::new(key, certificate, believed)?)
+        .map_err(|error| error.into_join_error(identity))?;
+    let (certificate, trust_bundle) = unpack_membership(response);
+    Ok(Credentials::new(key, certificate, trust_bundle)?)
 }
 
-/// The cluster's authority, for a controller that has joined. Cancel-safe.
-pub async fn authority(
+/// Fetches the cluster's CA certificate and key, for a controller that has joined. Cancel-safe.
+pub async fn fetch_ca(
     controllers: &[String],
     trust: &Trust,
-    who: &Identity,
-    limit: Duration,
-) -> Result<Authority, JoinError> {
+    identity: &Identity,
+    timeout: Duration,
+) -> Result<CertificateAuthority, JoinError> {
     let connector = Connector::to_any(trust, Role::Controller);
-    let answer = ask(controllers, &connector, limit, &Call::Authority)
+    let response = call_leader(controllers, &connector, timeout, &Call::Authority)
         .await
-        .map_err(|failed| failed.of(who))?;
-    match answer {
-        Answer::Authority(pem) => Ok(Authority::from_pem(&pem)?),
-        Answer::Membership(_) => Err(Failed::Refused("it answered something else".to_owned()).of(who)),
+        .map_err(|error| error.into_join_error(identity))?;
+    match response {
+        Response::Authority(pem) => Ok(CertificateAuthority::from_pem(&pem)?),
+        Response::Membership(_) => Err(CallError::Rejected(
+            "the controller sent an unexpected response".to_owned(),
+        )
+        .into_join_error(identity)),
     }
 }
 
-/// A new certificate for the key that is in use, and the authorities of today. Cancel-safe.
+/// Requests a new certificate for the current key, and the current trust bundle. Cancel-safe.
 pub async fn renew(
     controllers: &[String],
     trust: &Trust,
-    who: &Identity,
+    identity: &Identity,
     hosts: &[String],
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Credentials, JoinError> {
     let credentials = trust.credentials();
     let request = proto::RenewRequest {
@@ -121,36 +124,40 @@ pub async fn renew(
         hosts: hosts.to_vec(),
     };
     let connector = Connector::to_any(trust, Role::Controller);
-    let answer = ask(controllers, &connector, limit, &Call::Renew(request))
+    let response = call_leader(controllers, &connector, timeout, &Call::Renew(request))
         .await
-        .map_err(|failed| failed.of(who))?;
-    let (certificate, believed) = unpacked(answer);
-    Ok(credentials.renewed(certificate, believed))
+        .map_err(|error| error.into_join_error(identity))?;
+    let (certificate, trust_bundle) = unpack_membership(response);
+    Ok(credentials.renewed(certificate, trust_bundle))
 }
 
-fn unpacked(answer: Answer) -> (CertificateDer<'static>, Believed) {
-    // Something else is no certificate, and refused as such.
-    let answer = match answer {
-        Answer::Membership(answer) => answer,
-        Answer::Authority(_) => proto::Membership::default(),
+fn unpack_membership(response: Response) -> (CertificateDer<'static>, TrustBundle) {
+    // An unexpected response yields an empty certificate, which is rejected when it is used.
+    let response = match response {
+        Response::Membership(response) => response,
+        Response::Authority(_) => proto::Membership::default(),
     };
-    let believed = Believed::new(answer.authorities, answer.bridge, &answer.revoked);
-    (CertificateDer::from(answer.certificate), believed)
+    let trust_bundle = TrustBundle::new(
+        response.authorities,
+        response.cross_certificate,
+        &response.revoked,
+    );
+    (CertificateDer::from(response.certificate), trust_bundle)
 }
 
-enum Failed {
-    Refused(String),
+enum CallError {
+    Rejected(String),
     Unreachable(Vec<String>),
 }
 
-impl Failed {
-    fn of(self, who: &Identity) -> JoinError {
+impl CallError {
+    fn into_join_error(self, identity: &Identity) -> JoinError {
         match self {
-            Self::Refused(reason) => JoinError::Refused {
-                who: who.clone(),
+            Self::Rejected(reason) => JoinError::Rejected {
+                identity: identity.clone(),
                 reason,
             },
-            Self::Unreachable(answers) => JoinError::Unreachable { answers },
+            Self::Unreachable(errors) => JoinError::Unreachable { errors },
         }
     }
 }
@@ -161,50 +168,56 @@ enum Call {
     Authority,
 }
 
-enum Answer {
+enum Response {
     Membership(proto::Membership),
     Authority(String),
 }
 
 impl Call {
-    async fn make(&self, mut client: MembersClient<Channel>) -> Result<Answer, Status> {
+    async fn send(&self, mut client: MembersClient<Channel>) -> Result<Response, Status> {
         Ok(match self {
-            Self::Join(request) => Answer::Membership(client.join(request.clone()).await?.into_inner()),
-            Self::Renew(request) => Answer::Membership(client.renew(request.clone()).await?.into_inner()),
+            Self::Join(request) => Response::Membership(client.join(request.clone()).await?.into_inner()),
+            Self::Renew(request) => Response::Membership(client.renew(request.clone()).await?.into_inner()),
             Self::Authority => {
                 let request = proto::AuthorityRequest {};
-                Answer::Authority(client.authority(request).await?.into_inner().pem)
+                Response::Authority(client.authority(request).await?.into_inner().pem)
             }
         })
     }
 }
 
-/// Asks one after the other, and whom they name as their leader, until one answers.
-async fn ask(
+/// Tries each controller in turn and follows leader redirects, until the call succeeds, is rejected or times
+/// out.
+async fn call_leader(
     controllers: &[String],
     connector: &Connector,
-    limit: Duration,
+    timeout: Duration,
     call: &Call,
-) -> Result<Answer, Failed> {
-    let deadline = Instant::now() + limit;
+) -> Result<Response, CallError> {
+    let deadline = Instant::now() + timeout;
     loop {
-        let mut answers = Vec::new();
-        let mut asked = BTreeSet::new();
+        let mut errors = Vec::new();
+        let mut tried = BTreeSet::new();
         let mut queue: Vec<String> = controllers.iter().rev().cloned().collect();
         while let Some(address) = queue.pop() {
-            if !asked.insert(address.clone()) {
+            if !tried.insert(address.clone()) {
                 continue;
             }
-            let endpoint = match Endpoint::from_shared(format!("https://{}", crate::bare(&address))) {
-                Ok(endpoint) => endpoint.connect_timeout(CONNECT),
-                Err(error) => return Err(Failed::Refused(format!("{address:?} is no address: {error}"))),
+            let endpoint = match Endpoint::from_shared(format!("https://{}", crate::host_and_port(&address)))
+            {
+                Ok(endpoint) => endpoint.connect_timeout(CONNECT_TIMEOUT),
+                Err(error) => {
+                    return Err(CallError::Rejected(format!(
+                        "invalid controller address {address:?}: {error}"
+                    )));
+                }
             };
             let client = MembersClient::new(endpoint.connect_with_connector_lazy(connector.clone()));
-            let until = deadline.min(Instant::now() + ANSWER);
-            let status = match timeout_at(until, call.make(client)).await {
-                Ok(Ok(answer)) => return Ok(answer),
+            let until = deadline.min(Instant::now() + REQUEST_TIMEOUT);
+            let status = match timeout_at(until, call.send(client)).await {
+                Ok(Ok(response)) => return Ok(response),
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("no answer"),
+                Err(_) => Status::deadline_exceeded("request timed out"),
             };
             let leader = status
                 .metadata()
@@ -215,19 +228,19 @@ async fn ask(
                 continue;
             }
             if matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument) {
-                return Err(Failed::Refused(status.message().to_owned()));
+                return Err(CallError::Rejected(status.message().to_owned()));
             }
-            answers.push(format!("{address}: {}", deepest(&status)));
+            errors.push(format!("{address}: {}", root_cause(&status)));
         }
-        if Instant::now() + PAUSE >= deadline {
-            return Err(Failed::Unreachable(answers));
+        if Instant::now() + RETRY_INTERVAL >= deadline {
+            return Err(CallError::Unreachable(errors));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// tonic says "tcp connect error"; what is meant is in the sources.
-fn deepest(status: &Status) -> String {
+/// Returns the root cause of a status. tonic's own message is only "tcp connect error".
+fn root_cause(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {

@@ -1,16 +1,16 @@
-//! Names in certificates.
+//! Identities in certificates.
 //!
-//! Every certificate has two DNS names: `NAME.node.stor`, who it is, and `node.stor`, what it is. A client that does
-//! not care which controller answers expects the second.
+//! Every certificate has two DNS names: one for the identity, such as `NAME.node.stor`, and one for the role,
+//! such as `node.stor`. A client that accepts any controller verifies the role name.
 
 use std::fmt;
 
 use rustls::pki_types::ServerName;
 
-/// What a program of the cluster is.
+/// The role of a cluster member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// Holds the catalogue.
+    /// A controller, which holds the catalogue.
     Controller,
     /// A satellite, on a storage or diskless node.
     Node,
@@ -19,20 +19,20 @@ pub enum Role {
 impl Role {
     const ALL: [Self; 2] = [Self::Controller, Self::Node];
 
-    /// As in tokens and the catalogue.
-    pub fn word(self) -> &'static str {
+    /// The name of the role in tokens and in the catalogue.
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Controller => "controller",
             Self::Node => "node",
         }
     }
 
-    /// From [`Role::word`].
-    pub fn from_word(word: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|role| role.word() == word)
+    /// Parses the output of [`Role::as_str`].
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|role| role.as_str() == name)
     }
 
-    /// The DNS name that all of this role have in their certificates.
+    /// The DNS name that every certificate of this role contains.
     pub fn dns(self) -> &'static str {
         match self {
             Self::Controller => "controller.stor",
@@ -41,23 +41,23 @@ impl Role {
     }
 
     pub(crate) fn server_name(self) -> ServerName<'static> {
-        // Both are valid; an address that nobody has stands for what can't be.
+        // Both names are valid. The unreachable fallback is an address that identifies no host.
         ServerName::try_from(self.dns())
             .unwrap_or_else(|_| ServerName::from(std::net::IpAddr::from([0, 0, 0, 0])))
     }
 }
 
-/// One program of the cluster.
+/// The identity of a node or controller.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Identity {
-    /// What.
+    /// The member's role.
     pub role: Role,
-    /// Its name in the cluster, as `stor-name` allows it: a DNS name by itself.
+    /// The member's name in the cluster. `stor-name` ensures that it is a valid DNS name.
     pub name: String,
 }
 
 impl Identity {
-    /// A controller.
+    /// The identity of a controller.
     pub fn controller(name: &str) -> Self {
         Self {
             role: Role::Controller,
@@ -65,7 +65,7 @@ impl Identity {
         }
     }
 
-    /// A node's satellite.
+    /// The identity of a node's satellite.
     pub fn node(name: &str) -> Self {
         Self {
             role: Role::Node,
@@ -73,12 +73,12 @@ impl Identity {
         }
     }
 
-    /// The DNS name that only its certificates have.
+    /// The DNS name that only this member's certificates contain.
     pub fn dns(&self) -> String {
         format!("{}.{}", self.name, self.role.dns())
     }
 
-    /// From [`Identity::dns`].
+    /// Parses the output of [`Identity::dns`].
     pub(crate) fn from_dns(dns: &str) -> Option<Self> {
         Role::ALL.into_iter().find_map(|role| {
             let name = dns.strip_suffix(role.dns())?.strip_suffix('.')?;
@@ -92,7 +92,7 @@ impl Identity {
 
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.role.word(), self.name)
+        write!(f, "{} {}", self.role.as_str(), self.name)
     }
 }
 
@@ -101,10 +101,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_name_is_taken_for_another() {
+    fn dns_name_maps_to_exactly_one_identity() {
         for name in ["s1", "a.b", "controller", "x.controller.stor", "node"] {
-            for who in [Identity::node(name), Identity::controller(name)] {
-                assert_eq!(Identity::from_dns(&who.dns()), Some(who));
+            for identity in [Identity::node(name), Identity::controller(name)] {
+                assert_eq!(Identity::from_dns(&identity.dns()), Some(identity));
             }
         }
         for dns in ["node.stor", "controller.stor", "s1.example", ".node.stor", ""] {

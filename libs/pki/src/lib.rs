@@ -1,16 +1,20 @@
-//! Who is who in a cluster, and how its programs speak to each other without anybody else.
+//! Public key infrastructure of a cluster: identities, certificates, tokens and mutual TLS.
 //!
 //! ```text
-//! Authority (CA, on every controller) --issues--> certificate of an Identity ("node s1")
-//! Credentials (key, certificate, whom to believe; one file) --> Trust --> Incoming, channels: TLS 1.3, both sides shown
-//!                                              data connections: the same, with settings of their own (data_tls.rs)
-//! JoinToken: a secret for one name, and the fingerprint of the authority it is good with
+//! CertificateAuthority (on every controller) --issues--> certificate of an Identity ("node s1")
+//! Credentials (key, certificate, trust bundle; one file) --> Trust --> Incoming, channels: mutual TLS 1.3
+//!                                      data connections: the same, with their own settings (data_tls.rs)
+//! JoinToken: a secret for one name, and the fingerprint of the cluster's CA
 //! ```
 //!
-//! Promises: a private key never leaves its machine, except that of the authority, which goes to other controllers;
-//! a connection is given out only when the other side has shown a certificate of this cluster for the name that was
-//! expected, or, to a server, when it has shown none and is treated as nobody. Credentials can be replaced while
-//! connections are open. Does not: decide what somebody may do, or keep tokens; that is the catalogue's.
+//! Guarantees:
+//!
+//! * A private key never leaves its machine. The exception is the CA key, which is sent to other controllers.
+//! * A connection is returned only if the peer presented a certificate of this cluster for the expected name.
+//!   A server also accepts clients without a certificate and treats them as unauthenticated.
+//! * Credentials can be replaced while connections are open.
+//!
+//! Non-goals: authorization and token storage. The catalogue handles both.
 
 mod accept;
 mod ca;
@@ -30,25 +34,28 @@ mod token;
 mod trust_bundle;
 mod verifier;
 
-pub use accept::{Incoming, Secured};
-pub use ca::{Authority, AuthorityError, certificate_pem};
+pub use accept::{Incoming, TlsConnection};
+pub use ca::{CaError, CertificateAuthority, certificate_pem};
 pub use connect::Connector;
 pub use credentials::{Credentials, CredentialsError, PrivateKey, TrustError, certificate_from_pem};
 pub use data_stream::DataStream;
 pub use data_tls::{Wire, data_name, node_of};
-pub use enrollment::{JoinError, authority, join, renew};
+pub use enrollment::{JoinError, fetch_ca, join, renew};
 pub use identity::{Identity, Role};
 pub use peer_identity::{Caller, KeyId};
 pub use preauth_limit::network;
 pub use public_key::PublicKey;
-pub use revocation::Revoked;
+pub use revocation::RevokedKeys;
 pub use secret_file::{SecretFileError, read as read_secret, write as write_secret};
 pub use tls::{Trust, api_client};
-pub use token::{AccessToken, GivenError, JoinToken, Pin, Secret, TokenError, TokenId, fingerprint, nonce};
-pub use trust_bundle::Believed;
+pub use token::{
+    AccessToken, JoinToken, LoadTokenError, Pin, Secret, TokenError, TokenId, fingerprint, nonce,
+};
+pub use trust_bundle::TrustBundle;
 
-/// `host:port` out of an address as people give it: `https://host:port`, with or without what is around.
-pub fn bare(address: &str) -> &str {
+/// Extracts `host:port` from a user-supplied address by removing white space, the scheme and trailing
+/// slashes.
+pub fn host_and_port(address: &str) -> &str {
     let address = address.trim().trim_end_matches('/');
     address.split_once("://").map_or(address, |(_, rest)| rest)
 }

@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection.
+//! Identity of the peer of a connection.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -8,7 +8,8 @@ use tonic::{Request, Status};
 
 use crate::identity::{Identity, Role};
 
-/// Names a key: BLAKE3 of its public half, as certificates have it (SubjectPublicKeyInfo), hexadecimal.
+/// ID of a key: the hexadecimal BLAKE3 hash of the public key as encoded in certificates
+/// (SubjectPublicKeyInfo).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyId(pub String);
 
@@ -24,50 +25,55 @@ impl fmt::Display for KeyId {
     }
 }
 
-/// Who shows these certificates, which were checked, and with which key.
+/// Extracts the peer's identity and key ID from a verified certificate chain.
 pub(crate) fn identity_of(certificates: Option<&[CertificateDer<'_>]>) -> Option<(Identity, KeyId)> {
     let certificate = webpki::EndEntityCert::try_from(certificates?.first()?).ok()?;
-    let who = certificate.valid_dns_names().find_map(Identity::from_dns)?;
-    Some((who, KeyId::of(&certificate.subject_public_key_info())))
+    let identity = certificate.valid_dns_names().find_map(Identity::from_dns)?;
+    Some((identity, KeyId::of(&certificate.subject_public_key_info())))
 }
 
-/// What a server knows of a client: from its certificate, which the handshake has checked, and the socket.
+/// The client of a connection: its socket address and the identity from its verified certificate.
 #[derive(Clone, Debug)]
 pub struct Caller {
     address: Option<SocketAddr>,
-    shown: Option<(Identity, KeyId)>,
+    authenticated: Option<(Identity, KeyId)>,
 }
 
 impl Caller {
-    /// `certificates`: what the handshake took; nothing for a client that showed none.
+    /// `certificates` is the chain that the handshake verified, or `None` if the client presented no
+    /// certificate.
     pub(crate) fn new(address: Option<SocketAddr>, certificates: Option<&[CertificateDer<'_>]>) -> Self {
-        let shown = identity_of(certificates);
-        Self { address, shown }
+        let authenticated = identity_of(certificates);
+        Self {
+            address,
+            authenticated,
+        }
     }
 
-    /// Where the connection comes from.
+    /// The client's socket address.
     pub fn address(&self) -> Option<SocketAddr> {
         self.address
     }
 
-    /// Who it is; `None` for a client without a certificate of this cluster.
+    /// The client's identity, or `None` if it presented no certificate of this cluster.
     pub fn identity(&self) -> Option<&Identity> {
-        self.shown.as_ref().map(|(who, _)| who)
+        self.authenticated.as_ref().map(|(identity, _)| identity)
     }
 
-    /// With which key.
+    /// The ID of the client's key, if it presented a certificate.
     pub fn key(&self) -> Option<&KeyId> {
-        self.shown.as_ref().map(|(_, key)| key)
+        self.authenticated.as_ref().map(|(_, key)| key)
     }
 
-    /// Whether it is any of a role.
-    pub fn is_a(&self, role: Role) -> bool {
-        self.identity().is_some_and(|who| who.role == role)
+    /// Whether the client is authenticated with this role.
+    pub fn has_role(&self, role: Role) -> bool {
+        self.identity().is_some_and(|identity| identity.role == role)
     }
 }
 
 impl Caller {
-    /// The key that the maker of a call has shown; one that nobody has for somebody who showed none.
+    /// Returns the key ID of a request's caller. For an unauthenticated caller, returns an empty ID that
+    /// matches no key.
     pub fn key_of<T>(request: &Request<T>) -> KeyId {
         let caller = request.extensions().get::<Self>();
         caller
@@ -76,16 +82,18 @@ impl Caller {
             .unwrap_or_else(|| KeyId(String::new()))
     }
 
-    /// Who makes a call. Refuses whoever has not this role.
+    /// Returns the identity of a request's caller, or a permission error if the caller does not have this
+    /// role.
     pub fn require<T>(request: &Request<T>, role: Role) -> Result<&Identity, Status> {
         let caller = request.extensions().get::<Self>();
         match caller.and_then(Self::identity) {
-            Some(who) if who.role == role => Ok(who),
+            Some(identity) if identity.role == role => Ok(identity),
             _ => {
-                let whom = caller.map_or_else(|| "somebody unknown".to_owned(), ToString::to_string);
+                let description = caller.map_or_else(|| "an unknown client".to_owned(), ToString::to_string);
                 Err(Status::permission_denied(format!(
-                    "this is for a {} of the cluster, not for {whom}",
-                    role.word()
+                    "permission denied: only a {} of the cluster may call this method, but the caller is \
+                     {description}",
+                    role.as_str()
                 )))
             }
         }
@@ -95,8 +103,8 @@ impl Caller {
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.identity() {
-            Some(who) => write!(f, "{who}")?,
-            None => f.write_str("somebody without a certificate")?,
+            Some(identity) => write!(f, "{identity}")?,
+            None => f.write_str("a client without a certificate")?,
         }
         match self.address {
             Some(address) => write!(f, " at {address}"),

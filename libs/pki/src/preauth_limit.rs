@@ -1,7 +1,8 @@
-//! Connections of those who have not shown who they are.
+//! Pre-authentication connection limit.
 //!
-//! Anybody who reaches the port can open one. So there are only so many, and when another one comes, one gives way that is
-//! from where most are from: whoever fills the place is in his own way, and nobody else's.
+//! Any client that reaches the port can open a connection, so the number of unauthenticated connections is
+//! limited. At the limit, a new connection evicts one from the source address that holds the most. A flooding
+//! client therefore displaces only its own connections.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -10,7 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
-/// What one party has for itself at least: an address, or the 64 bits of one that its provider gives it.
+/// Maps an address to the unit that per-client limits count: the IPv4 address, or the /64 prefix of an IPv6
+/// address, because a provider assigns at least that to one client.
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
@@ -18,77 +20,80 @@ pub fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// See the module.
+/// A bounded set of unauthenticated connections. Clones share the set.
 #[derive(Clone, Debug)]
-pub(crate) struct Crowd {
-    most: usize,
-    inside: Arc<Mutex<Inside>>,
+pub(crate) struct PreauthLimit {
+    max_connections: usize,
+    state: Arc<Mutex<State>>,
 }
 
 #[derive(Debug, Default)]
-struct Inside {
-    next: u64,
-    /// Their numbers rise: the first is the oldest.
-    guests: BTreeMap<u64, (Option<IpAddr>, CancellationToken)>,
+struct State {
+    next_id: u64,
+    /// Source and eviction signal of each connection, by ID. IDs increase, so the first entry is the oldest.
+    connections: BTreeMap<u64, (Option<IpAddr>, CancellationToken)>,
 }
 
-/// A place among them, given back when it is dropped.
+/// One connection's slot in a [`PreauthLimit`]. Dropping the permit releases the slot.
 #[derive(Debug)]
-pub(crate) struct Place {
-    crowd: Crowd,
-    number: u64,
-    /// Somebody else has it.
-    pub(crate) lost: CancellationToken,
+pub(crate) struct Permit {
+    limit: PreauthLimit,
+    id: u64,
+    /// Cancelled when the connection is evicted.
+    pub(crate) evicted: CancellationToken,
 }
 
-impl Crowd {
-    pub(crate) fn new(most: usize) -> Self {
+impl PreauthLimit {
+    pub(crate) fn new(max_connections: usize) -> Self {
         Self {
-            most,
-            inside: Arc::default(),
+            max_connections,
+            state: Arc::default(),
         }
     }
 
-    /// There is always one.
-    pub(crate) fn enter(&self, from: Option<IpAddr>) -> Place {
-        let mut inside = self.lock();
-        if inside.guests.len() >= self.most
-            && let Some(number) = inside.least_welcome()
-            && let Some((_, lost)) = inside.guests.remove(&number)
+    /// Admits a connection. Always succeeds: at the limit, it evicts another connection.
+    pub(crate) fn admit(&self, source: Option<IpAddr>) -> Permit {
+        let mut state = self.lock();
+        if state.connections.len() >= self.max_connections
+            && let Some(id) = state.eviction_candidate()
+            && let Some((_, evicted)) = state.connections.remove(&id)
         {
-            lost.cancel();
+            evicted.cancel();
         }
-        let (number, lost) = (inside.next, CancellationToken::new());
-        inside.next += 1;
-        inside.guests.insert(number, (from.map(network), lost.clone()));
-        Place {
-            crowd: self.clone(),
-            number,
-            lost,
+        let (id, evicted) = (state.next_id, CancellationToken::new());
+        state.next_id += 1;
+        state
+            .connections
+            .insert(id, (source.map(network), evicted.clone()));
+        Permit {
+            limit: self.clone(),
+            id,
+            evicted,
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Inside {
-    /// The oldest of those from where most are from.
-    fn least_welcome(&self) -> Option<u64> {
-        let mut crowds: HashMap<Option<IpAddr>, usize> = HashMap::new();
-        for (from, _) in self.guests.values() {
-            *crowds.entry(*from).or_default() += 1;
-        }
-        let guests = self.guests.iter();
-        let least = guests.max_by_key(|(number, (from, _))| (crowds.get(from).copied(), Reverse(**number)));
-        least.map(|(number, _)| *number)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Place {
+impl State {
+    /// Returns the oldest connection of the source that has the most connections.
+    fn eviction_candidate(&self) -> Option<u64> {
+        let mut counts: HashMap<Option<IpAddr>, usize> = HashMap::new();
+        for (source, _) in self.connections.values() {
+            *counts.entry(*source).or_default() += 1;
+        }
+        let connections = self.connections.iter();
+        let candidate =
+            connections.max_by_key(|(id, (source, _))| (counts.get(source).copied(), Reverse(**id)));
+        candidate.map(|(id, _)| *id)
+    }
+}
+
+impl Drop for Permit {
     fn drop(&mut self) {
-        self.crowd.lock().guests.remove(&self.number);
+        self.limit.lock().connections.remove(&self.id);
     }
 }
 
@@ -97,17 +102,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_comes_in_numbers_is_in_his_own_way() {
-        let crowd = Crowd::new(4);
-        let enter = |from: &str| crowd.enter(Some(from.parse().unwrap()));
-        let alone = enter("10.0.0.1");
-        let mut many: Vec<Place> = (1..=3).map(|n| enter(&format!("2001:db8::{n}"))).collect();
+    fn flooding_client_evicts_only_its_own_connections() {
+        let limit = PreauthLimit::new(4);
+        let admit = |source: &str| limit.admit(Some(source.parse().unwrap()));
+        let other_client = admit("10.0.0.1");
+        let mut flood: Vec<Permit> = (1..=3).map(|n| admit(&format!("2001:db8::{n}"))).collect();
         for n in 0..9 {
-            many.push(enter("2001:db8::9"));
-            assert!(many[n].lost.is_cancelled() && !many[n + 1].lost.is_cancelled());
+            flood.push(admit("2001:db8::9"));
+            assert!(flood[n].evicted.is_cancelled() && !flood[n + 1].evicted.is_cancelled());
         }
-        assert!(!alone.lost.is_cancelled());
-        drop(many);
-        assert_eq!(crowd.lock().guests.len(), 1);
+        assert!(!other_client.evicted.is_cancelled());
+        drop(flood);
+        assert_eq!(limit.lock().connections.len(), 1);
     }
 }

@@ -4,26 +4,27 @@ use rcgen::{PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
 
 use crate::peer_identity::KeyId;
 
-/// Bytes of a public key: a point of P-256, uncompressed.
-const POINT: usize = 65;
+/// Length of a public key: an uncompressed P-256 point.
+const POINT_BYTES: usize = 65;
 
-/// The public half of a program's key.
+/// The public key of a node or controller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PublicKey([u8; POINT]);
+pub struct PublicKey([u8; POINT_BYTES]);
 
 impl PublicKey {
-    /// From a message.
+    /// Decodes a key from a message. Returns `None` unless the bytes have the format of an uncompressed
+    /// point.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let point: [u8; POINT] = bytes.try_into().ok()?;
+        let point: [u8; POINT_BYTES] = bytes.try_into().ok()?;
         (point.first() == Some(&4)).then_some(Self(point))
     }
 
-    /// For a message.
+    /// Encodes the key for a message.
     pub fn to_bytes(&self) -> Vec<u8> {
         self.0.to_vec()
     }
 
-    /// As certificates name it.
+    /// The key ID, equal to the one computed from a certificate for this key.
     pub fn id(&self) -> KeyId {
         KeyId::of(&self.subject_public_key_info())
     }

@@ -5,42 +5,42 @@ use std::collections::BTreeSet;
 use crate::peer_identity::KeyId;
 use crate::token::{hex, unhex};
 
-/// Bytes that name a key.
-const KEY: usize = 32;
+/// Length of a key ID.
+const KEY_ID_BYTES: usize = 32;
 
-/// Keys that are worth nothing any more, though there are certificates for them.
+/// IDs of revoked keys. Certificates for these keys are rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Revoked(BTreeSet<[u8; KEY]>);
+pub struct RevokedKeys(BTreeSet<[u8; KEY_ID_BYTES]>);
 
-impl Revoked {
-    /// From [`Revoked::to_bytes`]; what is left over at the end is dropped.
+impl RevokedKeys {
+    /// Decodes the output of [`RevokedKeys::to_bytes`]. An incomplete ID at the end is ignored.
     pub fn from_bytes(bytes: &[u8]) -> Self {
-        Self(bytes.as_chunks::<KEY>().0.iter().copied().collect())
+        Self(bytes.as_chunks::<KEY_ID_BYTES>().0.iter().copied().collect())
     }
 
-    /// One after the other.
+    /// Encodes the set as concatenated key IDs.
     pub fn to_bytes(&self) -> Vec<u8> {
         self.0.iter().flatten().copied().collect()
     }
 
-    /// Whether a key is among them.
+    /// Whether a key is revoked.
     pub fn contains(&self, key: &KeyId) -> bool {
         unhex(&key.0).is_some_and(|key| self.0.contains(&key))
     }
 
-    /// Those of others, too.
+    /// Adds all keys of another set.
     pub fn extend(&mut self, others: &Self) {
         self.0.extend(&others.0);
     }
 
-    /// As the catalogue names them.
+    /// The key IDs in the form that the catalogue stores.
     pub fn keys(&self) -> impl Iterator<Item = KeyId> {
         self.0.iter().map(|key| KeyId(hex(key)))
     }
 }
 
-impl FromIterator<KeyId> for Revoked {
-    /// What names no key is passed over.
+impl FromIterator<KeyId> for RevokedKeys {
+    /// Malformed key IDs are skipped.
     fn from_iter<I: IntoIterator<Item = KeyId>>(keys: I) -> Self {
         Self(keys.into_iter().filter_map(|key| unhex(&key.0)).collect())
     }

@@ -7,32 +7,37 @@ use std::path::{Path, PathBuf};
 use stor_host::atomic_file::{self, OWNER_ONLY};
 use thiserror::Error;
 
-/// A secret can't be read or written.
+/// An error while reading or writing a secret file.
 #[derive(Debug, Error)]
-#[error("cannot {doing} {}: {source}", path.display())]
+#[error("cannot {operation} {}: {source}", path.display())]
 pub struct SecretFileError {
-    doing: &'static str,
+    operation: &'static str,
     path: PathBuf,
     source: io::Error,
 }
 
-fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SecretFileError {
+fn file_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SecretFileError {
     let path = path.to_owned();
-    move |source| SecretFileError { doing, path, source }
+    move |source| SecretFileError {
+        operation,
+        path,
+        source,
+    }
 }
 
-/// What is in the file; `None` when there is none.
+/// Reads a file. Returns `None` if it does not exist.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>, SecretFileError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed("read", path)(error)),
+        Err(error) => Err(file_error("read", path)(error)),
     }
 }
 
-/// Puts a file (mode 0600) in the place of what was there: after a crash it is the old one or the new one, whole.
+/// Atomically replaces a file, with mode 0600. After a crash, the file has either the complete old content or
+/// the complete new content.
 pub fn write(path: &Path, bytes: &[u8]) -> Result<(), SecretFileError> {
-    atomic_file::replace(path, bytes, OWNER_ONLY).map_err(failed("write", path))
+    atomic_file::replace(path, bytes, OWNER_ONLY).map_err(file_error("write", path))
 }
 
 #[cfg(test)]
@@ -42,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_its_owner_reads_it_also_when_it_replaces_another() {
+    fn replaced_file_is_readable_only_by_owner() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key.pem");
         assert_eq!(read(&path).unwrap(), None);

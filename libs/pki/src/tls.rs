@@ -1,5 +1,5 @@
-//! Credentials at work: the TLS settings made of them, which can be replaced at any time. Connections that are open go
-//! on with what they began with.
+//! TLS configurations built from credentials. The credentials can be replaced at any time; open connections
+//! keep the configuration they started with.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -17,12 +17,12 @@ use crate::credentials::{Credentials, TrustError};
 use crate::data_tls::DataSettings;
 use crate::identity::Role;
 use crate::token::Pin;
-use crate::trust_bundle::Believed;
-use crate::verifier::Direct;
+use crate::trust_bundle::TrustBundle;
+use crate::verifier::ClusterVerifier;
 
-/// HTTP/2, which gRPC speaks.
-const PROTOCOLS: &[&[u8]] = &[b"h2"];
-/// HTTP/1.1, which the REST API speaks.
+/// ALPN protocol for gRPC: HTTP/2.
+const GRPC_PROTOCOLS: &[&[u8]] = &[b"h2"];
+/// ALPN protocol for the REST API: HTTP/1.1.
 const HTTP1: &[u8] = b"http/1.1";
 
 #[derive(Debug)]
@@ -34,14 +34,15 @@ struct Settings {
     data: DataSettings,
 }
 
-/// See the module. Cheap to clone; all clones change together.
+/// Shared handle to the current credentials and their TLS configurations. Cheap to clone; replacing the
+/// credentials affects all clones.
 #[derive(Clone, Debug)]
 pub struct Trust {
     settings: Arc<RwLock<Arc<Settings>>>,
 }
 
 impl Trust {
-    /// Of credentials.
+    /// Builds the TLS configurations from `credentials`.
     pub fn new(credentials: Credentials) -> Result<Self, TrustError> {
         let settings = Arc::new(settings(credentials)?);
         Ok(Self {
@@ -49,47 +50,48 @@ impl Trust {
         })
     }
 
-    /// From now on shows and believes others.
+    /// Replaces the credentials for all later connections.
     pub fn replace(&self, credentials: Credentials) -> Result<(), TrustError> {
         let settings = Arc::new(settings(credentials)?);
         *self.settings.write().unwrap_or_else(PoisonError::into_inner) = settings;
         Ok(())
     }
 
-    /// What it shows and believes now.
+    /// The current credentials.
     pub fn credentials(&self) -> Credentials {
-        self.now().credentials.clone()
+        self.current().credentials.clone()
     }
 
-    /// Whom it believes now.
-    pub fn believed(&self) -> Believed {
-        self.now().credentials.believed().clone()
+    /// The current trust bundle.
+    pub fn trust_bundle(&self) -> TrustBundle {
+        self.current().credentials.trust_bundle().clone()
     }
 
     pub(crate) fn server(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.now().server)
+        Arc::clone(&self.current().server)
     }
 
-    /// For clients of the REST API, who prove themselves by tokens.
+    /// Server configuration for REST API clients, which authenticate with tokens.
     pub(crate) fn api(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.now().api)
+        Arc::clone(&self.current().api)
     }
 
     pub(crate) fn client(&self) -> Arc<ClientConfig> {
-        Arc::clone(&self.now().client)
+        Arc::clone(&self.current().client)
     }
 
-    /// For a data connection that comes in; `plain`: it need not be encrypted.
+    /// Configuration for an incoming data connection. `plain` allows plaintext after the handshake.
     pub fn data_server(&self, plain: bool) -> Arc<ServerConfig> {
-        self.now().data.server(plain)
+        self.current().data.server(plain)
     }
 
-    /// For one that goes out, to a name of [`data_name`](crate::data_tls::data_name).
+    /// Configuration for an outgoing data connection. Use it with a name from
+    /// [`data_name`](crate::data_tls::data_name).
     pub fn data_client(&self, plain: bool) -> Arc<ClientConfig> {
-        self.now().data.client(plain)
+        self.current().data.client(plain)
     }
 
-    fn now(&self) -> Arc<Settings> {
+    fn current(&self) -> Arc<Settings> {
         Arc::clone(&self.settings.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -109,20 +111,20 @@ fn settings(credentials: Credentials) -> Result<Settings, TrustError> {
     }
     let roots = Arc::new(roots);
     let data = DataSettings::new(&credentials, Arc::clone(&roots), &provider())?;
-    // The authorities go along for those who know only a fingerprint.
+    // Send the CA certificates too, for clients that know only a CA fingerprint.
     let mut chain = vec![credentials.certificate.clone()];
-    chain.extend(credentials.believed.shown());
-    let revoked = Arc::new(credentials.believed.revoked.clone());
-    // Those who have no certificate yet come for one; what they may do else is decided by call.
+    chain.extend(credentials.trust_bundle.chain());
+    let revoked = Arc::new(credentials.trust_bundle.revoked.clone());
+    // A joining client has no certificate yet. Each RPC checks the caller's identity itself.
     let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
         .allow_unauthenticated()
         .build()?;
     let mut server = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])?
-        .with_client_cert_verifier(Arc::new(Direct::dated(clients, &revoked)))
+        .with_client_cert_verifier(Arc::new(ClusterVerifier::enforcing_validity(clients, &revoked)))
         .with_single_cert(chain.clone(), credentials.key.clone_key())?;
-    server.alpn_protocols = PROTOCOLS.iter().map(|p| p.to_vec()).collect();
-    // Everybody is checked anew at every connection.
+    server.alpn_protocols = GRPC_PROTOCOLS.iter().map(|p| p.to_vec()).collect();
+    // Disable session resumption, so that every connection verifies the certificate.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
     let mut api = ServerConfig::builder_with_provider(provider())
@@ -134,9 +136,9 @@ fn settings(credentials: Credentials) -> Result<Settings, TrustError> {
     let mut client = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Direct::dated(servers, &revoked)))
+        .with_custom_certificate_verifier(Arc::new(ClusterVerifier::enforcing_validity(servers, &revoked)))
         .with_client_auth_cert(chain, credentials.key.clone_key())?;
-    client.alpn_protocols = PROTOCOLS.iter().map(|p| p.to_vec()).collect();
+    client.alpn_protocols = GRPC_PROTOCOLS.iter().map(|p| p.to_vec()).collect();
     client.resumption = Resumption::disabled();
     Ok(Settings {
         credentials,
@@ -147,40 +149,45 @@ fn settings(credentials: Credentials) -> Result<Settings, TrustError> {
     })
 }
 
-/// Whom a client believes that has no certificate of the cluster.
+/// How a client without a cluster certificate verifies the server.
 #[derive(Clone, Debug)]
-pub(crate) enum Whom {
-    /// The authority with this fingerprint, and a controller it vouches for.
+pub(crate) enum ServerTrust {
+    /// Trust the CA with this fingerprint, and accept a controller certificate that it issued.
     Pinned(Pin),
-    /// These authorities, and a controller they vouch for, or whoever has the name that was dialled.
-    Known(Arc<RootCertStore>),
-    /// Nobody: the client was not told whom.
-    Nobody,
-    /// Anybody.
-    Anybody,
+    /// Trust these CAs, and accept a certificate that they issued for a controller or for the requested host
+    /// name.
+    Roots(Arc<RootCertStore>),
+    /// Reject every server: the client has no CA configured.
+    RejectAll,
+    /// Accept every server without verification.
+    AcceptAll,
 }
 
-/// For clients of the REST API: who is believed is the authority of their token, or those of a file.
-pub fn api_client(authorities: &[CertificateDer<'_>], pin: Option<Pin>) -> Result<ClientConfig, TrustError> {
+/// TLS configuration for a REST API client. It trusts `ca_certificates` if any are given, otherwise the CA
+/// that the client's token pins.
+pub fn api_client(
+    ca_certificates: &[CertificateDer<'_>],
+    pin: Option<Pin>,
+) -> Result<ClientConfig, TrustError> {
     let mut roots = RootCertStore::empty();
-    for one in authorities {
-        roots.add(one.clone().into_owned())?;
+    for certificate in ca_certificates {
+        roots.add(certificate.clone().into_owned())?;
     }
-    let whom = match pin {
-        _ if !roots.is_empty() => Whom::Known(Arc::new(roots)),
-        Some(pin) => Whom::Pinned(pin),
-        None => Whom::Nobody,
+    let server_trust = match pin {
+        _ if !roots.is_empty() => ServerTrust::Roots(Arc::new(roots)),
+        Some(pin) => ServerTrust::Pinned(pin),
+        None => ServerTrust::RejectAll,
     };
-    let mut client = stranger(whom)?;
-    // The HTTP client says what it speaks.
+    let mut client = unauthenticated_client(server_trust)?;
+    // The HTTP client chooses its own protocol.
     client.alpn_protocols.clear();
     Ok(client)
 }
 
-/// For a client that shows nothing.
-pub(crate) fn stranger(whom: Whom) -> Result<ClientConfig, TrustError> {
-    let verifier = Arc::new(Stranger {
-        whom,
+/// TLS configuration for a client that presents no certificate.
+pub(crate) fn unauthenticated_client(server_trust: ServerTrust) -> Result<ClientConfig, TrustError> {
+    let verifier = Arc::new(ServerVerifier {
+        server_trust,
         provider: provider(),
     });
     let mut client = ClientConfig::builder_with_provider(provider())
@@ -188,19 +195,20 @@ pub(crate) fn stranger(whom: Whom) -> Result<ClientConfig, TrustError> {
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
-    client.alpn_protocols = PROTOCOLS.iter().map(|p| p.to_vec()).collect();
+    client.alpn_protocols = GRPC_PROTOCOLS.iter().map(|p| p.to_vec()).collect();
     client.resumption = Resumption::disabled();
     Ok(client)
 }
 
-/// Takes the authority with the right fingerprint out of what the server shows, and checks everything else against it.
+/// Verifies the server according to a [`ServerTrust`]. With a pin, it takes the CA certificate with that
+/// fingerprint from the server's chain and verifies the chain against it.
 #[derive(Debug)]
-struct Stranger {
-    whom: Whom,
+struct ServerVerifier {
+    server_trust: ServerTrust,
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Stranger {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -209,12 +217,14 @@ impl ServerCertVerifier for Stranger {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let roots = match &self.whom {
-            Whom::Anybody => return Ok(ServerCertVerified::assertion()),
-            Whom::Nobody => return Err(CertificateError::UnknownIssuer.into()),
-            Whom::Known(roots) => Arc::clone(roots),
-            Whom::Pinned(pin) => {
-                let root = intermediates.iter().find(|one| Pin::of(one) == *pin);
+        let roots = match &self.server_trust {
+            ServerTrust::AcceptAll => return Ok(ServerCertVerified::assertion()),
+            ServerTrust::RejectAll => return Err(CertificateError::UnknownIssuer.into()),
+            ServerTrust::Roots(roots) => Arc::clone(roots),
+            ServerTrust::Pinned(pin) => {
+                let root = intermediates
+                    .iter()
+                    .find(|certificate| Pin::of(certificate) == *pin);
                 let root = root.ok_or(CertificateError::UnknownIssuer)?;
                 let mut roots = RootCertStore::empty();
                 roots.add(root.clone().into_owned())?;
@@ -227,8 +237,10 @@ impl ServerCertVerifier for Stranger {
         let verify = |name: &ServerName<'_>| {
             verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
         };
-        // A controller may be reached under a name it does not know of; no node has a controller's certificate.
-        verify(server_name).or_else(|why| verify(&Role::Controller.server_name()).map_err(|_| why))
+        // A controller may be reached under a name that is not in its certificate, so also accept the
+        // controller role name. No node certificate contains that name.
+        verify(server_name)
+            .or_else(|name_error| verify(&Role::Controller.server_name()).map_err(|_| name_error))
     }
 
     fn verify_tls12_signature(
@@ -237,7 +249,7 @@ impl ServerCertVerifier for Stranger {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("only TLS 1.3 is spoken".to_owned()))
+        Err(rustls::Error::General("only TLS 1.3 is supported".to_owned()))
     }
 
     fn verify_tls13_signature(

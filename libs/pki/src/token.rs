@@ -1,9 +1,9 @@
-//! Tokens: `stor1-ID-SECRET-PIN` to join with, `storapi1-ID-SECRET-PIN` for the REST API.
+//! Join tokens (`stor1-ID-SECRET-PIN`) and REST API tokens (`storapi1-ID-SECRET-PIN`).
 //!
-//! All lower-case hexadecimal: which token, what proves it, and the fingerprint of the authority (BLAKE3 of its
-//! certificate) that whoever takes the token must show. So whoever has one believes nobody but this cluster. The
-//! catalogue keeps a hash of the secret; of a token to join with also whether it was used, so that nobody who hears it
-//! later has anything.
+//! All three parts are lower-case hexadecimal: the token ID, the secret, and the CA fingerprint (BLAKE3 of
+//! the CA certificate). The server must present a certificate of that CA, so the holder of a token trusts
+//! only this cluster. The catalogue stores a hash of the secret. For a join token, it also records whether
+//! the token was used, so that a token that leaks later cannot be reused.
 
 use std::fmt::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,12 +13,12 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
 
-const JOIN: &str = "stor1";
-const ACCESS: &str = "storapi1";
-/// Where a token may be given.
-const VARIABLE: &str = "STOR_JOIN_TOKEN";
+const JOIN_PREFIX: &str = "stor1";
+const API_PREFIX: &str = "storapi1";
+/// Environment variable that may contain a join token.
+const JOIN_TOKEN_ENV_VAR: &str = "STOR_JOIN_TOKEN";
 
-/// Random bytes; `None` when the system has none.
+/// Returns secure random bytes, or `None` if the system's random number generator fails.
 pub(crate) fn random<const N: usize>() -> Option<[u8; N]> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).ok().map(|()| bytes)
@@ -44,7 +44,7 @@ pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
     Some(bytes)
 }
 
-/// The fingerprint of an authority: BLAKE3 of its certificate.
+/// The fingerprint of a CA: the BLAKE3 hash of its certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pin([u8; 32]);
 
@@ -54,7 +54,7 @@ impl Pin {
     }
 }
 
-/// Names an authority by its certificate.
+/// Computes the fingerprint of a CA certificate.
 pub fn fingerprint(certificate: &CertificateDer<'_>) -> Pin {
     Pin::of(certificate)
 }
@@ -65,7 +65,7 @@ impl fmt::Display for Pin {
     }
 }
 
-/// Names a token; no secret.
+/// The ID of a token. It is not secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TokenId([u8; 6]);
 
@@ -75,7 +75,7 @@ impl fmt::Display for TokenId {
     }
 }
 
-/// What proves a token: 128 random bits.
+/// The secret of a token: 128 random bits.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret([u8; 16]);
 
@@ -86,7 +86,7 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// From a message.
+    /// Decodes a secret from a message. Returns `None` if the length is wrong.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
@@ -95,95 +95,98 @@ impl Secret {
         self.0.to_vec()
     }
 
-    /// What is kept of it: BLAKE3, hexadecimal. There is too much chance in it to be guessed from that.
+    /// The hexadecimal BLAKE3 hash that the catalogue stores. The secret has too much entropy to be recovered
+    /// from it by brute force.
     pub fn hash(&self) -> String {
         hex(blake3::hash(&self.0).as_bytes())
     }
 }
 
-/// Not a token.
+/// An error while parsing or generating a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum TokenError {
-    /// Its form.
+    /// A join token is malformed.
     #[error(
-        "this is no token to join with: it has the form {JOIN}-ID-SECRET-FINGERPRINT; copy the whole of it"
+        "invalid join token: expected the format {JOIN_PREFIX}-ID-SECRET-FINGERPRINT; check that the whole token \
+         was copied"
     )]
-    Form,
-    /// The same of one for the API.
+    MalformedJoinToken,
+    /// An API token is malformed.
     #[error(
-        "this is no token for the API: it has the form {ACCESS}-ID-SECRET-FINGERPRINT; copy the whole of it"
+        "invalid API token: expected the format {API_PREFIX}-ID-SECRET-FINGERPRINT; check that the whole token \
+         was copied"
     )]
-    AccessForm,
-    /// No randomness.
-    #[error("the system gives no random numbers for a token")]
+    MalformedApiToken,
+    /// The system's random number generator failed.
+    #[error("cannot generate a token: the system's random number generator failed")]
     Random,
 }
 
-/// A token was given and can't be read.
+/// An error while loading a join token from a file or the environment.
 #[derive(Debug, Error)]
-pub enum GivenError {
-    /// Its file.
-    #[error("cannot read the token in {}: {source}", path.display())]
+pub enum LoadTokenError {
+    /// The token file cannot be read.
+    #[error("cannot read the token file {}: {source}", path.display())]
     File {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// What is in it.
+    /// The token is malformed.
     #[error(transparent)]
     Token(#[from] TokenError),
 }
 
-/// What a token is made of, out of its text or new.
-fn read(prefix: &str, text: &str) -> Option<(TokenId, Secret, Pin)> {
+/// Parses a token with the given prefix into its ID, secret and CA fingerprint.
+fn parse_token(prefix: &str, text: &str) -> Option<(TokenId, Secret, Pin)> {
     let mut parts = text.trim().split('-');
     if parts.next()? != prefix {
         return None;
     }
-    let read = (
+    let fields = (
         TokenId(unhex(parts.next()?)?),
         Secret(unhex(parts.next()?)?),
         Pin(unhex(parts.next()?)?),
     );
-    parts.next().is_none().then_some(read)
+    parts.next().is_none().then_some(fields)
 }
 
-fn write(prefix: &str, id: TokenId, secret: Secret, pin: Pin) -> String {
+fn format_token(prefix: &str, id: TokenId, secret: Secret, pin: Pin) -> String {
     format!("{prefix}-{id}-{}-{pin}", hex(&secret.0))
 }
 
-fn draw() -> Result<(TokenId, Secret), TokenError> {
+fn random_id_and_secret() -> Result<(TokenId, Secret), TokenError> {
     let id = random().ok_or(TokenError::Random)?;
     let secret = random().ok_or(TokenError::Random)?;
     Ok((TokenId(id), Secret(secret)))
 }
 
-/// What a client of the REST API shows: who it is, and by which authority it knows the controllers.
+/// A REST API token. It authenticates the client and pins the CA that the client uses to verify controllers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AccessToken {
-    /// Which.
+    /// The token ID.
     pub id: TokenId,
-    /// Proves it.
+    /// The secret that authenticates the holder.
     pub secret: Secret,
-    /// Whom to believe.
+    /// Fingerprint of the CA to trust.
     pub pin: Pin,
 }
 
-/// Chance for a token, as text: 256 bits.
+/// Generates a 256-bit random nonce, in hexadecimal, from which an API token is derived.
 pub fn nonce() -> Result<String, TokenError> {
     Ok(hex(&random::<32>().ok_or(TokenError::Random)?))
 }
 
 impl AccessToken {
-    /// The one that a name and a nonce make, for the cluster of an authority.
+    /// Derives a token deterministically from a name and a nonce, pinned to the CA `pin`.
     pub fn of(pin: Pin, name: &str, nonce: &str) -> Self {
         let material = format!("{name} {nonce}");
         let part = |context| blake3::derive_key(context, material.as_bytes());
-        let (of_id, of_secret) = (part("stor 2026 API token id"), part("stor 2026 API token secret"));
+        let (id_key, secret_key) = (part("stor 2026 API token id"), part("stor 2026 API token secret"));
         let (mut id, mut secret) = ([0; 6], [0; 16]);
-        id.copy_from_slice(&of_id[..6]);
-        secret.copy_from_slice(&of_secret[..16]);
+        id.copy_from_slice(&id_key[..6]);
+        secret.copy_from_slice(&secret_key[..16]);
         Self {
             id: TokenId(id),
             secret: Secret(secret),
@@ -191,16 +194,16 @@ impl AccessToken {
         }
     }
 
-    /// The same token, of a cluster that has another authority now; `None`: that is no fingerprint.
+    /// Returns the same token pinned to another CA, or `None` if `fingerprint` is malformed.
     #[must_use]
-    pub fn naming(self, fingerprint: &str) -> Option<Self> {
+    pub fn with_fingerprint(self, fingerprint: &str) -> Option<Self> {
         let pin = Pin(unhex(fingerprint)?);
         Some(Self { pin, ..self })
     }
 
-    /// The text that is given to whoever uses it. A secret: for no log and no command line.
+    /// The token as text, for its user. It is a secret: never log it or pass it on a command line.
     pub fn reveal(&self) -> String {
-        write(ACCESS, self.id, self.secret, self.pin)
+        format_token(API_PREFIX, self.id, self.secret, self.pin)
     }
 }
 
@@ -208,38 +211,38 @@ impl FromStr for AccessToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let (id, secret, pin) = read(ACCESS, text).ok_or(TokenError::AccessForm)?;
+        let (id, secret, pin) = parse_token(API_PREFIX, text).ok_or(TokenError::MalformedApiToken)?;
         Ok(Self { id, secret, pin })
     }
 }
 
-/// What somebody joins the cluster with, once.
+/// A single-use token for joining the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JoinToken {
-    /// Which.
+    /// The token ID.
     pub id: TokenId,
-    /// Proves it.
+    /// The secret that authenticates the holder.
     pub secret: Secret,
-    /// Whom to believe.
+    /// Fingerprint of the CA to trust.
     pub pin: Pin,
 }
 
 impl JoinToken {
-    /// A new one for the cluster of an authority.
+    /// Generates a token pinned to the CA `pin`.
     pub fn generate(pin: Pin) -> Result<Self, TokenError> {
-        let (id, secret) = draw()?;
+        let (id, secret) = random_id_and_secret()?;
         Ok(Self { id, secret, pin })
     }
 
-    /// What somebody who joins was given: in a file, or in the environment (`STOR_JOIN_TOKEN`). Never as an argument,
-    /// which everybody on the machine can see.
-    pub fn given(file: Option<&Path>) -> Result<Option<Self>, GivenError> {
+    /// Loads a token from `file`, or else from `STOR_JOIN_TOKEN`. Returns `None` if neither is set. A token
+    /// is never accepted as a command-line argument, because all users of the machine could read it.
+    pub fn load(file: Option<&Path>) -> Result<Option<Self>, LoadTokenError> {
         let text = match file {
-            Some(path) => stor_input::text::read(path).map_err(|source| GivenError::File {
+            Some(path) => stor_input::text::read(path).map_err(|source| LoadTokenError::File {
                 path: path.to_owned(),
                 source,
             })?,
-            None => std::env::var(VARIABLE).unwrap_or_default(),
+            None => std::env::var(JOIN_TOKEN_ENV_VAR).unwrap_or_default(),
         };
         if file.is_none() && text.trim().is_empty() {
             return Ok(None);
@@ -247,9 +250,10 @@ impl JoinToken {
         Ok(Some(text.parse()?))
     }
 
-    /// The text that is given to whoever joins. A secret: for no log and no command line.
+    /// The token as text, for the joining node or controller. It is a secret: never log it or pass it on a
+    /// command line.
     pub fn reveal(&self) -> String {
-        write(JOIN, self.id, self.secret, self.pin)
+        format_token(JOIN_PREFIX, self.id, self.secret, self.pin)
     }
 }
 
@@ -257,7 +261,7 @@ impl FromStr for JoinToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let (id, secret, pin) = read(JOIN, text).ok_or(TokenError::Form)?;
+        let (id, secret, pin) = parse_token(JOIN_PREFIX, text).ok_or(TokenError::MalformedJoinToken)?;
         Ok(Self { id, secret, pin })
     }
 }
@@ -267,28 +271,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_read_as_it_was_written_and_only_whole() {
+    fn token_round_trips_and_malformed_text_is_rejected() {
         let token = JoinToken::generate(Pin([7; 32])).unwrap();
         let text = token.reveal();
         assert_eq!(format!(" {text}\n").parse(), Ok(token));
-        for cut in 0..text.len() {
-            assert_eq!(text[..cut].parse::<JoinToken>(), Err(TokenError::Form), "{cut}");
+        for length in 0..text.len() {
+            assert_eq!(
+                text[..length].parse::<JoinToken>(),
+                Err(TokenError::MalformedJoinToken),
+                "{length}"
+            );
         }
-        assert_eq!(format!("{text}-").parse::<JoinToken>(), Err(TokenError::Form));
-        assert_eq!(text.to_uppercase().parse::<JoinToken>(), Err(TokenError::Form));
+        assert_eq!(
+            format!("{text}-").parse::<JoinToken>(),
+            Err(TokenError::MalformedJoinToken)
+        );
+        assert_eq!(
+            text.to_uppercase().parse::<JoinToken>(),
+            Err(TokenError::MalformedJoinToken)
+        );
     }
 
     #[test]
-    fn nobody_joins_with_a_token_for_the_api() {
+    fn api_and_join_tokens_are_not_interchangeable() {
         let token = AccessToken::of(Pin([7; 32]), "ci", &nonce().unwrap());
         assert_eq!(token.reveal().parse(), Ok(token));
-        assert_eq!(token.reveal().parse::<JoinToken>(), Err(TokenError::Form));
+        assert_eq!(
+            token.reveal().parse::<JoinToken>(),
+            Err(TokenError::MalformedJoinToken)
+        );
         let token = JoinToken::generate(Pin([7; 32])).unwrap();
-        assert_eq!(token.reveal().parse::<AccessToken>(), Err(TokenError::AccessForm));
+        assert_eq!(
+            token.reveal().parse::<AccessToken>(),
+            Err(TokenError::MalformedApiToken)
+        );
     }
 
     #[test]
-    fn its_secret_is_in_no_debug_output() {
+    fn debug_output_hides_secret() {
         let token = JoinToken::generate(Pin([7; 32])).unwrap();
         let secret = hex(&token.secret.0);
         assert!(!format!("{token:?}").contains(&secret));

@@ -1,44 +1,45 @@
-//! Whom a program of the cluster believes.
+//! The trust bundle: the CA certificates that a node or controller trusts. It changes during a CA rotation:
 //!
 //! ```text
-//! authorities      certificates are by    who believes whom
-//! [old]            the old one
-//! [new, old]       the new one            who has heard of it believes both; who has not believes it by the bridge,
-//!                                         its key vouched for by the old one, which goes along with every certificate
-//! [new]            the new one            the old one's key is worth nothing
+//! trusted CAs   issuing CA   effect
+//! [old]         old
+//! [new, old]    new          updated members trust both CAs; the others verify new certificates through the
+//!                            cross-signed certificate (the new CA's key signed by the old CA), which is sent
+//!                            with every certificate
+//! [new]         new          the old CA is no longer trusted
 //! ```
 //!
-//! The bundle also carries the revoked keys ([`Revoked`]).
+//! The bundle also carries the revoked keys ([`RevokedKeys`]).
 
 use rustls::pki_types::CertificateDer;
 
-use crate::revocation::Revoked;
+use crate::revocation::RevokedKeys;
 
-/// See the module.
+/// The trusted CA certificates, the cross-signed certificate of a CA rotation, and the revoked keys.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Believed {
-    /// Certificates of the authorities. The first issues those of programs.
-    pub authorities: Vec<CertificateDer<'static>>,
-    /// The first one's key, vouched for by the second.
-    pub bridge: Option<CertificateDer<'static>>,
-    /// Keys that are not believed.
-    pub revoked: Revoked,
+pub struct TrustBundle {
+    /// The trusted CA certificates. The first CA issues new certificates.
+    pub ca_certificates: Vec<CertificateDer<'static>>,
+    /// During a CA rotation: the first CA's key, signed by the second CA.
+    pub cross_signed: Option<CertificateDer<'static>>,
+    /// The revoked keys.
+    pub revoked: RevokedKeys,
 }
 
-impl Believed {
-    /// Out of a message, where no bridge is an empty one.
-    pub fn new(authorities: Vec<Vec<u8>>, bridge: Vec<u8>, revoked: &[u8]) -> Self {
+impl TrustBundle {
+    /// Builds a bundle from the fields of a message. An empty `cross_signed` means that it is absent.
+    pub fn new(ca_certificates: Vec<Vec<u8>>, cross_signed: Vec<u8>, revoked: &[u8]) -> Self {
         Self {
-            authorities: authorities.into_iter().map(CertificateDer::from).collect(),
-            bridge: (!bridge.is_empty()).then(|| bridge.into()),
-            revoked: Revoked::from_bytes(revoked),
+            ca_certificates: ca_certificates.into_iter().map(CertificateDer::from).collect(),
+            cross_signed: (!cross_signed.is_empty()).then(|| cross_signed.into()),
+            revoked: RevokedKeys::from_bytes(revoked),
         }
     }
 
-    /// Tells whether two programs believe the same.
+    /// A hash of the bundle, for checking whether two members have the same one.
     pub fn digest(&self) -> String {
         let mut hasher = blake3::Hasher::new();
-        let parts = self.authorities.iter().chain(&self.bridge);
+        let parts = self.ca_certificates.iter().chain(&self.cross_signed);
         for part in parts {
             hasher.update(&(part.len() as u64).to_le_bytes()).update(part);
         }
@@ -46,17 +47,17 @@ impl Believed {
         hasher.finalize().to_hex().to_string()
     }
 
-    /// What is shown behind a program's own certificate to somebody who may know only a fingerprint.
-    pub(crate) fn shown(&self) -> impl Iterator<Item = CertificateDer<'static>> {
-        // The bridge first: some clients look no further than the first that fits.
-        self.bridge.iter().chain(&self.authorities).cloned()
+    /// The certificates sent after a member's own certificate, for peers that know only a CA fingerprint.
+    pub(crate) fn chain(&self) -> impl Iterator<Item = CertificateDer<'static>> {
+        // The cross-signed certificate is first, because some clients try only the first matching issuer.
+        self.cross_signed.iter().chain(&self.ca_certificates).cloned()
     }
 }
 
-impl From<Vec<CertificateDer<'static>>> for Believed {
-    fn from(authorities: Vec<CertificateDer<'static>>) -> Self {
+impl From<Vec<CertificateDer<'static>>> for TrustBundle {
+    fn from(ca_certificates: Vec<CertificateDer<'static>>) -> Self {
         Self {
-            authorities,
+            ca_certificates,
             ..Self::default()
         }
     }

@@ -1,48 +1,49 @@
-//! Checks certificates that the authority itself has signed, as it does everybody's.
+//! Certificate verifier that accepts only certificates issued directly by the cluster's CA.
 //!
-//! What else the other end shows is not looked at, but for the first: while an authority takes the place of another, that is
-//! the bridge between the two. Else anybody could, before he has proved anything, have us look for a way through certificates
-//! of his own making, which takes seconds.
+//! Only the first intermediate certificate of the peer is considered. During a CA rotation, that is the
+//! cross-signed certificate. Without this limit, an unauthenticated peer could send a crafted chain for which
+//! path building takes seconds.
 
 use std::sync::Arc;
 
 use crate::peer_identity::identity_of;
-use crate::revocation::Revoked;
+use crate::revocation::RevokedKeys;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-/// See the module.
+/// Wraps a WebPKI verifier. It limits the chain to one intermediate, rejects revoked keys and optionally
+/// ignores the validity period.
 #[derive(Debug)]
-pub(crate) struct Direct<V: ?Sized> {
+pub(crate) struct ClusterVerifier<V: ?Sized> {
     verifier: Arc<V>,
-    revoked: Arc<Revoked>,
-    dated: bool,
+    revoked: Arc<RevokedKeys>,
+    check_validity: bool,
 }
 
-impl<V: ?Sized> Direct<V> {
-    /// Certificates are good for as long as they say.
-    pub(crate) fn dated(verifier: Arc<V>, revoked: &Arc<Revoked>) -> Self {
+impl<V: ?Sized> ClusterVerifier<V> {
+    /// A verifier that enforces the validity period of certificates.
+    pub(crate) fn enforcing_validity(verifier: Arc<V>, revoked: &Arc<RevokedKeys>) -> Self {
         Self {
             verifier,
             revoked: Arc::clone(revoked),
-            dated: true,
+            check_validity: true,
         }
     }
 
-    /// Every certificate is of today. All else counts.
-    pub(crate) fn undated(verifier: Arc<V>, revoked: &Arc<Revoked>) -> Self {
+    /// A verifier that ignores the validity period. All other checks apply.
+    pub(crate) fn ignoring_validity(verifier: Arc<V>, revoked: &Arc<RevokedKeys>) -> Self {
         Self {
             verifier,
             revoked: Arc::clone(revoked),
-            dated: false,
+            check_validity: false,
         }
     }
 
-    /// Checks for now, and if that is outside of the certificate's time and dates do not count, for a moment within it. Whoever
-    /// has a key that is worth nothing any more is refused, whatever his certificate says.
+    /// Rejects a revoked key, then runs `check` for `now`. If the validity period is ignored and `now` is
+    /// outside it, runs `check` again for a time inside the period.
     fn check<T>(
         &self,
         certificate: &CertificateDer<'_>,
@@ -55,7 +56,7 @@ impl<V: ?Sized> Direct<V> {
             return Err(CertificateError::Revoked.into());
         }
         match check(now) {
-            Err(Error::InvalidCertificate(wrong)) if !self.dated => match wrong {
+            Err(Error::InvalidCertificate(error)) if !self.check_validity => match error {
                 CertificateError::ExpiredContext { not_after, .. } => check(not_after),
                 CertificateError::NotValidYetContext { not_before, .. } => check(not_before),
                 other => Err(other.into()),
@@ -65,22 +66,27 @@ impl<V: ?Sized> Direct<V> {
     }
 }
 
-fn first<'a, 'b>(others: &'a [CertificateDer<'b>]) -> &'a [CertificateDer<'b>] {
-    others.get(..1).unwrap_or_default()
+fn first_intermediate<'a, 'b>(intermediates: &'a [CertificateDer<'b>]) -> &'a [CertificateDer<'b>] {
+    intermediates.get(..1).unwrap_or_default()
 }
 
-impl ServerCertVerifier for Direct<WebPkiServerVerifier> {
+impl ServerCertVerifier for ClusterVerifier<WebPkiServerVerifier> {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         self.check(end_entity, now, |now| {
-            self.verifier
-                .verify_server_cert(end_entity, first(others), server_name, ocsp_response, now)
+            self.verifier.verify_server_cert(
+                end_entity,
+                first_intermediate(intermediates),
+                server_name,
+                ocsp_response,
+                now,
+            )
         })
     }
 
@@ -107,7 +113,7 @@ impl ServerCertVerifier for Direct<WebPkiServerVerifier> {
     }
 }
 
-impl ClientCertVerifier for Direct<dyn ClientCertVerifier> {
+impl ClientCertVerifier for ClusterVerifier<dyn ClientCertVerifier> {
     fn offer_client_auth(&self) -> bool {
         self.verifier.offer_client_auth()
     }
@@ -123,11 +129,12 @@ impl ClientCertVerifier for Direct<dyn ClientCertVerifier> {
     fn verify_client_cert(
         &self,
         end_entity: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         self.check(end_entity, now, |now| {
-            self.verifier.verify_client_cert(end_entity, first(others), now)
+            self.verifier
+                .verify_client_cert(end_entity, first_intermediate(intermediates), now)
         })
     }
 
@@ -166,40 +173,44 @@ mod tests {
     use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, version};
 
     use super::*;
-    use crate::{Authority, Credentials, Identity, Trust, data_name};
+    use crate::{CertificateAuthority, Credentials, Identity, Trust, data_name};
 
-    /// A node that was cut off for years, or whose clock says so, keeps its volumes. Only the date is passed over.
+    /// A node keeps access to its volumes if it was disconnected for years or its clock is wrong. Only the
+    /// validity period is ignored.
     #[test]
-    fn a_certificate_says_who_somebody_is_at_any_time() {
-        let (authority, foreign) = (Authority::generate().unwrap(), Authority::generate().unwrap());
-        let issue = |authority, node| Credentials::issue(authority, &Identity::node(node), &[]).unwrap();
+    fn ignoring_validity_still_checks_name_and_issuer() {
+        let (ca, foreign) = (
+            CertificateAuthority::generate().unwrap(),
+            CertificateAuthority::generate().unwrap(),
+        );
+        let issue = |ca, node| Credentials::issue(ca, &Identity::node(node), &[]).unwrap();
         let mut roots = RootCertStore::empty();
-        roots.add(authority.certificate().clone()).unwrap();
+        roots.add(ca.certificate().clone()).unwrap();
         let provider = crate::tls::provider();
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
-        let dated = verifier.build().unwrap();
-        let undated = Direct::undated(Arc::clone(&dated), &Arc::default());
-        let (s1, posed) = (issue(&authority, "s1"), issue(&foreign, "s1"));
+        let strict = verifier.build().unwrap();
+        let lenient = ClusterVerifier::ignoring_validity(Arc::clone(&strict), &Arc::default());
+        let (s1, impostor) = (issue(&ca, "s1"), issue(&foreign, "s1"));
         let (name, other) = (data_name("s1").unwrap(), data_name("s2").unwrap());
         let years = |years: u64| Duration::from_hours(years * 365 * 24);
         let now = UnixTime::now().as_secs();
         for (secs, is_now) in [(0, false), (now, true), (now + years(30).as_secs(), false)] {
             let at = UnixTime::since_unix_epoch(Duration::from_secs(secs));
-            let check = |verifier: &dyn ServerCertVerifier, who: &Credentials, name| {
+            let check = |verifier: &dyn ServerCertVerifier, credentials: &Credentials, name| {
                 verifier
-                    .verify_server_cert(&who.certificate, &[], name, &[], at)
+                    .verify_server_cert(&credentials.certificate, &[], name, &[], at)
                     .is_ok()
             };
-            assert_eq!(check(&*dated, &s1, &name), is_now);
-            assert!(check(&undated, &s1, &name));
-            assert!(!check(&undated, &s1, &other));
-            assert!(!check(&undated, &posed, &name));
+            assert_eq!(check(&*strict, &s1, &name), is_now);
+            assert!(check(&lenient, &s1, &name));
+            assert!(!check(&lenient, &s1, &other));
+            assert!(!check(&lenient, &impostor, &name));
         }
     }
 
-    /// Authorities of a stranger's own, six levels of them, of which each may have signed every one below; and whom they
-    /// vouch for.
-    fn maze() -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+    /// Builds a chain that makes path building expensive: a leaf and six levels of untrusted CAs, where each
+    /// CA is a valid issuer of every certificate one level below.
+    fn expensive_chain() -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let level = |level: usize| {
             let mut params = CertificateParams::default();
@@ -218,56 +229,56 @@ mod tests {
             let issuer = Issuer::from_params(&above, &key);
             level(below).signed_by(&key, &issuer).unwrap().der().clone()
         };
-        let above = (0..48).map(|one| signed(1 + one / 8));
+        let above = (0..48).map(|index| signed(1 + index / 8));
         let chain = std::iter::once(signed(0)).chain(above).collect();
         (chain, PrivateKeyDer::try_from(key.serialize_der()).unwrap())
     }
 
     #[test]
-    fn nobody_has_us_look_for_a_way_through_certificates_of_his_own() {
-        let authority = Authority::generate().unwrap();
-        let credentials = Credentials::issue(&authority, &Identity::node("s1"), &[]).unwrap();
+    fn crafted_chain_is_rejected_without_path_search() {
+        let ca = CertificateAuthority::generate().unwrap();
+        let credentials = Credentials::issue(&ca, &Identity::node("s1"), &[]).unwrap();
         let trust = Trust::new(credentials).unwrap();
         let mut roots = RootCertStore::empty();
-        roots.add(authority.certificate().clone()).unwrap();
+        roots.add(ca.certificate().clone()).unwrap();
         let (roots, provider) = (Arc::new(roots), crate::tls::provider());
         let unknown = Error::InvalidCertificate(CertificateError::UnknownIssuer);
         for config in [trust.server(), trust.data_server(false)] {
-            let (chain, key) = maze();
-            let stranger = ClientConfig::builder_with_provider(Arc::clone(&provider))
+            let (chain, key) = expensive_chain();
+            let untrusted = ClientConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(&[&version::TLS13])
                 .unwrap()
                 .with_root_certificates(Arc::clone(&roots))
                 .with_client_auth_cert(chain, key)
                 .unwrap();
-            let mut client = ClientConnection::new(Arc::new(stranger), data_name("s1").unwrap()).unwrap();
+            let mut client = ClientConnection::new(Arc::new(untrusted), data_name("s1").unwrap()).unwrap();
             let mut server = ServerConnection::new(config).unwrap();
-            let refused = loop {
-                let (mut there, mut back) = (Vec::new(), Vec::new());
+            let rejection = loop {
+                let (mut to_server, mut to_client) = (Vec::new(), Vec::new());
                 while client.wants_write() {
-                    client.write_tls(&mut there).unwrap();
+                    client.write_tls(&mut to_server).unwrap();
                 }
-                let mut there = &*there;
-                while !there.is_empty() {
-                    server.read_tls(&mut there).unwrap();
+                let mut to_server = &*to_server;
+                while !to_server.is_empty() {
+                    server.read_tls(&mut to_server).unwrap();
                 }
                 if let Err(error) = server.process_new_packets() {
                     break error;
                 }
-                assert!(server.is_handshaking(), "a stranger is taken");
+                assert!(server.is_handshaking(), "the server accepted an untrusted client");
                 while server.wants_write() {
-                    server.write_tls(&mut back).unwrap();
+                    server.write_tls(&mut to_client).unwrap();
                 }
-                client.read_tls(&mut &*back).unwrap();
+                client.read_tls(&mut &*to_client).unwrap();
                 client.process_new_packets().unwrap();
             };
-            assert_eq!(refused, unknown);
+            assert_eq!(rejection, unknown);
         }
-        let (chain, _) = maze();
+        let (chain, _) = expensive_chain();
         let servers = WebPkiServerVerifier::builder_with_provider(roots, provider);
         let (name, now) = (data_name("s1").unwrap(), UnixTime::now());
-        let server = Direct::undated(servers.build().unwrap(), &Arc::default());
-        let refused = server.verify_server_cert(&chain[0], &chain[1..], &name, &[], now);
-        assert_eq!(refused.unwrap_err(), unknown);
+        let server = ClusterVerifier::ignoring_validity(servers.build().unwrap(), &Arc::default());
+        let rejection = server.verify_server_cert(&chain[0], &chain[1..], &name, &[], now);
+        assert_eq!(rejection.unwrap_err(), unknown);
     }
 }

@@ -1,12 +1,12 @@
-//! Who gets a connection to whom.
+//! Tests of mutual TLS authentication: which peers can connect to each other.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::io::{Error, ErrorKind};
 
 use stor_pki::{
-    Authority, Believed, Caller, Connector, Credentials, DataStream, Identity, Incoming, PrivateKey, Revoked,
-    Role, Secured, Trust, Wire,
+    Caller, CertificateAuthority, Connector, Credentials, DataStream, Identity, Incoming, PrivateKey,
+    RevokedKeys, Role, TlsConnection, Trust, TrustBundle, Wire,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -14,8 +14,8 @@ use tokio_stream::StreamExt as _;
 use tonic::codegen::Service as _;
 use tonic::transport::server::Connected as _;
 
-fn trust(authority: &Authority, who: &Identity) -> Trust {
-    Trust::new(Credentials::issue(authority, who, &[]).unwrap()).unwrap()
+fn trust(ca: &CertificateAuthority, identity: &Identity) -> Trust {
+    Trust::new(Credentials::issue(ca, identity, &[]).unwrap()).unwrap()
 }
 
 async fn listen(trust: &Trust) -> (String, Incoming) {
@@ -24,37 +24,37 @@ async fn listen(trust: &Trust) -> (String, Incoming) {
     (address, Incoming::new(listener, trust.clone()))
 }
 
-/// What the client hears from the server; an error when there is no connection.
-async fn hear(connector: &Connector, address: &str) -> Result<Vec<u8>, Error> {
+/// Connects to `address` and reads the server's greeting. Fails if the connection cannot be established.
+async fn read_greeting(connector: &Connector, address: &str) -> Result<Vec<u8>, Error> {
     let mut stream = connector
         .clone()
         .call(address.parse().unwrap())
         .await?
         .into_inner();
-    let mut heard = vec![0; 5];
-    stream.read_exact(&mut heard).await?;
-    Ok(heard)
+    let mut greeting = vec![0; 5];
+    stream.read_exact(&mut greeting).await?;
+    Ok(greeting)
 }
 
 async fn greet(incoming: &mut Incoming) -> Caller {
-    let mut stream: Secured = incoming.next().await.unwrap().unwrap();
+    let mut stream: TlsConnection = incoming.next().await.unwrap().unwrap();
     stream.write_all(b"hello").await.unwrap();
     stream.flush().await.unwrap();
     stream.connect_info()
 }
 
 #[tokio::test]
-async fn both_sides_know_who_the_other_is() {
-    let authority = Authority::generate().unwrap();
+async fn client_and_server_authenticate_each_other() {
+    let ca = CertificateAuthority::generate().unwrap();
     let (c1, s1) = (Identity::controller("c1"), Identity::node("s1"));
-    let (server, client) = (trust(&authority, &c1), trust(&authority, &s1));
+    let (server, client) = (trust(&ca, &c1), trust(&ca, &s1));
     let (address, mut incoming) = listen(&server).await;
     for connector in [
         Connector::to(&client, &c1).unwrap(),
         Connector::to_any(&client, Role::Controller),
     ] {
-        let (heard, caller) = tokio::join!(hear(&connector, &address), greet(&mut incoming));
-        assert_eq!(heard.unwrap(), b"hello");
+        let (greeting, caller) = tokio::join!(read_greeting(&connector, &address), greet(&mut incoming));
+        assert_eq!(greeting.unwrap(), b"hello");
         assert_eq!(caller.identity(), Some(&s1));
         let key = client.credentials().public_key().unwrap().id();
         assert_eq!(caller.key(), Some(&key));
@@ -62,102 +62,111 @@ async fn both_sides_know_who_the_other_is() {
 }
 
 #[tokio::test]
-async fn nobody_speaks_to_one_that_is_not_meant_or_not_of_the_cluster() {
-    let (authority, foreign) = (Authority::generate().unwrap(), Authority::generate().unwrap());
+async fn wrong_identity_or_foreign_ca_is_rejected() {
+    let (ca, foreign) = (
+        CertificateAuthority::generate().unwrap(),
+        CertificateAuthority::generate().unwrap(),
+    );
     let (c1, c2, s1) = (
         Identity::controller("c1"),
         Identity::controller("c2"),
         Identity::node("s1"),
     );
-    let client = trust(&authority, &s1);
-    let (address, _incoming) = listen(&trust(&authority, &c1)).await;
+    let client = trust(&ca, &s1);
+    let (address, _incoming) = listen(&trust(&ca, &c1)).await;
     for connector in [
         Connector::to(&client, &c2).unwrap(),
         Connector::to_any(&client, Role::Node),
     ] {
         assert_eq!(
-            hear(&connector, &address).await.unwrap_err().kind(),
+            read_greeting(&connector, &address).await.unwrap_err().kind(),
             ErrorKind::InvalidData
         );
     }
-    // The same names, by another authority: neither as a server nor as a client.
-    let stranger = trust(&foreign, &c1);
-    let (elsewhere, _incoming) = listen(&stranger).await;
+    // A certificate with the same name from another CA is rejected, both for a server and for a client.
+    let foreign_trust = trust(&foreign, &c1);
+    let (other_address, _incoming) = listen(&foreign_trust).await;
     assert!(
-        hear(&Connector::to(&client, &c1).unwrap(), &elsewhere)
+        read_greeting(&Connector::to(&client, &c1).unwrap(), &other_address)
             .await
             .is_err()
     );
     assert!(
-        hear(&Connector::to(&stranger, &c1).unwrap(), &address)
+        read_greeting(&Connector::to(&foreign_trust, &c1).unwrap(), &address)
             .await
             .is_err()
     );
 }
 
 #[tokio::test]
-async fn a_fingerprint_is_enough_to_find_the_right_cluster_and_shows_nothing() {
-    let (authority, foreign) = (Authority::generate().unwrap(), Authority::generate().unwrap());
-    let (address, mut incoming) = listen(&trust(&authority, &Identity::controller("c1"))).await;
-    let connector = Connector::pinned(authority.pin()).unwrap();
-    let (heard, caller) = tokio::join!(hear(&connector, &address), greet(&mut incoming));
+async fn pinned_ca_verifies_controller_without_client_certificate() {
+    let (ca, foreign) = (
+        CertificateAuthority::generate().unwrap(),
+        CertificateAuthority::generate().unwrap(),
+    );
+    let (address, mut incoming) = listen(&trust(&ca, &Identity::controller("c1"))).await;
+    let connector = Connector::pinned(ca.pin()).unwrap();
+    let (greeting, caller) = tokio::join!(read_greeting(&connector, &address), greet(&mut incoming));
     assert_eq!(
-        (heard.unwrap().as_slice(), caller.identity()),
+        (greeting.unwrap().as_slice(), caller.identity()),
         (&b"hello"[..], None)
     );
     let other = Connector::pinned(foreign.pin()).unwrap();
-    assert!(hear(&other, &address).await.is_err());
-    // A node is no controller, though the same authority vouches for it.
-    let (address, _incoming) = listen(&trust(&authority, &Identity::node("s1"))).await;
-    assert!(hear(&connector, &address).await.is_err());
+    assert!(read_greeting(&other, &address).await.is_err());
+    // A node is not accepted as a controller, although the same CA signed its certificate.
+    let (address, _incoming) = listen(&trust(&ca, &Identity::node("s1"))).await;
+    assert!(read_greeting(&connector, &address).await.is_err());
 }
 
 #[tokio::test]
-async fn new_credentials_count_from_the_next_connection_on() {
-    let (old, new) = (Authority::generate().unwrap(), Authority::generate().unwrap());
+async fn replaced_credentials_apply_to_new_connections() {
+    let (old, new) = (
+        CertificateAuthority::generate().unwrap(),
+        CertificateAuthority::generate().unwrap(),
+    );
     let (c1, s1) = (Identity::controller("c1"), Identity::node("s1"));
     let (server, client) = (trust(&old, &c1), trust(&old, &s1));
     let (address, mut incoming) = listen(&server).await;
     let connector = Connector::to(&client, &c1).unwrap();
-    let (heard, _) = tokio::join!(hear(&connector, &address), greet(&mut incoming));
-    heard.unwrap();
+    let (greeting, _) = tokio::join!(read_greeting(&connector, &address), greet(&mut incoming));
+    greeting.unwrap();
     server
         .replace(Credentials::issue(&new, &c1, &[]).unwrap())
         .unwrap();
-    assert!(hear(&connector, &address).await.is_err());
+    assert!(read_greeting(&connector, &address).await.is_err());
     client
         .replace(Credentials::issue(&new, &s1, &[]).unwrap())
         .unwrap();
-    let (heard, _) = tokio::join!(hear(&connector, &address), greet(&mut incoming));
-    heard.unwrap();
+    let (greeting, _) = tokio::join!(read_greeting(&connector, &address), greet(&mut incoming));
+    greeting.unwrap();
 }
 
 #[test]
-fn what_is_kept_in_files_is_read_again() {
+fn ca_and_credentials_survive_store_and_load() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("identity.pem");
-    let authority = Authority::generate().unwrap();
-    let again = Authority::from_pem(authority.to_pem()).unwrap();
-    assert_eq!(again.pin(), authority.pin());
-    let made = Credentials::issue(
-        &again,
+    let ca = CertificateAuthority::generate().unwrap();
+    let reloaded = CertificateAuthority::from_pem(ca.to_pem()).unwrap();
+    assert_eq!(reloaded.pin(), ca.pin());
+    let issued = Credentials::issue(
+        &reloaded,
         &Identity::node("s1"),
         &["10.0.0.1".into(), "s1.example".into()],
     )
     .unwrap();
     assert!(Credentials::load(&path).unwrap().is_none());
-    made.store(&path).unwrap();
+    issued.store(&path).unwrap();
     let read = Credentials::load(&path).unwrap().unwrap();
-    assert_eq!(read.certificate(), made.certificate());
-    assert_eq!(read.roots(), [authority.certificate().clone()]);
+    assert_eq!(read.certificate(), issued.certificate());
+    assert_eq!(read.roots(), [ca.certificate().clone()]);
     Trust::new(read).unwrap();
     std::fs::write(&path, "nonsense").unwrap();
     assert!(Credentials::load(&path).is_err());
 }
 
 #[tokio::test]
-async fn no_member_gets_the_name_of_another_by_asking_for_it() {
-    let authority = Authority::generate().unwrap();
+async fn requested_alternative_names_cannot_impersonate_a_controller() {
+    let ca = CertificateAuthority::generate().unwrap();
     let names = [
         "controller.stor",
         "c1.controller.stor.",
@@ -165,35 +174,39 @@ async fn no_member_gets_the_name_of_another_by_asking_for_it() {
         "127.0.0.1",
     ];
     let names = names.map(str::to_owned);
-    for who in [Identity::node("s1"), Identity::controller("c2")] {
-        let server = Trust::new(Credentials::issue(&authority, &who, &names).unwrap()).unwrap();
+    for identity in [Identity::node("s1"), Identity::controller("c2")] {
+        let server = Trust::new(Credentials::issue(&ca, &identity, &names).unwrap()).unwrap();
         let (address, _incoming) = listen(&server).await;
-        let client = trust(&authority, &Identity::node("k1"));
+        let client = trust(&ca, &Identity::node("k1"));
         let other = Connector::to(&client, &Identity::controller("c1")).unwrap();
-        assert!(hear(&other, &address).await.is_err(), "{who}");
+        assert!(read_greeting(&other, &address).await.is_err(), "{identity}");
     }
-    let node = Trust::new(Credentials::issue(&authority, &Identity::node("s1"), &names).unwrap()).unwrap();
+    let node = Trust::new(Credentials::issue(&ca, &Identity::node("s1"), &names).unwrap()).unwrap();
     let (address, _incoming) = listen(&node).await;
-    let client = trust(&authority, &Identity::node("k1"));
+    let client = trust(&ca, &Identity::node("k1"));
     assert!(
-        hear(&Connector::to_any(&client, Role::Controller), &address)
+        read_greeting(&Connector::to_any(&client, Role::Controller), &address)
             .await
             .is_err()
     );
 }
 
-/// Who has a certificate of the new authority, and believes the old one, too.
-fn successor(old: &Authority, new: &Authority, who: &Identity) -> Credentials {
-    let believed = Believed {
-        authorities: vec![new.certificate().clone(), old.certificate().clone()],
-        bridge: Some(new.bridge(old).unwrap()),
-        revoked: Revoked::default(),
+/// Issues credentials from the new CA that also trust the old CA, as during a CA rotation.
+fn rotated_credentials(
+    old: &CertificateAuthority,
+    new: &CertificateAuthority,
+    identity: &Identity,
+) -> Credentials {
+    let trust_bundle = TrustBundle {
+        ca_certificates: vec![new.certificate().clone(), old.certificate().clone()],
+        cross_signed: Some(new.cross_sign(old).unwrap()),
+        revoked: RevokedKeys::default(),
     };
-    let made = Credentials::issue(new, who, &[]).unwrap();
-    made.believing(&believed).unwrap()
+    let issued = Credentials::issue(new, identity, &[]).unwrap();
+    issued.with_trust_bundle(&trust_bundle).unwrap()
 }
 
-/// Whether a data connection comes about: from one node to another.
+/// Returns whether node `from` can establish a data connection to node `to`.
 fn data_connects(from: &Trust, to: &Trust, name: &str) -> bool {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let stream = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -206,88 +219,98 @@ fn data_connects(from: &Trust, to: &Trust, name: &str) -> bool {
                 return false;
             }
         }
-        Wire::agreed(tls.alpn_protocol()).is_some()
+        Wire::from_alpn(tls.alpn_protocol()).is_some()
     });
     let client = DataStream::new(from, name, false, stream).is_ok();
     server.join().unwrap() && client
 }
 
 #[tokio::test]
-async fn who_has_not_heard_of_a_new_authority_believes_it_by_the_bridge_until_the_old_one_ends() {
-    let (old, new) = (Authority::generate().unwrap(), Authority::generate().unwrap());
+async fn cross_signed_ca_is_trusted_until_rotation_finishes() {
+    let (old, new) = (
+        CertificateAuthority::generate().unwrap(),
+        CertificateAuthority::generate().unwrap(),
+    );
     let (c1, s1, s2) = (
         Identity::controller("c1"),
         Identity::node("s1"),
         Identity::node("s2"),
     );
-    let server = Trust::new(successor(&old, &new, &c1)).unwrap();
+    let server = Trust::new(rotated_credentials(&old, &new, &c1)).unwrap();
     let (address, mut incoming) = listen(&server).await;
-    let behind = trust(&old, &s1);
-    let ahead = Trust::new(successor(&old, &new, &s2)).unwrap();
-    let pinned = |authority: &Authority| Connector::pinned(authority.pin()).unwrap();
+    let not_rotated = trust(&old, &s1);
+    let rotated = Trust::new(rotated_credentials(&old, &new, &s2)).unwrap();
+    let pinned = |ca: &CertificateAuthority| Connector::pinned(ca.pin()).unwrap();
     for connector in [
-        Connector::to(&behind, &c1).unwrap(),
-        Connector::to(&ahead, &c1).unwrap(),
+        Connector::to(&not_rotated, &c1).unwrap(),
+        Connector::to(&rotated, &c1).unwrap(),
         pinned(&old),
         pinned(&new),
     ] {
-        let (heard, _) = tokio::join!(hear(&connector, &address), greet(&mut incoming));
-        heard.unwrap();
+        let (greeting, _) = tokio::join!(read_greeting(&connector, &address), greet(&mut incoming));
+        greeting.unwrap();
     }
-    assert!(data_connects(&behind, &ahead, "s2") && data_connects(&ahead, &behind, "s1"));
+    assert!(data_connects(&not_rotated, &rotated, "s2") && data_connects(&rotated, &not_rotated, "s1"));
 
-    // From then on whoever has the old one's key has nothing: neither as a client, nor as a server, nor for data.
-    let alone = |who: &Identity| trust(&new, who);
+    // After the rotation, the old CA key gives no access: not as a client, not as a server, and not on data
+    // connections.
+    let new_ca_only = |identity: &Identity| trust(&new, identity);
     server
         .replace(Credentials::issue(&new, &c1, &[]).unwrap())
         .unwrap();
-    // What he makes with it: he believes whoever he likes.
-    let forged = |who: &Identity| {
+    // Credentials forged with the old CA key. An attacker chooses the trust bundle, so they trust the new CA.
+    let forged = |identity: &Identity| {
         let key = PrivateKey::generate().unwrap();
-        let certificate = old.issue(who, &key.public().unwrap(), &[]).unwrap();
+        let certificate = old.issue(identity, &key.public().unwrap(), &[]).unwrap();
         Trust::new(Credentials::new(&key, certificate, vec![new.certificate().clone()]).unwrap()).unwrap()
     };
     let to_c1 = |trust: &Trust| Connector::to(trust, &c1).unwrap();
-    assert!(hear(&to_c1(&forged(&c1)), &address).await.is_err());
-    assert!(hear(&pinned(&old), &address).await.is_err());
-    let (elsewhere, _incoming) = listen(&forged(&c1)).await;
-    assert!(hear(&to_c1(&alone(&s1)), &elsewhere).await.is_err());
-    assert!(!data_connects(&forged(&s1), &alone(&s2), "s2"));
-    assert!(!data_connects(&alone(&s2), &forged(&s1), "s1"));
+    assert!(read_greeting(&to_c1(&forged(&c1)), &address).await.is_err());
+    assert!(read_greeting(&pinned(&old), &address).await.is_err());
+    let (other_address, _incoming) = listen(&forged(&c1)).await;
+    assert!(
+        read_greeting(&to_c1(&new_ca_only(&s1)), &other_address)
+            .await
+            .is_err()
+    );
+    assert!(!data_connects(&forged(&s1), &new_ca_only(&s2), "s2"));
+    assert!(!data_connects(&new_ca_only(&s2), &forged(&s1), "s1"));
 }
 
 #[tokio::test]
-async fn a_key_that_is_revoked_opens_nothing_at_either_end() {
-    let authority = Authority::generate().unwrap();
+async fn revoked_key_is_rejected_as_client_and_as_server() {
+    let ca = CertificateAuthority::generate().unwrap();
     let (c1, s1, s2) = (
         Identity::controller("c1"),
         Identity::node("s1"),
         Identity::node("s2"),
     );
-    let (server, gone) = (trust(&authority, &c1), trust(&authority, &s1));
+    let (server, revoked_node) = (trust(&ca, &c1), trust(&ca, &s1));
     let (address, mut incoming) = listen(&server).await;
-    let connector = Connector::to(&gone, &c1).unwrap();
-    let (heard, _) = tokio::join!(hear(&connector, &address), greet(&mut incoming));
-    heard.unwrap();
-    let other = trust(&authority, &s2);
-    assert!(data_connects(&gone, &other, "s2") && data_connects(&other, &gone, "s1"));
+    let connector = Connector::to(&revoked_node, &c1).unwrap();
+    let (greeting, _) = tokio::join!(read_greeting(&connector, &address), greet(&mut incoming));
+    greeting.unwrap();
+    let other = trust(&ca, &s2);
+    assert!(data_connects(&revoked_node, &other, "s2") && data_connects(&other, &revoked_node, "s1"));
 
-    let key = gone.credentials().public_key().unwrap().id();
+    let key = revoked_node.credentials().public_key().unwrap().id();
     for trust in [&server, &other] {
-        let known = trust.credentials();
-        let believed = Believed {
+        let credentials = trust.credentials();
+        let trust_bundle = TrustBundle {
             revoked: [key.clone()].into_iter().collect(),
-            ..known.believed().clone()
+            ..credentials.trust_bundle().clone()
         };
-        trust.replace(known.believing(&believed).unwrap()).unwrap();
+        trust
+            .replace(credentials.with_trust_bundle(&trust_bundle).unwrap())
+            .unwrap();
     }
-    assert!(hear(&connector, &address).await.is_err());
-    assert!(!data_connects(&gone, &other, "s2") && !data_connects(&other, &gone, "s1"));
-    // All of it is in the file that engines read.
+    assert!(read_greeting(&connector, &address).await.is_err());
+    assert!(!data_connects(&revoked_node, &other, "s2") && !data_connects(&other, &revoked_node, "s1"));
+    // The trust bundle and the revoked keys are stored in the credentials file, which engines read.
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("identity.pem");
     other.credentials().store(&path).unwrap();
     let read = Credentials::load(&path).unwrap().unwrap();
-    assert_eq!(read.believed(), other.credentials().believed());
-    assert!(read.believed().revoked.contains(&key));
+    assert_eq!(read.trust_bundle(), other.credentials().trust_bundle());
+    assert!(read.trust_bundle().revoked.contains(&key));
 }

@@ -1,15 +1,15 @@
-//! Who may open a replica (R14): a value that the shell makes after it checked the controllers' signature, and
-//! why it did not.
+//! Authorization to open a replica (R14): the proof that the driver verified an attach token, and the reasons
+//! for rejecting a token.
 //!
-//! No keys, no signatures, no clock here: the core takes [`Authorised`] for what it says and holds it against
-//! what is asked.
+//! This module has no keys, signatures or clock. The state machine trusts [`Authorised`] and only compares it
+//! with the request.
 
 use thiserror::Error;
 
 use crate::ids::{Epoch, VolumeId};
 
-/// An engine may open replicas of this volume under this epoch: a controller signed so, and the signature was
-/// checked. Without one no Open has any effect.
+/// Proof that an engine may open the replicas of one volume at one epoch: a controller signed an attach
+/// token, and the signature was verified. An Open request has no effect without it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Authorised {
     volume: VolumeId,
@@ -17,87 +17,92 @@ pub struct Authorised {
 }
 
 impl Authorised {
-    /// For the one who checked the signature, and for tests. The lints forbid it everywhere else.
+    /// Creates the proof. Only the token verifier and tests may call this; a lint forbids all other uses.
     pub fn checked(volume: VolumeId, epoch: Epoch) -> Self {
         Self { volume, epoch }
     }
 
-    /// Whether it is for this volume and epoch.
+    /// Returns whether the authorization is for this volume and epoch.
     pub(crate) fn covers(self, volume: VolumeId, epoch: Epoch) -> bool {
         (self.volume, self.epoch) == (volume, epoch)
     }
 }
 
-/// Why a right did not open a replica. On the wire a number, in `length` of the answer.
+/// The reason why a replica rejected an attach token. Sent as a number in the `length` field of the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[repr(u32)]
-pub enum RightRefusal {
-    /// There is none in the Open.
-    #[error("there is none; the node's agent has not got one from a controller")]
-    Absent = 1,
-    /// Not a right.
-    #[error("it can't be read")]
+pub enum AttachTokenRejection {
+    /// The Open request contains no token.
+    #[error("no token was presented; the node's agent has not received one from a controller")]
+    Missing = 1,
+    /// The token cannot be parsed.
+    #[error("the token is malformed")]
     Malformed = 2,
-    /// Of a later version of this program.
-    #[error("it is of a later version: upgrade the replica's satellite")]
-    Newer = 3,
-    /// Signed by nobody this node knows.
-    #[error("the replica's node does not know the key it is signed with; it will when it hears a controller")]
+    /// The token has a newer format than this version supports.
+    #[error("the token has a newer format: upgrade the replica's satellite")]
+    UnsupportedVersion = 3,
+    /// The token is signed with a key that this node does not have.
+    #[error(
+        "the replica's node does not have the token's signing key yet; it receives the key when it reaches \
+         a controller"
+    )]
     UnknownKey = 4,
-    /// Of another volume.
-    #[error("it is for another volume")]
-    OtherVolume = 5,
-    /// Of another epoch.
-    #[error("it is for another epoch")]
-    OtherEpoch = 6,
-    /// Its key opens no new epochs.
-    #[error("the controller that signed it was removed from the cluster")]
+    /// The token is for a different volume.
+    #[error("the token is for a different volume")]
+    WrongVolume = 5,
+    /// The token is for a different epoch.
+    #[error("the token is for a different epoch")]
+    WrongEpoch = 6,
+    /// The signing key was retired and cannot open new epochs.
+    #[error("the controller that signed the token was removed from the cluster")]
     RetiredKey = 7,
-    /// Too old.
-    #[error("it has expired: no controller has renewed it, or the clock of the replica's node is ahead")]
+    /// The token has expired.
+    #[error(
+        "the token has expired: no controller has renewed it, or the clock of the replica's node is ahead"
+    )]
     Expired = 8,
-    /// Of the future.
-    #[error("it is from the future: the clock of the replica's node is behind the controllers'")]
+    /// The token's issue time is in the future.
+    #[error("the token is not valid yet: the clock of the replica's node is behind the controllers' clocks")]
     NotYetValid = 9,
-    /// The signature is wrong.
-    #[error("its signature is wrong")]
-    Forged = 10,
-    /// Of a later version of the replica.
-    #[error("the replica's satellite does not say why")]
+    /// The signature does not verify.
+    #[error("the token's signature is invalid")]
+    InvalidSignature = 10,
+    /// The replica runs a newer version and sent a reason code that this version does not know.
+    #[error("the replica's satellite gave an unknown reason")]
     Unknown = 11,
-    /// Of another node: whoever shows it has it from there.
-    #[error("it is for another node")]
-    OtherNode = 12,
-    /// One to open replicas, where one to forward is needed, or the other way round.
-    #[error("it is for something else")]
-    OtherUse = 13,
+    /// The token was issued to a different node than the one that presents it.
+    #[error("the token was issued to a different node")]
+    WrongNode = 12,
+    /// A token for opening replicas was presented for forwarding I/O, or the reverse.
+    #[error("the token was issued for a different purpose")]
+    WrongPurpose = 13,
 }
 
-impl RightRefusal {
-    /// As a number.
+impl AttachTokenRejection {
+    /// Returns the wire code.
     pub fn code(self) -> u32 {
         self as u32
     }
 
-    /// From an answer; whatever a later version may mean is [`RightRefusal::Unknown`].
+    /// Decodes a wire code. A code from a newer version becomes [`AttachTokenRejection::Unknown`].
     pub fn from_code(code: u32) -> Self {
-        use RightRefusal as R;
+        use AttachTokenRejection as R;
         [
-            R::Absent,
+            R::Missing,
             R::Malformed,
-            R::Newer,
+            R::UnsupportedVersion,
             R::UnknownKey,
-            R::OtherVolume,
-            R::OtherEpoch,
+            R::WrongVolume,
+            R::WrongEpoch,
             R::RetiredKey,
             R::Expired,
             R::NotYetValid,
-            R::Forged,
-            R::OtherNode,
-            R::OtherUse,
+            R::InvalidSignature,
+            R::WrongNode,
+            R::WrongPurpose,
         ]
         .into_iter()
-        .find(|refusal| refusal.code() == code)
+        .find(|rejection| rejection.code() == code)
         .unwrap_or(R::Unknown)
     }
 }

@@ -1,13 +1,13 @@
-//! A plain bitmap of fixed length: dirty maps (a bit per region) and out-of-sync maps (a bit per block).
+//! Fixed-length bitmap for dirty maps (one bit per region) and out-of-sync maps (one bit per block).
 //!
-//! Bits outside the length do not exist: reading one says `false`, setting one does nothing. Whoever
-//! must not miss a bit checks the length first.
+//! Reading a bit beyond the length returns `false`, and setting one has no effect. A caller that must not
+//! lose a bit has to check the length first.
 
 use std::ops::Range;
 
 use crate::range::BLOCKS_PER_REGION;
 
-/// See the module.
+/// A fixed-length bitmap that tracks the number of set bits.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Bitmap {
     words: Vec<u64>,
@@ -16,7 +16,7 @@ pub struct Bitmap {
 }
 
 impl Bitmap {
-    /// All clear.
+    /// Creates a bitmap with all bits clear.
     pub fn new(bits: u64) -> Self {
         let words = usize::try_from(bits.div_ceil(64)).unwrap_or(usize::MAX);
         Self {
@@ -26,14 +26,14 @@ impl Bitmap {
         }
     }
 
-    /// All set.
+    /// Creates a bitmap with all bits set.
     pub fn full(bits: u64) -> Self {
         let mut map = Self::new(bits);
         map.set_range(0..bits);
         map
     }
 
-    /// Gives it another number of bits, not fewer; those that are new are clear, or set.
+    /// Extends the bitmap to `bits` bits and initializes the new bits to `set`. Never shrinks it.
     pub fn grow(&mut self, bits: u64, set: bool) {
         let from = self.bits;
         if bits <= from {
@@ -47,42 +47,42 @@ impl Bitmap {
         }
     }
 
-    /// Number of bits.
+    /// Returns the length in bits.
     pub fn len(&self) -> u64 {
         self.bits
     }
 
-    /// It has no bits at all.
+    /// Returns whether the length is zero. See also [`Bitmap::is_clear`].
     pub fn is_empty(&self) -> bool {
         self.bits == 0
     }
 
-    /// No bit is set.
+    /// Returns whether no bit is set.
     pub fn is_clear(&self) -> bool {
         self.ones == 0
     }
 
-    /// Number of set bits.
+    /// Returns the number of set bits.
     pub fn count(&self) -> u64 {
         self.ones
     }
 
-    /// Whether `bit` is set.
+    /// Returns whether `bit` is set.
     pub fn get(&self, bit: u64) -> bool {
         bit < self.bits && self.word(bit / 64) >> (bit % 64) & 1 == 1
     }
 
-    /// Sets `bit`; says whether it was clear.
+    /// Sets `bit`. Returns whether it changed.
     pub fn set(&mut self, bit: u64) -> bool {
         self.put(bit, true)
     }
 
-    /// Clears `bit`; says whether it was set.
+    /// Clears `bit`. Returns whether it changed.
     pub fn clear(&mut self, bit: u64) -> bool {
         self.put(bit, false)
     }
 
-    /// Sets all of `range`; says whether any was clear.
+    /// Sets all bits in `range`. Returns whether any changed.
     pub fn set_range(&mut self, range: Range<u64>) -> bool {
         let mut changed = false;
         for bit in range {
@@ -91,24 +91,24 @@ impl Bitmap {
         changed
     }
 
-    /// Clears all of `range`.
+    /// Clears all bits in `range`.
     pub fn clear_range(&mut self, range: Range<u64>) {
         for bit in range {
             self.clear(bit);
         }
     }
 
-    /// Whether any of `range` is set.
+    /// Returns whether any bit in `range` is set.
     pub fn any(&self, mut range: Range<u64>) -> bool {
         self.ones > 0 && range.any(|bit| self.get(bit))
     }
 
-    /// Whether all of `range` are set.
+    /// Returns whether all bits in `range` are set.
     pub fn all(&self, mut range: Range<u64>) -> bool {
         range.all(|bit| self.get(bit))
     }
 
-    /// The first set bit at or after `from`.
+    /// Returns the first set bit at or after `from`.
     pub fn next_set(&self, from: u64) -> Option<u64> {
         if self.ones == 0 || from >= self.bits {
             return None;
@@ -127,7 +127,7 @@ impl Bitmap {
         }
     }
 
-    /// The set bits, rising.
+    /// Iterates over the set bits in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u64> + '_ {
         let mut from = 0;
         std::iter::from_fn(move || {
@@ -137,7 +137,7 @@ impl Bitmap {
         })
     }
 
-    /// Sets every bit that `other` has.
+    /// Sets every bit that is set in `other`.
     pub fn or(&mut self, other: &Self) {
         let bits: Vec<u64> = other.iter().collect();
         for bit in bits {
@@ -145,7 +145,7 @@ impl Bitmap {
         }
     }
 
-    /// A dirty map's regions as a map of blocks, for a volume of `blocks` blocks.
+    /// Converts a bitmap of regions into a bitmap of blocks, for a volume of `blocks` blocks.
     #[must_use]
     pub fn regions_to_blocks(&self, blocks: u64) -> Self {
         let mut map = Self::new(blocks);
@@ -155,7 +155,7 @@ impl Bitmap {
         map
     }
 
-    /// The words from `first`, at most `count`, as little-endian bytes.
+    /// Returns up to `count` words, starting at word `first`, as little-endian bytes.
     pub fn bytes(&self, first: u64, count: usize) -> Vec<u8> {
         let first = usize::try_from(first).unwrap_or(usize::MAX);
         self.words
@@ -166,7 +166,7 @@ impl Bitmap {
             .collect()
     }
 
-    /// Sets the bits that `bytes` has, read as little-endian words from word `first` on.
+    /// ORs `bytes`, read as little-endian words, into the bitmap starting at word `first`.
     pub fn or_bytes(&mut self, first: u64, bytes: &[u8]) {
         for (index, chunk) in bytes.chunks(8).enumerate() {
             let mut word = [0; 8];

@@ -1,20 +1,20 @@
-//! What travels behind a header.
+//! Message payloads.
 
-/// A message's payload. `P` is the shell's handle on data (a shared buffer); it is moved and cloned here,
-/// never looked into.
+/// The payload of a message. `P` is the driver's handle for volume data (a shared buffer). The state machines
+/// move and clone it but never read it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Body<P> {
-    /// Nothing.
+    /// No payload.
     #[default]
     None,
-    /// Bytes of the volume.
+    /// Volume data.
     Data(P),
-    /// Bytes of the protocol: a roster, words of a map.
+    /// Protocol data, such as a roster or the words of a map.
     Bytes(Vec<u8>),
 }
 
 impl<P> Body<P> {
-    /// The protocol bytes; empty for the others.
+    /// Returns the protocol data, or an empty slice for the other variants.
     pub fn bytes(&self) -> &[u8] {
         match self {
             Self::Bytes(bytes) => bytes,

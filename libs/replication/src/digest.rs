@@ -1,46 +1,46 @@
-//! What a replica holds, told in short, so that copies can be compared without being sent.
+//! Content digests, which allow replicas to be compared without transferring their data.
 //!
-//! A range is told unit by unit: of at most one block of 64 KiB its sectors, of a longer one its blocks. What takes
-//! no space is not read, and counts like zeroes that were written. A unit that can't be read is told as that: it is
-//! no failure of the answer.
+//! A range is described unit by unit. The unit is a sector for a range of at most one 64 KiB block, and a
+//! block for a longer range. Holes are not read and compare equal to written zeroes. An unreadable unit is
+//! reported as such and does not fail the request.
 //!
-//! On the wire: how many bytes were read for it, u32; then for each unit its state, u32, and the 32 bytes of its
-//! digest, zero where it has none; little-endian. A list may end before the range does: reading takes time, and
-//! writers wait for it.
+//! Wire format, little-endian: the number of bytes read (u32), then for each unit its state (u32) and its
+//! 32-byte digest (zero if it has none). The list may cover only a prefix of the range, because writes are
+//! blocked while the replica reads.
 
 use crate::range::{BLOCK, ByteRange, SECTOR};
 use crate::reader::Reader;
 
-/// Longest range asked for at once.
+/// Maximum length of the range in one digest request, in bytes.
 pub const MAX_RANGE: u32 = 16 << 20;
-/// A replica reads about this much for one answer.
+/// Approximate limit on the bytes that a replica reads for one response.
 pub const MAX_READ: u64 = 256 << 10;
-/// Most units in one answer.
+/// Maximum number of units in one response.
 pub const MAX_UNITS: usize = 256;
 const _: () = assert!(MAX_RANGE as u64 == MAX_UNITS as u64 * BLOCK);
-/// Bytes of a unit on the wire, and before the first.
-const UNIT: usize = 36;
-const HEAD: usize = 4;
-/// Longest answer.
-pub(crate) const MAX_ANSWER: usize = HEAD + MAX_UNITS * UNIT;
+/// Encoded size of one unit. `HEADER_SIZE` bytes precede the first unit.
+const UNIT_SIZE: usize = 36;
+const HEADER_SIZE: usize = 4;
+/// Maximum size of a response payload, in bytes.
+pub(crate) const MAX_RESPONSE_SIZE: usize = HEADER_SIZE + MAX_UNITS * UNIT_SIZE;
 
 const ZEROES: u32 = 0;
 const DATA: u32 = 1;
 const UNREADABLE: u32 = 2;
 
-/// What is told of a unit.
+/// The digest of one sector or block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Unit {
-    /// Nothing but zeroes, whether they take space or not.
+    /// The unit contains only zeroes, allocated or not.
     Zeroes,
-    /// BLAKE3 of its bytes.
+    /// The BLAKE3 hash of the unit's data.
     Data([u8; 32]),
-    /// It could not be read.
+    /// The unit could not be read.
     Unreadable,
 }
 
 impl Unit {
-    /// Of these bytes.
+    /// Computes the digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         if bytes.iter().all(|byte| *byte == 0) {
             Self::Zeroes
@@ -50,26 +50,26 @@ impl Unit {
     }
 }
 
-/// An answer: of the range asked for, or a beginning of it.
+/// The response to a digest request. Covers the requested range or a prefix of it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Digests {
-    /// Bytes read for it.
+    /// Number of bytes that the replica read from disk.
     pub read: u32,
-    /// In order.
+    /// The digests in ascending order of offset.
     pub units: Vec<Unit>,
 }
 
-/// Bytes told by one unit of an answer about `range`; the last one may be shorter.
+/// Returns the unit size for `range`, in bytes. The last unit may be shorter.
 pub fn unit(range: ByteRange) -> u64 {
     if range.len > BLOCK { BLOCK } else { SECTOR }
 }
 
-/// Whether `range` can be asked about, in a volume of `size`.
-pub fn may_ask(range: ByteRange, size: u64) -> bool {
+/// Returns whether `range` is valid in a digest request for a volume of `size` bytes.
+pub fn is_valid_range(range: ByteRange, size: u64) -> bool {
     range.lies_in(size) && range.len <= u64::from(MAX_RANGE) && range.offset.is_multiple_of(unit(range))
 }
 
-/// As bytes; what is beyond [`MAX_UNITS`] is left out.
+/// Encodes a response. Units beyond [`MAX_UNITS`] are omitted.
 pub fn encode(digests: &Digests) -> Vec<u8> {
     let mut bytes = digests.read.to_le_bytes().to_vec();
     for unit in digests.units.iter().take(MAX_UNITS) {
@@ -84,9 +84,9 @@ pub fn encode(digests: &Digests) -> Vec<u8> {
     bytes
 }
 
-/// From bytes, for `range`. `None`: they do not describe a beginning of it.
+/// Decodes a response for `range`. Returns `None` if it does not describe a prefix of the range.
 pub fn decode(bytes: &[u8], range: ByteRange) -> Option<Digests> {
-    let most = usize::try_from(range.len.div_ceil(unit(range))).ok()?;
+    let max_units = usize::try_from(range.len.div_ceil(unit(range))).ok()?;
     let mut from = Reader(bytes);
     let read = from.u32()?;
     let mut units = Vec::new();
@@ -99,78 +99,81 @@ pub fn decode(bytes: &[u8], range: ByteRange) -> Option<Digests> {
             _ => return None,
         });
     }
-    let whole = from.0.is_empty() && !units.is_empty() && units.len() <= most.min(MAX_UNITS);
-    // What it says to have read decides how long the scrub rests.
-    let whole = whole && u64::from(read) <= units.len() as u64 * unit(range);
-    whole.then_some(Digests { read, units })
+    let valid = from.0.is_empty() && !units.is_empty() && units.len() <= max_units.min(MAX_UNITS);
+    // Validate the byte count, because the scrub's rate limit computes its delay from it.
+    let valid = valid && u64::from(read) <= units.len() as u64 * unit(range);
+    valid.then_some(Digests { read, units })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn some() -> Digests {
+    fn sample() -> Digests {
         let units = vec![Unit::of(&[7; 4096]), Unit::of(&[0; 4096]), Unit::Unreadable];
         Digests { read: 8192, units }
     }
 
     #[test]
-    fn what_was_written_is_read() {
-        let bytes = encode(&some());
-        assert_eq!(decode(&bytes, ByteRange::new(0, BLOCK)), Some(some()));
-        assert_eq!(decode(&bytes, ByteRange::new(0, 3 * SECTOR)), Some(some()));
-        assert_eq!(decode(&bytes, ByteRange::new(0, 1 << 20)), Some(some()));
+    fn digests_round_trip() {
+        let bytes = encode(&sample());
+        assert_eq!(decode(&bytes, ByteRange::new(0, BLOCK)), Some(sample()));
+        assert_eq!(decode(&bytes, ByteRange::new(0, 3 * SECTOR)), Some(sample()));
+        assert_eq!(decode(&bytes, ByteRange::new(0, 1 << 20)), Some(sample()));
         let units = vec![Unit::Zeroes; MAX_UNITS + 1];
         let many = encode(&Digests { read: 0, units });
-        assert_eq!(many.len(), MAX_ANSWER);
+        assert_eq!(many.len(), MAX_RESPONSE_SIZE);
     }
 
     #[test]
-    fn what_is_no_answer_says_nothing() {
-        let (good, block) = (encode(&some()), ByteRange::new(0, BLOCK));
-        assert_eq!(decode(&[], block), None, "none at all");
+    fn malformed_response_is_rejected() {
+        let (good, block) = (encode(&sample()), ByteRange::new(0, BLOCK));
+        assert_eq!(decode(&[], block), None, "empty payload");
         assert_eq!(decode(&good[..4], block), None, "no unit");
-        assert_eq!(decode(&good[..good.len() - 1], block), None, "cut off");
+        assert_eq!(decode(&good[..good.len() - 1], block), None, "truncated payload");
         assert_eq!(
             decode(&good, ByteRange::new(0, 2 * SECTOR)),
             None,
-            "longer than what was asked for"
+            "more units than the requested range has"
         );
         let more = Digests {
             read: 3 * 4096 + 1,
-            ..some()
+            ..sample()
         };
         assert_eq!(
             decode(&encode(&more), block),
             None,
-            "more was read than is told of"
+            "byte count exceeds the size of the units"
         );
-        let mut odd = good;
-        odd[4] = 3;
-        assert_eq!(decode(&odd, block), None, "a state nobody knows");
+        let mut unknown_state = good;
+        unknown_state[4] = 3;
+        assert_eq!(decode(&unknown_state, block), None, "unknown state");
     }
 
     #[test]
-    fn zeroes_are_zeroes_whoever_wrote_them() {
+    fn all_zero_data_has_the_zeroes_digest() {
         assert_eq!(Unit::of(&[0; 4096]), Unit::Zeroes);
         assert_ne!(Unit::of(&[1; 4096]), Unit::of(&[2; 4096]));
     }
 
     #[test]
-    fn ranges_are_asked_for_in_whole_units() {
+    fn range_must_be_aligned_and_within_limits() {
         let size = (1 << 20) + 4096;
-        assert!(may_ask(ByteRange::new(4096, BLOCK), size));
+        assert!(is_valid_range(ByteRange::new(4096, BLOCK), size));
         assert!(
-            may_ask(ByteRange::new(BLOCK, size - BLOCK), size),
-            "the last one may be short"
+            is_valid_range(ByteRange::new(BLOCK, size - BLOCK), size),
+            "the last unit may be short"
         );
         assert!(
-            !may_ask(ByteRange::new(4096, 2 * BLOCK), size),
-            "begins within a block"
+            !is_valid_range(ByteRange::new(4096, 2 * BLOCK), size),
+            "not aligned to a block"
         );
-        assert!(!may_ask(ByteRange::new(0, size + 4096), size), "beyond the end");
         assert!(
-            !may_ask(ByteRange::new(0, u64::from(MAX_RANGE) + BLOCK), 1 << 40),
+            !is_valid_range(ByteRange::new(0, size + 4096), size),
+            "beyond the end"
+        );
+        assert!(
+            !is_valid_range(ByteRange::new(0, u64::from(MAX_RANGE) + BLOCK), 1 << 40),
             "too long"
         );
     }

@@ -1,38 +1,40 @@
-//! Which parts of a range hold data and which are holes, that is: read as zeroes and take no space.
+//! Extent lists: which parts of a range hold data and which are holes. A hole reads as zeroes and uses no
+//! space.
 //!
-//! On the wire: for each extent its length and state, u32 each, little-endian; they follow each other from
-//! the beginning of the range. A list may end before the range does.
+//! Wire format: the length and state of each extent, as little-endian u32 values. The extents are contiguous
+//! from the start of the range. The list may cover only a prefix of the range.
 
 use crate::reader::Reader;
 
-/// Longest range asked for at once. Its lock keeps writers out for as long as the answer takes.
+/// Maximum length of the range in one extent query, in bytes. The query's lock blocks writes until the
+/// response arrives.
 pub const MAX_RANGE: u32 = 1 << 30;
-/// Most extents in one answer: bounds its size and the time it takes.
+/// Maximum number of extents in one response. Bounds its size and the time to compute it.
 pub const MAX_EXTENTS: usize = 4096;
-/// Bytes of an extent on the wire.
-pub(crate) const EXTENT: usize = 8;
+/// Encoded size of one extent, in bytes.
+pub(crate) const EXTENT_SIZE: usize = 8;
 
 const DATA: u32 = 0;
 const HOLE: u32 = 1;
 
-/// A part of a range.
+/// A contiguous part of a range that is either data or a hole.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Extent {
-    /// Bytes, not zero.
+    /// The length in bytes. Never zero.
     pub length: u32,
-    /// Reads as zeroes and takes no space. Otherwise nothing is said of what it reads as.
+    /// The extent reads as zeroes and uses no space. If false, it may have any content, including zeroes.
     pub hole: bool,
 }
 
 impl Extent {
-    /// What is true of every range.
+    /// Creates a data extent, which is a valid description of any range.
     pub fn data(length: u64) -> Self {
         let length = u32::try_from(length).unwrap_or(u32::MAX);
         Self { length, hole: false }
     }
 }
 
-/// As bytes; what is beyond [`MAX_EXTENTS`] is left out.
+/// Encodes an extent list. Extents beyond [`MAX_EXTENTS`] are omitted.
 pub fn encode(extents: &[Extent]) -> Vec<u8> {
     let bytes = |extent: &Extent| {
         let state = if extent.hole { HOLE } else { DATA };
@@ -41,9 +43,11 @@ pub fn encode(extents: &[Extent]) -> Vec<u8> {
     extents.iter().take(MAX_EXTENTS).flat_map(bytes).collect()
 }
 
-/// From bytes, for a range of `length` bytes. `None`: they do not describe a beginning of it.
+/// Decodes an extent list for a range of `length` bytes. Returns `None` if it does not describe a prefix of
+/// the range.
 pub fn decode(bytes: &[u8], length: u64) -> Option<Vec<Extent>> {
-    if bytes.is_empty() || !bytes.len().is_multiple_of(EXTENT) || bytes.len() > MAX_EXTENTS * EXTENT {
+    if bytes.is_empty() || !bytes.len().is_multiple_of(EXTENT_SIZE) || bytes.len() > MAX_EXTENTS * EXTENT_SIZE
+    {
         return None;
     }
     let mut from = Reader(bytes);
@@ -69,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read() {
+    fn extents_round_trip() {
         let extents = [
             Extent::data(4096),
             Extent {
@@ -87,19 +91,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_says_nothing() {
+    fn malformed_extent_list_is_rejected() {
         let good = encode(&[Extent::data(4096)]);
-        assert_eq!(decode(&[], 4096), None, "none at all");
-        assert_eq!(decode(&good[..7], 4096), None, "cut off");
-        assert_eq!(decode(&good, 4095), None, "longer than what was asked for");
-        assert_eq!(decode(&encode(&[Extent::data(0)]), 4096), None, "empty");
-        let mut odd = good;
-        odd[4] = 2;
-        assert_eq!(decode(&odd, 4096), None, "a state nobody knows");
+        assert_eq!(decode(&[], 4096), None, "empty payload");
+        assert_eq!(decode(&good[..7], 4096), None, "truncated payload");
+        assert_eq!(decode(&good, 4095), None, "longer than the requested range");
         assert_eq!(
-            decode(&vec![1; (MAX_EXTENTS + 1) * EXTENT], u64::MAX),
+            decode(&encode(&[Extent::data(0)]), 4096),
             None,
-            "too many"
+            "zero-length extent"
+        );
+        let mut unknown_state = good;
+        unknown_state[4] = 2;
+        assert_eq!(decode(&unknown_state, 4096), None, "unknown state");
+        assert_eq!(
+            decode(&vec![1; (MAX_EXTENTS + 1) * EXTENT_SIZE], u64::MAX),
+            None,
+            "too many extents"
         );
     }
 }

@@ -1,7 +1,7 @@
-//! The numbers and names of the protocol, each its own type.
+//! Newtypes for the identifiers and counters of the protocol.
 //!
-//! Nothing here knows about files, sockets or clocks. A bare `u64` in a signature of this crate is a
-//! defect: an epoch is not a config, an offset is not a length.
+//! These types do not depend on files, sockets or clocks. Signatures in this crate should use them instead of
+//! a bare `u64`, so that an epoch cannot be confused with a membership version, or an offset with a length.
 
 use std::fmt;
 
@@ -16,8 +16,8 @@ macro_rules! number {
         pub struct $name(pub $inner);
 
         impl $name {
-            /// The number after this one. Saturates: the last value is never left, so a peer that
-            /// sends it cannot make the sequence wrap.
+            /// Returns the next number. Saturates at the maximum, so a peer that sends the maximum cannot
+            /// make the sequence wrap.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.saturating_add(1))
@@ -48,87 +48,92 @@ macro_rules! uuid_id {
 }
 
 number!(
-    /// Counts the engines a volume has had: raised in the catalogue by every attach, engine restart
-    /// and takeover. A replica refuses any engine of an older epoch (R4, R5).
+    /// The generation number of a volume's engine. The catalogue raises it on every attach, engine restart
+    /// and takeover. A replica rejects engines of older epochs (R4, R5).
     Epoch(u64)
 );
 number!(
-    /// Counts the changes of the in-sync set of a volume.
+    /// The membership version of a volume. It increases with every change of the in-sync set.
     ConfigSeq(u64)
 );
 number!(
-    /// Rises while a volume is written: every member stores each one before the next is told (R11). One that shows less than
-    /// the others is an old copy of its disk. Zero: none was ever stored, so that nothing can be told by it.
+    /// The rollback-detection counter, which increases while a volume is written (R11). Every in-sync replica
+    /// stores a milestone before the next one is sent, so a replica that lags further was rolled back. Zero
+    /// means that none was ever stored, and no rollback can be detected.
     Milestone(u64)
 );
 number!(
-    /// One copy of a volume. Unique within its volume and never used again, so that nothing kept
-    /// about an old replica can be taken for knowledge about a new one.
+    /// Identifies a replica within its volume. Never reused, so that state kept about an old replica cannot
+    /// be mistaken for state of a new one.
     ReplicaId(u32)
 );
 number!(
-    /// A comparison of all copies of a volume, counted within it: each one that is begun has the next number.
+    /// The sequence number of a scrub within its volume.
     ScrubRun(u64)
 );
 number!(
-    /// A client request inside one engine. The shell keeps the request's buffer under this number.
+    /// Identifies a client request within one engine. The driver keeps the request's buffer under this ID.
     IoId(u64)
 );
 number!(
-    /// A message from an engine to a replica, answered by the same number. Unique within an epoch.
+    /// Identifies a message from an engine to a replica. The response carries the same ID. Unique within an
+    /// epoch.
     OpId(u64)
 );
 number!(
-    /// A TCP connection as the shell of a replica knows it; never used again within the process.
+    /// Identifies a TCP connection in a replica's driver. Never reused within the process.
     ConnId(u64)
 );
 
 uuid_id!(
-    /// A volume's identity; its name may change, this may not.
+    /// The permanent identity of a volume. Unlike the name, it never changes.
     VolumeId
 );
 uuid_id!(
-    /// A snapshot's identity. Made anew for each one that is asked for.
+    /// The identity of a snapshot. Each requested snapshot gets a new one.
     SnapshotId
 );
 uuid_id!(
-    /// The identity of the data's history. A new one begins when a volume is rolled back to a snapshot; replicas of
-    /// different lineages share nothing.
+    /// The identity of a volume's data history. A rollback to a snapshot starts a new lineage. Replicas of
+    /// different lineages are treated as having no data in common.
     Lineage
 );
 uuid_id!(
-    /// Identity of the volatile state under a replica: kernel boot and opening of the device. It
-    /// changes when acknowledged but unflushed writes may have been lost, and only then: the restart
-    /// of a satellite keeps it.
+    /// The identity of the volatile write cache under a replica: the kernel boot and the opening of the
+    /// device. It changes only when acknowledged but unflushed writes may have been lost. A satellite restart
+    /// does not change it.
     CacheId
 );
 
-/// When a replica was found to have lost acknowledged writes: by which engine, with which message. Of two replicas
-/// the one that lost something longer ago has all that the other has: what was acknowledged since, it has as well.
-/// Ordered so; [`Loss::NONE`] comes first.
+/// The lost-write marker of a replica: the epoch and message with which the loss of acknowledged writes was
+/// detected.
+///
+/// Markers are ordered by time, and [`Loss::NONE`] is the smallest. The replica with the older marker is the
+/// better repair source, because it has every write acknowledged since then.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Loss {
-    /// The engine.
+    /// The epoch of the engine that detected the loss.
     pub epoch: Epoch,
-    /// Its message: engines number them in the order sent, whoever they are for.
+    /// The Open message that detected the loss. An engine numbers its messages in send order across all
+    /// replicas.
     pub op: OpId,
 }
 
 impl Loss {
-    /// Nothing is missing.
+    /// No writes were lost.
     pub const NONE: Self = Self {
         epoch: Epoch(0),
         op: OpId(0),
     };
 }
 
-/// A point in a volume's life: who may write (`epoch`) and which replicas must have it (`config`).
-/// Ordered by epoch first.
+/// The pair of epoch (which engine may write) and membership version (which replicas must acknowledge a
+/// write). Ordered by epoch first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct View {
-    /// Which engine.
+    /// The epoch of the engine.
     pub epoch: Epoch,
-    /// Which in-sync set.
+    /// The version of the in-sync set.
     pub config: ConfigSeq,
 }
 
@@ -139,12 +144,13 @@ impl fmt::Display for View {
 }
 
 impl Milestone {
-    /// Whether there is none.
+    /// Returns whether no milestone was ever stored.
     pub fn is_zero(&self) -> bool {
         self.0 == 0
     }
 
-    /// Whether a replica that shows this milestone lacks `required`. A replica that never stored one is believed.
+    /// Returns whether this milestone is below `required`. Returns false for zero: a replica that never
+    /// stored a milestone is trusted.
     pub fn is_older_than(self, required: Self) -> bool {
         !self.is_zero() && self < required
     }

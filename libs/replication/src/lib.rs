@@ -1,11 +1,12 @@
-//! Stor's replication protocol: how one volume is kept as equal copies on several nodes.
+//! Stor's replication protocol, which keeps identical replicas of a volume on several nodes.
 //!
-//! Two state machines, [`replica`] (one copy) and [`engine`] (the one writer), the pure decisions of the
-//! [`volume_row`], and the formats of the [`wire`] and of the disk ([`metadata_format`]). No I/O, no clock, no async
-//! runtime: `step(now, event, &mut commands)`; a shell executes the commands. The simulation and the
-//! daemons run this same code. The rules (R1 to R16, S1 to S7, G1 to G3, C1 to C5) are in `docs/replication.md`.
+//! The crate contains two state machines, [`replica`] and [`engine`] (the single writer), the pure decision
+//! function of [`volume_row`], the [`wire`] format and the on-disk [`metadata_format`]. It has no I/O, clock
+//! or async runtime: a driver calls `step(now, event, &mut commands)` and executes the commands. The
+//! simulation and the daemons run the same code. The rules (R1 to R16, S1 to S7, G1 to G3, C1 to C5) are in
+//! `docs/replication.md`.
 
-// First, because the other modules use its macro.
+// Must be declared first, because the other modules use its macro.
 #[macro_use]
 pub mod mutations;
 
@@ -26,5 +27,6 @@ pub mod time;
 pub mod volume_row;
 pub mod wire;
 
-/// Deliberate defects are compiled in. Whatever serves data asserts at compile time that they are not.
-pub const DEFECTS: bool = cfg!(feature = "defects");
+/// Whether mutations are compiled in. Every binary that serves data asserts at compile time that this is
+/// false.
+pub const MUTATIONS_ENABLED: bool = cfg!(feature = "mutations");

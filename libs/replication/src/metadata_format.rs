@@ -1,8 +1,9 @@
-//! What a replica keeps about itself: superblock, dirty map and out-of-sync maps in a metadata file.
+//! On-disk format of a replica's metadata file: superblock, dirty map and out-of-sync maps.
 //!
-//! Everything is in pages of [`PAGE`] bytes, each with magic, kind, index, sequence number and CRC32C, and
-//! each kept twice, A and B, written in turn: a torn write leaves the other copy. The copy with the higher
-//! sequence number that checks out is the page. The file is sparse; a place is fixed by what it holds:
+//! The file consists of pages of [`PAGE`] bytes, each with a magic number, kind, index, sequence number and
+//! CRC32C. Every page has two copies, A and B, which are written alternately so that a torn write leaves the
+//! other intact. The valid copy with the higher sequence number is current. The file is sparse, and every
+//! page has a fixed position:
 //!
 //! ```text
 //! page 0, 1                         superblock A, B
@@ -10,15 +11,17 @@
 //! page 2 + 2 D + 2 O s ..           out-of-sync map in slot s, likewise
 //! ```
 //!
-//! with `D` and `O` the pages that a map of the largest volume takes. A page:
+//! `D` and `O` are the numbers of pages in the dirty map and in an out-of-sync map of the largest volume.
+//! Page layout:
 //!
 //! ```text
 //! 0 magic "StP1"  4 version u8  5 kind u8  6 zero u16  8 index u64  16 seq u64  24 replica u32  28 zero u32
 //! 32 volume [16]  48 zero [12]  60 crc32c of the page without these four bytes  64 body [4032]
 //! ```
 //!
-//! What can't be read is never taken for clean: a superblock with no good copy makes the replica
-//! unusable, a map page with no good copy counts as all ones, a page never written as all zeroes (R11).
+//! Unreadable metadata is never treated as clean (R11). A superblock without a valid copy makes the replica
+//! unusable. A map page without a valid copy reads as all ones, and a page that was never written reads as
+//! all zeroes.
 
 use thiserror::Error;
 
@@ -27,39 +30,39 @@ use crate::range::{BLOCK, MAX_VOLUME, REGION};
 use crate::reader::Reader;
 use crate::wire::crc32c;
 
-/// Bytes of a page. Disks write this much whole or, if not, the other copy is still there.
+/// Size of a page in bytes. If a disk tears the write of a page, the other copy is still intact.
 pub const PAGE: usize = 4096;
-/// Bytes of a page's body.
-pub const BODY: usize = PAGE - HEAD;
-/// Words of a map in one page.
+/// Size of a page's body in bytes.
+pub const BODY: usize = PAGE - HEADER_SIZE;
+/// Number of 64-bit map words per page.
 pub const WORDS: u64 = (BODY / 8) as u64;
-/// Bits of a map in one page.
+/// Number of map bits per page.
 pub const BITS: u64 = WORDS * 64;
-/// Out-of-sync maps one replica can keep.
+/// Maximum number of out-of-sync maps per replica.
 pub const SLOTS: usize = crate::volume_row::MAX_REPLICAS - 1;
-/// Format written here.
+/// The format version that this code writes.
 pub const VERSION: u8 = 1;
 
-const HEAD: usize = 64;
+const HEADER_SIZE: usize = 64;
 const MAGIC: u32 = u32::from_le_bytes(*b"StP1");
 const DIRTY_PAGES: u64 = (MAX_VOLUME / REGION).div_ceil(BITS);
 const SLOT_PAGES: u64 = (MAX_VOLUME / BLOCK).div_ceil(BITS);
 
-const _: () = assert!(BODY == 4032 && HEAD + BODY == PAGE);
+const _: () = assert!(BODY == 4032 && HEADER_SIZE + BODY == PAGE);
 
-/// Which page: fixes its place.
+/// Identifies a page and determines its position in the file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum PageId {
     /// The superblock.
     Superblock,
-    /// Page of the dirty map.
+    /// The page of the dirty map with this index.
     Dirty(u64),
-    /// Page of the out-of-sync map in a slot.
+    /// A page of an out-of-sync map, by slot and page index.
     OutOfSync(u8, u64),
 }
 
 impl PageId {
-    /// Byte offset of copy A (`second` false) or B.
+    /// Returns the byte offset of copy A, or of copy B if `second` is true.
     pub fn offset(self, second: bool) -> u64 {
         let page = match self {
             Self::Superblock => 0,
@@ -88,10 +91,10 @@ impl PageId {
     }
 }
 
-/// A page's bytes.
+/// The bytes of one page.
 pub type Page = Box<[u8; PAGE]>;
 
-/// Makes a page. A body longer than [`BODY`] is a defect of the caller and is cut.
+/// Encodes a page. A body longer than [`BODY`] is a bug in the caller and is truncated.
 pub fn encode_page(id: PageId, volume: VolumeId, replica: ReplicaId, seq: u64, body: &[u8]) -> Page {
     let mut bytes = Vec::with_capacity(PAGE);
     bytes.extend(MAGIC.to_le_bytes());
@@ -114,34 +117,34 @@ pub fn encode_page(id: PageId, volume: VolumeId, replica: ReplicaId, seq: u64, b
     page
 }
 
-/// One copy of a page as it was read.
+/// The result of decoding one copy of a page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Copy<'a> {
-    /// Never written: all zeroes, or beyond the file's end.
+pub enum PageCopy<'a> {
+    /// The copy was never written: it is all zeroes or beyond the end of the file.
     Blank,
-    /// Good.
-    Good {
-        /// Sequence number.
+    /// The copy is valid.
+    Valid {
+        /// The sequence number.
         seq: u64,
-        /// Body.
+        /// The page body.
         body: &'a [u8],
     },
-    /// Written, and not readable or not ours.
-    Bad,
-    /// Made by a later version of this program.
+    /// The copy is corrupt, or belongs to another replica or position.
+    Corrupt,
+    /// The copy has this newer format version.
     Newer(u8),
 }
 
-/// Reads one copy of a page. Identity counts: a page of another replica or place is [`Copy::Bad`].
-pub fn decode_copy(bytes: &[u8], id: PageId, volume: VolumeId, replica: ReplicaId) -> Copy<'_> {
+/// Decodes one copy of a page. A page of another replica or position is [`PageCopy::Corrupt`].
+pub fn decode_copy(bytes: &[u8], id: PageId, volume: VolumeId, replica: ReplicaId) -> PageCopy<'_> {
     if bytes.iter().all(|byte| *byte == 0) {
-        return Copy::Blank;
+        return PageCopy::Blank;
     }
     let Some(page) = bytes.first_chunk::<PAGE>() else {
-        return Copy::Bad;
+        return PageCopy::Corrupt;
     };
     let mut from = Reader(page);
-    let (Some(magic), Some(kind), Some(_), Some(index), Some(seq), Some(owner), Some(_), Some(of)) = (
+    let (Some(magic), Some(kind), Some(_), Some(index), Some(seq), Some(owner), Some(_), Some(owner_volume)) = (
         from.u32(),
         from.u16(),
         from.u16(),
@@ -151,42 +154,43 @@ pub fn decode_copy(bytes: &[u8], id: PageId, volume: VolumeId, replica: ReplicaI
         from.u32(),
         from.uuid(),
     ) else {
-        return Copy::Bad;
+        return PageCopy::Corrupt;
     };
     let [version, kind] = kind.to_le_bytes();
     let mut stored = Reader(page.get(60..64).unwrap_or_default());
-    if magic != MAGIC || (stored.u32() != Some(page_crc(page)) && !defect!(PageNotChecked)) {
-        return Copy::Bad;
+    if magic != MAGIC || (stored.u32() != Some(page_crc(page)) && !mutation!(PageNotChecked)) {
+        return PageCopy::Corrupt;
     }
     if version > VERSION {
-        return Copy::Newer(version);
+        return PageCopy::Newer(version);
     }
-    if (kind, index, owner, of) != (id.kind(), id.index(), replica.0, volume.0) {
-        return Copy::Bad;
+    if (kind, index, owner, owner_volume) != (id.kind(), id.index(), replica.0, volume.0) {
+        return PageCopy::Corrupt;
     }
-    Copy::Good {
+    PageCopy::Valid {
         seq,
-        body: page.get(HEAD..).unwrap_or_default(),
+        body: page.get(HEADER_SIZE..).unwrap_or_default(),
     }
 }
 
-/// The page that two copies make, with its sequence number, which tells where the next write goes: an
-/// even number is in A, an odd one in B.
-pub fn newest<'a>(a: Copy<'a>, b: Copy<'a>) -> Copy<'a> {
+/// Selects the current copy of a page. Its sequence number determines where the next write goes: even numbers
+/// are stored in A and odd numbers in B.
+pub fn newest<'a>(a: PageCopy<'a>, b: PageCopy<'a>) -> PageCopy<'a> {
     match (a, b) {
-        (Copy::Newer(version), _) | (_, Copy::Newer(version)) => Copy::Newer(version),
-        (Copy::Good { seq: first, .. }, Copy::Good { seq: second, .. }) => {
+        (PageCopy::Newer(version), _) | (_, PageCopy::Newer(version)) => PageCopy::Newer(version),
+        (PageCopy::Valid { seq: first, .. }, PageCopy::Valid { seq: second, .. }) => {
             if first >= second {
                 a
             } else {
                 b
             }
         }
-        (Copy::Good { .. }, Copy::Blank | Copy::Bad) => a,
-        (Copy::Blank | Copy::Bad, Copy::Good { .. }) => b,
-        (Copy::Blank, Copy::Blank) => Copy::Blank,
-        // A damaged copy beside a blank one may be a torn first write, or a page that was once good.
-        (Copy::Bad, _) | (_, Copy::Bad) => Copy::Bad,
+        (PageCopy::Valid { .. }, PageCopy::Blank | PageCopy::Corrupt) => a,
+        (PageCopy::Blank | PageCopy::Corrupt, PageCopy::Valid { .. }) => b,
+        (PageCopy::Blank, PageCopy::Blank) => PageCopy::Blank,
+        // A corrupt copy next to a blank one may be a torn first write, but may also be a page that was once
+        // valid.
+        (PageCopy::Corrupt, _) | (_, PageCopy::Corrupt) => PageCopy::Corrupt,
     }
 }
 
@@ -196,56 +200,59 @@ fn page_crc(page: &[u8; PAGE]) -> u32 {
     crc32c(&copy)
 }
 
-/// The superblock's contents.
+/// The contents of a replica's superblock.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Superblock {
-    /// Bytes the replica can hold. Written when it is made or grown.
+    /// The capacity of the replica in bytes. Written when the replica is created or grown.
     pub size: u64,
-    /// History of its data. Written when it is made.
+    /// The lineage of the data. Written when the replica is created.
     pub lineage: Lineage,
-    /// Engines of an older epoch are refused (R4). Durable before the promise is given.
+    /// Engines of an older epoch are rejected (R4). Durable before the promise is given.
     pub fence: Epoch,
-    /// View last stored by an engine. Read after a crash to tell what this copy can vouch for.
+    /// The view that an engine last stored. After a crash it shows how current this replica is.
     pub view: View,
-    /// The in-sync set of `view`, rising.
+    /// The in-sync set of `view`, in ascending order.
     pub in_sync: Vec<ReplicaId>,
-    /// Volatile state when an engine last opened it: differs from now, then writes acknowledged since may be
-    /// gone (R8, R9).
+    /// The cache identity when an engine last opened the replica. If the current one differs, writes
+    /// acknowledged since then may be lost (R8, R9).
     pub cache: CacheId,
-    /// When it lost acknowledged writes, if it has not been made equal to a better copy since (R8). Durable
-    /// before the promise to the engine that found it out, cleared when an engine says so; outlives engines
-    /// that do not get that far.
+    /// The lost-write marker (R8). It is durable before the promise to the engine that detected the loss. It
+    /// stays across engines until one of them declares the replica's data authoritative.
     pub loss: Loss,
-    /// The disk failed in this opening (R15); the next one begins with a lost cache.
+    /// The disk has failed since the replica was opened (R15). The next opening treats the write cache as
+    /// lost.
     pub failed: bool,
-    /// How often it was opened after a failure. Part of the identity of its volatile state: kept, so that a
-    /// restart without a failure does not look like a loss.
+    /// Number of times that the replica was reopened after a failure. Part of the cache identity. It is
+    /// persisted so that a restart without a failure does not look like a lost cache.
     pub failures: u64,
-    /// Out-of-sync maps: absent replica and config where the map begins, by slot.
+    /// For each out-of-sync map slot: the absent replica and the membership version at which its map starts.
     pub maps: Vec<Option<(ReplicaId, ConfigSeq)>>,
-    /// The last one it was told as a member (R11).
+    /// The latest milestone that the replica received while in sync (R11).
     pub milestone: Milestone,
 }
 
-/// Why a replica's metadata can't be used.
+/// The reason why a replica's metadata is unusable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum FormatError {
-    /// Both copies are damaged or of another replica.
+    /// Both copies of the superblock are corrupt or belong to another replica.
     #[error(
-        "both copies of the superblock are damaged or belong to another replica; replace this replica, its \
-         data is not trusted"
+        "both copies of the superblock are corrupt or belong to another replica; the data cannot be \
+         trusted, replace this replica"
     )]
     Superblock,
-    /// There is none at all.
-    #[error("there is no superblock; the file was emptied or never finished")]
+    /// The file contains no superblock.
+    #[error("superblock not found; the metadata file was truncated or its creation did not finish")]
     Empty,
-    /// A later version of this program made it.
-    #[error("the replica has format {0}, this version knows {VERSION}; upgrade this satellite")]
+    /// The metadata has this newer format version.
+    #[error(
+        "the replica has format version {0}, but this satellite supports only version {VERSION}; upgrade \
+         this satellite"
+    )]
     Newer(u8),
 }
 
 impl Superblock {
-    /// As a page body.
+    /// Encodes the superblock as a page body.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(256);
         out.extend(self.size.to_le_bytes());
@@ -267,14 +274,16 @@ impl Superblock {
             out.extend(replica.0.to_le_bytes());
             out.extend(since.0.to_le_bytes());
         }
-        // Where it is missing the page ends in zeroes: older than any other loss of that epoch.
+        // Pages written without this field have zeroes here, which orders the loss before any other of its
+        // epoch.
         out.extend(self.loss.op.0.to_le_bytes());
-        // Likewise: none.
+        // Pages written without this field have zeroes here, which means no milestone.
         out.extend(self.milestone.0.to_le_bytes());
         out
     }
 
-    /// From a page body whose checksum held. A size no volume can have is damage too: maps are made by it.
+    /// Decodes a page body with a valid checksum. A size above the maximum volume size counts as corruption,
+    /// because the maps are allocated from it.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let mut from = Reader(body);
         let mut superblock = Self {
@@ -311,7 +320,8 @@ impl Superblock {
         Some(superblock)
     }
 
-    /// That of a replica just made. `member` names it when the volume is new and all its replicas are empty.
+    /// Creates the superblock of a new replica. Pass its ID as `member` if the volume is new and all its
+    /// replicas are empty, so that it starts in sync.
     pub fn fresh(size: u64, lineage: Lineage, cache: CacheId, member: Option<ReplicaId>) -> Self {
         Self {
             size,
@@ -329,7 +339,7 @@ impl Superblock {
     }
 }
 
-/// Reads the superblock from its two copies.
+/// Decodes the superblock from its two copies. Also returns its sequence number.
 pub fn decode_superblock(
     a: &[u8],
     b: &[u8],
@@ -341,11 +351,11 @@ pub fn decode_superblock(
         decode_copy(a, id, volume, replica),
         decode_copy(b, id, volume, replica),
     ) {
-        Copy::Good { seq, body } => Superblock::decode(body)
+        PageCopy::Valid { seq, body } => Superblock::decode(body)
             .map(|superblock| (seq, superblock))
             .ok_or(FormatError::Superblock),
-        Copy::Blank => Err(FormatError::Empty),
-        Copy::Bad => Err(FormatError::Superblock),
-        Copy::Newer(version) => Err(FormatError::Newer(version)),
+        PageCopy::Blank => Err(FormatError::Empty),
+        PageCopy::Corrupt => Err(FormatError::Superblock),
+        PageCopy::Newer(version) => Err(FormatError::Newer(version)),
     }
 }

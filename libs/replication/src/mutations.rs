@@ -1,62 +1,62 @@
-//! Deliberate defects, one rule or one care left out each, to show that the tests would notice.
+//! Mutations: deliberate bugs that each disable one rule or safeguard, to prove that the tests detect them.
 //!
-//! They exist only with the feature `defects`, which only the package `stor-replication-mutations` enables,
-//! for its own build of this source. The daemons do not compile with it (see [`crate::DEFECTS`]). Without the
-//! feature `defect!(Name)` is the constant `false` and nothing of it is compiled. With it, one defect is on at
-//! a time, for one thread.
+//! Mutations exist only with the feature `mutations`. Only the package `stor-replication-mutations` enables it,
+//! for its own build of this source. The daemons do not compile with it (see [`crate::MUTATIONS_ENABLED`]).
+//! Without the feature, `mutation!(Name)` is the constant `false` and the mutated code is compiled out. With
+//! it, at most one mutation is enabled per thread.
 
-/// Whether a defect is on; `false` where they are not compiled in.
-#[cfg(feature = "defects")]
-macro_rules! defect {
+/// Returns whether a mutation is enabled. Always `false` without the feature `mutations`.
+#[cfg(feature = "mutations")]
+macro_rules! mutation {
     ($name:ident) => {
-        $crate::mutations::is_on($crate::mutations::Defect::$name)
+        $crate::mutations::is_on($crate::mutations::Mutation::$name)
     };
 }
 
-/// Whether a defect is on; `false` where they are not compiled in.
-#[cfg(not(feature = "defects"))]
-macro_rules! defect {
+/// Returns whether a mutation is enabled. Always `false` without the feature `mutations`.
+#[cfg(not(feature = "mutations"))]
+macro_rules! mutation {
     ($name:ident) => {
         $crate::mutations::never()
     };
 }
 
-/// What is left of a defect that is not compiled in: a constant.
-#[cfg(not(feature = "defects"))]
+/// The value of `defect!` when mutations are not compiled in.
+#[cfg(not(feature = "mutations"))]
 pub(crate) const fn never() -> bool {
     false
 }
 
-/// Defects of the rules that another crate keeps: it has them in its own unit tests alone, one at a time for one thread.
-/// `Defect::X.is_on()` is `false` everywhere else.
+/// Declares the mutations for rules that another crate implements. They can be enabled only in that crate's
+/// unit tests, one at a time per thread. In all other builds `Mutation::X.is_on()` is `false`.
 #[macro_export]
-macro_rules! own_defects {
+macro_rules! own_mutations {
     ($($name:ident $what:literal;)+) => {
-        /// A rule or a care left out.
+        /// A deliberate bug that disables one rule or safeguard.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        pub(crate) enum Defect {
+        pub(crate) enum Mutation {
             $(#[doc = $what] $name),+
         }
 
         #[cfg(test)]
         thread_local! {
-            static ON: std::cell::Cell<Option<Defect>> = const { std::cell::Cell::new(None) };
+            static ON: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
         }
 
-        impl Defect {
-            /// Whether it is on.
+        impl Mutation {
+            /// Returns whether this mutation is enabled.
             #[cfg(test)]
             pub(crate) fn is_on(self) -> bool {
                 ON.get() == Some(self)
             }
 
-            /// Whether it is on: there are none.
+            /// Returns `false`, because mutations exist only in unit tests.
             #[cfg(not(test))]
             pub(crate) const fn is_on(self) -> bool {
                 false
             }
 
-            /// Whether a test fails with it that passes without.
+            /// Returns whether `test` fails with this mutation enabled. Panics if it also fails without it.
             #[cfg(test)]
             pub(crate) fn fails(self, test: fn()) -> bool {
                 test();
@@ -69,38 +69,38 @@ macro_rules! own_defects {
     };
 }
 
-#[cfg(feature = "defects")]
+#[cfg(feature = "mutations")]
 mod list {
     use std::cell::Cell;
 
-    macro_rules! defects {
+    macro_rules! mutations {
         ($($name:ident $rule:literal $what:literal;)+) => {
-            /// A rule or a care left out.
+            /// A deliberate bug that disables one rule or safeguard.
             #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-            pub enum Defect {
+            pub enum Mutation {
                 $(#[doc = $what] $name),+
             }
 
-            impl Defect {
-                /// All of them, by rule.
+            impl Mutation {
+                /// All mutations, ordered by rule.
                 pub const ALL: &[Self] = &[$(Self::$name),+];
 
-                /// Its name.
+                /// Returns the name of the mutation.
                 pub fn name(self) -> &'static str {
                     match self { $(Self::$name => stringify!($name)),+ }
                 }
 
-                /// The rule it breaks.
+                /// Returns the ID of the rule that the mutation breaks.
                 pub fn rule(self) -> &'static str {
                     match self { $(Self::$name => $rule),+ }
                 }
 
-                /// What is left out, or done wrong.
+                /// Returns a description of the bug.
                 pub fn what(self) -> &'static str {
                     match self { $(Self::$name => $what),+ }
                 }
 
-                /// By its name.
+                /// Looks up a mutation by name.
                 pub fn named(name: &str) -> Option<Self> {
                     Self::ALL.iter().copied().find(|defect| defect.name() == name)
                 }
@@ -108,171 +108,172 @@ mod list {
         };
     }
 
-    defects! {
-        AnswerAfterFirst "R1" "a write is answered when one member has it";
-        AnswerWhenSent "R1" "a write is answered when it is sent";
-        FlushByOne "R1" "a flush is answered when one member has flushed";
-        AnswerBeforeRemoval "R2" "writes are answered without a member whose removal is only asked for";
-        NoStoredView "R2" "answers go out before a member has stored the new view";
-        ViewNotTold "R2" "members are not told the new view";
-        AnyViewExpected "R2" "a change is decided though its proposer saw another set";
-        CatalogueTrusted "R2" "an engine goes on though a replica has seen a later config than the catalogue";
-        SilentVouches "R2" "a member is removed on the word of one that was not heard of late";
-        MemoryVouches "R2" "a member is removed on the word of one whose disk was not asked";
-        RemovalStands "R2" "a removal that nobody decides is not taken back";
-        NoJointAnswer "R3" "a replica proposed as member is not waited for";
-        NoJointLease "R3" "its lease is not needed either";
-        JoinUndrained "R3" "it is proposed before it has all that was sent to it";
-        JoinUnflushed "R3" "it is proposed before it was flushed";
-        JoinsAsOfBefore "R3" "it joins with the view it stored before the set changed";
-        FlushesKept "R3" "flushes from before it joined are taken to cover it";
-        NoDrain "R4" "a promise does not wait for older I/O in the disk";
-        DrainAllButOne "R4" "a promise waits for all older I/O but the last";
-        FenceNotStored "R4" "a promise does not wait for the fence to be durable";
-        NoLeaseWait "R4" "a promise does not wait for the lease granted before";
-        LeaseOfTheFence "R4" "a restarted replica takes its lease for one of the engine that waits for it";
+    mutations! {
+        AnswerAfterFirst "R1" "a write completes after the first replica acknowledges it";
+        AnswerWhenSent "R1" "a write completes as soon as it is sent";
+        FlushByOne "R1" "a flush completes after the first replica acknowledges it";
+        AnswerBeforeRemoval "R2" "writes complete without a replica whose removal is only proposed";
+        NoStoredView "R2" "writes complete before any replica has stored the new view";
+        ViewNotTold "R2" "the new view is not sent to the replicas";
+        AnyViewExpected "R2" "the catalogue accepts a change that expects a different view";
+        CatalogueTrusted "R2" "the engine continues although a replica has a newer view than the catalogue";
+        SilentVouches "R2" "a replica is removed without a recent response from a remaining replica";
+        MemoryVouches "R2" "a replica is removed without checking the disk of a remaining replica";
+        RemovalStands "R2" "a pending removal is never cancelled";
+        NoJointAnswer "R3" "writes do not wait for a replica whose addition is proposed";
+        NoJointLease "R3" "reads do not need the lease of a replica whose addition is proposed";
+        JoinUndrained "R3" "an addition is proposed before the target has acknowledged all requests";
+        JoinUnflushed "R3" "an addition is proposed before the target is flushed";
+        JoinsAsOfBefore "R3" "a replica joins with a view that it stored before the in-sync set changed";
+        FlushesKept "R3" "flushes from before a replica joined are assumed to cover it";
+        NoDrain "R4" "a promise does not wait for older disk I/O";
+        DrainAllButOne "R4" "a promise waits for all older disk I/O except the last request";
+        FenceNotStored "R4" "a promise does not wait until the fence is durable";
+        NoLeaseWait "R4" "a promise does not wait for the previous lease to expire";
+        LeaseOfTheFence "R4" "a restarted replica attributes its old lease to the engine that waits for it";
         LeaseForgotten "R4" "a restarted replica assumes that it had granted no lease";
-        OlderEpochServed "R5" "an engine of an older epoch is let in";
-        NoGrace "R5" "after an unclean end members are removed after half a second";
-        LeaseNotChecked "R6" "a read is released without leases";
-        LeaseOfOne "R6" "the lease of one member is enough";
-        LeaseFromAnswer "R6" "a lease counts from the answer";
-        NoMargin "R6" "nothing is taken off a lease for clocks of different speed";
-        HoleUnleased "R6" "what is a hole is told without leases";
+        OlderEpochServed "R5" "a replica accepts an engine of an older epoch";
+        NoGrace "R5" "after an unclean shutdown, offline replicas are removed after half a second";
+        LeaseNotChecked "R6" "a read completes without valid leases";
+        LeaseOfOne "R6" "the lease of one replica is enough for a read";
+        LeaseFromAnswer "R6" "a lease starts at the response instead of the request";
+        NoMargin "R6" "a lease has no margin for clock drift";
+        HoleUnleased "R6" "an extent query completes without valid leases";
         WriteBeforeBit "R7" "a write does not set its dirty bit";
-        CopyWithoutBit "R7" "a copy to a returning replica sets no dirty bit";
-        CopyNotTracked "R7" "a region is declared clean though a copy to it was not flushed";
-        RegionOffByOne "R7" "of a write over two regions the second is not marked";
-        FlushCoversLater "R7" "a flush is taken to cover what ended before its answer";
-        CleanWithoutFlush "R7" "a region that rests is declared clean without a flush";
-        CleanWhileWriting "R7" "a region is declared clean while it is written";
-        CleanUnequal "R7" "a region is declared clean though it is unequal";
-        LowerWritten "R7" "a region declared clean and written again is lowered all the same";
-        NoRepair "R8" "dirty regions are not made equal after an unclean end";
-        ReadUnrepaired "R8" "a read does not wait for the repair";
-        AnySource "R8" "any member is the source of the repair";
-        DoubtForgotten "R8" "a replica does not remember that it lost its cache";
-        LossesTie "R8" "losses found by one engine count as equally old";
-        FlushInDoubt "R8" "flushes are answered while a member is in doubt";
-        LastRightGoes "R8" "the last member that is right is removed at once";
-        LossServed "R8" "an older client is served though no member is right";
-        NewcomerIgnored "R8" "the device fails though a replica that may be a member by now has everything";
-        AnyHonours "R8" "a member that lost acknowledged writes is a source for the client that has them";
-        HoleUnrepaired "R8" "what members may differ in is told to be a hole";
-        CopyHoldsRepair "R8" "a resync's copy keeps the lock its block's repair waits for";
+        CopyWithoutBit "R7" "a resync write does not set its dirty bit";
+        CopyNotTracked "R7" "a region is declared clean although a repair write to it was not flushed";
+        RegionOffByOne "R7" "a write that spans two regions marks only the first";
+        FlushCoversLater "R7" "a flush is assumed to cover writes that ended after it started";
+        CleanWithoutFlush "R7" "an idle region is declared clean without a flush";
+        CleanWhileWriting "R7" "a region is declared clean while a write is in flight";
+        CleanUnequal "R7" "a divergent region is declared clean";
+        LowerWritten "R7" "a dirty bit is cleared although its region was written again";
+        NoRepair "R8" "dirty regions are not repaired after an unclean shutdown";
+        ReadUnrepaired "R8" "a read of a divergent block does not wait for the repair";
+        AnySource "R8" "the repair source is chosen regardless of lost writes";
+        DoubtForgotten "R8" "a replica does not record that it lost its write cache";
+        LossesTie "R8" "all losses detected in one epoch count as equally old";
+        FlushInDoubt "R8" "flushes complete while a replica has unrepaired lost writes";
+        LastRightGoes "R8" "the last authoritative replica is removed without a grace period";
+        LossServed "R8" "an inherited client is served although no replica is authoritative";
+        NewcomerIgnored "R8" "the device fails although a joining replica has all writes";
+        AnyHonours "R8" "a replica that lost writes acknowledged to the client is used as the source";
+        HoleUnrepaired "R8" "divergent blocks are reported as holes";
+        CopyHoldsRepair "R8" "a resync copy keeps the lock that the repair of its block needs";
         CacheNotCompared "R9" "the cache identity is not compared";
-        FlushNotRecalled "R9" "flushes under way go on after a member lost its cache";
-        AnswerOfTheUnheard "R9" "an acknowledgement counts though its replica is not connected";
-        WritesNotRecalled "R9" "a write under way is not sent again to a member that lost it";
-        CopyNotVoided "R9" "a copy under way counts on a member that has lost it since";
-        NotSentAgain "R9" "what was under way is not sent again";
-        MapBeginsEmpty "R10" "the map of an absent replica begins empty";
-        MapStays "R10" "it does not grow with writes";
-        MapWithoutDirty "R10" "after a crash it does not take the dirty map in";
-        LowerBeforeMaps "R10" "a dirty bit goes before what it gained is durable";
-        BlockOffByOne "R10" "of a write over two blocks the second is not marked";
-        MapClearedUnflushed "R10" "it lets go of what was copied and not flushed";
-        WrittenCleared "R10" "it lets go of what was written again after the copy";
-        MapsNotHandedOn "R10" "a replica that joins is not given the maps of the absent";
-        OwnMapIgnored "R11" "a returning replica's own dirty map is ignored";
-        PartCalledClean "R11" "a region is called clean on a returning replica that lacks a part of it";
-        MapOfAnyConfig "R11" "a map that begins at another config will do";
-        AttemptsMixed "R11" "what an attempt to bring a replica up to date had asked is answered to the next one";
-        OldCopyTrusted "R11" "a superblock older than its last joining will do";
-        OldDiskTrusted "R11" "a replica without the last milestones will do";
-        MilestoneHasty "R11" "the next milestone is told before all members have the last";
-        NoFinalMilestone "R11" "a clean stop does not raise the milestone";
+        FlushNotRecalled "R9" "flushes in flight continue after a replica lost its write cache";
+        AnswerOfTheUnheard "R9" "the acknowledgement of a disconnected replica is accepted";
+        WritesNotRecalled "R9" "a write in flight is not resent to a replica that lost it";
+        CopyNotVoided "R9" "a repair in flight counts as done although its target lost its write cache";
+        NotSentAgain "R9" "pending requests are not resent after a reconnect";
+        MapBeginsEmpty "R10" "an out-of-sync map starts empty";
+        MapStays "R10" "writes are not recorded in out-of-sync maps";
+        MapWithoutDirty "R10" "the dirty map is not merged into the out-of-sync maps after a crash";
+        LowerBeforeMaps "R10" "a dirty bit is cleared before the out-of-sync maps are durable";
+        BlockOffByOne "R10" "a write that spans two blocks marks only the first";
+        MapClearedUnflushed "R10" "out-of-sync bits are cleared before the copied blocks are flushed";
+        WrittenCleared "R10" "out-of-sync bits are cleared for blocks written after their copy";
+        MapsNotHandedOn "R10" "a joining replica does not receive the maps of absent replicas";
+        OwnMapIgnored "R11" "the dirty map of a resync target is ignored";
+        PartCalledClean "R11" "a partly copied region is declared clean on a resync target";
+        MapOfAnyConfig "R11" "an out-of-sync map from a different membership version is accepted";
+        AttemptsMixed "R11" "a response to an earlier resync attempt is used by the next attempt";
+        OldCopyTrusted "R11" "a superblock older than the replica's last join is accepted";
+        OldDiskTrusted "R11" "a replica without the latest milestones is accepted";
+        MilestoneHasty "R11" "the next milestone is sent before all replicas have stored the previous one";
+        NoFinalMilestone "R11" "a clean shutdown does not raise the milestone";
         DetachForgetsMilestone "R11" "the catalogue does not store the milestone of a detach";
-        CleanBeforeMilestone "R11" "a region is declared clean before milestones have followed its flush";
-        DamagedIsClean "R11" "a damaged page of a map counts as zeroes";
-        WritesNotShared "R12" "a replica that begins to catch up is not sent the writes under way";
-        NothingPassed "R12" "a copy waits for writes that wait for members that are away";
-        NoLocks "R12" "nothing is locked";
+        CleanBeforeMilestone "R11" "a region is declared clean before milestones follow its flush";
+        DamagedIsClean "R11" "a corrupt map page reads as all zeroes";
+        WritesNotShared "R12" "writes in flight are not sent to a new resync target";
+        NothingPassed "R12" "a resync copy waits for writes that are stalled on offline replicas";
+        NoLocks "R12" "range locks are disabled";
         ReadsUnlocked "R12" "reads do not wait for writes";
-        HoleUnlocked "R12" "the question for holes does not wait for writes";
-        CopyUnlocked "R12" "copies do not wait for writes";
-        LockFreedEarly "R12" "a write's lock goes before a replica that catches up has it";
-        PassFromAnyone "R12" "a copy that passes a write is made from a member that lacks it";
-        StalledCalledClean "R12" "a region with a write under way is called clean on a returning replica";
-        RefusedWriteNotDeferred "R12" "a copy from a full member overwrites the write that the member refused";
-        AttemptLeftOpen "R12" "the connection of a resync that ended stays open";
-        MemberUnasked "R13" "a member is taken for one whatever it says of itself";
-        SyncingRead "R13" "a replica that catches up is read";
-        ClaimKept "R13" "opened as no member a replica still claims to be one";
-        IdentityNotChecked "R14" "a replica does not look whom a request is for";
-        ViewNotChecked "R14" "a replica does not compare the view of a request";
-        RightNotChecked "R14" "whoever shows a right to anything may open a replica";
-        StrangerBelieved "R14" "what another replica says at its address counts as its own word";
-        OldLinkAnswers "R14" "an answer counts whichever connection it came on";
-        HeaderNotChecked "R14" "the checksum of a header is not compared";
-        PayloadNotChecked "R14" "the checksum of a payload is not compared";
-        PageNotChecked "R14" "the checksum of a stored page is not compared";
-        FailureForgotten "R15" "a failed write or flush has no consequence for the replica";
-        FailedLooksSound "R15" "a disk that failed opens with the identity it had";
-        TransientIsFinal "R15" "what could not be done just now is taken for a failure of the disk";
-        FailedTrusted "R15" "an engine told of a failure trusts the identity it knew";
-        ResyncWithoutRoom "R15" "a replica is brought up to date while its pool is still full";
-        MinimumIgnored "R16" "neither engine nor catalogue keeps the minimum";
-        SnapshotUngated "S1" "writes begin while a snapshot is made";
-        SnapshotUndrained "S1" "a snapshot does not wait for writes under way";
-        SnapshotUnflushed "S1" "a snapshot is made of what was not flushed";
-        SnapshotWhileWriting "S2" "a replica makes its copy while it writes";
-        SnapshotUnequal "S3" "a snapshot is made while members may differ";
-        SnapshotOfSome "S4" "a snapshot is ready when one member has it";
-        SnapshotOfAnyView "S4" "the catalogue takes a snapshot of another in-sync set";
-        SnapshotDisturbed "S4" "an attempt goes on over a lost connection";
-        SnapshotOldAnswer "S4" "what a member answered to an earlier attempt counts";
-        SnapshotGateStays "S5" "writes are held until a snapshot is made, however long";
-        SnapshotLate "S5" "a copy that was made after writes went on counts";
-        RecopyUnflushed "S6" "a copy made anew counts before it is durable";
-        RecopyFlushRetried "S6" "a copy made anew is flushed again after a flush failed";
-        RecopyBelieves "S6" "what is there of a copy made anew is not compared with the one it is made of";
-        RecopyHoles "S6" "what is a hole in the other copy stays what it was";
-        LastCopyGoes "S7" "copies of snapshots go with the replica they were made for";
-        HoleTooLong "G1" "what only begins as a hole is sent as one";
-        HoleUnheld "G1" "writes go on between the answer that something is a hole and the making of it";
-        LeavesAtOnce "G2" "a member leaves though one that stays is not there or not right";
-        TooSmallJoins "G3" "a replica smaller than the volume is brought up to date";
-        GrownIsClean "G3" "what an absent replica has of the new part counts as known";
-        StopOpen "H1" "an engine that ends begins new requests";
-        StopHasty "H2" "an engine that ends does not wait for what is under way";
-        StopUnflushed "H3" "a stop declares all clean before its flush was answered";
-        ScrubUnlocked "C1" "copies are compared while they are written";
-        ScrubUnequal "C1" "copies are compared while members may differ";
-        ScrubOfSome "C1" "copies are compared though a replica is away";
-        ScrubOldAnswer "C1" "what was answered to an earlier look counts";
-        ScrubLockStays "C1" "a look lasts until every member has answered, however long";
-        ScrubMinority "C2" "what the fewest copies hold is right";
-        ScrubGuesses "C2" "where two copies differ and nobody knows which is right, one is copied over the other";
-        ScrubHasty "C2" "the only copy that can be read for a moment is copied over the others";
-        ScrubForgetful "C3" "what was left in a block is news again when the next place in it is done with";
-        ScrubFromDoubt "C3" "it is mended from a member that may lack what was acknowledged";
-        ScrubUngated "C3" "a scrub goes on while a snapshot is made";
-        ScrubUnflushed "C3" "what was mended need not be durable";
-        ScrubBlind "C3" "what was mended is not looked at again";
-        ScrubUntold "C4" "it is mended before the catalogue has heard of it";
-        ScrubUnpaced "C5" "a scrub goes as fast as disks can";
+        HoleUnlocked "R12" "extent queries do not wait for writes";
+        CopyUnlocked "R12" "copy jobs do not wait for writes";
+        LockFreedEarly "R12" "a write's lock is released before the resync target acknowledges it";
+        PassFromAnyone "R12" "a copy that bypasses a write reads from a replica that lacks the write";
+        StalledCalledClean "R12" "a region with a write in flight is declared clean on a resync target";
+        RefusedWriteNotDeferred "R12" "a copy from a full replica overwrites the write that it rejected";
+        AttemptLeftOpen "R12" "the connection of an aborted resync stays open";
+        MemberUnasked "R13" "the state that an in-sync replica reports is not validated";
+        SyncingRead "R13" "reads are sent to a resync target";
+        ClaimKept "R13" "a replica opened as out of sync still records that it is in sync";
+        IdentityNotChecked "R14" "a replica does not check the volume and replica IDs of a request";
+        ViewNotChecked "R14" "a replica does not check the view of a request";
+        RightNotChecked "R14" "an attach token for any volume or epoch opens a replica";
+        StrangerBelieved "R14" "an error from a different replica at the same address counts as a fault";
+        OldLinkAnswers "R14" "a response from an old connection is accepted";
+        HeaderNotChecked "R14" "header checksums are not verified";
+        PayloadNotChecked "R14" "payload checksums are not verified";
+        PageNotChecked "R14" "metadata page checksums are not verified";
+        FailureForgotten "R15" "a failed write or flush does not mark the replica as failed";
+        FailedLooksSound "R15" "a failed disk reopens with the same cache identity";
+        TransientIsFinal "R15" "a transient error is treated as a disk failure";
+        FailedTrusted "R15" "the engine still trusts the known cache identity after a disk failure";
+        ResyncWithoutRoom "R15" "a replica is resynced while its pool is still full";
+        MinimumIgnored "R16" "neither the engine nor the catalogue enforces the minimum in-sync count";
+        SnapshotUngated "S1" "new writes start while a snapshot is being created";
+        SnapshotUndrained "S1" "a snapshot does not wait for writes in flight";
+        SnapshotUnflushed "S1" "a snapshot is created without a flush";
+        SnapshotWhileWriting "S2" "a replica creates its snapshot while writes are in flight";
+        SnapshotUnequal "S3" "a snapshot is created while replicas may differ";
+        SnapshotOfSome "S4" "a snapshot is ready when one replica has it";
+        SnapshotOfAnyView "S4" "the catalogue accepts a snapshot from a different in-sync set";
+        SnapshotDisturbed "S4" "a snapshot attempt continues after a lost connection";
+        SnapshotOldAnswer "S4" "a response to an earlier snapshot attempt is accepted";
+        SnapshotGateStays "S5" "writes stay quiesced for a snapshot without a timeout";
+        SnapshotLate "S5" "a snapshot that was created after writes resumed is accepted";
+        RecopyUnflushed "S6" "a rebuilt snapshot replica is published before it is durable";
+        RecopyFlushRetried "S6" "a snapshot rebuild retries a failed flush";
+        RecopyBelieves "S6" "a snapshot rebuild does not compare existing data with the source";
+        RecopyHoles "S6" "a snapshot rebuild keeps old data where the source has a hole";
+        LastCopyGoes "S7" "snapshot replicas are deleted together with their volume replica";
+        HoleTooLong "G1" "a range that only starts with a hole is copied as one hole";
+        HoleUnheld "G1" "writes can run between an extent query and the discard on the target";
+        LeavesAtOnce "G2" "a planned removal proceeds although a remaining replica is offline or lost writes";
+        TooSmallJoins "G3" "a replica smaller than the volume is resynced";
+        GrownIsClean "G3" "the added range is not marked in the out-of-sync maps";
+        StopOpen "H1" "a stopping engine accepts new requests";
+        StopHasty "H2" "a stopping engine does not wait for requests in flight";
+        StopUnflushed "H3" "a shutdown declares all regions clean before its flush completes";
+        ScrubUnlocked "C1" "a scrub compares a range while it is written";
+        ScrubUnequal "C1" "a scrub compares replicas while blocks are divergent";
+        ScrubOfSome "C1" "a scrub compares replicas although one is offline";
+        ScrubOldAnswer "C1" "a response to an earlier comparison is accepted";
+        ScrubLockStays "C1" "a comparison holds its lock without a timeout";
+        ScrubMinority "C2" "the minority wins the vote";
+        ScrubGuesses "C2" "a scrub repairs a mismatch without a majority";
+        ScrubHasty "C2" "after a transient read error, the only readable replica overwrites the others";
+        ScrubForgetful "C3" "an unrepaired extent is reported again after the next extent in its block";
+        ScrubFromDoubt "C3" "a scrub repairs from a replica that may lack acknowledged writes";
+        ScrubUngated "C3" "a scrub continues while a snapshot is being created";
+        ScrubUnflushed "C3" "a scrub repair is not made durable";
+        ScrubBlind "C3" "a scrub repair is not verified";
+        ScrubUntold "C4" "a scrub repairs before the catalogue has recorded the finding";
+        ScrubUnpaced "C5" "a scrub ignores its rate limit";
     }
 
     thread_local! {
-        static ON: Cell<Option<Defect>> = const { Cell::new(None) };
+        static ON: Cell<Option<Mutation>> = const { Cell::new(None) };
     }
 
-    /// Switches a defect on for this thread, or all off.
-    pub fn switch(defect: Option<Defect>) {
+    /// Enables a mutation for this thread, or disables it with `None`.
+    pub fn switch(defect: Option<Mutation>) {
         ON.set(defect);
     }
 
-    /// Whether a defect is on: switched on for this thread, or named by `STOR_DEFECT` for the whole process.
-    pub fn is_on(defect: Defect) -> bool {
+    /// Returns whether a mutation is enabled, either for this thread or by `STOR_MUTATION` for the whole
+    /// process.
+    pub fn is_on(defect: Mutation) -> bool {
         ON.get().or_else(of_process) == Some(defect)
     }
 
-    fn of_process() -> Option<Defect> {
-        static NAMED: std::sync::OnceLock<Option<Defect>> = std::sync::OnceLock::new();
-        *NAMED.get_or_init(|| Defect::named(&std::env::var("STOR_DEFECT").ok()?))
+    fn of_process() -> Option<Mutation> {
+        static NAMED: std::sync::OnceLock<Option<Mutation>> = std::sync::OnceLock::new();
+        *NAMED.get_or_init(|| Mutation::named(&std::env::var("STOR_MUTATION").ok()?))
     }
 }
 
-#[cfg(feature = "defects")]
-pub use list::{Defect, is_on, switch};
+#[cfg(feature = "mutations")]
+pub use list::{Mutation, is_on, switch};

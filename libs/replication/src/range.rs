@@ -1,51 +1,52 @@
-//! Where bytes lie: ranges, the 64 KiB blocks of out-of-sync maps and the 1 MiB regions of dirty maps.
+//! Byte ranges and their units: the 64 KiB blocks of out-of-sync maps and the 1 MiB regions of dirty maps.
 
 use std::fmt;
 
-/// Smallest unit of a request: everything is aligned to it.
+/// The smallest unit of a request, in bytes. All offsets and lengths are aligned to it.
 pub const SECTOR: u64 = 4096;
-/// Bytes behind one bit of an out-of-sync map.
+/// Bytes covered by one bit of an out-of-sync map.
 pub const BLOCK: u64 = 64 << 10;
-/// Bytes behind one bit of a dirty map.
+/// Bytes covered by one bit of a dirty map.
 pub const REGION: u64 = 1 << 20;
-/// Blocks in a region.
+/// Number of blocks in a region.
 pub const BLOCKS_PER_REGION: u64 = REGION / BLOCK;
-/// Largest volume. Bounds the maps' place in the metadata file.
+/// Maximum volume size in bytes. Determines the space reserved for the maps in the metadata file.
 pub const MAX_VOLUME: u64 = 64 << 40;
-/// Largest request, bytes. NBD's customary limit.
+/// Maximum request size in bytes. This is the customary NBD limit.
 pub const MAX_REQUEST: u32 = 32 << 20;
 
-/// `len` bytes from `offset`. Never empty in a request that touches data.
+/// A range of `len` bytes starting at `offset`. Never empty in a request that accesses data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct ByteRange {
-    /// First byte.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// Number of bytes.
+    /// The length in bytes.
     pub len: u64,
 }
 
 impl ByteRange {
-    /// A range.
+    /// Creates a range.
     pub const fn new(offset: u64, len: u64) -> Self {
         Self { offset, len }
     }
 
-    /// The byte after the last.
+    /// Returns the exclusive end offset.
     pub fn end(self) -> u64 {
         self.offset.saturating_add(self.len)
     }
 
-    /// Whether the two share a byte.
+    /// Returns whether the two ranges overlap.
     pub fn overlaps(self, other: Self) -> bool {
         self.offset < other.end() && other.offset < self.end()
     }
 
-    /// Whether it is one a replica can serve: aligned, not empty, inside `size`, not too long.
+    /// Returns whether a replica of `size` bytes can serve the range: it is aligned, not empty, in bounds,
+    /// and at most [`MAX_REQUEST`] bytes long.
     pub fn valid_for(self, size: u64) -> bool {
         self.lies_in(size) && self.len <= u64::from(MAX_REQUEST)
     }
 
-    /// Whether it is aligned, not empty, inside `size`.
+    /// Returns whether the range is aligned, not empty, and within `size` bytes.
     pub fn lies_in(self, size: u64) -> bool {
         self.len > 0
             && self.offset.is_multiple_of(SECTOR)
@@ -53,7 +54,7 @@ impl ByteRange {
             && self.offset.checked_add(self.len).is_some_and(|end| end <= size)
     }
 
-    /// Indices of the units of `unit` bytes it touches.
+    /// Returns the indices of the `unit`-sized units that the range overlaps.
     pub fn units(self, unit: u64) -> std::ops::Range<u64> {
         if self.len == 0 {
             return 0..0;
@@ -61,9 +62,9 @@ impl ByteRange {
         self.offset / unit..(self.end() - 1) / unit + 1
     }
 
-    /// Indices of the regions it touches.
+    /// Returns the indices of the regions that the range overlaps.
     pub fn regions(self) -> std::ops::Range<u64> {
-        let of = if defect!(RegionOffByOne) {
+        let of = if mutation!(RegionOffByOne) {
             Self::new(self.offset, self.len.min(SECTOR))
         } else {
             self
@@ -71,9 +72,9 @@ impl ByteRange {
         of.units(REGION)
     }
 
-    /// Indices of the blocks it touches.
+    /// Returns the indices of the blocks that the range overlaps.
     pub fn blocks(self) -> std::ops::Range<u64> {
-        let of = if defect!(BlockOffByOne) {
+        let of = if mutation!(BlockOffByOne) {
             Self::new(self.offset, self.len.min(SECTOR))
         } else {
             self
@@ -81,7 +82,7 @@ impl ByteRange {
         of.units(BLOCK)
     }
 
-    /// Bytes of the blocks `blocks` in a volume of `size`: the last may be short.
+    /// Returns the byte range of `blocks` in a volume of `size` bytes. The last block may be short.
     pub fn of_blocks(blocks: std::ops::Range<u64>, size: u64) -> Self {
         let start = blocks.start.saturating_mul(BLOCK).min(size);
         let end = blocks.end.saturating_mul(BLOCK).min(size);

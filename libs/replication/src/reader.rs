@@ -5,7 +5,7 @@ use uuid::Uuid;
 use crate::ids::{ConfigSeq, ReplicaId};
 use crate::volume_row::MAX_REPLICAS;
 
-/// Takes little-endian numbers off the front of bytes from outside.
+/// Reads little-endian values from the front of an untrusted byte slice.
 #[derive(Debug)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 

@@ -1,61 +1,66 @@
-//! What is asked of a scrub, and what it tells: all copies of a volume are compared and made equal.
+//! Scrub tasks and reports. A scrub compares all replicas of a volume and repairs mismatches.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{ReplicaId, ScrubRun};
 use crate::range::ByteRange;
 
-/// So many places are told of one scrub; then it ends. Whoever finds more has a disk to replace or a copy of something
-/// else in hand, and is not helped by having it copied about.
-pub const MOST_FOUND: u32 = 256;
+/// Maximum number of findings per scrub. The scrub is aborted at this limit. More mismatches indicate a
+/// failing disk or a replica with another volume's data, which a repair would not fix.
+pub const MAX_FINDINGS: u32 = 256;
 
-/// What the catalogue wants of an engine.
+/// The catalogue's request to an engine to run a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ScrubAsk {
-    /// Which scrub of the volume.
+pub struct ScrubTask {
+    /// The number of the scrub within the volume.
     pub run: ScrubRun,
-    /// Everything before this offset is done.
+    /// The offset at which to resume. The scrub is complete up to it.
     pub from: u64,
-    /// Reports of it so far: the next one names this number.
+    /// Number of reports recorded so far. The next report carries this number.
     pub reports: u32,
-    /// Places told so far.
+    /// Number of findings recorded so far.
     pub found: u32,
-    /// Bytes that each replica may read a second.
+    /// Read rate limit for each replica, in bytes per second.
     pub rate: u64,
-    /// What is found is mended, where it is known what is right; otherwise it is only told.
-    pub mend: bool,
-    /// Where nobody can know which copy is right, somebody says that this one is.
+    /// Whether to repair findings whose authoritative data is known. Otherwise findings are only reported.
+    #[serde(rename = "mend")]
+    pub repair: bool,
+    /// The replica that the operator has declared authoritative for mismatches without a majority.
     #[serde(default)]
     pub prefer: Option<ReplicaId>,
 }
 
-impl ScrubAsk {
-    /// Whether a place is to be made what one of the copies holds. Where copies differ and no majority tells, either may be the
-    /// only one that is right: both stay until somebody says which one it is. What can't be read has nothing to lose.
+impl ScrubTask {
+    /// Returns whether a finding should be repaired. Without a majority, any replica may be the only correct
+    /// one, so nothing is overwritten until the operator chooses a replica. Overwriting only unreadable data
+    /// is always safe.
     //= docs/replication.md#C2
-    pub fn mends(&self, found: &Finding) -> bool {
-        let named = self.prefer.is_some() && found.right == self.prefer;
-        let known = found.is_certain() || found.wrong.is_empty() || defect!(ScrubGuesses);
-        self.mend && found.right.is_some() && (known || named)
+    pub fn should_repair(&self, found: &Finding) -> bool {
+        let chosen_by_operator = self.prefer.is_some() && found.authoritative == self.prefer;
+        let is_safe = found.has_majority() || found.mismatched.is_empty() || mutation!(ScrubGuesses);
+        self.repair && found.authoritative.is_some() && (is_safe || chosen_by_operator)
     }
 }
 
-/// What an engine tells the catalogue of it.
+/// An engine's progress report for a scrub, sent to the catalogue.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ScrubReport {
-    /// Which scrub.
+    /// The number of the scrub.
     pub run: ScrubRun,
-    /// Reports of it before this one. One that was made already is refused: none counts twice (C4).
+    /// Number of earlier reports of this scrub. The catalogue rejects a duplicate, so no report counts twice
+    /// (C4).
     pub reports: u32,
-    /// Everything before this offset is done.
+    /// The scrub is complete up to this offset.
     pub cursor: u64,
-    /// What was found, and is mended only after this was heard (C4).
+    /// New findings. They are repaired only after the catalogue has recorded this report (C4).
     pub findings: Vec<Finding>,
-    /// Places told earlier that are equal now.
-    pub mended: u32,
-    /// Places told earlier that are not.
-    pub left: u32,
-    /// There is no more to come.
+    /// Number of previously reported findings that are now repaired.
+    #[serde(rename = "mended")]
+    pub repaired: u32,
+    /// Number of previously reported findings that were left unrepaired.
+    #[serde(rename = "left")]
+    pub unrepaired: u32,
+    /// Set in the final report.
     pub end: Option<ScrubEnd>,
 }
 
@@ -63,63 +68,70 @@ pub struct ScrubReport {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ScrubEnd {
-    /// Everything was compared.
+    /// The whole volume was compared.
     Complete,
-    /// [`MOST_FOUND`].
-    TooMuch,
+    /// The scrub was aborted after [`MAX_FINDINGS`] findings.
+    #[serde(rename = "too-much")]
+    TooManyMismatches,
 }
 
 impl ScrubEnd {
-    /// As it is told.
-    pub fn word(self) -> &'static str {
+    /// Returns the name used in reports and in the catalogue.
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Complete => "complete",
-            Self::TooMuch => "too-much",
+            Self::TooManyMismatches => "too-much",
         }
     }
 
-    /// From what was told.
-    pub fn from_word(word: &str) -> Option<Self> {
-        [Self::Complete, Self::TooMuch]
+    /// Parses a name returned by [`ScrubEnd::as_str`].
+    pub fn from_name(name: &str) -> Option<Self> {
+        [Self::Complete, Self::TooManyMismatches]
             .into_iter()
-            .find(|end| end.word() == word)
+            .find(|end| end.as_str() == name)
     }
 }
 
-/// A place where copies differ, or one that can't be read.
+/// An extent in which replicas differ or which a replica cannot read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Finding {
-    /// First byte.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// Number of bytes.
+    /// The length in bytes.
     pub length: u64,
-    /// Hold something else than `right`.
-    pub wrong: Vec<ReplicaId>,
-    /// Can't read it.
+    /// The replicas whose data differs from that of `authoritative`.
+    #[serde(rename = "wrong")]
+    pub mismatched: Vec<ReplicaId>,
+    /// The replicas that cannot read the extent.
     pub unreadable: Vec<ReplicaId>,
-    /// Held to be right, if it is known, or would be by whoever has to choose (C2). `None`: no copy can be read.
-    pub right: Option<ReplicaId>,
-    /// Copies that say the same as `right`, itself included.
-    pub agree: u8,
-    /// Copies that could be read.
-    pub of: u8,
+    /// A replica of the majority, or the tie-break choice if there is no majority (C2). `None` if no replica
+    /// can read the extent.
+    #[serde(rename = "right")]
+    pub authoritative: Option<ReplicaId>,
+    /// Number of replicas that have the same data as `authoritative`, including that replica.
+    #[serde(rename = "agree")]
+    pub agreeing: u8,
+    /// Number of replicas that could read the extent.
+    #[serde(rename = "of")]
+    pub readable: u8,
 }
 
 impl Finding {
-    /// Where.
+    /// Returns the byte range of the finding.
     pub fn range(&self) -> ByteRange {
         ByteRange::new(self.offset, self.length)
     }
 
-    /// More than half of the copies that can be read agree, and more than one; otherwise which one is right was chosen,
-    /// not known. One copy alone agrees with nobody.
-    pub fn is_certain(&self) -> bool {
-        self.agree > 1 && u16::from(self.agree) * 2 > u16::from(self.of)
+    /// Returns whether at least two replicas, and more than half of the readable ones, agree. Otherwise the
+    /// authoritative replica is only a tie-break choice.
+    pub fn has_majority(&self) -> bool {
+        self.agreeing > 1 && u16::from(self.agreeing) * 2 > u16::from(self.readable)
     }
 
-    /// Those that can't read it just now might say that another copy is right, and most of all hold.
-    pub fn may_turn(&self) -> bool {
-        let all = usize::from(self.of) + self.unreadable.len();
-        self.right.is_some() && !self.is_certain() && !self.unreadable.is_empty() && all > 2
+    /// Returns whether the currently unreadable replicas could form a majority for different data if a retry
+    /// succeeds.
+    pub fn may_change_on_retry(&self) -> bool {
+        let all = usize::from(self.readable) + self.unreadable.len();
+        self.authoritative.is_some() && !self.has_majority() && !self.unreadable.is_empty() && all > 2
     }
 }

@@ -1,19 +1,19 @@
-//! A copy of a snapshot made anew, of another one: for a replica that was away when the snapshot was made, or has come
-//! to the volume since (S6).
+//! Snapshot rebuild: re-creates a snapshot replica from another one. This is needed for a replica that was
+//! offline when the snapshot was created, or that was added later (S6).
 //!
 //! ```text
-//! Comparing, range after range -----> Durable -----> Named
-//!    ^      all equal and flushed          it counts
+//! Comparing, range by range ---------> Durable -----> Published
+//!    ^      all equal and flushed
 //!    |                  |
-//!    +---- Spoiled <----+ the flush failed: all of it is thrown away
+//!    +-- FlushFailed <--+ the target is discarded
 //! ```
 //!
-//! The content of a snapshot never changes, so that there is no order to keep with anything else, no epoch and no
-//! engine. Whatever is there already, of an attempt that was cut short or shared with other data of the volume to
-//! save space, is compared like everything else and believed in nothing. But for one thing: what a failed flush has lost
-//! may read as if it were there, and the next flush says nothing of it. Such a copy is made anew from nothing.
+//! The content of a snapshot never changes, so a rebuild needs no ordering, epoch or engine. The target may
+//! already hold data, from an interrupted attempt or shared with other data of the volume to save space. That
+//! data is never trusted and is compared like the rest. A failed flush is the exception: lost data may still
+//! read back correctly, and the next flush reports no error. The rebuild then restarts with an empty target.
 //!
-//! No I/O here: the two copies are reached through [`Source`] and [`Target`].
+//! This module does no I/O. It accesses the two snapshot replicas through [`Source`] and [`Target`].
 
 use std::fmt;
 
@@ -22,74 +22,74 @@ use thiserror::Error;
 use crate::range::ByteRange;
 use crate::wire::DIGEST;
 
-/// What is compared and copied as one: the block of out-of-sync maps.
+/// The unit of comparison and copying, in bytes. Equal to the block size of out-of-sync maps.
 pub const UNIT: u64 = 64 << 10;
 
-/// What stands for a block's content.
+/// The digest of one block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Digest {
-    /// All zeroes, or a hole.
+    /// The block is all zeroes or a hole.
     Zero,
-    /// A cryptographic hash of anything else.
-    Of([u8; DIGEST]),
+    /// The cryptographic hash of any other content.
+    Hash([u8; DIGEST]),
 }
 
-/// The copy that counts.
+/// The complete snapshot replica that a rebuild reads from.
 pub trait Source {
-    /// Bytes of the volume.
+    /// A buffer of snapshot data.
     type Data;
-    /// Why it can't be read.
+    /// The error type of reads.
     type Error: fmt::Debug;
-    /// One for each [`UNIT`] of the range, the last of which may be shorter.
+    /// Returns one digest per [`UNIT`] of the range. The last unit may be shorter.
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, Self::Error>;
-    /// What is there.
+    /// Reads a range.
     fn read(&mut self, range: ByteRange) -> Result<Self::Data, Self::Error>;
 }
 
-/// The copy that is made.
+/// The snapshot replica that is being rebuilt.
 pub trait Target<D> {
-    /// Why it can't be made.
+    /// The error type of all operations on the target.
     type Error: fmt::Debug;
-    /// One for each [`UNIT`] of the range, the last of which may be shorter.
+    /// Returns one digest per [`UNIT`] of the range. The last unit may be shorter.
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, Self::Error>;
-    /// Writes.
+    /// Writes a range.
     fn write(&mut self, range: ByteRange, data: D) -> Result<(), Self::Error>;
-    /// Has the range read as zeroes, and gives its space back where that is possible.
+    /// Makes the range read as zeroes, and deallocates it if possible.
     fn free(&mut self, range: ByteRange) -> Result<(), Self::Error>;
-    /// Makes durable all that was written, and that there is nothing behind the copy's end.
+    /// Makes all writes durable, and durably truncates the target to the size of the snapshot.
     fn flush(&mut self) -> Result<(), Self::Error>;
-    /// Throws away all there is and begins with another: a flush failed. Until that is done, whoever makes the copy, nothing
-    /// of it may be read nor given its name.
+    /// Replaces the target with an empty one after a failed flush. Until this has succeeded, no rebuild may
+    /// read or publish the old data.
     fn discard(&mut self) -> Result<(), Self::Error>;
-    /// Gives it the name under which it counts; durable when done.
-    fn name(&mut self) -> Result<(), Self::Error>;
+    /// Gives the target its final name, which makes it a valid snapshot replica. Durable on return.
+    fn publish(&mut self) -> Result<(), Self::Error>;
 }
 
-/// Why a step was not done. It can be tried again.
+/// The reason why a rebuild step failed. The step can be retried.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-pub enum Trouble<S, T> {
-    /// At the copy that counts.
-    #[error("the copy it is made of can't be read: {0}")]
+pub enum RebuildError<S, T> {
+    /// The source failed.
+    #[error("cannot read the source snapshot replica: {0}")]
     Source(S),
-    /// At the one that is made.
-    #[error("it can't be written: {0}")]
+    /// The target failed.
+    #[error("cannot write the new snapshot replica: {0}")]
     Target(T),
-    /// There is another number of digests than of blocks.
-    #[error("{found} digests of {blocks} blocks")]
+    /// The number of digests does not match the number of blocks.
+    #[error("received {found} digests for {blocks} blocks")]
     Digests {
-        /// That came.
+        /// Number of digests received.
         found: usize,
-        /// That were asked about.
+        /// Number of blocks requested.
         blocks: u64,
     },
 }
 
-/// Whether a copy may go that is where no replica is any more. `staying`: of each replica that stays, whether it holds a copy
-/// of its own.
+/// Returns whether a snapshot replica may be deleted from a pool that its volume replica has left. `staying`
+/// has one entry per remaining replica, which is true if that replica has its own snapshot replica.
 //= docs/replication.md#S7
-pub fn each_holds_its_own(staying: impl IntoIterator<Item = bool>) -> bool {
+pub fn all_replicas_have_snapshot(staying: impl IntoIterator<Item = bool>) -> bool {
     let mut staying = staying.into_iter().peekable();
-    defect!(LastCopyGoes) || (staying.peek().is_some() && staying.all(|holds| holds))
+    mutation!(LastCopyGoes) || (staying.peek().is_some() && staying.all(|holds| holds))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,31 +97,31 @@ enum Stage {
     Comparing {
         at: u64,
     },
-    /// What reads as equal may not be on the disk.
-    Spoiled,
+    /// A flush failed, so data that compares equal may not be on disk.
+    FlushFailed,
     Durable,
-    Named,
+    Published,
 }
 
-/// See the module.
+/// The state machine of one snapshot rebuild.
 #[derive(Debug)]
-pub struct Recopy {
+pub struct SnapshotRebuild {
     size: u64,
     range: u64,
     stage: Stage,
     copied: u64,
 }
 
-/// What becomes of some blocks in a row.
+/// The action to take for a run of blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
+enum BlockAction {
     Equal,
     Copy,
     Free,
 }
 
-impl Recopy {
-    /// Of `size` bytes, `range` of them in a step.
+impl SnapshotRebuild {
+    /// Creates a rebuild for a snapshot of `size` bytes that compares `range` bytes per step.
     pub fn new(size: u64, range: u64) -> Self {
         Self {
             size,
@@ -131,28 +131,33 @@ impl Recopy {
         }
     }
 
-    /// Bytes that are known to be equal.
+    /// Returns the number of bytes that are known to match the source.
     pub fn compared(&self) -> u64 {
         match self.stage {
             Stage::Comparing { at } => at,
-            Stage::Spoiled => 0,
-            Stage::Durable | Stage::Named => self.size,
+            Stage::FlushFailed => 0,
+            Stage::Durable | Stage::Published => self.size,
         }
     }
 
-    /// Bytes that were not equal and were written.
+    /// Returns the number of bytes that differed and were written or zeroed.
     pub fn copied(&self) -> u64 {
         self.copied
     }
 
-    /// The copy counts.
+    /// Returns whether the new snapshot replica is complete and published.
     pub fn is_done(&self) -> bool {
-        self.stage == Stage::Named
+        self.stage == Stage::Published
     }
 
-    /// Does a part of what is left. After a failure the next call does that part again; after that of a flush, everything.
+    /// Performs the next step. After an error, the next call repeats the step. After a failed flush, it
+    /// restarts the whole rebuild.
     //= docs/replication.md#S6
-    pub fn step<S, T>(&mut self, source: &mut S, target: &mut T) -> Result<(), Trouble<S::Error, T::Error>>
+    pub fn step<S, T>(
+        &mut self,
+        source: &mut S,
+        target: &mut T,
+    ) -> Result<(), RebuildError<S::Error, T::Error>>
     where
         S: Source,
         T: Target<S::Data>,
@@ -164,29 +169,29 @@ impl Recopy {
                 self.stage = Stage::Comparing { at: range.end() };
             }
             Stage::Comparing { .. } => {
-                if !defect!(RecopyUnflushed)
+                if !mutation!(RecopyUnflushed)
                     && let Err(error) = target.flush()
                 {
-                    if !defect!(RecopyFlushRetried) {
-                        self.stage = Stage::Spoiled;
-                        self.begin_anew(target)?;
+                    if !mutation!(RecopyFlushRetried) {
+                        self.stage = Stage::FlushFailed;
+                        self.restart(target)?;
                     }
-                    return Err(Trouble::Target(error));
+                    return Err(RebuildError::Target(error));
                 }
                 self.stage = Stage::Durable;
             }
-            Stage::Spoiled => self.begin_anew(target)?,
+            Stage::FlushFailed => self.restart(target)?,
             Stage::Durable => {
-                target.name().map_err(Trouble::Target)?;
-                self.stage = Stage::Named;
+                target.publish().map_err(RebuildError::Target)?;
+                self.stage = Stage::Published;
             }
-            Stage::Named => {}
+            Stage::Published => {}
         }
         Ok(())
     }
 
-    fn begin_anew<D, S, T: Target<D>>(&mut self, target: &mut T) -> Result<(), Trouble<S, T::Error>> {
-        target.discard().map_err(Trouble::Target)?;
+    fn restart<D, S, T: Target<D>>(&mut self, target: &mut T) -> Result<(), RebuildError<S, T::Error>> {
+        target.discard().map_err(RebuildError::Target)?;
         self.stage = Stage::Comparing { at: 0 };
         Ok(())
     }
@@ -196,33 +201,33 @@ impl Recopy {
         range: ByteRange,
         source: &mut S,
         target: &mut T,
-    ) -> Result<(), Trouble<S::Error, T::Error>>
+    ) -> Result<(), RebuildError<S::Error, T::Error>>
     where
         S: Source,
         T: Target<S::Data>,
     {
         let blocks = range.len.div_ceil(UNIT);
-        let wanted = source.digests(range).map_err(Trouble::Source)?;
-        let there = target.digests(range).map_err(Trouble::Target)?;
-        for found in [wanted.len(), there.len()] {
+        let expected = source.digests(range).map_err(RebuildError::Source)?;
+        let actual = target.digests(range).map_err(RebuildError::Target)?;
+        for found in [expected.len(), actual.len()] {
             if found as u64 != blocks {
-                return Err(Trouble::Digests { found, blocks });
+                return Err(RebuildError::Digests { found, blocks });
             }
         }
-        let fates = wanted
+        let actions = expected
             .iter()
-            .zip(&there)
-            .map(|(wanted, there)| fate(*wanted, *there));
-        let mut run: Option<(Fate, ByteRange)> = None;
+            .zip(&actual)
+            .map(|(expected, actual)| block_action(*expected, *actual));
+        let mut run: Option<(BlockAction, ByteRange)> = None;
         let mut at = range.offset;
-        for fate in fates.map(Some).chain([None]) {
+        for action in actions.map(Some).chain([None]) {
             let next = (at + UNIT).min(range.end());
-            match (&mut run, fate) {
-                (Some((same, run)), Some(fate)) if *same == fate => run.len = next - run.offset,
-                (ended, fate) => {
-                    let begun = fate.map(|fate| (fate, ByteRange::new(at, next - at)));
-                    if let Some((fate, run)) = std::mem::replace(ended, begun) {
-                        self.settle(fate, run, source, target)?;
+            match (&mut run, action) {
+                (Some((same, run)), Some(action)) if *same == action => run.len = next - run.offset,
+                (ended, action) => {
+                    let next_run = action.map(|action| (action, ByteRange::new(at, next - at)));
+                    if let Some((action, run)) = std::mem::replace(ended, next_run) {
+                        self.apply(action, run, source, target)?;
                     }
                 }
             }
@@ -231,38 +236,38 @@ impl Recopy {
         Ok(())
     }
 
-    fn settle<S, T>(
+    fn apply<S, T>(
         &mut self,
-        fate: Fate,
+        action: BlockAction,
         run: ByteRange,
         source: &mut S,
         target: &mut T,
-    ) -> Result<(), Trouble<S::Error, T::Error>>
+    ) -> Result<(), RebuildError<S::Error, T::Error>>
     where
         S: Source,
         T: Target<S::Data>,
     {
-        match fate {
-            Fate::Equal => return Ok(()),
-            Fate::Copy => {
-                let data = source.read(run).map_err(Trouble::Source)?;
-                target.write(run, data).map_err(Trouble::Target)?;
+        match action {
+            BlockAction::Equal => return Ok(()),
+            BlockAction::Copy => {
+                let data = source.read(run).map_err(RebuildError::Source)?;
+                target.write(run, data).map_err(RebuildError::Target)?;
             }
-            Fate::Free => target.free(run).map_err(Trouble::Target)?,
+            BlockAction::Free => target.free(run).map_err(RebuildError::Target)?,
         }
         self.copied += run.len;
         Ok(())
     }
 }
 
-fn fate(wanted: Digest, there: Digest) -> Fate {
-    let believed = (defect!(RecopyBelieves) && there != Digest::Zero)
-        || (defect!(RecopyHoles) && wanted == Digest::Zero);
-    if wanted == there || believed {
-        Fate::Equal
-    } else if wanted == Digest::Zero {
-        Fate::Free
+fn block_action(expected: Digest, actual: Digest) -> BlockAction {
+    let assumed_equal = (mutation!(RecopyBelieves) && actual != Digest::Zero)
+        || (mutation!(RecopyHoles) && expected == Digest::Zero);
+    if expected == actual || assumed_equal {
+        BlockAction::Equal
+    } else if expected == Digest::Zero {
+        BlockAction::Free
     } else {
-        Fate::Copy
+        BlockAction::Copy
     }
 }

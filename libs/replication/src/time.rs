@@ -1,15 +1,15 @@
-//! Time as the state machines see it: handed in, never read.
+//! Time for the state machines. The driver passes it in; they never read a clock.
 
 use std::ops::Add;
 use std::time::Duration;
 
-/// A reading of `CLOCK_BOOTTIME`, which goes on while the machine sleeps, so that a lease can't be
-/// stretched by suspending its holder.
+/// A reading of `CLOCK_BOOTTIME`. This clock keeps running while the machine is suspended, so suspending the
+/// holder of a lease does not extend the lease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Time(pub Duration);
 
 impl Time {
-    /// How long ago `earlier` was; zero if it lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -23,11 +23,11 @@ impl Add<Duration> for Time {
     }
 }
 
-/// How long a replica's answer lets the engine serve reads (R6), as the replica counts it: from the
-/// request's arrival. A second keeps a forced take-over quick and needs no more than one extra round
-/// trip a second on a volume that is only read.
+/// Duration of the read lease that each response of a replica grants (R6). The replica counts it from the
+/// arrival of the request. One second keeps a forced takeover fast, and costs at most one extra round trip
+/// per second on a volume that is only read.
 pub const LEASE: Duration = Duration::from_secs(1);
 
-/// What the engine takes off a lease, which it counts from the request's sending: room for clocks that
-/// run at different speeds. A tenth is far beyond any clock that keeps time at all.
+/// Margin for clock drift. The engine counts a lease from the time it sent the request and subtracts this
+/// value. A tenth of the lease is far more than any working clock drifts.
 pub const LEASE_MARGIN: Duration = Duration::from_millis(100);

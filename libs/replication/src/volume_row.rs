@@ -1,11 +1,11 @@
-//! What the catalogue holds of one volume, and every change it may go through.
+//! The catalogue's replication state for one volume, and all changes to it.
 //!
-//! [`decide`] is a pure function: the controller runs it inside the transaction that applies a Raft
-//! entry, the simulation runs it directly. A change names the state it expects; when the row has moved
-//! on, the change is refused and the refusal carries the current row, so that a proposer that never
-//! heard its answer learns the outcome by asking again (R2, R3).
+//! [`decide`] is a pure function. The controller runs it in the transaction that applies a Raft entry, and
+//! the simulation calls it directly. A change names the state that it expects. If the row has changed since,
+//! the change is rejected and the proposer receives the current row. A proposer that lost the response can
+//! therefore learn the outcome by retrying (R2, R3).
 //!
-//! Not here: pools, names, tags, placement. The controller keeps those beside this row.
+//! Non-goals: pools, names, tags and placement. The controller stores them separately.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,94 +16,100 @@ use thiserror::Error;
 use crate::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, ScrubRun, SnapshotId, View, VolumeId};
 use crate::scrub::ScrubReport;
 
-/// The most replicas one volume can have, present and absent together.
+/// Maximum number of replicas per volume, in sync or not.
 pub const MAX_REPLICAS: usize = 8;
 
-/// The catalogue's row of one volume, as far as the data path depends on it.
+/// The part of a volume's catalogue entry that the data path depends on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VolumeRow {
-    /// The volume.
+    /// The volume ID.
     pub volume: VolumeId,
-    /// Bytes; a multiple of 4096.
+    /// The size in bytes, a multiple of 4096.
     pub size: u64,
-    /// Raised by every change of this row; a later row always has a higher one.
+    /// Increases with every change of this row.
     pub revision: u64,
-    /// The current epoch and config. `(0, 0)` until the first attach.
+    /// The current epoch and membership version. `(0, 0)` until the first attach.
     pub view: View,
-    /// The node whose engine has the right of `view.epoch`, if any.
+    /// The node that may run the engine for `view.epoch`, if the volume is attached.
     pub owner: Option<String>,
-    /// The last engine ended in order: nothing in flight, all flushed, no dirty region.
+    /// The last engine shut down cleanly: no request in flight, everything flushed, no dirty region.
     pub clean: bool,
-    /// `clean` as it stood when `view.epoch` began: tells the engine whether to wait for members
-    /// that do not answer (R5) and what to expect of dirty maps (R8).
+    /// The value of `clean` at the start of `view.epoch`. It determines whether the engine waits for
+    /// unreachable replicas (R5) and whether to expect dirty regions (R8).
     pub clean_before: bool,
-    /// History of the data.
+    /// The lineage of the volume's data.
     pub lineage: Lineage,
-    /// The in-sync set never shrinks below this many; I/O is suspended instead (R16).
+    /// The minimum size of the in-sync set. I/O is suspended instead of shrinking the set further (R16).
     pub min_in_sync: u8,
-    /// Every replica of the volume.
-    pub replicas: BTreeMap<ReplicaId, Member>,
+    /// All replicas of the volume.
+    pub replicas: BTreeMap<ReplicaId, ReplicaEntry>,
 }
 
 /// One replica in a [`VolumeRow`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Member {
-    /// The node that holds it.
+pub struct ReplicaEntry {
+    /// The node that stores the replica.
     pub node: String,
-    /// The config that last put it into the in-sync set; zero for the replicas a volume begins with,
-    /// `None` for one that never was in it. A superblock older than this was restored from a copy.
+    /// The membership version that last added the replica to the in-sync set. Zero for the initial replicas
+    /// of a volume, and `None` if it was never in sync. A superblock older than this was restored from a
+    /// backup.
     pub joined: Option<ConfigSeq>,
-    /// Whether it has every acknowledged write.
-    pub state: MemberState,
-    /// It is in sync and to go: its engine removes it as soon as that is safe, and then it is no replica any more.
+    /// Whether the replica has every acknowledged write.
+    pub state: SyncState,
+    /// The replica is in sync and marked for removal. Its engine removes it from the volume as soon as that
+    /// is safe.
     #[serde(default)]
-    pub leaving: bool,
-    /// It has stored at least this one, as of its removal or of the last detach. If it shows less, it was rolled back.
+    #[serde(rename = "leaving")]
+    pub pending_removal: bool,
+    /// The milestone that the replica had stored at its removal or at the last detach. If it reports a lower
+    /// one, it was rolled back.
     #[serde(default)]
     pub milestone: Milestone,
 }
 
-impl Member {
-    /// It never had what the volume holds: nothing is lost with it.
+impl ReplicaEntry {
+    /// Returns whether the replica was never in sync, so that deleting it loses no data.
     pub fn is_new(&self) -> bool {
-        self.joined.is_none() && self.state != MemberState::InSync
+        self.joined.is_none() && self.state != SyncState::InSync
     }
 }
 
-/// What the catalogue says of a replica. `Syncing` is not here: progress is the engine's to know.
+/// The state of a replica in the catalogue. There is no resyncing state, because only the engine tracks
+/// resync progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "state")]
-pub enum MemberState {
-    /// In the in-sync set.
+pub enum SyncState {
+    /// The replica is in the in-sync set.
     InSync,
-    /// Left the set when `since` began; `None`: never was in it, so that it needs everything.
+    /// The replica is out of sync.
     Stale {
-        /// The config that removed it.
+        /// The membership version that removed the replica. `None` if it was never in sync and needs a full
+        /// resync.
         since: Option<ConfigSeq>,
-        /// Why.
+        /// The reason for the removal.
         reason: EjectReason,
     },
 }
 
-/// Why a replica left the in-sync set.
+/// The reason why a replica left the in-sync set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EjectReason {
-    /// Made later than the volume; waits for its first full copy.
+    /// The replica was added to an existing volume and waits for its first full resync.
     New,
-    /// Its connection was lost and did not come back in time.
+    /// The connection was lost and was not restored in time.
     Unreachable,
-    /// A request got no answer within its deadline.
+    /// A request timed out.
     TimedOut,
-    /// Its disk failed a write or a flush (R15).
+    /// A write or flush failed on the replica's disk (R15).
     DiskFailed,
-    /// Its pool is full.
+    /// The replica's pool is full.
     NoSpace,
-    /// It came back without the writes its disk had acknowledged (R9).
+    /// The replica reconnected after losing acknowledged writes (R9).
     CacheLost,
-    /// It refused a request of the current view: what it has stored disagrees with the catalogue.
+    /// The replica's stored state contradicts the catalogue, or it rejected a request of the current view.
     Disagrees,
-    /// The operator took it out.
+    /// The operator removed the replica.
     Operator,
 }
 
@@ -122,29 +128,30 @@ impl fmt::Display for EjectReason {
     }
 }
 
-/// Why a snapshot was not made.
+/// The reason why a snapshot could not be created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum SnapshotTrouble {
-    /// Writes were held for as long as they may be, and not every member had finished.
+pub enum SnapshotFailReason {
+    /// Not every in-sync replica finished within the time limit for quiescing writes.
     TimedOut,
-    /// The in-sync set, a connection to it or what it holds changed meanwhile.
-    Disturbed,
-    /// The file system or pool can't share blocks.
+    /// The in-sync set, a connection or a replica's data changed during the attempt.
+    #[serde(rename = "disturbed")]
+    Interrupted,
+    /// The file system or pool does not support sharing blocks.
     NotSupported,
-    /// No room.
+    /// A pool has no free space.
     NoSpace,
-    /// The copy could not be made or not be made durable.
+    /// A snapshot replica could not be created or made durable.
     DiskFailed,
-    /// The volume's engine ended.
+    /// The volume's engine stopped.
     Stopped,
 }
 
-impl fmt::Display for SnapshotTrouble {
+impl fmt::Display for SnapshotFailReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::TimedOut => "timed-out",
-            Self::Disturbed => "disturbed",
+            Self::Interrupted => "disturbed",
             Self::NotSupported => "not-supported",
             Self::NoSpace => "no-space",
             Self::DiskFailed => "disk-failed",
@@ -153,233 +160,242 @@ impl fmt::Display for SnapshotTrouble {
     }
 }
 
-/// A change somebody wants, with the state it presumes.
+/// A proposed change to a volume row, with the state that the proposer expects.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "change")]
 pub enum Change {
-    /// Give the right to run an engine to `owner`, under a new epoch.
+    /// Attaches the volume to `owner` under a new epoch.
     Attach {
-        /// Node that gets it.
+        /// The node that will run the engine.
         owner: String,
-        /// Epoch the proposer saw.
+        /// The epoch that the proposer expects.
         expect: Epoch,
-        /// Take it from a present owner.
+        /// Whether to take the volume over from its current owner.
         force: bool,
     },
-    /// The owner's engine process is gone; its next one needs a new epoch, always.
+    /// Starts a new epoch after the owner's engine process has exited. A new engine always needs a new epoch.
     Restart {
-        /// Must be the present owner.
+        /// The node that restarts its engine. Must be the current owner.
         owner: String,
-        /// Epoch of the engine that ended.
+        /// The epoch of the engine that exited.
         expect: Epoch,
     },
-    /// The right of `expect` is given up. `clean` only when that engine said so itself.
+    /// Ends the attachment of epoch `expect`. `clean` may be set only if that engine reported a clean
+    /// shutdown.
     Detach {
-        /// Epoch that ends.
+        /// The epoch that ends.
         expect: Epoch,
-        /// Drained, flushed, no dirty region left.
+        /// All requests were drained and flushed, and no region is dirty.
         clean: bool,
-        /// Every member has stored this one; zero if the engine did not say (R11).
+        /// The milestone that every in-sync replica has stored, or zero if the engine reported none (R11).
         #[serde(default, skip_serializing_if = "Milestone::is_zero")]
         milestone: Milestone,
     },
-    /// Take members out of the in-sync set (R2).
+    /// Removes replicas from the in-sync set (R2).
     Remove {
-        /// View under which the engine acts.
+        /// The engine's current view.
         expect: View,
-        /// Who and why.
+        /// The replicas to remove, each with its reason.
         members: Vec<(ReplicaId, EjectReason)>,
-        /// What each of them must have stored.
+        /// The minimum milestone that each of these replicas has stored.
         #[serde(default)]
         milestone: Milestone,
     },
-    /// Put a replica that has caught up into the in-sync set (R3).
+    /// Adds a resynced replica to the in-sync set (R3).
     Add {
-        /// View under which the engine acts.
+        /// The engine's current view.
         expect: View,
-        /// Who.
+        /// The replica to add.
         member: ReplicaId,
-        /// Bytes of the volume when it had caught up; `None`: an older engine does not say.
+        /// The volume size in bytes when the resync finished. `None` from older engines.
         #[serde(default)]
         size: Option<u64>,
     },
-    /// Every member has its copy of a snapshot (S4). Changes nothing of the row but its revision; what is kept of
-    /// the snapshot beside the row becomes ready.
+    /// Reports that every in-sync replica has created a snapshot (S4). Only the revision of the row changes.
+    /// The controller marks its separate snapshot record as ready.
     SnapshotReady {
-        /// View under which the copies were made.
+        /// The view in which the snapshot was created.
         expect: View,
-        /// Which.
+        /// The snapshot ID.
         snapshot: SnapshotId,
-        /// Who has a copy.
+        /// The replicas that have the snapshot.
         members: Vec<ReplicaId>,
-        /// Of these, whose copy is still being filled with what was held then: their nodes say when it is whole.
+        /// The subset of `members` whose copy-on-write snapshot is still being copied. Their nodes report
+        /// when it is complete.
         #[serde(default)]
         copying: Vec<ReplicaId>,
     },
-    /// A snapshot was not made: copies there may be are to be removed.
+    /// Reports that a snapshot failed. Any snapshot replicas of it have to be deleted.
     SnapshotFailed {
-        /// Epoch of the engine that tried.
+        /// The epoch of the engine that made the attempt.
         expect: Epoch,
-        /// Which.
+        /// The snapshot ID.
         snapshot: SnapshotId,
-        /// Why.
-        why: SnapshotTrouble,
-        /// At which replica, if at one.
+        /// The reason for the failure.
+        #[serde(rename = "why")]
+        reason: SnapshotFailReason,
+        /// The replica that caused the failure, if any.
         replica: Option<ReplicaId>,
     },
-    /// How far the scrub of an engine is, and what it found. Changes nothing of the row but its revision.
+    /// Reports the progress and findings of a scrub. Only the revision of the row changes.
     Scrubbed {
-        /// Epoch of the engine.
+        /// The epoch of the reporting engine.
         expect: Epoch,
-        /// What it says.
+        /// The scrub report.
         report: ScrubReport,
     },
-    /// A further replica, empty: it is brought up to date like one that was away.
+    /// Adds an empty replica to the volume. It is resynced like a replica that was offline.
     Place {
-        /// Its number, never used before in this volume.
+        /// The new replica ID. It must never have been used in this volume.
         replica: ReplicaId,
-        /// The node that holds it.
+        /// The node that stores the replica.
         node: String,
     },
-    /// A replica is not wanted any more. One that is in sync goes when its engine can do without it.
-    Leave {
-        /// Who.
+    /// Requests the deletion of a replica. An in-sync replica is removed only when that is safe.
+    #[serde(rename = "leave")]
+    RequestRemoval {
+        /// The replica to delete.
         replica: ReplicaId,
     },
-    /// The volume is larger from now on. Every replica in sync must be, durably.
+    /// Increases the volume size. Every in-sync replica must already have the new size durably.
     Grow {
-        /// Bytes.
+        /// The new size in bytes.
         size: u64,
     },
 }
 
-/// Why a [`Change`] was not made. The row is as it was.
+/// The reason why a [`Change`] was rejected. The row is unchanged.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "refusal")]
-pub enum Refusal {
-    /// Another node has the volume.
+pub enum Rejection {
+    /// The volume is already attached.
     #[error("the volume is attached on node {node}")]
     Attached {
-        /// That node.
+        /// The node on which the volume is attached.
         node: String,
     },
-    /// The volume is attached nowhere.
+    /// The volume is not attached.
     #[error("the volume is not attached")]
     NotAttached,
-    /// The caller is not the owner.
-    #[error("node {owner} does not have the volume")]
+    /// The proposer is not the owner.
+    #[error("the volume is not attached on node {owner}")]
     NotOwner {
-        /// The caller.
+        /// The proposing node.
         owner: String,
     },
-    /// The row has moved on.
-    #[error("the volume is at view {current}, the change expected {expected}")]
+    /// The view has changed since the proposer read it.
+    #[error("the volume is at view {current}, but the change expected view {expected}")]
     ViewChanged {
-        /// What the proposer saw.
+        /// The view that the proposer expected.
         expected: View,
-        /// What is.
+        /// The current view.
         current: View,
     },
     /// The change would leave fewer in-sync replicas than allowed (R16).
-    #[error("{left} in-sync replicas would be left, at least {min} are required")]
+    #[error("only {left} in-sync replicas would remain, but at least {min} are required")]
     TooFewInSync {
-        /// How many would be left.
+        /// Number of in-sync replicas that would remain.
         left: usize,
-        /// How many must be.
+        /// The required minimum.
         min: usize,
     },
-    /// No replica of that number.
+    /// The volume has no replica with this ID.
     #[error("the volume has no replica {replica}")]
     NoSuchReplica {
-        /// The number.
+        /// The replica ID.
         replica: ReplicaId,
     },
-    /// A member of the in-sync set has no copy of the snapshot (S4).
-    #[error("replica {replica} is in sync and has no copy of snapshot {snapshot}")]
+    /// An in-sync replica does not have the snapshot (S4).
+    #[error("in-sync replica {replica} does not have snapshot {snapshot}")]
     SnapshotIncomplete {
-        /// The snapshot.
+        /// The snapshot ID.
         snapshot: SnapshotId,
-        /// The replica.
+        /// The replica that lacks the snapshot.
         replica: ReplicaId,
     },
-    /// The snapshot is not wanted any more.
-    #[error("snapshot {snapshot} is not being made")]
+    /// The snapshot is no longer requested.
+    #[error("snapshot {snapshot} is not being created")]
     NoSuchSnapshot {
-        /// The snapshot.
+        /// The snapshot ID.
         snapshot: SnapshotId,
     },
-    /// The scrub is not wanted any more, or the report was made already.
-    #[error("report {report} of scrub {run} is not awaited")]
+    /// The scrub is no longer requested, or the report is a duplicate.
+    #[error("unexpected report {report} for scrub {run}")]
     NoSuchScrub {
-        /// Which scrub.
+        /// The number of the scrub.
         run: ScrubRun,
-        /// Number of the report.
+        /// The number of the report.
         report: u32,
     },
-    /// A member to remove is not in the set, or one to add already is.
-    #[error("replica {replica} is already in the state asked for")]
+    /// The replica is already in the requested state, for example out of sync for a removal or in sync for an
+    /// addition.
+    #[error("replica {replica} is already in the requested state")]
     NothingToDo {
-        /// The replica.
+        /// The replica ID.
         replica: ReplicaId,
     },
-    /// No room for one more.
-    #[error("the volume has {count} replicas; at most {MAX_REPLICAS} are possible")]
+    /// The volume already has the maximum number of replicas.
+    #[error("the volume already has {count} replicas; the maximum is {MAX_REPLICAS}")]
     TooManyReplicas {
-        /// How many it has.
+        /// The current number of replicas.
         count: usize,
     },
-    /// The volume has grown since the replica caught up.
-    #[error("replica {replica} has caught up with less than the volume has now")]
+    /// The volume has grown since the replica was resynced.
+    #[error("the volume has grown since replica {replica} was resynced")]
     TooSmall {
-        /// The replica.
+        /// The replica ID.
         replica: ReplicaId,
     },
-    /// Volumes don't shrink: nobody knows what is in the part that would go.
-    #[error("the volume has {size} bytes and can't be made smaller")]
-    Smaller {
-        /// What it has.
+    /// The requested size is not larger than the current size. Shrinking is not supported because it could
+    /// destroy data.
+    #[error("the volume has {size} bytes and cannot be shrunk")]
+    #[serde(rename = "smaller")]
+    CannotShrink {
+        /// The current size in bytes.
         size: u64,
     },
 }
 
 impl Change {
-    /// Members are to be removed.
+    /// Returns whether the change removes replicas from the in-sync set.
     pub fn removes(&self) -> bool {
         matches!(self, Self::Remove { members, .. } if !members.is_empty())
     }
 
-    /// Nobody is to be removed any more: whatever was asked for under the same view is void once this is decided.
+    /// Returns whether the change is an empty removal. Once committed, it cancels every pending proposal that
+    /// expects the same view.
     pub fn withdraws(&self) -> bool {
         matches!(self, Self::Remove { members, .. } if members.is_empty())
     }
 }
 
 impl VolumeRow {
-    /// The in-sync set, in order.
+    /// Iterates over the in-sync replicas in ascending order of ID.
     pub fn in_sync(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         self.replicas
             .iter()
-            .filter(|(_, m)| m.state == MemberState::InSync)
+            .filter(|(_, m)| m.state == SyncState::InSync)
             .map(|(id, _)| *id)
     }
 
-    /// The milestone that every member of the in-sync set has stored, as far as the catalogue knows (R11).
+    /// Returns the milestone that every in-sync replica has stored, according to the catalogue (R11).
     pub fn milestone(&self) -> Milestone {
         let members = self
             .replicas
             .values()
-            .filter(|member| member.state == MemberState::InSync);
+            .filter(|member| member.state == SyncState::InSync);
         members.map(|member| member.milestone).max().unwrap_or_default()
     }
 
-    /// The smallest in-sync set allowed: `min_in_sync`, at least one, never more than there are replicas.
-    pub fn least_in_sync(&self) -> usize {
+    /// Returns the effective minimum size of the in-sync set: `min_in_sync`, clamped between one and the
+    /// number of replicas.
+    pub fn effective_min_in_sync(&self) -> usize {
         usize::from(self.min_in_sync).clamp(1, self.replicas.len().max(1))
     }
 }
 
-/// Decides a change: the row after it, or why it is refused.
-pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Refusal> {
+/// Applies a change to `row`. Returns the new row, or the reason for rejecting the change.
+pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Rejection> {
     let mut next = row.clone();
     match change {
         Change::Attach { owner, expect, force } => {
@@ -387,15 +403,15 @@ pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Refusal> {
             if let Some(node) = &row.owner
                 && !force
             {
-                return Err(Refusal::Attached { node: node.clone() });
+                return Err(Rejection::Attached { node: node.clone() });
             }
             begin_epoch(row, &mut next, owner.clone());
         }
         Change::Restart { owner, expect } => {
             expect_epoch(row, *expect)?;
             match &row.owner {
-                None => return Err(Refusal::NotAttached),
-                Some(node) if node != owner => return Err(Refusal::NotOwner { owner: owner.clone() }),
+                None => return Err(Rejection::NotAttached),
+                Some(node) if node != owner => return Err(Rejection::NotOwner { owner: owner.clone() }),
                 Some(_) => begin_epoch(row, &mut next, owner.clone()),
             }
         }
@@ -406,12 +422,12 @@ pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Refusal> {
         } => {
             expect_epoch(row, *expect)?;
             if row.owner.is_none() {
-                return Err(Refusal::NotAttached);
+                return Err(Rejection::NotAttached);
             }
             next.owner = None;
             next.clean = *clean;
             for member in next.replicas.values_mut() {
-                if member.state == MemberState::InSync && !defect!(DetachForgetsMilestone) {
+                if member.state == SyncState::InSync && !mutation!(DetachForgetsMilestone) {
                     member.milestone = member.milestone.max(*milestone);
                 }
             }
@@ -427,23 +443,23 @@ pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Refusal> {
                 let member = next
                     .replicas
                     .get_mut(replica)
-                    .ok_or(Refusal::NoSuchReplica { replica: *replica })?;
-                if member.state != MemberState::InSync {
-                    return Err(Refusal::NothingToDo { replica: *replica });
+                    .ok_or(Rejection::NoSuchReplica { replica: *replica })?;
+                if member.state != SyncState::InSync {
+                    return Err(Rejection::NothingToDo { replica: *replica });
                 }
-                member.state = MemberState::Stale {
+                member.state = SyncState::Stale {
                     since: Some(next.view.config),
                     reason: *reason,
                 };
                 member.milestone = *milestone;
                 //= docs/replication.md#G2
-                if member.leaving {
+                if member.pending_removal {
                     next.replicas.remove(replica);
                 }
             }
-            let (left, min) = (next.in_sync().count(), row.least_in_sync());
-            if left < min && !defect!(MinimumIgnored) {
-                return Err(Refusal::TooFewInSync { left, min });
+            let (left, min) = (next.in_sync().count(), row.effective_min_in_sync());
+            if left < min && !mutation!(MinimumIgnored) {
+                return Err(Rejection::TooFewInSync { left, min });
             }
         }
         Change::Add { expect, member, size } => {
@@ -451,16 +467,16 @@ pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Refusal> {
             let replica = *member;
             //= docs/replication.md#G3
             if size.is_some_and(|size| size < row.size) {
-                return Err(Refusal::TooSmall { replica });
+                return Err(Rejection::TooSmall { replica });
             }
             let member = next
                 .replicas
                 .get_mut(&replica)
-                .ok_or(Refusal::NoSuchReplica { replica })?;
-            if member.state == MemberState::InSync {
-                return Err(Refusal::NothingToDo { replica });
+                .ok_or(Rejection::NoSuchReplica { replica })?;
+            if member.state == SyncState::InSync {
+                return Err(Rejection::NothingToDo { replica });
             }
-            member.state = MemberState::InSync;
+            member.state = SyncState::InSync;
             next.view.config = row.view.config.next();
             member.joined = Some(next.view.config);
         }
@@ -471,25 +487,25 @@ pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Refusal> {
             members,
             ..
         } => {
-            if defect!(SnapshotOfAnyView) {
+            if mutation!(SnapshotOfAnyView) {
                 expect_epoch(row, expect.epoch)?;
             } else {
                 expect_view(row, *expect)?;
             }
-            let lacking = row.in_sync().find(|replica| !members.contains(replica));
-            if let Some(replica) = lacking.filter(|_| !defect!(SnapshotOfSome)) {
+            let missing = row.in_sync().find(|replica| !members.contains(replica));
+            if let Some(replica) = missing.filter(|_| !mutation!(SnapshotOfSome)) {
                 let snapshot = *snapshot;
-                return Err(Refusal::SnapshotIncomplete { snapshot, replica });
+                return Err(Rejection::SnapshotIncomplete { snapshot, replica });
             }
         }
         Change::SnapshotFailed { expect, .. } | Change::Scrubbed { expect, .. } => {
             expect_epoch(row, *expect)?;
         }
-        Change::Place { replica, node } => place(&mut next, *replica, node)?,
-        Change::Leave { replica } => leave(row, &mut next, *replica)?,
+        Change::Place { replica, node } => add_replica(&mut next, *replica, node)?,
+        Change::RequestRemoval { replica } => request_removal(row, &mut next, *replica)?,
         Change::Grow { size } => {
             if *size <= row.size {
-                return Err(Refusal::Smaller { size: row.size });
+                return Err(Rejection::CannotShrink { size: row.size });
             }
             next.size = *size;
         }
@@ -498,55 +514,58 @@ pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Refusal> {
     Ok(next)
 }
 
-fn place(next: &mut VolumeRow, replica: ReplicaId, node: &str) -> Result<(), Refusal> {
+fn add_replica(next: &mut VolumeRow, replica: ReplicaId, node: &str) -> Result<(), Rejection> {
     if next.replicas.contains_key(&replica) {
-        return Err(Refusal::NothingToDo { replica });
+        return Err(Rejection::NothingToDo { replica });
     }
     if next.replicas.len() >= MAX_REPLICAS {
         let count = next.replicas.len();
-        return Err(Refusal::TooManyReplicas { count });
+        return Err(Rejection::TooManyReplicas { count });
     }
-    let state = MemberState::Stale {
+    let state = SyncState::Stale {
         since: None,
         reason: EjectReason::New,
     };
-    let member = Member {
+    let member = ReplicaEntry {
         node: node.to_owned(),
         joined: None,
         state,
-        leaving: false,
+        pending_removal: false,
         milestone: Milestone(0),
     };
     next.replicas.insert(replica, member);
     Ok(())
 }
 
-/// One that is not in sync goes at once. So does a member of a volume that ended in order and is attached nowhere: all
-/// members are equal and durable. Otherwise only the engine knows whether those that stay have everything.
+/// Deletes a replica or marks it for removal.
+///
+/// An out-of-sync replica is deleted immediately. So is an in-sync replica of a cleanly detached volume,
+/// because all in-sync replicas are then identical and durable. In all other cases only the engine knows
+/// whether the remaining replicas have all writes.
 //= docs/replication.md#G2
-fn leave(row: &VolumeRow, next: &mut VolumeRow, replica: ReplicaId) -> Result<(), Refusal> {
+fn request_removal(row: &VolumeRow, next: &mut VolumeRow, replica: ReplicaId) -> Result<(), Rejection> {
     let member = next
         .replicas
         .get_mut(&replica)
-        .ok_or(Refusal::NoSuchReplica { replica })?;
-    if member.state != MemberState::InSync {
+        .ok_or(Rejection::NoSuchReplica { replica })?;
+    if member.state != SyncState::InSync {
         next.replicas.remove(&replica);
         return Ok(());
     }
-    let at_once = row.owner.is_none() && row.clean;
-    if member.leaving && !at_once {
-        return Err(Refusal::NothingToDo { replica });
+    let immediate = row.owner.is_none() && row.clean;
+    if member.pending_removal && !immediate {
+        return Err(Rejection::NothingToDo { replica });
     }
-    member.leaving = true;
+    member.pending_removal = true;
     let stay = next.replicas.values();
     let left = stay
-        .filter(|member| member.state == MemberState::InSync && !member.leaving)
+        .filter(|member| member.state == SyncState::InSync && !member.pending_removal)
         .count();
-    let min = row.least_in_sync();
+    let min = row.effective_min_in_sync();
     if left < min {
-        return Err(Refusal::TooFewInSync { left, min });
+        return Err(Rejection::TooFewInSync { left, min });
     }
-    if at_once {
+    if immediate {
         next.replicas.remove(&replica);
         next.view.config = row.view.config.next();
     }
@@ -560,7 +579,7 @@ fn begin_epoch(row: &VolumeRow, next: &mut VolumeRow, owner: String) {
     next.clean = false;
 }
 
-fn expect_epoch(row: &VolumeRow, expect: Epoch) -> Result<(), Refusal> {
+fn expect_epoch(row: &VolumeRow, expect: Epoch) -> Result<(), Rejection> {
     expect_view(
         row,
         View {
@@ -570,11 +589,11 @@ fn expect_epoch(row: &VolumeRow, expect: Epoch) -> Result<(), Refusal> {
     )
 }
 
-fn expect_view(row: &VolumeRow, expected: View) -> Result<(), Refusal> {
-    if row.view == expected || defect!(AnyViewExpected) {
+fn expect_view(row: &VolumeRow, expected: View) -> Result<(), Rejection> {
+    if row.view == expected || mutation!(AnyViewExpected) {
         Ok(())
     } else {
-        Err(Refusal::ViewChanged {
+        Err(Rejection::ViewChanged {
             expected,
             current: row.view,
         })

@@ -1,14 +1,14 @@
-//! The protocols by which a volume reaches a kernel or a VM: NBD and FUSE, without I/O.
+//! Sans-I/O implementations of NBD and FUSE, the protocols that expose a volume to a kernel or a VM.
 //!
-//! [`nbd`] is the server's side of the NBD protocol, as QEMU, libnbd, `nbd-client` and the kernel speak it.
-//! [`fuse`] is a file system of exactly one file, the volume, as the kernel's FUSE and its loop driver
-//! drive it.
+//! [`nbd`] is the server side of the NBD protocol, as used by QEMU, libnbd, `nbd-client` and the kernel.
+//! [`fuse`] is a file system with exactly one file, the volume, for the kernel's FUSE and loop drivers.
 //!
-//! Both are parsers, encoders and small state machines over byte slices. They own no descriptor, thread,
-//! clock or buffer beyond a few words, never wait and never touch the volume's data: whoever reads and
-//! writes the socket or `/dev/fuse` passes bytes in, does the I/O that is asked for, and sends the bytes
-//! that come back. Nothing a client or a kernel sends makes them panic; what breaks the protocol is an
-//! error value after which the connection is to be closed, what is merely refused has its reply.
+//! Both consist of parsers, encoders and small state machines over byte slices. They own no descriptor,
+//! thread, clock or large buffer, never block and never access the volume's data. The caller passes in the
+//! bytes from the socket or `/dev/fuse`, performs the requested I/O and sends the resulting bytes.
+//!
+//! Guarantees: no input from a client or the kernel causes a panic. A protocol violation returns an error,
+//! after which the caller must close the connection. A request that is only rejected gets an error reply.
 
 pub mod fuse;
 pub mod nbd;

@@ -1,6 +1,7 @@
-//! The kernel judges the FUSE protocol: a volume in memory, mounted, with a loop device and a file system on it.
+//! Tests of the FUSE codec against the real kernel: an in-memory volume is mounted, with a loop device and a
+//! file system on top.
 //!
-//! Needs root, `/dev/fuse` and loop devices; where they are missing the tests say so and check nothing.
+//! The tests need root, `/dev/fuse` and loop devices. If any is missing, they report that they were skipped.
 
 #![allow(
     clippy::unwrap_used,
@@ -23,18 +24,18 @@ use std::thread::{self, JoinHandle};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use stor_device::loopdev;
 use stor_test_support::clients::{run, run_ok};
-use stor_transport::fuse::{self, Answer, Connection, Data, Errno, READ_BUFFER, Session};
+use stor_transport::fuse::{self, Action, Connection, Data, Errno, READ_BUFFER, Session};
 use tempfile::TempDir;
 
 const SIZE: u64 = 64 << 20;
 
-/// The volume, and what the kernel asked of it.
+/// An in-memory volume, with counters of the kernel's requests.
 struct Volume {
     bytes: Mutex<Vec<u8>>,
-    /// What the catalogue says.
+    /// The volume size, as the catalogue would report it.
     size: AtomicU64,
-    /// The server ends, as if killed, once it has read a write.
-    die_on_write: AtomicBool,
+    /// Simulates a crash: the server exits after reading a write request, without replying.
+    crash_on_write: AtomicBool,
     largest_write: AtomicU32,
     flushes: AtomicU32,
     discards: AtomicU32,
@@ -48,7 +49,7 @@ impl Volume {
         self.bytes.lock().unwrap()[offset..offset + len].fill(0);
     }
 
-    /// Does what was asked and returns the parts of the reply.
+    /// Executes a data request and returns the header and body of the reply.
     fn serve(&self, data: &Data, buffer: &[u8]) -> (Vec<u8>, Vec<u8>) {
         match *data {
             Data::Read { unique, offset, len } => {
@@ -89,7 +90,7 @@ impl Volume {
     }
 }
 
-/// Serves until the mount is gone, or until it dies.
+/// Serves requests until the file system is unmounted or the simulated crash occurs.
 fn serve(mut device: File, mut connection: Connection, volume: &Volume) -> Option<Session> {
     let mut buffer = vec![0; READ_BUFFER];
     loop {
@@ -97,27 +98,27 @@ fn serve(mut device: File, mut connection: Connection, volume: &Volume) -> Optio
             Ok(read) => read,
             Err(error) if error.raw_os_error() == Some(Errno::NODEV.raw()) => return connection.session(),
             Err(error) if error.raw_os_error() == Some(Errno::NOENT.raw()) => continue,
-            Err(error) => panic!("reading requests: {error}"),
+            Err(error) => panic!("cannot read a request: {error}"),
         };
         let request = fuse::parse(&buffer[..read]).unwrap();
         connection.set_size(volume.size.load(Ordering::Relaxed));
-        let (head, body) = match connection.answer(&request) {
-            Answer::Reply(reply) | Answer::Started(reply, _) => (reply, vec![]),
-            Answer::Refused(_, refusal) => panic!("{refusal}"),
-            Answer::Nothing => continue,
-            Answer::Data(Data::Write { .. }) if volume.die_on_write.load(Ordering::Relaxed) => {
+        let (header, body) = match connection.handle(&request) {
+            Action::Reply(reply) | Action::Started(reply, _) => (reply, vec![]),
+            Action::Rejected(_, rejection) => panic!("{rejection}"),
+            Action::NoReply => continue,
+            Action::Data(Data::Write { .. }) if volume.crash_on_write.load(Ordering::Relaxed) => {
                 return connection.session();
             }
-            Answer::Data(data) => volume.serve(&data, &buffer[..read]),
+            Action::Data(data) => volume.serve(&data, &buffer[..read]),
         };
-        match device.write_vectored(&[IoSlice::new(&head), IoSlice::new(&body)]) {
-            Ok(written) => assert_eq!(written, head.len() + body.len()),
+        match device.write_vectored(&[IoSlice::new(&header), IoSlice::new(&body)]) {
+            Ok(written) => assert_eq!(written, header.len() + body.len()),
             Err(error) => assert_eq!(error.raw_os_error(), Some(Errno::NOENT.raw()), "{error}"),
         }
     }
 }
 
-/// A mounted volume; undone in the reverse order however the test ends.
+/// A mounted volume. Dropping it tears everything down in reverse order, even if the test fails.
 struct Mounted {
     dir: TempDir,
     device: File,
@@ -127,12 +128,12 @@ struct Mounted {
 }
 
 impl Mounted {
-    /// `None`, and a word on standard error, where this machine can't.
+    /// Mounts a volume. If this machine cannot, reports the reason on standard error and returns `None`.
     fn new(read_only: bool) -> Option<Self> {
         let device = match OpenOptions::new().read(true).write(true).open("/dev/fuse") {
             Ok(device) if rustix::process::geteuid().is_root() => device,
             Ok(_) => return skip("not root"),
-            Err(error) => return skip(&format!("opening /dev/fuse: {error}")),
+            Err(error) => return skip(&format!("cannot open /dev/fuse: {error}")),
         };
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("fuse");
@@ -140,12 +141,12 @@ impl Mounted {
         let options = CString::new(fuse::mount_options(device.as_raw_fd())).unwrap();
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
         if let Err(error) = mount("stor-test", &root, "fuse", flags, options.as_c_str()) {
-            return skip(&format!("mounting a FUSE file system: {error}"));
+            return skip(&format!("cannot mount a FUSE file system: {error}"));
         }
         let volume = Arc::new(Volume {
             bytes: Mutex::new(vec![0; usize::try_from(SIZE).unwrap()]),
             size: AtomicU64::new(SIZE),
-            die_on_write: AtomicBool::new(false),
+            crash_on_write: AtomicBool::new(false),
             largest_write: AtomicU32::new(0),
             flushes: AtomicU32::new(0),
             discards: AtomicU32::new(0),
@@ -176,7 +177,7 @@ impl Mounted {
         self.root().join("volume")
     }
 
-    /// Puts a loop device with blocks of 4096 bytes and direct I/O on the file.
+    /// Attaches a loop device to the file, with 4096-byte blocks and direct I/O.
     fn attach(&mut self) -> Option<String> {
         let file = self.file();
         let args = [
@@ -189,7 +190,7 @@ impl Mounted {
         ];
         let outcome = run("losetup", &args).unwrap();
         if !outcome.ok {
-            return skip(&format!("attaching a loop device: {}", outcome.stderr));
+            return skip(&format!("cannot attach a loop device: {}", outcome.stderr));
         }
         let device = outcome.stdout.trim().to_owned();
         self.loop_device = Some(device.clone());
@@ -199,7 +200,8 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // Errors here would hide the test's own; what is left behind is seen by the next losetup.
+        // Ignore errors, which would hide the test's own failure. A leaked device shows up in the next
+        // losetup.
         if let Some(device) = self.loop_device.take() {
             _ = run("losetup", &["-d", &device]);
         }
@@ -210,13 +212,13 @@ impl Drop for Mounted {
     }
 }
 
-fn skip<T>(why: &str) -> Option<T> {
-    stor_test_support::skipped("fuse_kernel", why);
+fn skip<T>(reason: &str) -> Option<T> {
+    stor_test_support::skipped("fuse_kernel", reason);
     None
 }
 
 #[test]
-fn is_a_file_system_of_one_file() {
+fn mount_contains_a_single_volume_file() {
     let Some(mounted) = Mounted::new(false) else {
         return;
     };
@@ -238,15 +240,15 @@ fn is_a_file_system_of_one_file() {
 
     let data = vec![0x5A; 3 << 20];
     file.write_all_at(&data, 4096).unwrap();
-    let mut back = vec![0; data.len()];
-    file.read_exact_at(&mut back, 4096).unwrap();
-    assert!(back == data);
+    let mut read_back = vec![0; data.len()];
+    file.read_exact_at(&mut read_back, 4096).unwrap();
+    assert!(read_back == data);
     assert_eq!(mounted.volume.bytes.lock().unwrap()[4095..4097], [0, 0x5A]);
     assert_eq!(mounted.volume.largest_write.load(Ordering::Relaxed), fuse::MAX_IO);
     assert_eq!(
-        file.read_at(&mut back, SIZE - 100).unwrap(),
+        file.read_at(&mut read_back, SIZE - 100).unwrap(),
         100,
-        "ends at the end"
+        "a read is truncated at the end of the file"
     );
     assert_eq!(
         file.write_at(&[1; 200], SIZE - 100).unwrap_err().raw_os_error(),
@@ -257,20 +259,20 @@ fn is_a_file_system_of_one_file() {
 }
 
 #[test]
-fn read_only_volumes_are_not_written() {
+fn read_only_volume_rejects_writes() {
     let Some(mounted) = Mounted::new(true) else { return };
     let error = OpenOptions::new().write(true).open(mounted.file()).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(30));
-    let mut back = [1; 10];
+    let mut read_back = [1; 10];
     File::open(mounted.file())
         .unwrap()
-        .read_exact_at(&mut back, 0)
+        .read_exact_at(&mut read_back, 0)
         .unwrap();
-    assert_eq!(back, [0; 10]);
+    assert_eq!(read_back, [0; 10]);
 }
 
 #[test]
-fn carries_a_loop_device_with_a_file_system() {
+fn ext4_works_on_a_loop_device() {
     let Some(mut mounted) = Mounted::new(false) else {
         return;
     };
@@ -292,12 +294,12 @@ fn carries_a_loop_device_with_a_file_system() {
     written.unwrap();
     run_ok("e2fsck", &["-fn", &device]).unwrap();
     run_ok("mount", &["-o", "discard", &device, tree]).unwrap();
-    let back = fs::read(format!("{tree}/file"));
+    let read_back = fs::read(format!("{tree}/file"));
     run_ok("umount", &[tree]).unwrap();
-    assert!(back.unwrap() == content);
+    assert!(read_back.unwrap() == content);
     assert!(
         mounted.volume.flushes.load(Ordering::Relaxed) > 0,
-        "ext4's barriers arrive"
+        "ext4 barriers arrive as flushes"
     );
 
     let discards = mounted.volume.discards.load(Ordering::Relaxed);
@@ -307,24 +309,21 @@ fn carries_a_loop_device_with_a_file_system() {
     run_ok("blkdiscard", &["--zeroout", &device]).unwrap();
     assert!(
         mounted.volume.zeroes.load(Ordering::Relaxed) > 0,
-        "write zeroes that keep the space"
+        "zeroing without deallocation reaches the volume"
     );
 }
 
 #[test]
-fn another_server_takes_the_connection_over() {
+fn new_server_takes_over_the_connection() {
     if stor_device::kernel_version::version() < (6, 9) {
-        stor_test_support::skipped(
-            "fuse_kernel::another_server_takes_the_connection_over",
-            "Linux 6.9",
-        );
+        stor_test_support::skipped("fuse_kernel::new_server_takes_over_the_connection", "Linux 6.9");
         return;
     }
     let Some(mut mounted) = Mounted::new(false) else {
         return;
     };
     let Some(device) = mounted.attach() else { return };
-    mounted.volume.die_on_write.store(true, Ordering::Relaxed);
+    mounted.volume.crash_on_write.store(true, Ordering::Relaxed);
     let writer = thread::spawn(move || {
         let args = [
             "if=/dev/zero",
@@ -336,19 +335,19 @@ fn another_server_takes_the_connection_over() {
         ];
         run_ok("dd", &args)
     });
-    // It read a write and ends without an answer.
+    // The server reads a write request and exits without replying.
     let session = mounted
         .server
         .take()
         .unwrap()
         .join()
         .unwrap()
-        .expect("INIT was long ago");
+        .expect("INIT has completed");
     assert!(!writer.is_finished());
-    assert!(session.can_resend(), "Linux 6.9 and newer can");
+    assert!(session.can_resend(), "Linux 6.9 and newer support resend");
 
     mounted.volume.bytes.lock().unwrap().fill(0xFF);
-    mounted.volume.die_on_write.store(false, Ordering::Relaxed);
+    mounted.volume.crash_on_write.store(false, Ordering::Relaxed);
     mounted.device.write_all(&fuse::notify_resend()).unwrap();
     mounted.start(Connection::resumed(SIZE, false, session));
     writer.join().unwrap().unwrap();
@@ -361,7 +360,7 @@ fn another_server_takes_the_connection_over() {
 }
 
 #[test]
-fn growing_is_seen_after_the_notification() {
+fn new_size_is_visible_after_the_notification() {
     let Some(mounted) = Mounted::new(false) else {
         return;
     };
@@ -370,16 +369,16 @@ fn growing_is_seen_after_the_notification() {
     assert_eq!(
         fs::metadata(mounted.file()).unwrap().len(),
         SIZE,
-        "the kernel believes what it was told"
+        "the kernel uses its cached size"
     );
     (&mounted.device).write_all(&fuse::notify_attributes()).unwrap();
     assert_eq!(fs::metadata(mounted.file()).unwrap().len(), 2 * SIZE);
 }
 
-/// What the kernel hears of a file's attributes while a write ends it does not believe. It must hear of the size all the same: a loop
-/// device that is larger than its file has errors at its end.
+/// The kernel discards an attribute reply that races with the completion of a write. It must still learn the
+/// new size, because a loop device that is larger than its backing file returns errors at its end.
 #[test]
-fn it_grows_while_it_is_written_to() {
+fn volume_grows_during_concurrent_writes() {
     let Some(mut mounted) = Mounted::new(false) else {
         return;
     };
@@ -402,7 +401,7 @@ fn it_grows_while_it_is_written_to() {
                 }
             });
         }
-        let grown = (1..=50).find_map(|round| {
+        let failure = (1..=50).find_map(|round| {
             let size = SIZE + round * 4096;
             mounted.volume.size.store(size, Ordering::Relaxed);
             (&mounted.device).write_all(&fuse::notify_attributes()).unwrap();
@@ -412,6 +411,6 @@ fn it_grows_while_it_is_written_to() {
             end.err().map(|error| format!("round {round}: {error}"))
         });
         stop.store(true, Ordering::Relaxed);
-        assert_eq!(grown, None);
+        assert_eq!(failure, None);
     });
 }

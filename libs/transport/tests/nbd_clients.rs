@@ -1,4 +1,4 @@
-//! Real clients judge the NBD protocol, over a server that keeps its volume in memory.
+//! Tests of the NBD protocol with real clients, against an in-memory server.
 
 #![allow(
     clippy::unwrap_used,
@@ -18,7 +18,7 @@ use crate::memory;
 
 const SIZE: u64 = 64 << 20;
 
-fn served(change: impl FnOnce(&mut nbd::Export)) -> (TempDir, Export) {
+fn start_server(change: impl FnOnce(&mut nbd::Export)) -> (TempDir, Export) {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("nbd.sock");
     let mut export = nbd::Export {
@@ -39,7 +39,7 @@ fn served(change: impl FnOnce(&mut nbd::Export)) -> (TempDir, Export) {
 
 #[test]
 fn nbdinfo_sees_the_export() {
-    let (_dir, export) = served(|_| {});
+    let (_dir, export) = start_server(|_| {});
     clients::check_info(&export).unwrap();
     clients::check_info(&Export {
         name: String::new(),
@@ -51,7 +51,7 @@ fn nbdinfo_sees_the_export() {
 
 #[test]
 fn nbdinfo_maps_holes_and_data() {
-    let (_dir, export) = served(|_| {});
+    let (_dir, export) = start_server(|_| {});
     assert_eq!(clients::check_map(&export).unwrap(), [(0, SIZE, 3)]);
     clients::run_ok("qemu-io", &["-f", "raw", "-c", "write 1M 8k", &export.uri()]).unwrap();
     let rest = (1 << 20) + 8192;
@@ -63,31 +63,31 @@ fn nbdinfo_maps_holes_and_data() {
 
 #[test]
 fn nbdcopy_copies_in_and_out() {
-    let (dir, export) = served(|_| {});
+    let (dir, export) = start_server(|_| {});
     clients::check_nbdcopy(&export, dir.path()).unwrap();
 }
 
 #[test]
 fn qemu_img_converts_and_compares() {
-    let (dir, export) = served(|_| {});
+    let (dir, export) = start_server(|_| {});
     clients::check_qemu_img(&export, dir.path()).unwrap();
 }
 
 #[test]
 fn qemu_io_reads_what_it_wrote() {
-    let (_dir, export) = served(|_| {});
+    let (_dir, export) = start_server(|_| {});
     clients::check_qemu_io(&export).unwrap();
 }
 
 #[test]
-fn qemu_may_not_write_to_a_read_only_export() {
-    let (_dir, export) = served(|export| export.read_only = true);
+fn qemu_cannot_write_to_a_read_only_export() {
+    let (_dir, export) = start_server(|export| export.read_only = true);
     clients::check_read_only(&export).unwrap();
 }
 
 #[test]
-fn clients_do_without_trim_zeroes_and_several_connections() {
-    let (dir, export) = served(|export| {
+fn clients_work_without_trim_write_zeroes_and_multi_conn() {
+    let (dir, export) = start_server(|export| {
         (export.trim, export.write_zeroes, export.multi_conn) = (false, false, false);
         export.max_block = 1 << 20;
     });
@@ -97,22 +97,23 @@ fn clients_do_without_trim_zeroes_and_several_connections() {
 
 #[test]
 fn fio_verifies_at_queue_depth_1() {
-    let (dir, export) = served(|_| {});
+    let (dir, export) = start_server(|_| {});
     clients::check_fio(&export, 1, dir.path()).unwrap();
 }
 
 #[test]
 fn fio_verifies_at_queue_depth_32() {
-    let (dir, export) = served(|_| {});
+    let (dir, export) = start_server(|_| {});
     clients::check_fio(&export, 32, dir.path()).unwrap();
 }
 
-/// No tool at hand is this old: `EXPORT_NAME` with its zeroes, and simple replies.
+/// A hand-written legacy client, because no available tool is old enough. It uses `EXPORT_NAME` with zero
+/// padding, and simple replies.
 #[test]
-fn a_client_from_before_structured_replies() {
-    let (_dir, export) = served(|_| {});
+fn legacy_client_works_with_simple_replies() {
+    let (_dir, export) = start_server(|_| {});
     let mut stream = UnixStream::connect(&export.socket).unwrap();
-    let mut take = |send: &[u8], length: usize| {
+    let mut exchange = |send: &[u8], length: usize| {
         stream.write_all(send).unwrap();
         let mut bytes = vec![0; length];
         stream.read_exact(&mut bytes).unwrap();
@@ -127,24 +128,24 @@ fn a_client_from_before_structured_replies() {
     };
     let reply = |error: u8| [0x67, 0x44, 0x66, 0x98, 0, 0, 0, error, 0, 0, 0, 0, 0, 0, 0, 9];
 
-    assert_eq!(take(&[], 18), b"NBDMAGICIHAVEOPT\x00\x03");
-    let chosen = take(b"\0\0\0\0IHAVEOPT\0\0\0\x01\0\0\0\x04vol1", 134);
-    assert_eq!(chosen[..8], SIZE.to_be_bytes());
-    assert_eq!(chosen[10..], [0; 124]);
-    // Refused, with its payload read over; then done, in step.
-    let refused = [&request(1, 0, 512)[..], &[7; 512]].concat();
-    assert_eq!(take(&refused, 16), reply(22));
+    assert_eq!(exchange(&[], 18), b"NBDMAGICIHAVEOPT\x00\x03");
+    let export_info = exchange(b"\0\0\0\0IHAVEOPT\0\0\0\x01\0\0\0\x04vol1", 134);
+    assert_eq!(export_info[..8], SIZE.to_be_bytes());
+    assert_eq!(export_info[10..], [0; 124]);
+    // The server rejects the first write and skips its payload, so the next request is parsed correctly.
+    let rejected = [&request(1, 0, 512)[..], &[7; 512]].concat();
+    assert_eq!(exchange(&rejected, 16), reply(22));
     let written = [&request(1, 16, 4096)[..], &[7; 4096]].concat();
-    assert_eq!(take(&written, 16), reply(0));
-    let read = take(&request(0, 16, 8192), 16 + 8192);
+    assert_eq!(exchange(&written, 16), reply(0));
+    let read = exchange(&request(0, 16, 8192), 16 + 8192);
     assert_eq!(
         (&read[..16], &read[16..4112], &read[4112..]),
         (&reply(0)[..], &[7; 4096][..], &[0; 4096][..])
     );
     assert_eq!(
-        take(&request(0, 0, 0), 16),
+        exchange(&request(0, 0, 0), 16),
         reply(22),
         "a failed read has no data"
     );
-    assert_eq!(take(&request(3, 0, 0), 16), reply(0));
+    assert_eq!(exchange(&request(3, 0, 0), 16), reply(0));
 }

@@ -1,4 +1,4 @@
-//! Handshakes byte by byte, against the sequences of the protocol's document.
+//! Byte-level tests of the handshake, against the sequences in the NBD specification.
 
 #![allow(
     clippy::unwrap_used,
@@ -50,21 +50,21 @@ fn option(number: u32, data: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn counted(string: &[u8]) -> Vec<u8> {
+fn length_prefixed(string: &[u8]) -> Vec<u8> {
     [&u32::try_from(string.len()).unwrap().to_be_bytes(), string].concat()
 }
 
 fn go(number: u32, name: &str, infos: &[u16]) -> Vec<u8> {
-    let mut data = counted(name.as_bytes());
+    let mut data = length_prefixed(name.as_bytes());
     data.extend(u16::try_from(infos.len()).unwrap().to_be_bytes());
     data.extend(infos.iter().flat_map(|info| info.to_be_bytes()));
     option(number, &data)
 }
 
 fn contexts(number: u32, name: &str, queries: &[&str]) -> Vec<u8> {
-    let mut data = counted(name.as_bytes());
+    let mut data = length_prefixed(name.as_bytes());
     data.extend(u32::try_from(queries.len()).unwrap().to_be_bytes());
-    data.extend(queries.iter().flat_map(|query| counted(query.as_bytes())));
+    data.extend(queries.iter().flat_map(|query| length_prefixed(query.as_bytes())));
     option(number, &data)
 }
 
@@ -92,8 +92,8 @@ fn reply_kinds(mut bytes: &[u8]) -> Vec<(u32, u32)> {
     kinds
 }
 
-/// All after the greeting and the client's flags.
-fn haggle(export: &Export, options: &[Vec<u8>]) -> (Vec<u8>, Result<Progress, NbdError>) {
+/// Negotiates `options`. Returns the server's output after its greeting, and the result.
+fn negotiate(export: &Export, options: &[Vec<u8>]) -> (Vec<u8>, Result<Progress, NbdError>) {
     let input = [&3u32.to_be_bytes()[..], &options.concat()].concat();
     let mut out = Vec::new();
     let mut handshake = Handshake::new(export).unwrap();
@@ -109,7 +109,7 @@ fn haggle(export: &Export, options: &[Vec<u8>]) -> (Vec<u8>, Result<Progress, Nb
 }
 
 fn kinds(options: &[Vec<u8>]) -> Vec<(u32, u32)> {
-    reply_kinds(&haggle(&export(), options).0)
+    reply_kinds(&negotiate(&export(), options).0)
 }
 
 fn negotiated(structured: bool, context: bool) -> Progress {
@@ -121,17 +121,17 @@ fn negotiated(structured: bool, context: bool) -> Progress {
 }
 
 #[test]
-fn greets_before_the_client_says_anything() {
+fn greeting_is_sent_before_any_client_input() {
     let mut out = Vec::new();
     let mut handshake = Handshake::new(&export()).unwrap();
     assert_eq!(handshake.feed(&[], &mut out), Ok((0, Progress::NeedMore)));
     assert_eq!(out, GREETING);
     assert_eq!(handshake.feed(&[], &mut out), Ok((0, Progress::NeedMore)));
-    assert_eq!(out, GREETING, "once");
+    assert_eq!(out, GREETING, "the greeting is sent only once");
 }
 
 #[test]
-fn go_tells_export_and_block_sizes_and_leaves_the_first_request() {
+fn go_reports_export_info_and_leaves_the_first_request_unconsumed() {
     let mut input = [&3u32.to_be_bytes()[..], &go(GO, "vol1", &[3])].concat();
     let handshake_bytes = input.len();
     input.extend(b"request");
@@ -152,29 +152,32 @@ fn go_tells_export_and_block_sizes_and_leaves_the_first_request() {
         reply(GO, ACK, &[]),
     ];
     assert_eq!(out, expected.concat());
-    assert_eq!(handshake.feed(b"request", &mut out), Err(NbdError::Over));
+    assert_eq!(
+        handshake.feed(b"request", &mut out),
+        Err(NbdError::HandshakeFinished)
+    );
 }
 
 #[test]
-fn go_tells_name_and_description_when_asked() {
+fn go_reports_name_and_description_on_request() {
     let export = Export {
         description: "two replicas".into(),
         ..export()
     };
-    let (out, progress) = haggle(&export, &[go(GO, "", &[1, 2, 77])]);
+    let (out, progress) = negotiate(&export, &[go(GO, "", &[1, 2, 77])]);
     assert_eq!(progress, Ok(negotiated(false, false)));
     let name = reply(GO, 3, b"\x00\x01vol1");
     let description = reply(GO, 3, b"\x00\x02two replicas");
-    for told in [name, description] {
-        assert!(out.windows(told.len()).any(|window| window == told));
+    for expected in [name, description] {
+        assert!(out.windows(expected.len()).any(|window| window == expected));
     }
 }
 
 #[test]
-fn flags_say_what_the_export_can_do() {
+fn transmission_flags_match_export_capabilities() {
     let flags = |export: &Export, options: &[Vec<u8>]| {
-        let (out, _) = haggle(export, options);
-        // The reply's header, the information's number and the size come before.
+        let (out, _) = negotiate(export, options);
+        // The flags precede the block size reply (20 + 14 bytes) and the final ACK (20 bytes).
         let at = out.len() - (20 + 14) - 20 - 2;
         u16::from_be_bytes(out[at..at + 2].try_into().unwrap())
     };
@@ -208,7 +211,7 @@ fn export_name_has_its_own_reply() {
     let size_and_flags = [&SIZE.to_be_bytes()[..], &FLAGS.to_be_bytes()].concat();
     for name in [&b"vol1"[..], b""] {
         assert_eq!(
-            haggle(&export(), &[option(EXPORT_NAME, name)]),
+            negotiate(&export(), &[option(EXPORT_NAME, name)]),
             (size_and_flags.clone(), Ok(negotiated(false, false)))
         );
     }
@@ -224,13 +227,13 @@ fn export_name_has_its_own_reply() {
         };
         assert_eq!(progress, Progress::Ready(expected));
     }
-    let unknown = haggle(&export(), &[option(EXPORT_NAME, b"vol2")]);
+    let unknown = negotiate(&export(), &[option(EXPORT_NAME, b"vol2")]);
     assert_eq!(unknown, (vec![], Ok(Progress::Closed(Abort::UnknownExport))));
 }
 
 #[test]
 fn list_names_the_export() {
-    let (out, progress) = haggle(&export(), &[option(LIST, &[]), option(ABORT, b"ignored")]);
+    let (out, progress) = negotiate(&export(), &[option(LIST, &[]), option(ABORT, b"ignored")]);
     let expected = [
         reply(LIST, 2, b"\x00\x00\x00\x04vol1"),
         reply(LIST, ACK, &[]),
@@ -245,7 +248,7 @@ fn contexts_are_listed_and_selected() {
     let structured = option(STRUCTURED_REPLY, &[]);
     let context = |number, id: u32| reply(number, 4, &[&id.to_be_bytes()[..], b"base:allocation"].concat());
     let list = |queries: &[&str]| {
-        let (out, _) = haggle(
+        let (out, _) = negotiate(
             &export(),
             &[structured.clone(), contexts(LIST_META_CONTEXT, "vol1", queries)],
         );
@@ -271,7 +274,7 @@ fn contexts_are_listed_and_selected() {
             contexts(SET_META_CONTEXT, "", queries),
             go(GO, "vol1", &[]),
         ];
-        let (out, progress) = haggle(&export(), &options);
+        let (out, progress) = negotiate(&export(), &options);
         (
             reply_kinds(&out)
                 .iter()
@@ -293,7 +296,7 @@ fn contexts_are_listed_and_selected() {
 }
 
 #[test]
-fn a_failed_selection_drops_the_one_before() {
+fn failed_context_selection_clears_the_previous_one() {
     let options = |second: Vec<u8>| {
         [
             option(STRUCTURED_REPLY, &[]),
@@ -307,12 +310,15 @@ fn a_failed_selection_drops_the_one_before() {
         contexts(SET_META_CONTEXT, "vol2", &["base:allocation"]),
         option(SET_META_CONTEXT, &vec![0; MAX_OPTION + 1]),
     ] {
-        assert_eq!(haggle(&export(), &options(second)).1, Ok(negotiated(true, false)));
+        assert_eq!(
+            negotiate(&export(), &options(second)).1,
+            Ok(negotiated(true, false))
+        );
     }
 }
 
 #[test]
-fn refuses_and_stays_in_step() {
+fn handshake_continues_after_a_rejected_option() {
     let (structured, list) = (option(STRUCTURED_REPLY, &[]), option(LIST, &[]));
     let cases = [
         (option(STARTTLS, &[]), ERR_POLICY),
@@ -361,18 +367,21 @@ fn refuses_and_stays_in_step() {
 }
 
 #[test]
-fn info_does_not_start() {
-    let (out, progress) = haggle(&export(), &[go(INFO, "vol1", &[0, 3])]);
+fn info_does_not_start_transmission() {
+    let (out, progress) = negotiate(&export(), &[go(INFO, "vol1", &[0, 3])]);
     assert_eq!(reply_kinds(&out), [(INFO, 3), (INFO, 3), (INFO, ACK)]);
     assert_eq!(progress, Ok(Progress::NeedMore));
 }
 
 #[test]
-fn closes_on_what_is_no_handshake() {
+fn invalid_handshake_closes_the_connection() {
     let feed = |input: &[u8]| {
         let mut handshake = Handshake::new(&export()).unwrap();
         let error = handshake.feed(input, &mut Vec::new()).unwrap_err();
-        assert_eq!(handshake.feed(&[], &mut Vec::new()), Err(NbdError::Over));
+        assert_eq!(
+            handshake.feed(&[], &mut Vec::new()),
+            Err(NbdError::HandshakeFinished)
+        );
         error
     };
     assert_eq!(feed(&7u32.to_be_bytes()), NbdError::ClientFlags(7));
@@ -406,17 +415,17 @@ fn closes_on_what_is_no_handshake() {
 fn long_export_name_and_abort_still_end_the_handshake() {
     let long = vec![b'a'; MAX_OPTION + 1];
     assert_eq!(
-        haggle(&export(), &[option(EXPORT_NAME, &long)]),
+        negotiate(&export(), &[option(EXPORT_NAME, &long)]),
         (vec![], Ok(Progress::Closed(Abort::UnknownExport)))
     );
     assert_eq!(
-        haggle(&export(), &[option(ABORT, &long)]),
+        negotiate(&export(), &[option(ABORT, &long)]),
         (reply(ABORT, ACK, &[]), Ok(Progress::Closed(Abort::ByClient)))
     );
 }
 
 #[test]
-fn exports_that_break_the_protocol_are_not_served() {
+fn invalid_exports_are_rejected() {
     let sizes = |min, preferred, max| {
         let export = Export {
             min_block: min,
@@ -463,8 +472,8 @@ fn exports_that_break_the_protocol_are_not_served() {
     assert!(Handshake::new(&odd).is_err());
 }
 
-/// Feeds in pieces as a socket would: what is not consumed stays in front of the next piece.
-fn in_pieces(
+/// Feeds the input in fragments, as a socket would. Unconsumed bytes are prepended to the next fragment.
+fn feed_in_fragments(
     export: &Export,
     input: &[u8],
     cuts: &[usize],
@@ -510,24 +519,24 @@ fn any_option() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn any_bytes_in_any_pieces_give_the_same(
+    fn fragmentation_does_not_affect_arbitrary_input(
         input in prop::collection::vec(any::<u8>(), 0..200),
         cuts in prop::collection::vec(1..20usize, 0..60),
     ) {
-        prop_assert_eq!(in_pieces(&export(), &input, &cuts), in_pieces(&export(), &input, &[]));
+        prop_assert_eq!(feed_in_fragments(&export(), &input, &cuts), feed_in_fragments(&export(), &input, &[]));
     }
 
     #[test]
-    fn options_in_any_pieces_give_the_same(
+    fn fragmentation_does_not_affect_option_handling(
         client_flags in 0..4u8,
         options in prop::collection::vec(any_option(), 0..8),
-        cut_off in 0..30usize,
+        truncated_bytes in 0..30usize,
         cuts in prop::collection::vec(1..300usize, 0..100),
     ) {
         let mut input = [&[0, 0, 0, client_flags][..], &options.concat()].concat();
-        input.truncate(input.len() - cut_off.min(input.len()));
-        let whole = in_pieces(&export(), &input, &[]);
-        prop_assert!(whole.1.len() <= 16 + MAX_OPTION || whole.2 != Ok(Progress::NeedMore));
-        prop_assert_eq!(in_pieces(&export(), &input, &cuts), whole);
+        input.truncate(input.len() - truncated_bytes.min(input.len()));
+        let unfragmented = feed_in_fragments(&export(), &input, &[]);
+        prop_assert!(unfragmented.1.len() <= 16 + MAX_OPTION || unfragmented.2 != Ok(Progress::NeedMore));
+        prop_assert_eq!(feed_in_fragments(&export(), &input, &cuts), unfragmented);
     }
 }

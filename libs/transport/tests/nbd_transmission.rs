@@ -1,4 +1,4 @@
-//! Requests and replies byte by byte.
+//! Byte-level tests of NBD requests and replies.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,8 +9,8 @@
 
 use proptest::prelude::*;
 use stor_transport::nbd::{
-    self, Command, ContextId, Cookie, ErrorCode, Export, Extent, ExtentState, NbdError, Negotiated, Refusal,
-    Request, parse_request,
+    self, Command, ContextId, Cookie, ErrorCode, Export, Extent, ExtentState, NbdError, Negotiated,
+    Rejection, Request, parse_request,
 };
 
 const SIMPLE: Negotiated = Negotiated {
@@ -48,7 +48,7 @@ fn request(flags: u16, command: u16, offset: u64, length: u32) -> Request {
 }
 
 #[test]
-fn reads_every_command() {
+fn every_command_is_parsed() {
     let cases = [
         (0, 0, Command::Read { df: false }),
         (DF, 0, Command::Read { df: true }),
@@ -112,7 +112,7 @@ fn a_wrong_magic_number_is_fatal() {
 }
 
 #[test]
-fn what_may_be_done_is_let_through() {
+fn valid_requests_are_accepted() {
     let export = Export {
         fast_zero: true,
         ..Export::new("vol1", SIZE)
@@ -134,7 +134,7 @@ fn what_may_be_done_is_let_through() {
 }
 
 #[test]
-fn what_may_not_be_done_has_the_error_the_protocol_wants() {
+fn invalid_requests_get_the_specified_error_code() {
     use ErrorCode::{Invalid, NoSpace, NotPermitted, Overflow};
     let export = Export::new("vol1", SIZE);
     let read_only = Export {
@@ -178,8 +178,8 @@ fn what_may_not_be_done_has_the_error_the_protocol_wants() {
         (&bare, request(0, 6, 0, 4096), Invalid),
     ];
     for (export, request, error) in cases {
-        let refusal = request.check(export, &FULL).unwrap_err();
-        assert_eq!(refusal.error, error, "{request:?}: {}", refusal.why);
+        let rejection = request.check(export, &FULL).unwrap_err();
+        assert_eq!(rejection.error, error, "{request:?}: {}", rejection.reason);
     }
     for bad in [
         request(DF, 0, 0, 4096),
@@ -191,7 +191,7 @@ fn what_may_not_be_done_has_the_error_the_protocol_wants() {
 }
 
 #[test]
-fn replies_are_those_of_the_document() {
+fn replies_match_the_specification() {
     let cookie = COOKIE.0.to_be_bytes();
     let simple = |error: u8| [&[0x67, 0x44, 0x66, 0x98, 0, 0, 0, error][..], &cookie].concat();
     let chunk = |flags: u8, kind: [u8; 2], length: u8| {
@@ -213,15 +213,15 @@ fn replies_are_those_of_the_document() {
     let hole = [chunk(1, [0, 2], 12), offset.to_vec(), vec![0, 0, 0x10, 0]].concat();
     assert_eq!(nbd::hole(COOKIE, true, 0x0A00, 4096)[..], hole);
 
-    let refusal = Refusal {
+    let rejection = Rejection {
         error: ErrorCode::NoSpace,
-        why: "full",
+        reason: "full",
     };
     let mut out = Vec::new();
-    nbd::refusal(&SIMPLE, COOKIE, refusal, &mut out);
+    nbd::rejection(&SIMPLE, COOKIE, rejection, &mut out);
     assert_eq!(out, simple(28));
     out.clear();
-    nbd::refusal(&FULL, COOKIE, refusal, &mut out);
+    nbd::rejection(&FULL, COOKIE, rejection, &mut out);
     assert_eq!(
         out,
         [chunk(1, [0x80, 1], 10), vec![0, 0, 0, 28, 0, 4], b"full".to_vec()].concat()
@@ -229,7 +229,7 @@ fn replies_are_those_of_the_document() {
 }
 
 #[test]
-fn a_long_message_is_cut_at_a_character() {
+fn long_error_message_is_truncated_at_a_character_boundary() {
     let mut out = Vec::new();
     nbd::failure(&FULL, COOKIE, ErrorCode::Io, &"ä".repeat(1000), &mut out);
     let message = str::from_utf8(&out[26..]).unwrap();
@@ -261,7 +261,7 @@ fn status(request: &Request, extents: &[(u64, ExtentState)]) -> Vec<(u32, u32)> 
 }
 
 #[test]
-fn block_status_joins_and_cuts() {
+fn block_status_merges_and_truncates_extents() {
     use ExtentState::{Data, Hole, Zero};
     let all = request(0, 7, 0, 1 << 20);
     let extents = [
@@ -281,7 +281,7 @@ fn block_status_joins_and_cuts() {
     assert_eq!(status(&request(REQ_ONE, 7, 0, 1 << 20), &extents), [(8192, 0)]);
     assert_eq!(status(&request(REQ_ONE, 7, 0, 4096), &extents), [(4096, 0)]);
     assert_eq!(status(&all, &[]), [(1 << 20, 0)]);
-    // Ends although its extents do not.
+    // Encoding terminates even if the extent iterator is infinite.
     let mut out = Vec::new();
     let endless = std::iter::repeat(Extent {
         length: 4096,
@@ -297,7 +297,7 @@ fn block_status_joins_and_cuts() {
 
 proptest! {
     #[test]
-    fn any_request_is_judged(bytes in any::<[u8; 28]>(), magic in any::<bool>(), low_command in any::<bool>()) {
+    fn accepted_arbitrary_requests_are_aligned_and_in_range(bytes in any::<[u8; 28]>(), magic in any::<bool>(), low_command in any::<bool>()) {
         let mut bytes = bytes;
         if magic {
             bytes[..4].copy_from_slice(&[0x25, 0x60, 0x95, 0x13]);
@@ -310,9 +310,9 @@ proptest! {
         match parse_request(&bytes) {
             Err(error) => prop_assert!(!magic, "{error}"),
             Ok(request) => {
-                let verdict = request.check(&export, &FULL);
+                let result = request.check(&export, &FULL);
                 let ranged = !matches!(request.command, Command::Flush | Command::Disconnect);
-                if verdict.is_ok() && ranged {
+                if result.is_ok() && ranged {
                     prop_assert!(request.offset + u64::from(request.length) <= SIZE);
                     prop_assert_eq!((request.offset % 4096, request.length % 4096), (0, 0));
                     prop_assert!(request.length > 0);

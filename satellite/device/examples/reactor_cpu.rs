@@ -1,16 +1,18 @@
-//! CPU time per operation of the reactor, on loopback and on disk.
+//! Benchmark of the reactor's CPU time per operation, on loopback and on disk.
 //!
-//! `cargo run --release -p stor-device --example reactor_cpu -- [io_uring|epoll|blocking] [DEPTH] [BYTES] [TURNS]`
+//! `cargo run --release -p stor-device --example reactor_cpu -- [io_uring|epoll|blocking] [DEPTH] [BYTES]
+//! [ROUNDS]`
 //!
-//! One thread sends requests of BYTES and waits for answers of 64 bytes, another answers them; DEPTH requests
-//! are under way. Prints CPU microseconds per round trip of each thread, system time included, which hold on
-//! noisy machines where wall-clock time does not. Then the same for direct 4 KiB writes to a file in /var/tmp.
-#![allow(clippy::print_stdout, reason = "a program for people")]
+//! One thread sends requests of BYTES bytes, with DEPTH requests in flight. Another thread sends a 64-byte
+//! response to each. The benchmark prints each thread's CPU time per round trip in microseconds, including
+//! system time. Unlike wall-clock time, this is stable on a noisy machine. It then measures direct 4 KiB
+//! writes to a file in /var/tmp in the same way.
+#![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
     clippy::panic,
-    reason = "a measurement, not a product"
+    reason = "benchmark code may panic"
 )]
 
 use std::fs;
@@ -20,9 +22,9 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use stor_device::file::{OpenData, open_data};
-use stor_device::{BufPool, Choice, Completion, Fd, Outcome, Piece, Reactor, Shared, Sync};
+use stor_device::{BackendChoice, BufPool, Completion, Fd, Outcome, Reactor, Segment, Shared, Sync};
 
-const ANSWER: usize = 64;
+const RESPONSE_SIZE: usize = 64;
 const RECV: u64 = 1;
 const SEND: u64 = 2;
 
@@ -30,20 +32,20 @@ fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let number = |at: usize, default: usize| args.get(at).map_or(default, |text| text.parse().unwrap());
     let choice = match args.first().map(String::as_str) {
-        Some("epoll") => Some(Choice::Epoll),
+        Some("epoll") => Some(BackendChoice::Epoll),
         Some("blocking") => None,
-        _ => Some(Choice::IoUring),
+        _ => Some(BackendChoice::IoUring),
     };
-    let (depth, bytes, turns) = (number(1, 1), number(2, 4160), number(3, 200_000));
+    let (depth, bytes, rounds) = (number(1, 1), number(2, 4160), number(3, 200_000));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
     let server = std::thread::spawn(move || match choice {
-        Some(choice) => answer(choice, listener, bytes, turns),
-        None => answer_blocking(&listener, bytes, turns),
+        Some(choice) => run_server(choice, listener, bytes, rounds),
+        None => run_blocking_server(&listener, bytes, rounds),
     });
     let client = match choice {
-        Some(choice) => ask(choice, addr, depth, bytes, turns),
-        None => ask_blocking(addr, bytes, turns),
+        Some(choice) => run_client(choice, addr, depth, bytes, rounds),
+        None => run_blocking_client(addr, bytes, rounds),
     };
     println!(
         "client {client:.2} us, server {:.2} us per round trip",
@@ -52,7 +54,7 @@ fn main() {
     if let Some(choice) = choice {
         println!(
             "disk {:.2} us per 4 KiB write",
-            write_file(choice, depth, turns.min(20_000))
+            write_file(choice, depth, rounds.min(20_000))
         );
     }
 }
@@ -61,11 +63,11 @@ fn cpu() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
 }
 
-fn per_turn(since: Duration, turns: usize) -> f64 {
-    cpu().saturating_sub(since).as_secs_f64() * 1e6 / f64::from(u32::try_from(turns).unwrap())
+fn cpu_per_round(since: Duration, rounds: usize) -> f64 {
+    cpu().saturating_sub(since).as_secs_f64() * 1e6 / f64::from(u32::try_from(rounds).unwrap())
 }
 
-/// One end: sends messages of one size and receives messages of another.
+/// One end of the connection. It sends messages of one size and receives messages of another.
 struct Side {
     reactor: Reactor,
     fd: Fd,
@@ -80,7 +82,7 @@ impl Side {
         let pool = BufPool::new();
         let buf = pool.take(64 << 10);
         reactor.recv(fd, buf, 0, RECV);
-        let payload = pool.take(send - ANSWER.min(send)).into();
+        let payload = pool.take(send - RESPONSE_SIZE.min(send)).into();
         Self {
             reactor,
             fd,
@@ -92,30 +94,30 @@ impl Side {
     }
 
     fn send(&mut self, messages: usize) {
-        let mut pieces = self.reactor.pieces();
+        let mut pieces = self.reactor.segment_vec();
         for _ in 0..messages {
-            pieces.push(Piece::copy(&[1; ANSWER]));
+            pieces.push(Segment::copy(&[1; RESPONSE_SIZE]));
             if !self.payload.is_empty() {
-                pieces.push(Piece::whole(self.payload.clone()));
+                pieces.push(Segment::whole(self.payload.clone()));
             }
         }
         self.reactor.send(self.fd, pieces, SEND);
     }
 
-    /// Exchanges messages until `turns` were received; answers the CPU time per turn.
-    fn run(&mut self, mut to_send: usize, turns: usize) -> f64 {
+    /// Exchanges messages until `rounds` have been received. Returns the CPU time per round in microseconds.
+    fn run(&mut self, mut to_send: usize, rounds: usize) -> f64 {
         let start = cpu();
         let (mut received, mut partial, mut sent, mut sending) = (0, 0, 0, false);
-        while received < turns || sent < turns || sending {
-            let now = to_send.min(16).min(turns - sent);
-            if now > 0 && !sending {
-                self.send(now);
-                to_send -= now;
-                sent += now;
+        while received < rounds || sent < rounds || sending {
+            let batch = to_send.min(16).min(rounds - sent);
+            if batch > 0 && !sending {
+                self.send(batch);
+                to_send -= batch;
+                sent += batch;
                 sending = true;
             }
-            // Nothing but our own send is left at the end.
-            let limit = if received < turns {
+            // After the last receive, only this side's own sends remain.
+            let limit = if received < rounds {
                 None
             } else {
                 Some(Duration::from_millis(1))
@@ -130,44 +132,44 @@ impl Side {
                     sending = false;
                     continue;
                 }
-                assert!(count > 0, "the other side went away");
+                assert!(count > 0, "the peer closed the connection");
                 partial += count;
                 received += partial / self.receive;
                 to_send += partial / self.receive;
                 partial %= self.receive;
-                if received < turns {
+                if received < rounds {
                     self.reactor.recv(self.fd, completion.buf.unwrap(), 0, RECV);
                 }
             }
             self.out = out;
         }
-        per_turn(start, turns)
+        cpu_per_round(start, rounds)
     }
 }
 
-fn ask(choice: Choice, addr: SocketAddr, depth: usize, bytes: usize, turns: usize) -> f64 {
+fn run_client(choice: BackendChoice, addr: SocketAddr, depth: usize, bytes: usize, rounds: usize) -> f64 {
     let mut reactor = Reactor::new(choice).unwrap();
     reactor.connect(addr, 9);
-    let Outcome::Connected(fd) = first(&mut reactor) else {
+    let Outcome::Connected(fd) = first_outcome(&mut reactor) else {
         panic!()
     };
-    Side::new(reactor, fd, bytes, ANSWER).run(depth, turns)
+    Side::new(reactor, fd, bytes, RESPONSE_SIZE).run(depth, rounds)
 }
 
-fn answer(choice: Choice, listener: TcpListener, bytes: usize, turns: usize) -> f64 {
+fn run_server(choice: BackendChoice, listener: TcpListener, bytes: usize, rounds: usize) -> f64 {
     let mut reactor = Reactor::new(choice).unwrap();
     let listener = reactor.register(listener.into()).unwrap();
     reactor.accept(listener, 9);
-    let Outcome::Accepted(fd) = first(&mut reactor) else {
+    let Outcome::Accepted(fd) = first_outcome(&mut reactor) else {
         panic!()
     };
-    let mut side = Side::new(reactor, fd, ANSWER, bytes);
-    let used = side.run(0, turns);
-    assert!(side.pool.kept() <= 1 << 20);
+    let mut side = Side::new(reactor, fd, RESPONSE_SIZE, bytes);
+    let used = side.run(0, rounds);
+    assert!(side.pool.cached_bytes() <= 1 << 20);
     used
 }
 
-fn first(reactor: &mut Reactor) -> Outcome {
+fn first_outcome(reactor: &mut Reactor) -> Outcome {
     let mut out = Vec::new();
     while out.is_empty() {
         reactor.wait(None, &mut out).unwrap();
@@ -175,31 +177,31 @@ fn first(reactor: &mut Reactor) -> Outcome {
     out.pop().unwrap().result.unwrap()
 }
 
-fn ask_blocking(addr: SocketAddr, bytes: usize, turns: usize) -> f64 {
+fn run_blocking_client(addr: SocketAddr, bytes: usize, rounds: usize) -> f64 {
     let mut stream = TcpStream::connect(addr).unwrap();
     stream.set_nodelay(true).unwrap();
-    let (request, mut reply) = (vec![1; bytes], [0; ANSWER]);
+    let (request, mut reply) = (vec![1; bytes], [0; RESPONSE_SIZE]);
     let start = cpu();
-    for _ in 0..turns {
+    for _ in 0..rounds {
         stream.write_all(&request).unwrap();
         stream.read_exact(&mut reply).unwrap();
     }
-    per_turn(start, turns)
+    cpu_per_round(start, rounds)
 }
 
-fn answer_blocking(listener: &TcpListener, bytes: usize, turns: usize) -> f64 {
+fn run_blocking_server(listener: &TcpListener, bytes: usize, rounds: usize) -> f64 {
     let mut stream = listener.accept().unwrap().0;
     stream.set_nodelay(true).unwrap();
     let mut request = vec![0; bytes];
     let start = cpu();
-    for _ in 0..turns {
+    for _ in 0..rounds {
         stream.read_exact(&mut request).unwrap();
-        stream.write_all(&[1; ANSWER]).unwrap();
+        stream.write_all(&[1; RESPONSE_SIZE]).unwrap();
     }
-    per_turn(start, turns)
+    cpu_per_round(start, rounds)
 }
 
-fn write_file(choice: Choice, depth: usize, turns: usize) -> f64 {
+fn write_file(choice: BackendChoice, depth: usize, rounds: usize) -> f64 {
     let path = format!("/var/tmp/stor-reactor-cpu-{}", std::process::id());
     let size = 64 << 20;
     let file = open_data(path.as_ref(), OpenData::Create { size }).unwrap();
@@ -209,8 +211,8 @@ fn write_file(choice: Choice, depth: usize, turns: usize) -> f64 {
     let fd = reactor.register(file.fd).unwrap();
     let data = Shared::from(BufPool::new().take(4096));
     let mut out = Vec::new();
-    let (mut started, mut ended) = (0, 0);
-    // First touch of each block converts it, which is another story.
+    let (mut started, mut completed) = (0, 0);
+    // Write every block once before measuring, because the first write also converts the preallocated extent.
     for block in 0..size >> 12 {
         reactor.write_at(fd, data.clone(), 0..4096, block << 12, Sync::No, 0);
     }
@@ -220,8 +222,8 @@ fn write_file(choice: Choice, depth: usize, turns: usize) -> f64 {
     out.clear();
     let process = || -> Duration { clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap() };
     let start = process();
-    while ended < turns {
-        while started - ended < depth && started < turns {
+    while completed < rounds {
+        while started - completed < depth && started < rounds {
             let block = (started as u64 * 7919) % (size >> 12);
             reactor.write_at(fd, data.clone(), 0..4096, block << 12, Sync::No, 0);
             started += 1;
@@ -229,8 +231,8 @@ fn write_file(choice: Choice, depth: usize, turns: usize) -> f64 {
         reactor.wait(None, &mut out).unwrap();
         for completion in out.drain(..) {
             completion.result.unwrap();
-            ended += 1;
+            completed += 1;
         }
     }
-    process().saturating_sub(start).as_secs_f64() * 1e6 / f64::from(u32::try_from(turns).unwrap())
+    process().saturating_sub(start).as_secs_f64() * 1e6 / f64::from(u32::try_from(rounds).unwrap())
 }

@@ -1,8 +1,9 @@
-//! Block devices: taking one for oneself, and giving space of a thin volume back.
+//! Block device operations: exclusive access, wiping, and discarding ranges of a thin volume.
 //!
-//! A thin volume has no holes to punch (`fallocate` answers `EOPNOTSUPP`). It can discard whole chunks, but the
-//! kernel skips partial chunks and may skip whole ones without an error. [`free`] therefore checks the result
-//! and overwrites what is left, so that a discarded range reads as zeroes on every replica.
+//! A thin volume does not support hole punching (`fallocate` returns `EOPNOTSUPP`). It can discard whole
+//! chunks, but the kernel skips partial chunks and may skip whole ones without an error. [`free`] therefore
+//! checks the result and overwrites any remaining data, so that a discarded range reads as zeroes on every
+//! replica.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -24,25 +25,27 @@ mod call {
     nix::ioctl_none_bad!(reread_partitions, nix::request_code_none!(0x12, 95));
 }
 
-/// Zeroes written at a time where a device is wiped.
-const WIPED_AT_ONCE: usize = 1 << 20;
+/// Size of each write of zeroes when a device is wiped.
+const WIPE_WRITE_SIZE: usize = 1 << 20;
 
-/// A discarded range of at most this size is always read back, which is about as fast as asking the device
-/// mapper about it.
-const ALWAYS_READ_BACK: u64 = 256 << 10;
+/// A discarded range of at most this size is always read back, which is about as fast as querying the device
+/// mapper.
+const READ_BACK_THRESHOLD: u64 = 256 << 10;
 
-/// A device that is written out in less had nothing to be written, or little.
-const LITTLE_LEFT: Duration = Duration::from_millis(100);
+/// A sync that finishes in less than this time had little or no dirty data to write.
+const IDLE_SYNC_THRESHOLD: Duration = Duration::from_millis(100);
 
-/// How often one is written out at most: a slow server takes longer than that for nothing.
-const MOST_WRITE_OUTS: usize = 10;
+/// Maximum number of syncs in a row. With a slow server, even a sync without dirty data exceeds the
+/// threshold.
+const MAX_SYNC_ROUNDS: usize = 10;
 
-/// Whether something at the path is a block device. What can't be looked at is none.
+/// Returns whether the path is a block device. Returns `false` if its metadata cannot be read.
 pub fn is_block(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device())
 }
 
-/// The chunks in which a device takes discards, in bytes; zero when it takes none, or is no block device.
+/// Returns a device's discard granularity in bytes, or zero if it does not support discards or is not a block
+/// device.
 pub fn discard_chunk(fd: impl AsFd) -> io::Result<u64> {
     let stat = fstat(fd)?;
     if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_block_device() {
@@ -61,11 +64,11 @@ pub fn discard_chunk(fd: impl AsFd) -> io::Result<u64> {
     read("discard_granularity")
 }
 
-/// A device that nobody mounts or claims as long as this is held.
+/// An exclusive open of a block device. While it is held, no other process can mount or claim the device.
 #[derive(Debug)]
 pub struct Claim(File);
 
-/// Claims a device; `None`: it is mounted, or part of another device.
+/// Claims a device. Returns `None` if the device is mounted or is part of another device.
 pub fn claim(path: &Path) -> io::Result<Option<Claim>> {
     let opened = OpenOptions::new()
         .read(true)
@@ -78,10 +81,10 @@ pub fn claim(path: &Path) -> io::Result<Option<Claim>> {
     Ok(Some(Claim(file)))
 }
 
-/// Repeats a write-out, which says how long it took.
-fn until_little_is_left(mut write_out: impl FnMut() -> io::Result<Duration>) -> io::Result<()> {
-    for _ in 0..MOST_WRITE_OUTS {
-        if write_out()? < LITTLE_LEFT {
+/// Repeats `sync`, which returns its own duration, until a call finishes quickly.
+fn sync_until_idle(mut sync: impl FnMut() -> io::Result<Duration>) -> io::Result<()> {
+    for _ in 0..MAX_SYNC_ROUNDS {
+        if sync()? < IDLE_SYNC_THRESHOLD {
             break;
         }
     }
@@ -89,26 +92,28 @@ fn until_little_is_left(mut write_out: impl FnMut() -> io::Result<Duration>) -> 
 }
 
 impl Claim {
-    /// Waits until everything written to the device is on its server, as long as that takes. Fails when it is cut off meanwhile.
+    /// Waits, without a timeout, until all data written to the device has reached its server. Fails if the
+    /// device is disconnected in the meantime.
     ///
-    /// The claim keeps mounts away and nobody who just opens the device: what such a process writes while that is waited for, and
-    /// leaves in the cache when it closes the device, is written out by the next turn.
-    pub fn write_out(&self) -> io::Result<()> {
-        until_little_is_left(|| {
-            let begun = Instant::now();
+    /// The claim prevents mounts, but not plain opens. Another process may therefore write during a sync and
+    /// leave dirty data in the page cache when it closes the device. The next round of syncing writes that
+    /// data.
+    pub fn sync(&self) -> io::Result<()> {
+        sync_until_idle(|| {
+            let started = Instant::now();
             self.0.sync_all()?;
-            Ok(begun.elapsed())
+            Ok(started.elapsed())
         })
     }
 
-    /// Gives it back.
+    /// Releases the claim.
     pub fn release(self) {
         drop(self.0);
     }
 }
 
-/// Opens a block device for direct I/O and for nobody else: not while it is mounted, part of something else, or
-/// open in this way.
+/// Opens a block device exclusively for direct I/O. Fails if the device is mounted, is part of another
+/// device, or is already open exclusively.
 pub fn open_exclusive(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
@@ -118,12 +123,12 @@ pub fn open_exclusive(path: &Path) -> io::Result<File> {
 }
 
 /// Makes a range read as zeroes and discards the whole chunks in it. `chunk` is the device's discard
-/// granularity in bytes, or 0 if it takes no discards. Fails if data is left that cannot be overwritten.
+/// granularity in bytes, or 0 if it does not support discards. Fails if remaining data cannot be overwritten.
 pub fn free(fd: BorrowedFd<'_>, offset: u64, len: u64, chunk: u64) -> io::Result<()> {
     let end = offset
         .checked_add(len)
         .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?;
-    let before = (len > ALWAYS_READ_BACK).then(|| ThinState::of(fd)).flatten();
+    let before = (len > READ_BACK_THRESHOLD).then(|| ThinState::of(fd)).flatten();
     if before.is_some_and(|state| state.is_unmapped_from(offset)) {
         return Ok(());
     }
@@ -131,7 +136,7 @@ pub fn free(fd: BorrowedFd<'_>, offset: u64, len: u64, chunk: u64) -> io::Result
         return overwrite_data(fd, offset, end);
     };
     let range = [from, to - from];
-    // SAFETY: the argument is an array of two numbers, as the call wants it; the descriptor is open.
+    // SAFETY: the argument is an array of two `u64`, as the ioctl expects, and the descriptor is open.
     match unsafe { call::discard(fd.as_raw_fd(), &raw const range) } {
         Ok(_) => {}
         Err(nix::errno::Errno::EOPNOTSUPP) => return overwrite_data(fd, offset, end),
@@ -149,7 +154,7 @@ pub fn free(fd: BorrowedFd<'_>, offset: u64, len: u64, chunk: u64) -> io::Result
     }
 }
 
-/// The whole chunks within a range, from and to.
+/// Returns the start and end offsets of the whole chunks within a range.
 fn whole_chunks(offset: u64, end: u64, chunk: u64) -> Option<(u64, u64)> {
     if chunk == 0 {
         return None;
@@ -159,7 +164,7 @@ fn whole_chunks(offset: u64, end: u64, chunk: u64) -> Option<(u64, u64)> {
     (from < to).then_some((from, to))
 }
 
-/// Whether somebody has the device for itself: a mount, a mapped device, whoever opened it so.
+/// Returns whether the device is in exclusive use: mounted, part of a mapped device, or opened with `O_EXCL`.
 pub fn is_claimed(path: &Path) -> io::Result<bool> {
     let opened = OpenOptions::new()
         .read(true)
@@ -172,21 +177,23 @@ pub fn is_claimed(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Overwrites so many bytes at the beginning and at the end of a disk with zeroes, where everything has what it is
-/// recognised by, and has the kernel forget its partitions. Fails while anybody uses it or one of them. `may` is asked when
-/// nobody else can have it any more; if it says no, nothing is written, and the answer is `false`.
-pub fn wipe(path: &Path, first: u64, last: u64, may: impl FnOnce() -> bool) -> io::Result<bool> {
+/// Zeroes the `first` bytes and the `last` bytes of a disk, where signatures are stored, and makes the kernel
+/// reread the partition table. Fails if the disk or one of its partitions is in use.
+///
+/// `confirm` is called once the disk is open exclusively. If it returns `false`, nothing is written and the
+/// result is `false`.
+pub fn wipe(path: &Path, first: u64, last: u64, confirm: impl FnOnce() -> bool) -> io::Result<bool> {
     let device = open_exclusive(path)?;
-    if !may() {
+    if !confirm() {
         return Ok(false);
     }
     let size = rustix::fs::seek(&device, rustix::fs::SeekFrom::End(0))?;
-    let zeroes = Buf::new(WIPED_AT_ONCE);
+    let zeroes = Buf::new(WIPE_WRITE_SIZE);
     let unit = zeroes.len() as u64;
     let last = size.saturating_sub(last) / unit * unit;
     for (mut at, end) in [(0, first.min(size)), (last, size)] {
         while at < end {
-            let len = usize::try_from((end - at).min(unit)).unwrap_or(WIPED_AT_ONCE);
+            let len = usize::try_from((end - at).min(unit)).unwrap_or(WIPE_WRITE_SIZE);
             let piece = zeroes.get(..len).unwrap_or_default();
             let written = rustix::io::pwrite(&device, piece, at)?;
             if written == 0 {
@@ -196,9 +203,9 @@ pub fn wipe(path: &Path, first: u64, last: u64, may: impl FnOnce() -> bool) -> i
         }
     }
     device.sync_all()?;
-    // SAFETY: the call takes no pointer; the descriptor is open.
+    // SAFETY: the ioctl takes no pointer, and the descriptor is open.
     match unsafe { call::reread_partitions(device.as_raw_fd()) } {
-        // A device that has no partitions says so.
+        // A device that does not support partitions returns one of these errors.
         Ok(_) | Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOTTY) => Ok(true),
         Err(errno) => Err(errno.into()),
     }
@@ -209,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_chunks_are_given_back() {
+    fn only_whole_chunks_are_discarded() {
         let chunk = 65_536;
         assert_eq!(whole_chunks(0, chunk, chunk), Some((0, chunk)));
         assert_eq!(
@@ -223,25 +230,33 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_written_out_until_that_takes_no_time() {
-        let turns = |lengths: &[u64]| {
-            let mut left = lengths.iter().cycle();
-            let mut turns = 0;
-            until_little_is_left(|| {
-                turns += 1;
-                Ok(Duration::from_millis(*left.next().unwrap()))
+    fn sync_is_repeated_until_it_finishes_quickly() {
+        let rounds = |durations: &[u64]| {
+            let mut remaining = durations.iter().cycle();
+            let mut rounds = 0;
+            sync_until_idle(|| {
+                rounds += 1;
+                Ok(Duration::from_millis(*remaining.next().unwrap()))
             })
             .unwrap();
-            turns
+            rounds
         };
-        assert_eq!(turns(&[2]), 1);
-        assert_eq!(turns(&[9000, 300, 1]), 3, "somebody wrote meanwhile");
-        assert_eq!(turns(&[200]), MOST_WRITE_OUTS, "it is slow");
-        until_little_is_left(|| Err(io::ErrorKind::Other.into())).unwrap_err();
+        assert_eq!(rounds(&[2]), 1);
+        assert_eq!(
+            rounds(&[9000, 300, 1]),
+            3,
+            "another process wrote during the sync"
+        );
+        assert_eq!(
+            rounds(&[200]),
+            MAX_SYNC_ROUNDS,
+            "a slow server must stop at the round limit"
+        );
+        sync_until_idle(|| Err(io::ErrorKind::Other.into())).unwrap_err();
     }
 
     #[test]
-    fn a_file_takes_no_discards() {
+    fn regular_file_has_no_discard_granularity() {
         assert_eq!(discard_chunk(tempfile::tempfile().unwrap()).unwrap(), 0);
     }
 }

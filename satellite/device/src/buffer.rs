@@ -1,8 +1,8 @@
-//! Buffers for direct I/O: aligned, of fixed capacity, recycled per thread.
+//! Aligned, fixed-capacity buffers for direct I/O, with a per-thread pool for reuse.
 //!
-//! A [`Buf`] is allocated zeroed and keeps its memory initialised for life, so its length may move freely
-//! within its capacity. It never promises *what* is in it: a recycled buffer holds whatever was there before.
-//! Buffers and pools stay on their thread (they are `!Send`): the reactor that fills them does as well.
+//! A [`Buf`] is allocated zeroed and its memory stays initialised, so its length can change freely within its
+//! capacity. Its content is unspecified: a reused buffer still holds its previous data. Buffers and pools are
+//! `!Send`, like the reactor that fills them.
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::cell::RefCell;
@@ -13,43 +13,43 @@ use std::rc::Rc;
 
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
-/// Alignment of every buffer and the smallest capacity: what any disk asks of direct I/O.
+/// Alignment and minimum capacity of every buffer. It satisfies the direct I/O requirements of any disk.
 pub const ALIGN: usize = 4096;
 
-/// From this capacity on memory comes from `mmap` and goes back to the kernel at once: the heap would keep it
-/// and an idle process would look as large as its busiest moment.
-const MAPPED_FROM: usize = 128 << 10;
+/// Buffers of at least this capacity are allocated with `mmap`, so that freeing them returns the memory to
+/// the kernel immediately. The heap would retain it, and an idle process would stay at its peak size.
+const MMAP_THRESHOLD: usize = 128 << 10;
 
-/// Size classes 4 KiB, 8 KiB, … 16 MiB; larger buffers are never kept.
-const CLASSES: usize = 13;
+/// Number of size classes: 4 KiB, 8 KiB, … 16 MiB. Larger buffers are never cached.
+const SIZE_CLASSES: usize = 13;
 
-/// What a pool keeps by default, in bytes, over all classes.
-const DEFAULT_KEEP: usize = 1 << 20;
+/// Default limit on the bytes that a pool caches, across all size classes.
+const DEFAULT_CACHE_LIMIT: usize = 1 << 20;
 
 /// A heap buffer aligned to [`ALIGN`] with a fixed capacity and a length.
 pub struct Buf {
     memory: Memory,
     len: usize,
-    home: Option<Rc<Shelf>>,
+    cache: Option<Rc<BufCache>>,
 }
 
 impl Buf {
-    /// A zeroed buffer outside of any pool.
+    /// Allocates a zeroed buffer that belongs to no pool.
     pub fn new(len: usize) -> Self {
         Self {
             memory: Memory::zeroed(len.max(1).next_multiple_of(ALIGN)),
             len,
-            home: None,
+            cache: None,
         }
     }
 
-    /// Bytes the buffer can hold.
+    /// Returns the number of bytes that the buffer can hold.
     pub fn capacity(&self) -> usize {
         self.memory.size
     }
 
-    /// Changes the length; what is asked beyond the capacity is cut off. The bytes gained are initialised, but
-    /// hold whatever was in the buffer before.
+    /// Sets the length, capped at the capacity. Bytes added by growing are initialised, but hold the buffer's
+    /// previous data.
     pub fn set_len(&mut self, len: usize) {
         debug_assert!(
             len <= self.capacity(),
@@ -64,7 +64,7 @@ impl Deref for Buf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: `memory` is owned by us, initialised for all of its size, and `len <= size`.
+        // SAFETY: this buffer owns `memory`, all of it is initialised, and `len <= size`.
         unsafe { std::slice::from_raw_parts(self.memory.start.as_ptr(), self.len) }
     }
 }
@@ -93,18 +93,18 @@ impl fmt::Debug for Buf {
 
 impl Drop for Buf {
     fn drop(&mut self) {
-        if let Some(home) = self.home.take() {
-            home.put(&mut self.memory);
+        if let Some(cache) = self.cache.take() {
+            cache.put(&mut self.memory);
         }
     }
 }
 
-/// A buffer that several operations read at the same time; cheap to clone.
+/// A reference-counted buffer that several operations can read at the same time. Cheap to clone.
 #[derive(Clone)]
 pub struct Shared(Rc<Buf>);
 
 impl Shared {
-    /// The buffer back, if nobody else holds it.
+    /// Returns the inner buffer if this is the last reference.
     pub fn try_into_buf(self) -> Result<Buf, Self> {
         Rc::try_unwrap(self.0).map_err(Self)
     }
@@ -136,52 +136,54 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// Gives out buffers and takes them back when they are dropped. Cheap to clone; all clones share one stock.
+/// A pool of reusable buffers. A buffer returns to its pool when it is dropped. Cheap to clone; all clones
+/// share one cache.
 #[derive(Clone)]
 pub struct BufPool {
-    shelf: Rc<Shelf>,
+    cache: Rc<BufCache>,
 }
 
 impl BufPool {
-    /// A pool that keeps at most 1 MiB of unused buffers.
+    /// Creates a pool that caches at most 1 MiB of unused buffers.
     pub fn new() -> Self {
-        Self::keeping(DEFAULT_KEEP)
+        Self::with_limit(DEFAULT_CACHE_LIMIT)
     }
 
-    /// A pool that keeps at most `bytes` of unused buffers.
-    pub fn keeping(bytes: usize) -> Self {
+    /// Creates a pool that caches at most `bytes` of unused buffers.
+    pub fn with_limit(bytes: usize) -> Self {
         Self {
-            shelf: Rc::new(Shelf {
+            cache: Rc::new(BufCache {
                 limit: bytes,
-                stock: RefCell::new(Stock::default()),
+                free_lists: RefCell::new(FreeLists::default()),
             }),
         }
     }
 
-    /// A buffer of this length; its capacity is the next size class. Zeroed only when newly allocated.
+    /// Returns a buffer of length `len`, with its capacity rounded up to a size class. The buffer is zeroed
+    /// only if it is newly allocated.
     pub fn take(&self, len: usize) -> Buf {
         let class = class_of(len);
-        let memory = class.and_then(|class| self.shelf.get(class)).unwrap_or_else(|| {
+        let memory = class.and_then(|class| self.cache.get(class)).unwrap_or_else(|| {
             let size = class.map_or_else(|| len.next_multiple_of(ALIGN), |class| ALIGN << class);
             Memory::zeroed(size)
         });
         Buf {
             memory,
             len,
-            home: Some(Rc::clone(&self.shelf)),
+            cache: Some(Rc::clone(&self.cache)),
         }
     }
 
-    /// A buffer with a copy of these bytes.
+    /// Returns a buffer that holds a copy of `bytes`.
     pub fn copy_of(&self, bytes: &[u8]) -> Buf {
         let mut buf = self.take(bytes.len());
         buf.copy_from_slice(bytes);
         buf
     }
 
-    /// Bytes kept at the moment for later use.
-    pub fn kept(&self) -> usize {
-        self.shelf.stock.borrow().bytes
+    /// Returns the number of bytes currently cached for reuse.
+    pub fn cached_bytes(&self) -> usize {
+        self.cache.free_lists.borrow().bytes
     }
 }
 
@@ -194,50 +196,50 @@ impl Default for BufPool {
 impl fmt::Debug for BufPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BufPool")
-            .field("kept", &self.kept())
-            .field("limit", &self.shelf.limit)
+            .field("cached_bytes", &self.cached_bytes())
+            .field("limit", &self.cache.limit)
             .finish()
     }
 }
 
-/// The class whose buffers hold `len` bytes, if buffers of that size are kept at all.
+/// Returns the smallest size class that holds `len` bytes, or `None` if such buffers are not cached.
 fn class_of(len: usize) -> Option<usize> {
     let pages = len.max(1).div_ceil(ALIGN);
     let class = usize::try_from(pages.next_power_of_two().trailing_zeros()).ok()?;
-    (class < CLASSES).then_some(class)
+    (class < SIZE_CLASSES).then_some(class)
 }
 
-struct Shelf {
+struct BufCache {
     limit: usize,
-    stock: RefCell<Stock>,
+    free_lists: RefCell<FreeLists>,
 }
 
 #[derive(Default)]
-struct Stock {
+struct FreeLists {
     bytes: usize,
-    classes: [Vec<Memory>; CLASSES],
+    classes: [Vec<Memory>; SIZE_CLASSES],
 }
 
-impl Shelf {
+impl BufCache {
     fn get(&self, class: usize) -> Option<Memory> {
-        let mut stock = self.stock.borrow_mut();
-        let memory = stock.classes.get_mut(class)?.pop()?;
-        stock.bytes -= memory.size;
+        let mut lists = self.free_lists.borrow_mut();
+        let memory = lists.classes.get_mut(class)?.pop()?;
+        lists.bytes -= memory.size;
         Some(memory)
     }
 
-    /// Keeps the memory if it fits in; otherwise leaves it to be freed by its owner.
+    /// Caches the memory if that stays within the limit. Otherwise the caller keeps the memory and frees it.
     fn put(&self, memory: &mut Memory) {
-        let mut stock = self.stock.borrow_mut();
-        if stock.bytes + memory.size > self.limit {
+        let mut lists = self.free_lists.borrow_mut();
+        if lists.bytes + memory.size > self.limit {
             return;
         }
-        let Some(shelf) = class_of(memory.size).and_then(|class| stock.classes.get_mut(class)) else {
+        let Some(list) = class_of(memory.size).and_then(|class| lists.classes.get_mut(class)) else {
             return;
         };
         let size = memory.size;
-        shelf.push(std::mem::replace(memory, Memory::NONE));
-        stock.bytes += size;
+        list.push(std::mem::replace(memory, Memory::NONE));
+        lists.bytes += size;
     }
 }
 
@@ -248,7 +250,7 @@ struct Memory {
 }
 
 impl Memory {
-    /// Owns nothing.
+    /// An empty placeholder that owns no allocation.
     const NONE: Self = Self {
         start: NonNull::dangling(),
         size: 0,
@@ -258,13 +260,13 @@ impl Memory {
         let Ok(layout) = Layout::from_size_align(size, ALIGN) else {
             handle_alloc_error(Layout::new::<u8>());
         };
-        let start = if size >= MAPPED_FROM {
+        let start = if size >= MMAP_THRESHOLD {
             let flags = ProtFlags::READ | ProtFlags::WRITE;
-            // SAFETY: a fresh anonymous mapping at an address of the kernel's choice touches no other memory.
+            // SAFETY: a new anonymous mapping at an address chosen by the kernel overlaps no other memory.
             let mapped = unsafe { mmap_anonymous(std::ptr::null_mut(), size, flags, MapFlags::PRIVATE) };
             mapped.ok().and_then(|address| NonNull::new(address.cast::<u8>()))
         } else {
-            // SAFETY: callers round up to a multiple of ALIGN of at least one, so the size is not zero.
+            // SAFETY: callers round the size up to a non-zero multiple of `ALIGN`.
             NonNull::new(unsafe { alloc_zeroed(layout) })
         };
         match start {
@@ -279,13 +281,13 @@ impl Drop for Memory {
         if self.size == 0 {
             return;
         }
-        if self.size >= MAPPED_FROM {
-            // SAFETY: the mapping was made by `zeroed` with this size and nobody refers to it any more.
+        if self.size >= MMAP_THRESHOLD {
+            // SAFETY: `zeroed` created the mapping with this size, and no references to it remain.
             if let Err(error) = unsafe { munmap(self.start.as_ptr().cast(), self.size) } {
-                tracing::error!(%error, size = self.size, "cannot unmap a buffer: its memory is lost");
+                tracing::error!(%error, size = self.size, "cannot unmap a buffer; its memory is leaked");
             }
         } else if let Ok(layout) = Layout::from_size_align(self.size, ALIGN) {
-            // SAFETY: allocated by `zeroed` with the same layout and not referred to any more.
+            // SAFETY: `zeroed` allocated the memory with the same layout, and no references to it remain.
             unsafe { dealloc(self.start.as_ptr(), layout) }
         }
     }
@@ -296,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_are_aligned_zeroed_and_come_back() {
+    fn buffers_are_aligned_zeroed_and_reused() {
         let pool = BufPool::new();
         let mut first = pool.take(5000);
         assert_eq!((first.len(), first.capacity()), (5000, 8192));
@@ -306,26 +308,26 @@ mod tests {
         first.fill(7);
         let address = first.as_ptr();
         drop(first);
-        assert_eq!(pool.kept(), 8192);
-        let again = pool.take(4097);
-        assert_eq!(again.as_ptr(), address);
-        assert_eq!(pool.kept(), 0);
+        assert_eq!(pool.cached_bytes(), 8192);
+        let reused = pool.take(4097);
+        assert_eq!(reused.as_ptr(), address);
+        assert_eq!(pool.cached_bytes(), 0);
     }
 
     #[test]
-    fn a_pool_keeps_no_more_than_its_limit() {
-        let pool = BufPool::keeping(64 << 10);
+    fn pool_caches_at_most_its_limit() {
+        let pool = BufPool::with_limit(64 << 10);
         drop((0..40).map(|_| pool.take(4096)).collect::<Vec<_>>());
-        assert_eq!(pool.kept(), 64 << 10);
+        assert_eq!(pool.cached_bytes(), 64 << 10);
         drop(pool.take(1 << 20));
-        assert_eq!(pool.kept(), 64 << 10);
+        assert_eq!(pool.cached_bytes(), 64 << 10);
         let large = pool.take((32 << 20) + 1);
         assert_eq!(large.capacity() % ALIGN, 0);
         assert_eq!(large.last(), Some(&0));
     }
 
     #[test]
-    fn a_buffer_outlives_its_pool() {
+    fn buffer_outlives_its_pool() {
         let pool = BufPool::new();
         let mut buf = pool.take(100);
         drop(pool);
@@ -334,13 +336,13 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_buffer_is_given_back_by_its_last_holder() {
+    fn only_the_last_reference_unwraps_a_shared_buffer() {
         let pool = BufPool::new();
         let one = Shared::from(pool.take(10));
         let two = one.clone();
         let one = one.try_into_buf().unwrap_err();
         drop(two);
         assert_eq!(one.try_into_buf().unwrap().len(), 10);
-        assert_eq!(pool.kept(), 4096);
+        assert_eq!(pool.cached_bytes(), 4096);
     }
 }

@@ -1,21 +1,22 @@
-//! Time that goes on while the machine sleeps, and which boot it belongs to.
+//! A monotonic clock that keeps running during suspend, and the ID of the current boot.
 
 use std::io;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Time since boot, including suspend. Never goes back; comparable between processes of one boot.
+/// Returns the time since boot, including suspend. It is monotonic and comparable between processes of the
+/// same boot.
 pub fn boottime() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
-    // The kernel's clock starts at zero and its nanoseconds are below 10^9.
+    // The conversions cannot fail: the clock starts at zero and its nanoseconds are below 10^9.
     Duration::new(
         u64::try_from(now.tv_sec).unwrap_or(0),
         u32::try_from(now.tv_nsec).unwrap_or(0),
     )
 }
 
-/// Names this boot: a time of [`boottime`] means nothing under another one.
+/// Returns the ID of the current boot. A [`boottime`] value is meaningful only within one boot.
 pub fn boot_id() -> io::Result<String> {
     Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?
         .trim()
@@ -27,14 +28,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_goes_forward() {
+    fn boottime_is_monotonic() {
         let first = boottime();
         let second = boottime();
         assert!(first > Duration::ZERO && second >= first);
     }
 
     #[test]
-    fn the_boot_has_one_name() {
+    fn boot_id_is_stable() {
         assert_eq!(boot_id().unwrap(), boot_id().unwrap());
         assert_eq!(boot_id().unwrap().len(), 36);
     }

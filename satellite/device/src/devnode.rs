@@ -1,4 +1,5 @@
-//! Device nodes in /dev, where nobody else may make them: a container with a /dev of its own.
+//! Creation of device nodes in /dev, for environments without udev or devtmpfs, such as a container with a
+//! private /dev.
 
 use std::fs;
 use std::io;
@@ -7,16 +8,16 @@ use std::path::Path;
 
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 
-/// Sees to it that `path` is the node of the device whose number (`major:minor`) stands in the file `number` of
-/// sysfs. Whatever else is there is left alone and is an error.
-pub(crate) fn make(path: &Path, kind: FileType, number: &Path) -> io::Result<()> {
+/// Ensures that `path` is the node of the device whose number (`major:minor`) is in the sysfs file `number`.
+/// Any other file at `path` is left unchanged and causes an error.
+pub(crate) fn ensure(path: &Path, kind: FileType, number: &Path) -> io::Result<()> {
     let text = fs::read_to_string(number)?;
-    let wanted = text
+    let expected = text
         .trim()
         .split_once(':')
         .and_then(|(major, minor)| Some(makedev(major.parse().ok()?, minor.parse().ok()?)))
-        .ok_or_else(|| io::Error::other(format!("its number is {text:?}")))?;
-    match mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, wanted) {
+        .ok_or_else(|| io::Error::other(format!("invalid device number {text:?}")))?;
+    match mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, expected) {
         Ok(()) | Err(rustix::io::Errno::EXIST) => {}
         Err(errno) => return Err(errno.into()),
     }
@@ -25,9 +26,9 @@ pub(crate) fn make(path: &Path, kind: FileType, number: &Path) -> io::Result<()>
         FileType::BlockDevice => found.file_type().is_block_device(),
         _ => found.file_type().is_char_device(),
     };
-    if !same_kind || found.rdev() != wanted {
+    if !same_kind || found.rdev() != expected {
         return Err(io::Error::other(format!(
-            "it is not the node of device {}",
+            "the path exists but is not the node of device {}",
             text.trim()
         )));
     }

@@ -1,26 +1,27 @@
-//! What of a file's space is its own and what it shares with others, as its file system says (FIEMAP).
+//! Exclusive and shared space of a file, as reported by its file system (FIEMAP).
 //!
-//! Blocks on the disk: not for a data path.
+//! Blocks on disk I/O, so it must not be used on the data path.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
-/// Bytes of a file's space.
+/// The space usage of a file, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Space {
-    /// All it refers to.
+    /// All space that the file references.
     pub allocated: u64,
-    /// Of these, what no other file refers to: given back when the file goes.
-    pub own: u64,
+    /// The referenced space that no other file shares. Deleting the file frees it.
+    pub exclusive: u64,
 }
 
-const BATCH: u32 = 256;
-/// Larger maps are cut: half a million extents are read in a second or two, and then the numbers are a lower bound.
-const MOST: usize = 500_000;
+const EXTENTS_PER_CALL: u32 = 256;
+/// The scan stops after this many extents, which take a second or two to read. The result is then a lower
+/// bound.
+const MAX_EXTENTS: usize = 500_000;
 const SYNC: u32 = 1;
 const LAST: u32 = 1;
 const SHARED: u32 = 0x2000;
-/// Written and not on the disk yet.
+/// The extent was written but has not been allocated on disk yet.
 const DELAYED: u32 = 4;
 
 #[repr(C)]
@@ -42,46 +43,46 @@ struct Map {
     mapped: u32,
     count: u32,
     reserved: u32,
-    extents: [Extent; BATCH as usize],
+    extents: [Extent; EXTENTS_PER_CALL as usize],
 }
 
-const _: () = assert!(size_of::<Extent>() == 56 && size_of::<Map>() == 32 + 56 * BATCH as usize);
+const _: () = assert!(size_of::<Extent>() == 56 && size_of::<Map>() == 32 + 56 * EXTENTS_PER_CALL as usize);
 
 mod call {
-    // The kernel's number is of the head alone.
+    // The ioctl number encodes only the size of the header.
     nix::ioctl_readwrite_bad!(fiemap, nix::request_code_readwrite!(b'f', 11, 32), super::Map);
 }
 
-/// Looks through a file's extents.
+/// Scans a file's extents and sums their sizes.
 pub fn space(fd: impl AsFd) -> io::Result<Space> {
     let mut space = Space::default();
-    let (mut start, mut seen) = (0, 0);
+    let (mut start, mut scanned) = (0, 0);
     let mut map = Box::new(Map {
         start,
         length: u64::MAX,
         flags: SYNC,
         mapped: 0,
-        count: BATCH,
+        count: EXTENTS_PER_CALL,
         reserved: 0,
-        extents: [Extent::default(); BATCH as usize],
+        extents: [Extent::default(); EXTENTS_PER_CALL as usize],
     });
-    while seen < MOST {
+    while scanned < MAX_EXTENTS {
         (map.start, map.length, map.mapped) = (start, u64::MAX - start, 0);
-        // SAFETY: the descriptor is open for as long as `fd` lives, and the kernel writes at most `count` extents
-        // behind the head, for which there is room.
+        // SAFETY: the descriptor is open as long as `fd` lives. The kernel writes at most `count` extents
+        // after the header, and the array holds that many.
         unsafe { call::fiemap(fd.as_fd().as_raw_fd(), &raw mut *map) }?;
         let found = map.extents.iter().take(map.mapped as usize);
         let mut last = map.mapped == 0;
         for extent in found {
-            seen += 1;
+            scanned += 1;
             last |= extent.flags & LAST != 0;
             let next = extent.logical.saturating_add(extent.length);
-            // One that does not move on would be read for ever.
+            // Stop at an extent that does not advance the offset, or the loop would never end.
             last |= next <= start;
             start = next;
             if extent.flags & DELAYED == 0 {
                 space.allocated += extent.length;
-                space.own += if extent.flags & SHARED == 0 {
+                space.exclusive += if extent.flags & SHARED == 0 {
                     extent.length
                 } else {
                     0
@@ -103,15 +104,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_its_own_shares_nothing() {
+    fn file_without_clones_has_only_exclusive_space() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&vec![1; 1 << 20]).unwrap();
         match space(&file) {
             Ok(space) => {
                 assert!(space.allocated >= 1 << 20, "{space:?}");
-                assert_eq!(space.allocated, space.own);
+                assert_eq!(space.allocated, space.exclusive);
             }
-            // tmpfs, for one, does not know.
+            // Some file systems, such as tmpfs, do not support FIEMAP.
             Err(error) => assert_eq!(error.raw_os_error(), Some(95), "{error}"),
         }
     }

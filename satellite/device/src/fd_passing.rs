@@ -1,7 +1,8 @@
-//! Messages with descriptors attached, over unix sockets (`SCM_RIGHTS`).
+//! File descriptor passing over unix sockets (`SCM_RIGHTS`).
 //!
-//! A stream socket keeps no message boundaries: frame what you send. The descriptors arrive together with the
-//! first byte of the message they were sent with. A non-blocking socket answers `WouldBlock` as usual.
+//! A stream socket does not preserve message boundaries, so the caller must frame its messages. The
+//! descriptors arrive with the first byte of the message that they were sent with. A non-blocking socket
+//! returns `WouldBlock` as usual.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -13,25 +14,25 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 
-/// Most descriptors in one message.
+/// Maximum number of descriptors in one message.
 pub const MAX_FDS: usize = 4;
 
-/// What came in.
+/// The result of one receive call.
 #[derive(Debug)]
 pub struct Received {
-    /// Bytes received; 0 is the end of the stream.
+    /// The number of bytes received. Zero means the end of the stream.
     pub count: usize,
-    /// Descriptors that came along, closed on exec.
+    /// The received descriptors, with close-on-exec set.
     pub fds: Vec<OwnedFd>,
 }
 
-/// Sends bytes with descriptors; answers how many bytes went. The descriptors went with the first of them, so
-/// send the rest, if any, without.
+/// Sends bytes with descriptors and returns the number of bytes sent. The descriptors travel with the first
+/// byte, so send any remainder without them.
 pub fn send(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<usize> {
     if fds.len() > MAX_FDS || (bytes.is_empty() && !fds.is_empty()) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "descriptors need a byte and are four at most",
+            "a message can carry at most four descriptors, and needs at least one byte of data to carry any",
         ));
     }
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_FDS))];
@@ -39,7 +40,7 @@ pub fn send(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Resu
     if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "no room for the descriptors",
+            "the descriptors do not fit in the control message buffer",
         ));
     }
     Ok(sendmsg(
@@ -50,7 +51,7 @@ pub fn send(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Resu
     )?)
 }
 
-/// Sends all bytes, the descriptors with the first of them. For blocking sockets.
+/// Sends all bytes, with the descriptors attached to the first byte. The socket must be blocking.
 pub fn send_all(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut sent = retry(|| send(socket.as_fd(), bytes, fds))?;
     while let Some(rest) = bytes.get(sent..).filter(|rest| !rest.is_empty()) {
@@ -68,11 +69,11 @@ fn retry(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     }
 }
 
-/// Receives bytes and the descriptors that came with them.
+/// Receives bytes and any descriptors attached to them.
 pub fn receive(socket: impl AsFd, into: &mut [u8]) -> io::Result<Received> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_FDS))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let got = recvmsg(
+    let result = recvmsg(
         socket,
         &mut [IoSliceMut::new(into)],
         &mut control,
@@ -84,14 +85,14 @@ pub fn receive(socket: impl AsFd, into: &mut [u8]) -> io::Result<Received> {
             fds.extend(rights);
         }
     }
-    if got.flags.contains(ReturnFlags::CTRUNC) {
+    if result.flags.contains(ReturnFlags::CTRUNC) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "descriptors were lost: too many in one message",
+            "descriptors were dropped because the message carried too many",
         ));
     }
     Ok(Received {
-        count: got.bytes,
+        count: result.bytes,
         fds,
     })
 }
@@ -104,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_descriptor_arrives_with_its_message() {
+    fn descriptor_arrives_with_its_message() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let (mut inner, passed) = UnixStream::pair().unwrap();
         send_all(&ours, b"hello", &[passed.as_fd()]).unwrap();
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_message_goes_out_whole() {
+    fn long_message_is_sent_completely() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let bytes = vec![7; 3 << 20];
         let expected = bytes.clone();
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_descriptors_are_refused() {
+    fn too_many_descriptors_are_rejected() {
         let (ours, _theirs) = UnixStream::pair().unwrap();
         let many = [ours.as_fd(); MAX_FDS + 1];
         assert_eq!(

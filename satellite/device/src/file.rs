@@ -1,6 +1,6 @@
-//! Data files and what their file system can do.
+//! Data files for direct I/O, and probes for file system capabilities.
 //!
-//! Everything here blocks and belongs to the control path; the data path hands the opened descriptor to the
+//! All functions here block and belong to the control path. The data path passes the open descriptor to the
 //! [reactor](crate::reactor).
 
 use std::fs::{self, File, OpenOptions};
@@ -23,53 +23,55 @@ use crate::buffer::{ALIGN, Buf};
 /// How a data file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenData {
-    /// It is there; read and write.
+    /// Open an existing file for reading and writing.
     Existing,
-    /// It is there; read only.
+    /// Open an existing file read-only.
     ReadOnly,
-    /// It is not there yet: make it, sparse, of this many bytes. Durable only after [`fsync_dir`].
+    /// Create a new sparse file. The file is durable only after [`fsync_dir`].
     Create {
-        /// Bytes.
+        /// The file's size in bytes.
         size: u64,
     },
 }
 
-/// Why a data file could not be opened.
+/// An error from opening a data file.
 #[derive(Debug, Error)]
 pub enum OpenDataError {
-    /// The file system cannot do direct I/O.
+    /// The file system does not support direct I/O.
     #[error(
-        "the file system of {path} lacks direct I/O (O_DIRECT), which keeps data out of the page cache; \
-         put the pool on XFS, ext4, btrfs or a block device"
+        "the file system of {path} does not support direct I/O (O_DIRECT), which is required to bypass the \
+         page cache; put the pool on XFS, ext4, btrfs or a block device"
     )]
     NoDirectIo {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
     },
     /// `open` failed.
     #[error("cannot open {path}: {source}")]
     Open {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The new file cannot have this size.
-    #[error("cannot make {path} {size} bytes long: {source}; is it larger than the file system allows?")]
+    /// The size of the new file could not be set.
+    #[error(
+        "cannot set the size of {path} to {size} bytes: {source}; check the file system's maximum file size"
+    )]
     SetSize {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// Bytes asked for.
+        /// The requested size in bytes.
         size: u64,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Its block size cannot be found out.
-    #[error("cannot find out the block size of {path}: {source}")]
+    /// The file's block size could not be determined.
+    #[error("cannot determine the block size of {path}: {source}")]
     Inspect {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -77,25 +79,27 @@ pub enum OpenDataError {
 /// An open data file or block device.
 #[derive(Debug)]
 pub struct DataFile {
-    /// Opened with O_DIRECT; for [`Reactor::register`](crate::Reactor::register).
+    /// The descriptor, opened with `O_DIRECT`, to pass to [`Reactor::register`](crate::Reactor::register).
     pub fd: OwnedFd,
-    /// Offsets and lengths of direct I/O are multiples of this.
+    /// The required alignment of offsets and lengths for direct I/O.
     pub block_size: u32,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// Of a block device: the chunks in which it takes discards, in bytes; zero when it takes none.
+    /// A block device's discard granularity in bytes, or zero if it does not support discards. `None` for a
+    /// file.
     pub discards: Option<u64>,
 }
 
-/// Opens a file or block device for direct I/O; a block device for nobody else. A file that cannot be made completely is removed again.
-pub fn open_data(path: &Path, how: OpenData) -> Result<DataFile, OpenDataError> {
+/// Opens a file or block device for direct I/O. A block device is opened exclusively. A new file is deleted
+/// if its setup fails.
+pub fn open_data(path: &Path, mode: OpenData) -> Result<DataFile, OpenDataError> {
     let block = blockdev::is_block(path);
     let mut options = OpenOptions::new();
     options
         .read(true)
-        .write(how != OpenData::ReadOnly)
+        .write(mode != OpenData::ReadOnly)
         .custom_flags(libc::O_DIRECT | if block { libc::O_EXCL } else { 0 });
-    if matches!(how, OpenData::Create { .. }) {
+    if matches!(mode, OpenData::Create { .. }) {
         options.create_new(true).mode(0o600);
     }
     let opened = options.open(path).map_err(|source| match source.raw_os_error() {
@@ -105,21 +109,22 @@ pub fn open_data(path: &Path, how: OpenData) -> Result<DataFile, OpenDataError> 
             source,
         },
     });
-    // With EINVAL the kernel has made the file before it looked at the flag.
-    let made = matches!(how, OpenData::Create { .. }) && !matches!(opened, Err(OpenDataError::Open { .. }));
-    let result = opened.and_then(|file| prepare(file, path, how));
+    // On `EINVAL`, the kernel has already created the file before it checked `O_DIRECT`.
+    let created =
+        matches!(mode, OpenData::Create { .. }) && !matches!(opened, Err(OpenDataError::Open { .. }));
+    let result = opened.and_then(|file| prepare(file, path, mode));
     if result.is_err()
-        && made
+        && created
         && let Err(error) = fs::remove_file(path)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "cannot remove a data file that could not be completed");
+        tracing::warn!(path = %path.display(), %error, "cannot delete a partially created data file");
     }
     result
 }
 
-fn prepare(file: File, path: &Path, how: OpenData) -> Result<DataFile, OpenDataError> {
-    if let OpenData::Create { size } = how {
+fn prepare(file: File, path: &Path, mode: OpenData) -> Result<DataFile, OpenDataError> {
+    if let OpenData::Create { size } = mode {
         file.set_len(size).map_err(|source| OpenDataError::SetSize {
             path: path.into(),
             size,
@@ -146,13 +151,14 @@ fn prepare(file: File, path: &Path, how: OpenData) -> Result<DataFile, OpenDataE
     })
 }
 
-/// The unit of direct I/O on an open file; `None` if it cannot do any.
+/// Returns the direct I/O alignment of an open file, or `None` if the file does not support direct I/O.
 fn block_size(file: &File, size: u64) -> io::Result<Option<u32>> {
     let stat = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)?;
     if stat.stx_mask & StatxFlags::DIOALIGN.bits() != 0 {
         return Ok(Some(stat.stx_dio_offset_align).filter(|align| *align > 0));
     }
-    // Before Linux 6.1: try the smallest there is. Where there is nothing to read 4096 is always right.
+    // Before Linux 6.1, probe with the smallest sector size. If the file is too short to probe, 4096 is
+    // always safe.
     if size < 1024 {
         return Ok(Some(4096));
     }
@@ -164,13 +170,14 @@ fn block_size(file: &File, size: u64) -> io::Result<Option<u32>> {
     }
 }
 
-/// Bytes the file system has allocated for an open file: the truth about thin usage.
+/// Returns the bytes that the file system has allocated to an open file, which is the actual usage of a
+/// sparse file.
 pub fn allocated_bytes(file: impl AsFd) -> io::Result<u64> {
-    // st_blocks counts 512 byte units whatever the file system's blocks are.
+    // `st_blocks` counts 512-byte units, regardless of the file system's block size.
     Ok(u64::try_from(fstat(file)?.st_blocks).unwrap_or(0) * 512)
 }
 
-/// As [`allocated_bytes`], for a file that is not open.
+/// Like [`allocated_bytes`], but for a file that is not open.
 pub fn allocated_bytes_of(path: &Path) -> io::Result<u64> {
     Ok(fs::metadata(path)?.blocks() * 512)
 }
@@ -183,15 +190,15 @@ pub fn fsync_dir(dir: &Path) -> io::Result<()> {
 /// Space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// All of it.
+    /// The total size.
     pub total: u64,
-    /// Not used by any file.
+    /// The space that no file uses.
     pub free: u64,
-    /// What a process without special rights may still take.
+    /// The free space that an unprivileged process can use.
     pub available: u64,
 }
 
-/// The space of the file system this path is on.
+/// Returns the space of the file system that contains `path`.
 pub fn space(path: &Path) -> io::Result<Space> {
     let stat = rustix::fs::statvfs(path)?;
     let unit = stat.f_frsize;
@@ -202,16 +209,16 @@ pub fn space(path: &Path) -> io::Result<Space> {
     })
 }
 
-/// Whether files in this directory can share their blocks (reflink), found out by doing it.
+/// Tests whether files in this directory can share blocks (reflink), by cloning a probe file.
 pub fn supports_reflink(dir: &Path) -> io::Result<bool> {
-    let (from, to) = (nameless_file(dir)?, nameless_file(dir)?);
-    answer(ioctl_ficlone(&to, &from))
+    let (from, to) = (unlinked_file(dir)?, unlinked_file(dir)?);
+    is_supported(ioctl_ficlone(&to, &from))
 }
 
-/// Whether files in this directory can give space back (hole punching), found out by doing it.
+/// Tests whether files in this directory support hole punching, by punching a hole in a probe file.
 pub fn supports_punch_hole(dir: &Path) -> io::Result<bool> {
-    let file = nameless_file(dir)?;
-    answer(fallocate(
+    let file = unlinked_file(dir)?;
+    is_supported(fallocate(
         &file,
         FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
         0,
@@ -219,16 +226,16 @@ pub fn supports_punch_hole(dir: &Path) -> io::Result<bool> {
     ))
 }
 
-fn answer(tried: Result<(), Errno>) -> io::Result<bool> {
-    match tried {
+fn is_supported(result: Result<(), Errno>) -> io::Result<bool> {
+    match result {
         Ok(()) => Ok(true),
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOTTY | Errno::INVAL | Errno::XDEV) => Ok(false),
         Err(error) => Err(error.into()),
     }
 }
 
-/// A file with two pages of data whose name is gone already.
-fn nameless_file(dir: &Path) -> io::Result<File> {
+/// Creates a file with two pages of data and unlinks it.
+fn unlinked_file(dir: &Path) -> io::Result<File> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let name = format!(
         ".stor-probe-{}-{}",

@@ -5,18 +5,25 @@ fn dir() -> tempfile::TempDir {
 }
 
 #[test]
-fn a_created_file_is_sparse_and_opens_again() {
+fn created_file_is_sparse_and_can_be_reopened() {
     let dir = dir();
     let path = dir.path().join("data");
-    let made = open_data(&path, OpenData::Create { size: 1 << 30 }).unwrap();
-    assert_eq!((made.size, made.block_size.is_power_of_two()), (1 << 30, true));
-    assert!((512..=4096).contains(&made.block_size), "{}", made.block_size);
-    assert_eq!(allocated_bytes(&made.fd).unwrap(), 0);
-    let again = open_data(&path, OpenData::Existing).unwrap();
-    rustix::io::pwrite(&again.fd, &Buf::new(8192), 4096).unwrap();
-    assert!(allocated_bytes(&made.fd).unwrap() >= 8192);
+    let created = open_data(&path, OpenData::Create { size: 1 << 30 }).unwrap();
     assert_eq!(
-        allocated_bytes(&made.fd).unwrap(),
+        (created.size, created.block_size.is_power_of_two()),
+        (1 << 30, true)
+    );
+    assert!(
+        (512..=4096).contains(&created.block_size),
+        "{}",
+        created.block_size
+    );
+    assert_eq!(allocated_bytes(&created.fd).unwrap(), 0);
+    let reopened = open_data(&path, OpenData::Existing).unwrap();
+    rustix::io::pwrite(&reopened.fd, &Buf::new(8192), 4096).unwrap();
+    assert!(allocated_bytes(&created.fd).unwrap() >= 8192);
+    assert_eq!(
+        allocated_bytes(&created.fd).unwrap(),
         allocated_bytes_of(&path).unwrap()
     );
     let read_only = open_data(&path, OpenData::ReadOnly).unwrap();
@@ -28,7 +35,7 @@ fn a_created_file_is_sparse_and_opens_again() {
 }
 
 #[test]
-fn an_existing_file_is_never_made_again_nor_a_missing_one_opened() {
+fn open_rejects_missing_file_and_create_rejects_existing_file() {
     let dir = dir();
     let path = dir.path().join("data");
     let missing = open_data(&path, OpenData::Existing).unwrap_err();
@@ -36,15 +43,15 @@ fn an_existing_file_is_never_made_again_nor_a_missing_one_opened() {
         matches!(&missing, OpenDataError::Open { source, .. } if source.kind() == io::ErrorKind::NotFound)
     );
     fs::write(&path, "precious").unwrap();
-    let there = open_data(&path, OpenData::Create { size: 4096 }).unwrap_err();
+    let existing = open_data(&path, OpenData::Create { size: 4096 }).unwrap_err();
     assert!(
-        matches!(&there, OpenDataError::Open { source, .. } if source.kind() == io::ErrorKind::AlreadyExists)
+        matches!(&existing, OpenDataError::Open { source, .. } if source.kind() == io::ErrorKind::AlreadyExists)
     );
     assert_eq!(fs::read(&path).unwrap(), b"precious");
 }
 
 #[test]
-fn a_file_that_cannot_have_its_size_is_removed_again() {
+fn new_file_is_deleted_if_its_size_cannot_be_set() {
     let dir = dir();
     let path = dir.path().join("data");
     let error = open_data(&path, OpenData::Create { size: u64::MAX >> 1 }).unwrap_err();
@@ -53,15 +60,15 @@ fn a_file_that_cannot_have_its_size_is_removed_again() {
 }
 
 #[test]
-fn no_direct_io_is_said_so() {
-    // proc has none on any kernel.
+fn missing_direct_io_support_is_reported() {
+    // procfs does not support direct I/O on any kernel.
     let error = open_data(Path::new("/proc/self/status"), OpenData::ReadOnly).unwrap_err();
     assert!(matches!(error, OpenDataError::NoDirectIo { .. }), "{error}");
     assert!(error.to_string().contains("/proc/self/status"), "{error}");
 }
 
 #[test]
-fn space_adds_up() {
+fn space_values_are_consistent() {
     let space = space(Path::new("/var/tmp")).unwrap();
     assert!(
         space.available <= space.free && space.free <= space.total && space.total > 0,
@@ -70,7 +77,7 @@ fn space_adds_up() {
 }
 
 #[test]
-fn probes_answer_and_leave_nothing_behind() {
+fn capability_probes_leave_no_files_behind() {
     let dir = dir();
     let reflink = supports_reflink(dir.path()).unwrap();
     let punch = supports_punch_hole(dir.path()).unwrap();
@@ -79,7 +86,7 @@ fn probes_answer_and_leave_nothing_behind() {
         assert_eq!(
             (reflink, punch),
             (false, true),
-            "ext4 punches holes and has no reflinks"
+            "ext4 supports hole punching but not reflinks"
         );
     }
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);

@@ -1,8 +1,8 @@
-//! Mounting FUSE by the kernel's own calls: no libfuse, no fusermount.
+//! FUSE mounts through direct system calls, without libfuse or fusermount.
 //!
-//! The descriptor that [`mount`] returns *is* the connection: requests are read from it and answers written to
-//! it by whoever holds it (also after a hand-over to another process), and the mount is dead when its last
-//! copy is closed. The protocol is spoken elsewhere.
+//! The descriptor that [`mount`] returns is the FUSE connection. The process that holds it reads requests
+//! from it and writes replies to it, and can pass it to another process. The mount stops working when the
+//! last duplicate of the descriptor is closed. This module does not implement the FUSE protocol.
 
 use std::ffi::CString;
 use std::fs::{self, OpenOptions};
@@ -14,104 +14,107 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use stor_host::mountinfo;
 use thiserror::Error;
 
-/// What our mounts are called in `mount` and mountinfo.
+/// The source name of Stor's mounts, as shown by `mount` and in mountinfo.
 pub const NAME: &str = "stor";
 
 const DEVICE: &str = "/dev/fuse";
 const FILE_SYSTEM: &str = "fuse";
-/// CAP_SYS_ADMIN, which mounting takes.
+/// The bit number of `CAP_SYS_ADMIN`, which mounting requires.
 const MOUNT_CAPABILITY: u32 = 21;
 
-/// What the root of a mount is. It is mounted on something of the same kind.
+/// The file type of a mount's root. The mount point must have the same type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Root {
-    /// A directory with files in it.
+    /// A directory that contains files.
     #[default]
     Directory,
     /// A single file.
     File,
 }
 
-/// How to mount.
+/// Options for a FUSE mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MountOptions {
-    /// What the root is.
+    /// The file type of the root.
     pub root: Root,
-    /// Users other than root may look in.
+    /// Allows users other than root to access the mount.
     pub allow_other: bool,
-    /// Largest read the kernel asks for; its own default otherwise.
+    /// The maximum size of a read request. `None` uses the kernel's default.
     pub max_read: Option<u32>,
 }
 
-/// Why FUSE cannot be used here.
+/// The reason why FUSE cannot be used on this node.
 #[derive(Debug, Error)]
 pub enum Unavailable {
-    /// No device.
-    #[error("{DEVICE} is missing: load the module (modprobe fuse) or give the container the device")]
-    NoDevice,
-    /// It cannot be opened.
-    #[error("cannot open {DEVICE}: {0}; run as root, in a container as a privileged one")]
-    OpenDevice(#[source] io::Error),
-    /// We may not mount.
+    /// The FUSE device does not exist.
     #[error(
-        "mounting takes CAP_SYS_ADMIN, which this process lacks: run as root, in a container as a privileged one"
+        "{DEVICE} is missing: load the kernel module (modprobe fuse) or pass the device to the container"
     )]
-    MayNotMount,
+    NoDevice,
+    /// The FUSE device cannot be opened.
+    #[error("cannot open {DEVICE}: {0}; run as root, and make the container privileged if you use one")]
+    OpenDevice(#[source] io::Error),
+    /// The process lacks the capability to mount.
+    #[error(
+        "mounting requires CAP_SYS_ADMIN, which this process lacks: run as root, and make the container \
+         privileged if you use one"
+    )]
+    MountNotPermitted,
 }
 
-/// Why a mount did not come about.
+/// An error from mounting a FUSE file system.
 #[derive(Debug, Error)]
 pub enum MountError {
-    /// FUSE is not there for us.
+    /// FUSE is not available to this process.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
-    /// The place does not exist or cannot be used.
+    /// The mount point does not exist or cannot be used.
     #[error("cannot mount a FUSE file system at {at}: {source}")]
     Mount {
-        /// Where.
+        /// The mount point.
         at: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// How to take a mount away.
+/// How to unmount a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unmount {
-    /// Refused while something uses it.
+    /// Unmount immediately, or fail if the mount is in use.
     Now,
-    /// Out of sight at once, gone when the last user is.
+    /// Detach the mount immediately. The kernel releases it when its last user has closed it.
     Lazy,
-    /// As `Lazy`, and the connection ends: whatever waits for an answer gets an error.
+    /// Like `Lazy`, but also abort the connection, so that all pending requests fail.
     Abort,
 }
 
-/// Why a mount is still there.
+/// An error from unmounting a file system.
 #[derive(Debug, Error)]
 pub enum UnmountError {
-    /// Files in it are open.
-    #[error("{at} is in use: close what has files open in it, or unmount it lazily")]
+    /// Files in the mount are open.
+    #[error("{at} is in use: stop the processes that have files open in it, or unmount it lazily")]
     Busy {
-        /// Where.
+        /// The mount point.
         at: PathBuf,
     },
-    /// Nothing is mounted there.
+    /// No file system is mounted at the path.
     #[error("nothing is mounted at {at}")]
     NotMounted {
-        /// Where.
+        /// The mount point.
         at: PathBuf,
     },
-    /// Anything else.
+    /// The unmount failed for another reason.
     #[error("cannot unmount {at}: {source}")]
     Unmount {
-        /// Where.
+        /// The mount point.
         at: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// Whether we could mount here, or what to do about it.
+/// Checks that this process can mount FUSE. The error tells the operator how to fix the problem.
 pub fn is_available() -> Result<(), Unavailable> {
     open_device()?;
     let status = fs::read_to_string("/proc/self/status").map_err(Unavailable::OpenDevice)?;
@@ -119,12 +122,12 @@ pub fn is_available() -> Result<(), Unavailable> {
         .lines()
         .find_map(|line| line.strip_prefix("CapEff:"))
         .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        // A kernel that does not say gives no right.
+        // If the kernel does not report capabilities, assume that the process has none.
         .unwrap_or(0);
     if effective >> MOUNT_CAPABILITY & 1 == 1 {
         Ok(())
     } else {
-        Err(Unavailable::MayNotMount)
+        Err(Unavailable::MountNotPermitted)
     }
 }
 
@@ -136,7 +139,8 @@ fn open_device() -> Result<OwnedFd, Unavailable> {
     }
 }
 
-/// Mounts and answers the connection. The first access waits until somebody answers on it.
+/// Mounts a FUSE file system and returns the connection. The first access to the mount blocks until a process
+/// serves the connection.
 pub fn mount(at: &Path, options: MountOptions) -> Result<OwnedFd, MountError> {
     let device = open_device()?;
     let data = mount_data(device.as_raw_fd(), options);
@@ -148,7 +152,7 @@ pub fn mount(at: &Path, options: MountOptions) -> Result<OwnedFd, MountError> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOATIME;
     match rustix::mount::mount(NAME, at, FILE_SYSTEM, flags, data.as_c_str()) {
         Ok(()) => Ok(device),
-        Err(rustix::io::Errno::PERM) => Err(Unavailable::MayNotMount.into()),
+        Err(rustix::io::Errno::PERM) => Err(Unavailable::MountNotPermitted.into()),
         Err(errno) => Err(failed(errno.into())),
     }
 }
@@ -169,9 +173,9 @@ fn mount_data(fd: i32, options: MountOptions) -> String {
     data
 }
 
-/// Takes a mount away.
-pub fn unmount(at: &Path, how: Unmount) -> Result<(), UnmountError> {
-    let flags = match how {
+/// Unmounts a file system.
+pub fn unmount(at: &Path, mode: Unmount) -> Result<(), UnmountError> {
+    let flags = match mode {
         Unmount::Now => UnmountFlags::NOFOLLOW,
         Unmount::Lazy => UnmountFlags::NOFOLLOW | UnmountFlags::DETACH,
         Unmount::Abort => UnmountFlags::NOFOLLOW | UnmountFlags::DETACH | UnmountFlags::FORCE,
@@ -186,12 +190,12 @@ pub fn unmount(at: &Path, how: Unmount) -> Result<(), UnmountError> {
     })
 }
 
-/// Where our mounts are, in the mount namespace of this thread.
+/// Lists Stor's FUSE mount points in the calling thread's mount namespace.
 pub fn mounts() -> io::Result<Vec<PathBuf>> {
     Ok(parse_mounts(&mountinfo::read_for_thread()?))
 }
 
-/// The mount points of our mounts in a mount table.
+/// Extracts Stor's FUSE mount points from a mount table.
 fn parse_mounts(table: &[u8]) -> Vec<PathBuf> {
     mountinfo::parse(table)
         .filter(|mount| {
@@ -201,7 +205,7 @@ fn parse_mounts(table: &[u8]) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Whether a path is one of our mounts.
+/// Returns whether a path is one of Stor's FUSE mount points.
 pub fn is_mounted(at: &Path) -> io::Result<bool> {
     Ok(mounts()?.iter().any(|mount| mount == at))
 }
@@ -211,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mountinfo_is_read_with_its_escapes() {
+    fn mountinfo_escapes_are_decoded() {
         let text = b"22 28 0:20 / /proc rw,nosuid - proc proc rw\n\
             91 28 0:47 / /run/with\\040blank\\134end rw,nosuid shared:5 master:1 - fuse stor rw,user_id=0\n\
             92 28 0:48 / /other rw - fuse sshfs rw\n\
@@ -223,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_what_the_kernel_wants() {
+    fn mount_options_use_the_kernel_format() {
         let options = MountOptions {
             root: Root::File,
             allow_other: true,

@@ -1,7 +1,7 @@
-//! The system calls of Stor's data path behind a safe interface.
+//! Safe wrappers for the system calls of Stor's data path.
 //!
-//! This is the only crate of the workspace in which `unsafe` may stand, so that everything above it (engine,
-//! replica server, transports) is plain safe Rust. It knows files, sockets, loop, nbd, ublk and FUSE devices; it
+//! This is the only crate in the workspace that may contain `unsafe`, so the engine, the replica server and
+//! the transports are all safe Rust. It handles files, sockets, and loop, nbd, ublk and FUSE devices. It
 //! knows nothing about volumes, replicas or protocols.
 
 pub mod blockdev;
@@ -24,4 +24,4 @@ pub mod ublk;
 mod zeroing;
 
 pub use buffer::{Buf, BufPool, Shared};
-pub use reactor::{Choice, Completion, Fd, Outcome, Piece, Reactor, ReactorError, Sync, Waker};
+pub use reactor::{BackendChoice, Completion, Fd, Outcome, Reactor, ReactorError, Segment, Sync, Waker};

@@ -1,7 +1,8 @@
-//! Loop devices: a file as a block device of the kernel.
+//! Loop devices, which expose a file as a kernel block device.
 //!
-//! Used for the `fuse` transport, whose volume is a file in a FUSE mount. Everything here blocks; attaching a
-//! file served by our own process needs another thread to answer the requests meanwhile.
+//! The `fuse` transport uses them, because it presents a volume as a file in a FUSE mount. All functions here
+//! block. To attach a file that this process serves, another thread must handle the FUSE requests in the
+//! meantime.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -15,13 +16,14 @@ use nix::libc;
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use thiserror::Error;
 
-/// Another process may take the free device before us; after this many of them something else is wrong.
-const ATTEMPTS: u32 = 64;
-/// How often we look whether a device let go of its file, and the pause between: half a second altogether,
-/// for udev's look at the device that often follows a change.
-const SETTLE_TRIES: u32 = 50;
-const HELD_TRIES: u32 = 5;
-const SETTLE_PAUSE: Duration = Duration::from_millis(10);
+/// Maximum number of attempts to get a free device. Another process can take the device first, but losing
+/// this many races indicates a different problem.
+const MAX_ATTACH_ATTEMPTS: u32 = 64;
+/// Number of polls for a device to release its backing file. They take half a second in total, which covers
+/// the udev probe that often follows a change.
+const RELEASE_POLLS: u32 = 50;
+const BUSY_RETRIES: u32 = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const CONTROL: &str = "/dev/loop-control";
 const LOOP_MAJOR: u32 = 7;
@@ -71,12 +73,12 @@ mod call {
     nix::ioctl_none_bad!(get_free, 0x4C82);
 }
 
-/// How a file is attached.
+/// Options for attaching a file to a loop device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AttachOptions {
     /// Logical block size of the device.
     pub block_size: u32,
-    /// Refuse writes.
+    /// Makes the device read-only.
     pub read_only: bool,
 }
 
@@ -96,80 +98,86 @@ pub struct LoopDevice {
     pub number: u32,
     /// The device node.
     pub path: PathBuf,
-    /// It reads and writes its file without the page cache.
+    /// The device bypasses the page cache when it accesses its backing file.
     pub direct_io: bool,
 }
 
-/// Why a file could not be attached.
+/// An error from attaching a file to a loop device.
 #[derive(Debug, Error)]
 pub enum AttachError {
-    /// The kernel has no loop devices for us.
+    /// Loop devices are not available to this process.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
-    /// No free device.
+    /// The kernel could not provide a free device.
     #[error("cannot get a free loop device: {0}")]
     GetFree(#[source] io::Error),
-    /// The node cannot be opened.
+    /// The device node cannot be opened.
     #[error("cannot open {path}: {source}; in a container, mount the host's /dev")]
     OpenDevice {
-        /// The device.
+        /// The device's path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The kernel refuses the file.
+    /// The kernel rejected the file.
     #[error("cannot attach the file to {path}: {source}")]
     Configure {
-        /// The device.
+        /// The device's path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Others were faster every time.
-    #[error("others took {ATTEMPTS} free loop devices before us; is something attaching devices in a loop?")]
+    /// Other processes took the free device on every attempt.
+    #[error(
+        "cannot get a free loop device: another process took it first in all {MAX_ATTACH_ATTEMPTS} attempts; check \
+         for a process that keeps attaching loop devices"
+    )]
     Contended,
 }
 
-/// Why loop devices cannot be used here.
+/// The reason why loop devices cannot be used on this node.
 #[derive(Debug, Error)]
 pub enum Unavailable {
-    /// No control device.
-    #[error("{CONTROL} is missing: load the module (modprobe loop) or give the container the host's /dev")]
+    /// The control device does not exist.
+    #[error(
+        "{CONTROL} is missing: load the kernel module (modprobe loop) or mount the host's /dev in the \
+         container"
+    )]
     NoControl,
-    /// No right to use it.
-    #[error("cannot open {CONTROL}: {0}; run as root, in a container as a privileged one")]
+    /// The control device cannot be opened, usually for lack of permission.
+    #[error("cannot open {CONTROL}: {0}; run as root, and make the container privileged if you use one")]
     OpenControl(#[source] io::Error),
 }
 
-/// Why a device could not be detached.
+/// An error from detaching a loop device.
 #[derive(Debug, Error)]
 pub enum DetachError {
-    /// Mounted, or held by another block device.
-    #[error("{path} is in use: unmount it or stop what is stacked on it")]
+    /// The device is mounted or held by another block device.
+    #[error("{path} is in use: unmount it, or remove the devices that are stacked on it")]
     Busy {
-        /// The device.
+        /// The device's path.
         path: PathBuf,
     },
-    /// Anything else.
+    /// The detach failed for another reason.
     #[error("cannot detach {path}: {source}")]
     Clear {
-        /// The device.
+        /// The device's path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// What became of a detached device.
+/// The result of detaching a loop device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detached {
-    /// It has let go of its file.
+    /// The device has released its backing file.
     Now,
-    /// Somebody has it open; it lets go when they close it.
+    /// A process still has the device open. The device releases its backing file on the last close.
     WhenClosed,
 }
 
-/// Whether loop devices can be made here, or what to do about it.
+/// Checks that this process can create loop devices. The error tells the operator how to fix the problem.
 pub fn is_available() -> Result<(), Unavailable> {
     control().map(drop)
 }
@@ -185,13 +193,13 @@ fn control() -> Result<File, Unavailable> {
         })
 }
 
-/// Attaches an open file to a free loop device, with direct I/O where the file can. `name` is what `losetup`
-/// shows for it.
+/// Attaches an open file to a free loop device, with direct I/O if the file supports it. `name` is the file
+/// name that `losetup` shows.
 pub fn attach(file: impl AsFd, name: &Path, options: AttachOptions) -> Result<LoopDevice, AttachError> {
     let control = control()?;
     let mut config = LoopConfig::new(file.as_fd().as_raw_fd(), name, options);
-    for attempt in 0..ATTEMPTS {
-        // SAFETY: the call takes no pointer; the descriptor is open.
+    for attempt in 0..MAX_ATTACH_ATTEMPTS {
+        // SAFETY: the ioctl takes no pointer, and the descriptor is open.
         let number = unsafe { call::get_free(control.as_raw_fd()) };
         let number = number.map_err(|errno| AttachError::GetFree(errno.into()))?;
         let number = u32::try_from(number).unwrap_or(0);
@@ -199,9 +207,9 @@ pub fn attach(file: impl AsFd, name: &Path, options: AttachOptions) -> Result<Lo
         let path = node(number);
         let device = match open_device(&path, number, options.read_only) {
             Ok(device) => device,
-            // It is free, but still being taken from its last file.
+            // The device is free, but is still being detached from its previous file.
             Err(error) if error.raw_os_error() == Some(libc::ENXIO) => {
-                pause(attempt);
+                back_off(attempt);
                 continue;
             }
             Err(source) => return Err(AttachError::OpenDevice { path, source }),
@@ -214,7 +222,7 @@ pub fn attach(file: impl AsFd, name: &Path, options: AttachOptions) -> Result<Lo
                     direct_io: direct_io(number),
                 });
             }
-            Err(nix::errno::Errno::EBUSY) => pause(attempt),
+            Err(nix::errno::Errno::EBUSY) => back_off(attempt),
             Err(errno) => {
                 return Err(AttachError::Configure {
                     path,
@@ -226,57 +234,58 @@ pub fn attach(file: impl AsFd, name: &Path, options: AttachOptions) -> Result<Lo
     Err(AttachError::Contended)
 }
 
-fn pause(attempt: u32) {
+fn back_off(attempt: u32) {
     std::thread::sleep(Duration::from_millis(u64::from(attempt.min(10))));
 }
 
 fn configure(device: &File, config: &LoopConfig) -> nix::Result<()> {
     // SAFETY: `config` has the kernel's layout (sizes asserted above) and is only read during the call.
     match unsafe { call::configure(device.as_raw_fd(), std::ptr::from_ref(config)) } {
-        // Before Linux 5.8 the call does not exist.
+        // This ioctl does not exist before Linux 5.8.
         Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOTTY) => configure_stepwise(device, config),
         result => result.map(drop),
     }
 }
 
-/// As older kernels do it: several calls, during which the device can be seen half made. Whether it is read
-/// only follows there from how the device was opened.
+/// Configures a device on older kernels. This takes several ioctls, and other processes can see the partly
+/// configured device in between. The device is read-only if it was opened read-only.
 fn configure_stepwise(device: &File, config: &LoopConfig) -> nix::Result<()> {
     let raw = device.as_raw_fd();
     let block_size = i32::try_from(config.block_size).map_err(|_| nix::errno::Errno::EINVAL)?;
     let fd = i32::try_from(config.fd).map_err(|_| nix::errno::Errno::EBADF)?;
-    // SAFETY: takes a number; both descriptors are open.
+    // SAFETY: the ioctl takes an integer, and both descriptors are open.
     unsafe { call::set_fd(raw, fd) }?;
     let mut info = config.info;
     info.flags = 0;
-    // SAFETY: `info` has the kernel's layout and is only read during the call; the other call takes a number.
+    // SAFETY: `info` has the kernel's layout and is only read during the call. The other ioctl takes an
+    // integer.
     let set =
         unsafe { call::set_block_size(raw, block_size).and_then(|_| call::set_status(raw, &raw const info)) };
     if let Err(errno) = set {
-        // SAFETY: takes no pointer.
+        // SAFETY: the ioctl takes no pointer.
         if let Err(error) = unsafe { call::clear_fd(raw) } {
-            tracing::warn!(%error, "cannot take back a loop device that could not be set up");
+            tracing::warn!(%error, "cannot detach a loop device after its setup failed");
         }
         return Err(errno);
     }
-    // SAFETY: takes a number.
+    // SAFETY: the ioctl takes an integer.
     if let Err(error) = unsafe { call::set_direct_io(raw, 1) } {
-        tracing::debug!(%error, "no direct I/O on a loop device");
+        tracing::debug!(%error, "cannot enable direct I/O on a loop device");
     }
     Ok(())
 }
 
 impl LoopConfig {
     fn new(fd: i32, name: &Path, options: AttachOptions) -> Self {
-        // SAFETY: a C struct of integers, for which all zeroes is the kernel's "default".
+        // SAFETY: this is a C struct of integers, and all zeroes is the kernel's default value.
         let mut config: Self = unsafe { std::mem::zeroed() };
         config.fd = fd.unsigned_abs();
         config.block_size = options.block_size;
         config.info.flags = FLAG_DIRECT_IO | if options.read_only { FLAG_READ_ONLY } else { 0 };
-        // The last byte stays zero.
-        let room = config.info.file_name.iter_mut().take(63);
-        for (place, byte) in room.zip(name.as_os_str().as_bytes()) {
-            *place = *byte;
+        // The last byte remains the terminating NUL.
+        let field = config.info.file_name.iter_mut().take(63);
+        for (slot, byte) in field.zip(name.as_os_str().as_bytes()) {
+            *slot = *byte;
         }
         config
     }
@@ -286,7 +295,7 @@ fn node(number: u32) -> PathBuf {
     PathBuf::from(format!("/dev/loop{number}"))
 }
 
-/// Opens a device. Where nobody makes nodes in /dev (a container with a /dev of its own), makes it.
+/// Opens a loop device. Creates its node if it is missing, as in a container with a private /dev.
 fn open_device(path: &Path, number: u32, read_only: bool) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(!read_only);
@@ -308,7 +317,7 @@ fn open_device(path: &Path, number: u32, read_only: bool) -> io::Result<File> {
     }
 }
 
-/// An attribute of a loop device; none when it is on no file.
+/// Reads a sysfs attribute of a loop device. Returns `None` if the device has no backing file.
 fn attribute(number: u32, name: &str) -> Option<Vec<u8>> {
     fs::read(format!("/sys/block/loop{number}/loop/{name}")).ok()
 }
@@ -317,49 +326,52 @@ fn direct_io(number: u32) -> bool {
     attribute(number, "dio").is_some_and(|value| value.starts_with(b"1"))
 }
 
-/// Takes over that the device's file has `size` bytes now.
+/// Resizes the device after its backing file has changed to `size` bytes. `size` must be the file's current
+/// size.
 ///
-/// A file system in user space tells the kernel what size the file has, and the kernel believes nothing it hears of a file
-/// while a write to it ends: the device would be larger than what can be read of it. A size that is set is believed. It must
-/// be the one that the file has already.
+/// A FUSE server reports the file's size to the kernel, but the kernel ignores attribute replies that race
+/// with the completion of a write. The device would then be larger than its readable part. The kernel always
+/// accepts a size that is set explicitly, so this function sets it.
 pub fn refresh_size(number: u32, file: &Path, size: u64) -> io::Result<()> {
     match OpenOptions::new().write(true).open(file) {
         Ok(file) => file.set_len(size)?,
-        // Nobody writes to it, then.
+        // A read-only file has no writes to race with, so refreshing its attributes is enough.
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
             fs::metadata(file)?;
         }
         Err(error) => return Err(error),
     }
     let device = open_device(&node(number), number, true)?;
-    // SAFETY: the call takes no pointer; the descriptor is open.
+    // SAFETY: the ioctl takes no pointer, and the descriptor is open.
     unsafe { call::set_capacity(device.as_raw_fd()) }?;
     Ok(())
 }
 
-/// Detaches a device from its file, `backing`, as [`find`] names it. One that is not attached is fine, and so is one that
-/// somebody else has taken meanwhile: it is left alone. Refused while it is mounted; while somebody merely has it open, it is
-/// detached when they close it.
+/// Detaches a device from its backing file, whose path `backing` is given as for [`find`].
+///
+/// Succeeds without changes if the device is not attached or has since been attached to another file. Fails
+/// if the device is mounted. If a process only has it open, it is detached on the last close.
 pub fn detach(number: u32, backing: &Path) -> Result<Detached, DetachError> {
     let path = node(number);
-    // Nor is it held from others for a moment.
-    if !is_on(number, backing) {
+    // Check before opening, so that another user's device is not claimed even briefly.
+    if !is_attached_to(number, backing) {
         return Ok(Detached::Now);
     }
-    // An exclusive open fails on a device that is mounted or stacked on, which clearing alone would only
-    // mark to be detached some day.
+    // An exclusive open fails if the device is mounted or has another device stacked on it. `LOOP_CLR_FD`
+    // alone would only mark such a device for a later detach.
     let mut options = OpenOptions::new();
     options.read(true).custom_flags(libc::O_EXCL);
     let mut opened = options.open(&path);
-    // Whoever looks for a free device may hold ours while the kernel tells them that it is not.
-    for _ in 0..HELD_TRIES {
+    // A process that searches for a free device may hold this device briefly, until the kernel reports that
+    // it is in use.
+    for _ in 0..BUSY_RETRIES {
         if !opened
             .as_ref()
             .is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY))
         {
             break;
         }
-        std::thread::sleep(SETTLE_PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
         opened = options.open(&path);
     }
     let device = match opened {
@@ -372,11 +384,12 @@ pub fn detach(number: u32, backing: &Path) -> Result<Detached, DetachError> {
             };
         }
     };
-    // Whoever takes it from its file now has to wait until we close it: nobody else's file can follow.
-    if !is_on(number, backing) {
+    // Any other detach now has to wait for this descriptor to close, so the backing file cannot change after
+    // this check.
+    if !is_attached_to(number, backing) {
         return Ok(Detached::Now);
     }
-    // SAFETY: the call takes no pointer; the descriptor is open.
+    // SAFETY: the ioctl takes no pointer, and the descriptor is open.
     match unsafe { call::clear_fd(device.as_raw_fd()) } {
         Ok(_) => {}
         Err(nix::errno::Errno::ENXIO) => return Ok(Detached::Now),
@@ -388,22 +401,23 @@ pub fn detach(number: u32, backing: &Path) -> Result<Detached, DetachError> {
             });
         }
     }
-    // Newer kernels let go of the file only now, when the last user closes the device.
+    // Newer kernels release the backing file only when the last user closes the device.
     drop(device);
-    for _ in 0..SETTLE_TRIES {
-        if !is_on(number, backing) {
+    for _ in 0..RELEASE_POLLS {
+        if !is_attached_to(number, backing) {
             return Ok(Detached::Now);
         }
-        std::thread::sleep(SETTLE_PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(Detached::WhenClosed)
 }
 
-/// The devices attached to this file, by the name the kernel knows it under (absolute, without links). Those of other mount namespaces
-/// are among them, by their names there: containers with files at the same place need names that differ.
+/// Lists the devices that are attached to a file. `backing` is the path as the kernel reports it: absolute
+/// and without symlinks. Devices from other mount namespaces are matched by their paths in those namespaces,
+/// so containers on one machine must use distinct paths.
 ///
-/// The kernel could tell more of a device (`LOOP_GET_STATUS64`), but may ask the file's file system for it. One in user space may be
-/// dead until we, who ask, have started it again.
+/// `LOOP_GET_STATUS64` would give more information, but it may query the backing file system. A FUSE file
+/// system may be unresponsive until the caller of this function has restarted its server.
 pub fn find(backing: &Path) -> io::Result<Vec<LoopDevice>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/sys/block")? {
@@ -413,7 +427,7 @@ pub fn find(backing: &Path) -> io::Result<Vec<LoopDevice>> {
             .and_then(|name| name.strip_prefix("loop"))
             .and_then(|number| number.parse().ok());
         if let Some(number) = number
-            && is_on(number, backing)
+            && is_attached_to(number, backing)
         {
             found.push(LoopDevice {
                 number,
@@ -426,15 +440,16 @@ pub fn find(backing: &Path) -> io::Result<Vec<LoopDevice>> {
     Ok(found)
 }
 
-fn is_on(number: u32, backing: &Path) -> bool {
+fn is_attached_to(number: u32, backing: &Path) -> bool {
     attribute(number, "backing_file").is_some_and(|file| same_file(&file, backing))
 }
 
-/// sysfs ends the name with a newline, and says so when the file has been removed meanwhile.
-fn same_file(shown: &[u8], backing: &Path) -> bool {
-    let shown = shown.strip_suffix(b"\n").unwrap_or(shown);
-    let wanted = backing.as_os_str().as_bytes();
-    shown == wanted || shown.strip_suffix(b" (deleted)") == Some(wanted)
+/// Compares a path from sysfs with `backing`. sysfs appends a newline, and ` (deleted)` if the file was
+/// deleted.
+fn same_file(reported: &[u8], backing: &Path) -> bool {
+    let reported = reported.strip_suffix(b"\n").unwrap_or(reported);
+    let expected = backing.as_os_str().as_bytes();
+    reported == expected || reported.strip_suffix(b" (deleted)") == Some(expected)
 }
 
 #[cfg(test)]
@@ -442,7 +457,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn removed_files_are_found_by_their_old_name() {
+    fn deleted_backing_file_is_matched_by_its_old_path() {
         let path = Path::new("/srv/pool/vol 1");
         assert!(same_file(b"/srv/pool/vol 1\n", path));
         assert!(same_file(b"/srv/pool/vol 1 (deleted)\n", path));
@@ -450,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_of_older_kernels_attaches_too() {
+    fn stepwise_setup_for_older_kernels_attaches_a_file() {
         if let Err(error) = is_available() {
             return stor_test_support::skipped("loopdev", error);
         }
@@ -458,9 +473,9 @@ mod tests {
         let path = dir.path().join("backing");
         let data = crate::file::open_data(&path, crate::file::OpenData::Create { size: 1 << 20 }).unwrap();
         let config = LoopConfig::new(data.fd.as_raw_fd(), &path, AttachOptions::default());
-        let number = (0..ATTEMPTS)
+        let number = (0..MAX_ATTACH_ATTEMPTS)
             .find_map(|_| {
-                // SAFETY: takes no pointer.
+                // SAFETY: the ioctl takes no pointer.
                 let number = unsafe { call::get_free(control().unwrap().as_raw_fd()) }
                     .unwrap()
                     .unsigned_abs();

@@ -1,11 +1,11 @@
-//! Devices of the kernel's nbd driver, made and ruled by generic netlink.
+//! Devices of the kernel's nbd driver, created and controlled over generic netlink.
 //!
-//! A device is on sockets on which the transmission phase of NBD has begun; the kernel is the client. It outlives
-//! whoever made it, and, for as long as was said at its making, the loss of all its sockets: what is
-//! written to it waits then, until it is given new ones ([`Control::reconnect`]).
+//! A device uses sockets that are already in the NBD transmission phase, with the kernel as the client. It
+//! outlives the process that created it. It also survives the loss of all its sockets for a configured time,
+//! during which I/O waits for new sockets ([`Control::reconnect`]).
 //!
-//! Each device carries a text ([`Device::backend`]) that says whose it is. The kernel gives new sockets only to a
-//! device with the same text. Kernels before 5.14 know no such thing and are refused.
+//! Each device has a label ([`Device::backend`]) that identifies its owner. The kernel accepts new sockets
+//! only if the request has the same label. Kernels before 5.14 have no such label and are not supported.
 
 use std::fs;
 use std::io;
@@ -37,186 +37,197 @@ const BACKEND: u16 = 10;
 const SOCKET_ITEM: u16 = 1;
 const SOCKET_FD: u16 = 1;
 
-/// How often it is looked whether a device is gone, and the pause between: half a second altogether, for udev's
-/// look at the device that often follows a change.
-const SETTLE_TRIES: u32 = 50;
-const SETTLE_PAUSE: Duration = Duration::from_millis(10);
+/// Number of polls for a device to disappear. They take half a second in total, which covers the udev probe
+/// that often follows a change.
+const RELEASE_POLLS: u32 = 50;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Why the driver cannot be used, or did not do something.
+/// An error from the nbd driver, or the reason why the driver cannot be used.
 #[derive(Debug, Error)]
 pub enum NbdError {
-    /// There is no such driver in this kernel now.
-    #[error("the kernel's nbd driver is not there")]
-    Absent,
-    /// It does not know whose a device is.
-    #[error("the kernel's nbd driver is older than that of Linux 5.14")]
+    /// The running kernel has no nbd driver loaded.
+    #[error("the kernel's nbd driver is not loaded")]
+    NotLoaded,
+    /// The driver does not support backend labels.
+    #[error("the kernel's nbd driver is too old: Linux 5.14 or later is required")]
     TooOld,
-    /// Netlink itself.
-    #[error("netlink: {0}")]
+    /// The netlink socket failed.
+    #[error("netlink error: {0}")]
     Netlink(#[source] io::Error),
-    /// It refused.
-    #[error("the kernel refuses to {doing}: {source}")]
-    Refused {
-        /// To do what.
-        doing: &'static str,
-        /// What it said.
+    /// The driver rejected a command.
+    #[error("cannot {action}: the kernel rejected the command: {source}")]
+    Rejected {
+        /// The operation that failed.
+        action: &'static str,
+        /// The error that the driver returned.
         source: io::Error,
     },
-    /// A device cannot be looked at.
-    #[error("cannot {doing} {}: {source}", path.display())]
+    /// An operation on a device node failed.
+    #[error("cannot {action} {}: {source}", path.display())]
     System {
-        /// To do what.
-        doing: &'static str,
-        /// With what.
+        /// The operation that failed.
+        action: &'static str,
+        /// The path of the device node.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// How long a device waits for its server, in whole seconds. A request that waits already keeps what it began with.
+/// The timeouts of a device, in whole seconds. A change does not affect requests that are already waiting.
 #[derive(Clone, Copy, Debug)]
-pub struct Waits {
-    /// A request that is not answered for this long is given to another socket, and its own is not used any more.
-    pub timeout: Duration,
-    /// How long requests wait for new sockets when all are lost.
-    pub patience: Duration,
+pub struct Timeouts {
+    /// If a request gets no response within this time, the kernel drops its socket and resends the request on
+    /// another one.
+    pub request: Duration,
+    /// How long requests wait for new sockets after all sockets are lost.
+    pub reconnect: Duration,
 }
 
-impl Waits {
+impl Timeouts {
     fn attributes(self) -> Attributes {
         Attributes::default()
-            .u64(TIMEOUT, self.timeout.as_secs())
-            .u64(DEAD_TIMEOUT, self.patience.as_secs())
+            .u64(TIMEOUT, self.request.as_secs())
+            .u64(DEAD_TIMEOUT, self.reconnect.as_secs())
     }
 }
 
-/// What a new device is to be.
+/// The parameters of a new device.
 #[derive(Clone, Debug)]
 pub struct NewDevice<'a> {
-    /// Bytes.
+    /// The device's size in bytes.
     pub size: u64,
-    /// Bytes of a block.
+    /// The block size in bytes.
     pub block_size: u64,
-    /// The transmission flags that the server named.
+    /// The transmission flags that the server announced.
     pub flags: u16,
-    /// See [`Waits`].
-    pub waits: Waits,
-    /// Whose it is.
+    /// The request and reconnect timeouts.
+    pub timeouts: Timeouts,
+    /// The label that identifies the device's owner.
     pub backend: &'a str,
 }
 
-/// A device that is set up.
+/// A configured nbd device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Device {
     /// The N of `/dev/nbdN`.
     pub index: u32,
-    /// Whose it is.
+    /// The label that identifies the device's owner.
     pub backend: String,
-    /// Bytes.
+    /// The device's size in bytes.
     pub size: u64,
-    /// Writes are refused.
+    /// The device rejects writes.
     pub read_only: bool,
 }
 
 impl Device {
-    /// Its node.
+    /// Returns the path of the device node.
     pub fn path(&self) -> PathBuf {
         PathBuf::from(format!("/dev/nbd{}", self.index))
     }
 }
 
-/// Commands to the driver.
+/// A netlink connection for commands to the nbd driver.
 #[derive(Debug)]
 pub struct Control {
     socket: Socket,
 }
 
 impl Control {
-    /// Finds the driver.
+    /// Connects to the driver and checks that it supports backend labels.
     pub fn open() -> Result<Self, NbdError> {
         let socket = Socket::open(FAMILY)
             .map_err(NbdError::Netlink)?
-            .ok_or(NbdError::Absent)?;
+            .ok_or(NbdError::NotLoaded)?;
         if socket.family.max_attribute < u32::from(BACKEND) {
             return Err(NbdError::TooOld);
         }
         Ok(Self { socket })
     }
 
-    /// Makes a device on any free number. Returns the number.
+    /// Creates a device with any free index and returns the index.
     pub fn connect(&mut self, device: &NewDevice<'_>, sockets: &[BorrowedFd<'_>]) -> Result<u32, NbdError> {
         let attributes = device
-            .waits
+            .timeouts
             .attributes()
             .u64(SIZE, device.size)
             .u64(BLOCK_SIZE, device.block_size)
             .u64(SERVER_FLAGS, u64::from(device.flags))
             .text(BACKEND, device.backend)
             .nested(SOCKETS, &list(sockets));
-        let refused = |source| NbdError::Refused {
-            doing: "make an nbd device",
+        let rejected = |source| NbdError::Rejected {
+            action: "create an nbd device",
             source,
         };
-        let answer = self.socket.ask(CONNECT, &attributes).map_err(refused)?;
-        attribute(&answer, INDEX)
+        let response = self.socket.request(CONNECT, &attributes).map_err(rejected)?;
+        attribute(&response, INDEX)
             .and_then(|index| u32_at(index, 0))
-            .ok_or_else(|| refused(io::Error::other("it does not say which it made")))
+            .ok_or_else(|| rejected(io::Error::other("the response contains no device index")))
     }
 
-    /// Gives a device new sockets in the places of those it has lost; those it has no place for are left alone.
-    /// Its size stays: the kernel would wait for all requests before it gave the sockets, which they wait for. Refused with `EINVAL` when the device is not set up any more, or is another's.
+    /// Replaces the sockets that a device has lost. Surplus sockets are ignored.
+    ///
+    /// This does not change the size: the kernel would first wait for all requests, which are themselves
+    /// waiting for the new sockets. Fails with `EINVAL` if the device is no longer configured or has another
+    /// label.
     pub fn reconnect(
         &mut self,
         index: u32,
         backend: &str,
         sockets: &[BorrowedFd<'_>],
-        waits: Waits,
+        timeouts: Timeouts,
     ) -> Result<(), NbdError> {
-        let attributes = waits
+        let attributes = timeouts
             .attributes()
             .u32(INDEX, index)
             .text(BACKEND, backend)
             .nested(SOCKETS, &list(sockets));
-        let refused = |source| NbdError::Refused {
-            doing: "give an nbd device new sockets",
+        let rejected = |source| NbdError::Rejected {
+            action: "reconnect an nbd device",
             source,
         };
         self.socket
-            .ask(RECONFIGURE, &attributes)
-            .map_err(refused)
+            .request(RECONFIGURE, &attributes)
+            .map_err(rejected)
             .map(drop)
     }
 
-    /// Gives a device another size, and `then` other times to wait.
+    /// Resizes a device and then applies new timeouts.
     ///
-    /// Newer kernels (6.12, not 6.1) first wait until no request is under way, and meanwhile take no command for any nbd device of the
-    /// machine: a device that loses its sockets then gets no new ones, and this lasts until its patience ends.
-    pub fn set_size(&mut self, index: u32, size: u64, backend: &str, then: Waits) -> Result<(), NbdError> {
-        let attributes = then
+    /// Newer kernels (6.12, but not 6.1) first wait until no request is in flight, and block all commands for
+    /// all nbd devices of the machine in the meantime. If the device loses its sockets during that wait, it
+    /// cannot be reconnected, and the wait lasts until its reconnect timeout expires.
+    pub fn set_size(
+        &mut self,
+        index: u32,
+        size: u64,
+        backend: &str,
+        timeouts: Timeouts,
+    ) -> Result<(), NbdError> {
+        let attributes = timeouts
             .attributes()
             .u32(INDEX, index)
             .u64(SIZE, size)
             .text(BACKEND, backend);
-        let refused = |source| NbdError::Refused {
-            doing: "resize an nbd device",
+        let rejected = |source| NbdError::Rejected {
+            action: "resize an nbd device",
             source,
         };
         self.socket
-            .ask(RECONFIGURE, &attributes)
-            .map_err(refused)
+            .request(RECONFIGURE, &attributes)
+            .map_err(rejected)
             .map(drop)
     }
 
-    /// Takes a device from whoever uses it: what waits in it, and all that comes, fails. One that is not set up
-    /// is left alone.
+    /// Disconnects a device, even if it is in use. All pending and future requests fail. Does nothing if the
+    /// device is not configured.
     pub fn disconnect(&mut self, index: u32) -> Result<(), NbdError> {
         match self
             .socket
-            .ask(DISCONNECT, &Attributes::default().u32(INDEX, index))
+            .request(DISCONNECT, &Attributes::default().u32(INDEX, index))
         {
-            Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(NbdError::Refused {
-                doing: "take an nbd device down",
+            Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(NbdError::Rejected {
+                action: "disconnect an nbd device",
                 source: error,
             }),
             _ => Ok(()),
@@ -232,49 +243,50 @@ fn list(sockets: &[BorrowedFd<'_>]) -> Attributes {
     })
 }
 
-/// Tells of devices that lose a socket.
+/// A subscription to the kernel's notifications about devices that have lost a socket.
 #[derive(Debug)]
 pub struct DeadLinks {
     socket: Socket,
 }
 
 impl DeadLinks {
-    /// Whether this process would hear of any: the kernel takes commands from every network namespace, and tells only the machine's own.
-    pub fn are_heard() -> bool {
-        // The first of these is in each namespace, the second only in that one.
+    /// Returns whether this process can receive the notifications. The kernel accepts commands from every
+    /// network namespace, but sends notifications only to the host's namespace.
+    pub fn are_receivable() -> bool {
+        // `somaxconn` exists in every network namespace, but `netdev_max_backlog` only in the host's.
         let has = |setting| Path::new("/proc/sys/net/core").join(setting).exists();
         !has("somaxconn") || has("netdev_max_backlog")
     }
 
-    /// Listens from now on; each [`DeadLinks::wait`] waits at most this long.
-    pub fn listen(wait: Duration) -> Result<Self, NbdError> {
+    /// Subscribes to the notifications. Each call of [`DeadLinks::wait`] blocks for at most `timeout`.
+    pub fn listen(timeout: Duration) -> Result<Self, NbdError> {
         let Control { socket } = Control::open()?;
         let group = socket.family.group.ok_or(NbdError::TooOld)?;
         socket.subscribe(group).map_err(NbdError::Netlink)?;
-        socket.set_wait(wait).map_err(NbdError::Netlink)?;
+        socket.set_timeout(timeout).map_err(NbdError::Netlink)?;
         Ok(Self { socket })
     }
 
-    /// Numbers of devices that lost a socket; none when nothing happened. An error of kind
-    /// `ENOBUFS` says that notices were lost.
+    /// Returns the indexes of the devices that lost a socket, or an empty list on timeout. `ENOBUFS` means
+    /// that notifications were dropped.
     pub fn wait(&mut self) -> io::Result<Vec<u32>> {
-        let notices = self.socket.notices()?;
-        let dead = notices.iter().filter(|(command, _)| *command == LINK_DEAD);
+        let notifications = self.socket.notifications()?;
+        let dead = notifications.iter().filter(|(command, _)| *command == LINK_DEAD);
         Ok(dead
             .filter_map(|(_, attributes)| u32_at(attribute(attributes, INDEX)?, 0))
             .collect())
     }
 }
 
-fn told(index: u32, name: &str) -> Option<String> {
+fn read_sysfs(index: u32, name: &str) -> Option<String> {
     let text = fs::read_to_string(format!("/sys/block/nbd{index}/{name}")).ok()?;
     Some(text.trim_end().to_owned())
 }
 
-/// Lowers the size of the largest discard request that the kernel sends for a device. Newer kernels wait for
+/// Lowers the maximum size of the discard requests that the kernel sends for a device. Newer kernels wait for
 /// the requests in flight before they change it.
 pub fn limit_discards(index: u32, bytes: u64) -> io::Result<()> {
-    let current = told(index, "queue/discard_max_bytes").and_then(|text| text.parse::<u64>().ok());
+    let current = read_sysfs(index, "queue/discard_max_bytes").and_then(|text| text.parse::<u64>().ok());
     if current.is_some_and(|current| current <= bytes) {
         return Ok(());
     }
@@ -284,7 +296,7 @@ pub fn limit_discards(index: u32, bytes: u64) -> io::Result<()> {
     )
 }
 
-/// The devices that are set up and say whose they are.
+/// Lists the configured devices that have a backend label.
 pub fn devices() -> io::Result<Vec<Device>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/sys/block")? {
@@ -294,14 +306,14 @@ pub fn devices() -> io::Result<Vec<Device>> {
             .and_then(|name| name.strip_prefix("nbd"))
             .and_then(|index| index.parse().ok());
         if let Some(index) = index
-            && let Some(backend) = told(index, "backend")
-            && let Some(sectors) = told(index, "size").and_then(|size| size.parse::<u64>().ok())
+            && let Some(backend) = read_sysfs(index, "backend")
+            && let Some(sectors) = read_sysfs(index, "size").and_then(|size| size.parse::<u64>().ok())
         {
             found.push(Device {
                 index,
                 backend,
                 size: sectors.saturating_mul(512),
-                read_only: told(index, "ro").is_some_and(|flag| flag != "0"),
+                read_only: read_sysfs(index, "ro").is_some_and(|flag| flag != "0"),
             });
         }
     }
@@ -309,24 +321,24 @@ pub fn devices() -> io::Result<Vec<Device>> {
     Ok(found)
 }
 
-/// Whether `path` is the node of the device of this number. Where nobody makes nodes in /dev (a container with a
-/// /dev of its own), makes it.
-pub fn make_node(index: u32, path: &Path) -> Result<(), NbdError> {
+/// Ensures that `path` is the node of the device with this index. Creates the node if it is missing, as in a
+/// container with a private /dev.
+pub fn ensure_node(index: u32, path: &Path) -> Result<(), NbdError> {
     let number = PathBuf::from(format!("/sys/block/nbd{index}/dev"));
-    crate::devnode::make(path, FileType::BlockDevice, &number).map_err(|source| NbdError::System {
-        doing: "use",
+    crate::devnode::ensure(path, FileType::BlockDevice, &number).map_err(|source| NbdError::System {
+        action: "set up device node",
         path: path.to_owned(),
         source,
     })
 }
 
-/// Waits a little until a device that was taken down has no user any more. Answers whether it has none.
-pub fn settled(index: u32, backend: &str) -> bool {
-    for _ in 0..SETTLE_TRIES {
-        if told(index, "backend").as_deref() != Some(backend) {
+/// Waits briefly for the last user to close a disconnected device. Returns whether the device was released.
+pub fn wait_until_released(index: u32, backend: &str) -> bool {
+    for _ in 0..RELEASE_POLLS {
+        if read_sysfs(index, "backend").as_deref() != Some(backend) {
             return true;
         }
-        std::thread::sleep(SETTLE_PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
     false
 }

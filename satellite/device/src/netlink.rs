@@ -1,7 +1,7 @@
-//! Generic netlink, as far as commands of one family need it: requests that are acknowledged, and the
-//! family's notices.
+//! A minimal generic netlink client for one family: acknowledged requests and multicast notifications.
 //!
-//! Only the kernel is talked to. Every wait has a deadline; what cannot be read is an error, never a panic.
+//! It communicates only with the kernel. Every wait has a timeout, and a malformed message causes an error,
+//! never a panic.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -14,23 +14,24 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, recv, send, socket_with, sockopt,
 };
 
-/// The kernel answers at once; it may wait for a lock that a device is being made or taken down under.
-const ANSWER: Duration = Duration::from_secs(30);
-/// Messages read for one answer before it is given up.
+/// Timeout for a response. The kernel normally responds immediately, but may wait for a lock that is held
+/// while a device is created or removed.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of receive calls for one response, after which the request fails.
 const MAX_MESSAGES: usize = 4096;
-/// Far above the longest answer of the families used.
-const ROOM: usize = 64 << 10;
+/// Size of the receive buffer. It is much larger than any response of the families in use.
+const RECEIVE_BUFFER_SIZE: usize = 64 << 10;
 
 const MESSAGE_HEADER: usize = 16;
 const COMMAND_HEADER: usize = 4;
 const ATTRIBUTE_HEADER: usize = 4;
 const ERROR: u16 = 2;
 const REQUEST_AND_ACK: u16 = 1 | 4;
-/// In the kind of an attribute: what is in it, and how. Not part of its number.
+/// Flag in an attribute's type field: the payload consists of attributes. The mask below removes such flags.
 const NESTED: u16 = 0x8000;
-const KIND: u16 = 0x3fff;
+const KIND_MASK: u16 = 0x3fff;
 
-/// The family of families.
+/// The ID of the control family, which resolves the names of the other families.
 const CONTROL: u16 = 16;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
@@ -39,7 +40,7 @@ const FAMILY_MAX_ATTRIBUTE: u16 = 5;
 const FAMILY_GROUPS: u16 = 7;
 const GROUP_ID: u16 = 2;
 
-/// Attributes of a message, being written.
+/// A builder for the attributes of a message.
 #[derive(Debug, Default)]
 pub(crate) struct Attributes(Vec<u8>);
 
@@ -75,7 +76,7 @@ impl Attributes {
     }
 }
 
-/// Attributes as they came, with their kinds. Ends at the first that makes no sense.
+/// Parses attributes into their types and payloads. Stops at the first malformed attribute.
 pub(crate) fn attributes(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
     let mut found = Vec::new();
     while let (Some(length), Some(kind)) = (u16_at(bytes, 0), u16_at(bytes, 2)) {
@@ -83,13 +84,13 @@ pub(crate) fn attributes(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
         let Some(value) = bytes.get(ATTRIBUTE_HEADER..length) else {
             break;
         };
-        found.push((kind & KIND, value));
+        found.push((kind & KIND_MASK, value));
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
     }
     found
 }
 
-/// The first attribute of a kind.
+/// Returns the payload of the first attribute of type `kind`.
 pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes)
         .into_iter()
@@ -111,17 +112,17 @@ pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
         .map(|bytes| u32::from_ne_bytes(*bytes))
 }
 
-/// A family as this kernel has it.
+/// A netlink family, as described by the running kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Family {
     pub(crate) id: u16,
-    /// Its first group of notices.
+    /// The family's first multicast group.
     pub(crate) group: Option<u32>,
-    /// The highest attribute it knows.
+    /// The highest attribute type that the family supports.
     pub(crate) max_attribute: u32,
 }
 
-/// A socket for one family.
+/// A generic netlink socket for one family.
 #[derive(Debug)]
 pub(crate) struct Socket {
     fd: OwnedFd,
@@ -130,7 +131,7 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    /// Opens one. `None`: the kernel has no such family now.
+    /// Opens a socket for the named family. Returns `None` if the family is not registered in the kernel.
     pub(crate) fn open(name: &str) -> io::Result<Option<Self>> {
         let fd = socket_with(
             AddressFamily::NETLINK,
@@ -139,7 +140,7 @@ impl Socket {
             Some(netlink::GENERIC),
         )?;
         bind(&fd, &SocketAddrNetlink::new(0, 0))?;
-        sockopt::set_socket_timeout(&fd, sockopt::Timeout::Recv, Some(ANSWER))?;
+        sockopt::set_socket_timeout(&fd, sockopt::Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
         let mut socket = Self {
             fd,
             sequence: 0,
@@ -149,31 +150,31 @@ impl Socket {
                 max_attribute: 0,
             },
         };
-        let asked = Attributes::default().text(FAMILY_NAME, name);
-        let answer = match socket.ask(GET_FAMILY, &asked) {
+        let query = Attributes::default().text(FAMILY_NAME, name);
+        let response = match socket.request(GET_FAMILY, &query) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => return Ok(None),
             other => other?,
         };
-        let family = |answer: &[u8]| {
-            let groups = attribute(answer, FAMILY_GROUPS)
+        let family = |response: &[u8]| {
+            let groups = attribute(response, FAMILY_GROUPS)
                 .map(attributes)
                 .unwrap_or_default();
             let group = groups
                 .first()
                 .and_then(|(_, group)| u32_at(attribute(group, GROUP_ID)?, 0));
             Some(Family {
-                id: u16_at(attribute(answer, FAMILY_ID)?, 0)?,
+                id: u16_at(attribute(response, FAMILY_ID)?, 0)?,
                 group,
-                max_attribute: u32_at(attribute(answer, FAMILY_MAX_ATTRIBUTE)?, 0)?,
+                max_attribute: u32_at(attribute(response, FAMILY_MAX_ATTRIBUTE)?, 0)?,
             })
         };
-        socket.family = family(&answer).ok_or_else(strange)?;
+        socket.family = family(&response).ok_or_else(malformed)?;
         Ok(Some(socket))
     }
 
-    /// Says a command, and waits until it is acknowledged. Returns the attributes of the answer, if one came
-    /// before the acknowledgement.
-    pub(crate) fn ask(&mut self, command: u8, attributes: &Attributes) -> io::Result<Vec<u8>> {
+    /// Sends a command and waits for its acknowledgement. Returns the attributes of the response, if one
+    /// arrived before the acknowledgement.
+    pub(crate) fn request(&mut self, command: u8, attributes: &Attributes) -> io::Result<Vec<u8>> {
         self.sequence = self.sequence.wrapping_add(1);
         let length = MESSAGE_HEADER + COMMAND_HEADER + attributes.0.len();
         let mut message = Vec::with_capacity(length);
@@ -185,30 +186,30 @@ impl Socket {
         message.extend_from_slice(&[command, 1, 0, 0]);
         message.extend_from_slice(&attributes.0);
         send(&self.fd, &message, SendFlags::empty())?;
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         for _ in 0..MAX_MESSAGES {
             for message in self.receive()? {
                 if message.sequence != self.sequence {
                     continue;
                 }
                 if message.kind != ERROR {
-                    answer = message.attributes().to_vec();
+                    response = message.attributes().to_vec();
                     continue;
                 }
-                return match u32_at(&message.body, 0).ok_or_else(strange)?.cast_signed() {
-                    0 => Ok(answer),
+                return match u32_at(&message.body, 0).ok_or_else(malformed)?.cast_signed() {
+                    0 => Ok(response),
                     error => Err(io::Error::from_raw_os_error(error.wrapping_neg())),
                 };
             }
         }
-        Err(strange())
+        Err(malformed())
     }
 
-    /// Takes the family's notices from now on. Commands should not be said on this socket any more.
+    /// Subscribes to a multicast group. The socket should not be used for commands afterwards.
     pub(crate) fn subscribe(&self, group: u32) -> io::Result<()> {
         const SOL_NETLINK: i32 = 270;
         const ADD_MEMBERSHIP: i32 = 1;
-        // SAFETY: the option takes a u32, of which the address and the size are given.
+        // SAFETY: the option takes a `u32`, whose address and size are passed.
         let result = unsafe {
             libc::setsockopt(
                 self.fd.as_raw_fd(),
@@ -225,17 +226,17 @@ impl Socket {
         }
     }
 
-    /// How long [`Socket::notices`] waits.
-    pub(crate) fn set_wait(&self, wait: Duration) -> io::Result<()> {
+    /// Sets how long [`Socket::notifications`] waits.
+    pub(crate) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         Ok(sockopt::set_socket_timeout(
             &self.fd,
             sockopt::Timeout::Recv,
-            Some(wait),
+            Some(timeout),
         )?)
     }
 
-    /// Commands and attributes of notices that came; none when nothing came in time.
-    pub(crate) fn notices(&self) -> io::Result<Vec<(u8, Vec<u8>)>> {
+    /// Returns the command and attributes of each received notification, or an empty list on timeout.
+    pub(crate) fn notifications(&self) -> io::Result<Vec<(u8, Vec<u8>)>> {
         let messages = match self.receive() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Vec::new()),
             other => other?,
@@ -249,20 +250,20 @@ impl Socket {
     }
 
     fn receive(&self) -> io::Result<Vec<Message>> {
-        let mut room = vec![0_u8; ROOM];
+        let mut buffer = vec![0_u8; RECEIVE_BUFFER_SIZE];
         let count = loop {
-            match recv(&self.fd, room.as_mut_slice(), RecvFlags::empty()) {
+            match recv(&self.fd, buffer.as_mut_slice(), RecvFlags::empty()) {
                 Err(Errno::INTR) => {}
                 other => break other?.1,
             }
         };
-        let mut bytes = room.get(..count).ok_or_else(strange)?;
+        let mut bytes = buffer.get(..count).ok_or_else(malformed)?;
         let mut found = Vec::new();
         while let (Some(length), Some(kind), Some(sequence)) =
             (u32_at(bytes, 0), u16_at(bytes, 4), u32_at(bytes, 8))
         {
             let length = usize::try_from(length).unwrap_or(usize::MAX);
-            let body = bytes.get(MESSAGE_HEADER..length).ok_or_else(strange)?.to_vec();
+            let body = bytes.get(MESSAGE_HEADER..length).ok_or_else(malformed)?.to_vec();
             found.push(Message { kind, sequence, body });
             bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         }
@@ -283,10 +284,10 @@ impl Message {
     }
 }
 
-fn strange() -> io::Error {
+fn malformed() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        "an answer of the kernel that makes no sense",
+        "malformed netlink response from the kernel",
     )
 }
 
@@ -295,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_are_read_as_they_were_written() {
+    fn attributes_round_trip() {
         let inner = Attributes::default().u32(1, 7).text(2, "abc");
         let outer = Attributes::default().u64(4, 1 << 40).nested(9, &inner);
         assert_eq!(outer.0.len() % 4, 0);
@@ -310,18 +311,18 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_no_attribute() {
-        // Shorter than its own header, longer than what is there, cut off.
+    fn malformed_attributes_are_ignored() {
+        // A length below the header size, a length beyond the buffer, and a truncated header.
         for bytes in [&[2, 0, 1, 0, 0, 0, 0, 0][..], &[200, 0, 1, 0, 9], &[8, 0, 1]] {
             assert!(attributes(bytes).is_empty(), "{bytes:?}");
         }
-        let mut good = Attributes::default().u32(1, 7).0;
-        good.extend_from_slice(&[0, 0, 0, 0]);
-        assert_eq!(attributes(&good).len(), 1);
+        let mut valid = Attributes::default().u32(1, 7).0;
+        valid.extend_from_slice(&[0, 0, 0, 0]);
+        assert_eq!(attributes(&valid).len(), 1);
     }
 
     #[test]
-    fn a_family_that_every_kernel_has_is_found_and_one_that_none_has_is_not() {
+    fn existing_family_is_resolved_and_unknown_family_is_not() {
         let control = Socket::open("nlctrl").unwrap().unwrap();
         assert_eq!(control.family.id, CONTROL);
         assert!(control.family.group.is_some());

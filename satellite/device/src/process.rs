@@ -7,8 +7,9 @@ use std::process::Command;
 
 use rustix::io::{FdFlags, fcntl_getfd, fcntl_setfd};
 
-/// Lets a child keep these descriptors, under the numbers they have here (use `as_raw_fd` for its arguments).
-/// Only this child: they stay closed-on-exec in our own process. The command owns them from now on.
+/// Lets the child inherit these descriptors under their current numbers (use `as_raw_fd` for its arguments).
+/// Only this child inherits them, because they stay close-on-exec in the parent. The command takes ownership
+/// of them.
 pub fn keep_open(command: &mut Command, fds: Vec<OwnedFd>) {
     let keep = move || {
         for fd in &fds {
@@ -16,46 +17,49 @@ pub fn keep_open(command: &mut Command, fds: Vec<OwnedFd>) {
         }
         Ok(())
     };
-    // SAFETY: between fork and exec the closure only makes system calls: no allocation, no lock.
+    // SAFETY: the closure runs between fork and exec. It only makes system calls, and does not allocate or
+    // lock.
     unsafe { command.pre_exec(keep) };
 }
 
-/// Makes a child the leader of a session of its own, so that it outlives us and our terminal's signals.
-pub fn own_session(command: &mut Command) {
+/// Starts the child as the leader of a new session, so that it outlives the parent and does not receive the
+/// terminal's signals.
+pub fn new_session(command: &mut Command) {
     let detach = || rustix::process::setsid().map(drop).map_err(io::Error::from);
-    // SAFETY: as in `keep_open`: one system call.
+    // SAFETY: as in `keep_open`; the closure makes one system call.
     unsafe { command.pre_exec(detach) };
 }
 
 /// Marks the calling thread, and the threads that it starts later, as part of the block I/O path
 /// (`PR_SET_IO_FLUSHER`). Their allocations then never wait for writeback, which may itself wait for them.
 ///
-/// Does nothing without `CAP_SYS_RESOURCE`, as in an unprivileged satellite, which makes no block devices.
+/// Does nothing without `CAP_SYS_RESOURCE`, as in an unprivileged satellite, which creates no block devices.
 pub fn become_io_flusher() {
     match rustix::process::configure_io_flusher_behavior(true) {
         Ok(()) => {}
         Err(rustix::io::Errno::PERM) => tracing::debug!("not an I/O flusher: CAP_SYS_RESOURCE is missing"),
         Err(error) => {
-            tracing::warn!(%error, "cannot become an I/O flusher; I/O may stall when memory is short");
+            tracing::warn!(%error, "cannot become an I/O flusher; I/O may stall under memory pressure");
         }
     }
 }
 
-/// Takes over a descriptor that our parent left open for us ([`keep_open`]), named by number. Refuses
-/// standard input, output and error and what is not open. Call it once per number, before other threads start:
-/// nobody else in the process may own it.
+/// Takes ownership of a descriptor that the parent passed with [`keep_open`]. Rejects standard input, output
+/// and error, and numbers that are not open.
+///
+/// Call it once per number, before other threads start. No other code in the process may own the descriptor.
 pub fn inherited(number: RawFd) -> io::Result<OwnedFd> {
     if number <= 2 {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "not a descriptor a parent hands over",
+            "the number of an inherited descriptor must be greater than 2",
         ));
     }
-    // SAFETY: only asked for its flags; if it is not open, the kernel says so.
+    // SAFETY: the descriptor is only used to read its flags. If it is not open, the kernel returns an error.
     let fd = unsafe { BorrowedFd::borrow_raw(number) };
     let flags = fcntl_getfd(fd)?;
-    // A descriptor our own process opened is closed on exec, as the standard library does it. One that came
-    // through exec cannot be: this refuses to take a file away from its owner.
+    // The standard library sets close-on-exec on every descriptor that it opens, and an inherited descriptor
+    // cannot have that flag. This check therefore prevents taking a descriptor that already has an owner.
     if flags.contains(FdFlags::CLOEXEC) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
@@ -63,7 +67,7 @@ pub fn inherited(number: RawFd) -> io::Result<OwnedFd> {
         ));
     }
     fcntl_setfd(fd, flags | FdFlags::CLOEXEC)?;
-    // SAFETY: open, came through exec, and marked so that a second call refuses it.
+    // SAFETY: the descriptor is open and was inherited. It is now close-on-exec, so a second call rejects it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd.as_raw_fd()) })
 }
 
@@ -74,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_child_reads_from_a_kept_descriptor_and_only_that_child() {
+    fn only_the_intended_child_inherits_a_descriptor() {
         let (read, write) = io::pipe().unwrap();
         rustix::io::write(&write, b"handed over\n").unwrap();
         drop(write);
@@ -83,14 +87,17 @@ mod tests {
         let mut command = Command::new("sh");
         command.arg("-c").arg(&script);
         keep_open(&mut command, vec![read.into()]);
-        own_session(&mut command);
+        new_session(&mut command);
         let other = Command::new("sh").arg("-c").arg(&script).output().unwrap();
-        assert!(!other.status.success(), "another child has the descriptor too");
+        assert!(
+            !other.status.success(),
+            "another child also inherited the descriptor"
+        );
         assert_eq!(command.output().unwrap().stdout, b"handed over\n");
     }
 
     #[test]
-    fn what_was_not_inherited_is_refused() {
+    fn descriptor_that_was_not_inherited_is_rejected() {
         let file = File::open("/etc/hostname").unwrap();
         assert!(inherited(file.as_raw_fd()).is_err());
         assert!(inherited(1).is_err());
@@ -98,9 +105,9 @@ mod tests {
     }
 
     #[test]
-    fn an_inherited_descriptor_is_taken_once() {
+    fn inherited_descriptor_can_be_taken_only_once() {
         let file = File::open("/etc/hostname").unwrap();
-        // As if it had come through exec.
+        // `dup` clears close-on-exec, which simulates an inherited descriptor.
         let number = rustix::io::dup(&file)
             .map(std::os::fd::IntoRawFd::into_raw_fd)
             .unwrap();

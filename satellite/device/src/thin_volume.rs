@@ -18,7 +18,7 @@ use crate::device_mapper::{self, Status};
 /// The unit of offsets in the device mapper.
 const SECTOR: u64 = 512;
 
-/// A thin volume and its pool at one moment.
+/// The state of a thin volume and its pool at one point in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ThinState {
     /// Sectors of the volume that are mapped.
@@ -27,18 +27,18 @@ pub(crate) struct ThinState {
     mapped_end: u64,
     /// The pool is in a mode in which it carries out discards.
     pool_discards: bool,
-    /// The pool's event counter. Every change of mode raises it.
+    /// The pool's event counter. Every mode change increments it.
     pool_events: u32,
 }
 
 impl ThinState {
-    /// Asks the kernel. `None` if the device is no thin volume or its state is not available.
+    /// Queries the kernel. Returns `None` if the device is not a thin volume or its state is not available.
     pub(crate) fn of(device: BorrowedFd<'_>) -> Option<Self> {
         let number = rustix::fs::fstat(device).ok()?.st_rdev;
         let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
-        let mut below = fs::read_dir(format!("/sys/dev/block/{major}:{minor}/slaves")).ok()?;
+        let mut underlying = fs::read_dir(format!("/sys/dev/block/{major}:{minor}/slaves")).ok()?;
         // A second device would be an external origin, whose data shows through unmapped chunks.
-        let (Some(Ok(pool)), None) = (below.next(), below.next()) else {
+        let (Some(Ok(pool)), None) = (underlying.next(), underlying.next()) else {
             return None;
         };
         let pool = fs::read_to_string(pool.path().join("dev")).ok()?;
@@ -72,8 +72,8 @@ impl ThinState {
         self.mapped_end <= offset
     }
 
-    /// Whether a discard of whole chunks between this state and `after` found nothing mapped: the pool was
-    /// able to carry it out all the time, and it freed nothing.
+    /// Returns whether a discard of whole chunks between this state and `after` found nothing mapped: the
+    /// pool was able to process discards for the whole time, and it freed nothing.
     pub(crate) fn discard_found_nothing(self, after: Self, chunk: u64) -> bool {
         self.pool_discards && chunk.is_power_of_two() && self == after
     }
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_the_mapped_range_is_read_from_the_status() {
+    fn end_of_mapped_range_is_parsed_from_the_status() {
         assert!(state("0 -", "ro", 0).unwrap().is_unmapped_from(0));
         let one_chunk = state("128 255", "rw", 0).unwrap();
         assert!(one_chunk.is_unmapped_from(128 << 10));
@@ -117,14 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn a_discard_is_trusted_only_if_a_working_pool_freed_nothing() {
+    fn discard_is_trusted_only_if_working_pool_freed_nothing() {
         let of = |volume, mode, events| state(volume, mode, events).unwrap();
         let (before, chunk) = (of("256 1023", "rw", 3), 64 << 10);
         assert!(before.discard_found_nothing(before, chunk));
         assert!(!before.discard_found_nothing(before, 3 * chunk));
         assert!(!before.discard_found_nothing(of("128 1023", "rw", 3), chunk));
         assert!(!before.discard_found_nothing(of("256 1023", "ro", 4), chunk));
-        // Read-only for a while, and writable again.
+        // The pool was temporarily read-only and is writable again.
         assert!(!before.discard_found_nothing(of("256 1023", "rw", 5), chunk));
         let (read_only, full) = (of("256 1023", "ro", 4), of("256 1023", "out_of_data_space", 4));
         assert!(!read_only.discard_found_nothing(read_only, chunk));

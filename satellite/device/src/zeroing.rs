@@ -10,10 +10,10 @@ use rustix::io::{pread, pwrite};
 
 use crate::buffer::{ALIGN, Buf};
 
-/// Bytes of one read.
+/// The size of one read in bytes.
 const READ_SIZE: u64 = 1 << 20;
-/// Bytes that are overwritten together. Every chunk size of a thin pool is a multiple of it, so a piece
-/// never reaches into a second chunk.
+/// The unit in which data is overwritten, in bytes. Every chunk size of a thin pool is a multiple of it, so a
+/// piece never spans two chunks.
 const PIECE_SIZE: u64 = 64 << 10;
 
 /// Overwrites every part of `from..to` that does not read as zeroes.
@@ -46,7 +46,7 @@ fn next_boundary(offset: u64, unit: u64) -> u64 {
     (offset - offset % unit).saturating_add(unit)
 }
 
-/// A length of at most [`READ_SIZE`].
+/// Converts a length of at most [`READ_SIZE`] to `usize`.
 fn length(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
@@ -89,12 +89,12 @@ mod tests {
         overwrite_data(file.as_fd(), from, to).unwrap();
         let mut all = vec![0; length(SIZE)];
         file.read_exact_at(&mut all, 0).unwrap();
-        let left: Vec<u64> = (0..)
+        let non_zero: Vec<u64> = (0..)
             .zip(all)
             .filter(|(_, byte)| *byte != 0)
             .map(|(at, _)| at)
             .collect();
-        assert_eq!(left, [from - 1, to]);
+        assert_eq!(non_zero, [from - 1, to]);
         assert!(allocated_bytes(&file).unwrap() <= 5 * PIECE_SIZE);
     }
 }

@@ -1,4 +1,5 @@
-//! Loop devices and FUSE mounts on the real kernel. These need root; without it they say what is missing.
+//! Tests of loop devices and FUSE mounts on the real kernel. They need root; otherwise they are skipped with
+//! the reason.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 use stor_device::file::{OpenData, open_data};
 use stor_device::fusemount::{self, MountError, MountOptions, Root, Unmount, UnmountError};
 use stor_device::loopdev::{self, AttachOptions, DetachError, Detached, LoopDevice};
-use stor_device::{Buf, Choice, Outcome, Reactor, blockdev};
+use stor_device::{BackendChoice, Buf, Outcome, Reactor, blockdev};
 
 fn have_loop() -> bool {
     loopdev::is_available()
@@ -30,12 +31,12 @@ fn have_fuse() -> bool {
         .is_ok()
 }
 
-/// Detaches in the end.
+/// A loop device that is detached on drop.
 struct Attached(LoopDevice, PathBuf);
 
 impl Drop for Attached {
     fn drop(&mut self) {
-        // Others who look for a free device may hold this one for a moment.
+        // A process that searches for a free device may hold this device briefly.
         let start = Instant::now();
         while let Err(error) = loopdev::detach(self.0.number, &self.1) {
             if start.elapsed() > Duration::from_secs(10) {
@@ -47,7 +48,7 @@ impl Drop for Attached {
     }
 }
 
-/// Unmounts when a test fails half way.
+/// A FUSE mount that is unmounted on drop, in case the test fails.
 struct Mounted(PathBuf);
 
 impl Drop for Mounted {
@@ -67,7 +68,7 @@ fn attach_new(size: u64, options: AttachOptions) -> (Attached, PathBuf, tempfile
 }
 
 #[test]
-fn a_file_becomes_a_block_device_and_back() {
+fn loop_device_is_attached_resized_and_detached() {
     if !have_loop() {
         return;
     }
@@ -84,9 +85,12 @@ fn a_file_becomes_a_block_device_and_back() {
         .unwrap();
     block.write_all_at(&[0xab; 4096], 4096).unwrap();
     block.sync_all().unwrap();
-    let mut back = [0; 4096];
-    File::open(&path).unwrap().read_exact_at(&mut back, 4096).unwrap();
-    assert!(back == [0xab; 4096]);
+    let mut read_back = [0; 4096];
+    File::open(&path)
+        .unwrap()
+        .read_exact_at(&mut read_back, 4096)
+        .unwrap();
+    assert!(read_back == [0xab; 4096]);
     OpenOptions::new()
         .write(true)
         .open(&path)
@@ -98,7 +102,7 @@ fn a_file_becomes_a_block_device_and_back() {
         open_data(&device.path, OpenData::Existing).unwrap().size,
         16 << 20
     );
-    // Still open: it goes when we close it.
+    // The device is still open, so it is detached on the last close.
     assert_eq!(
         loopdev::detach(device.number, &path).unwrap(),
         Detached::WhenClosed
@@ -108,9 +112,9 @@ fn a_file_becomes_a_block_device_and_back() {
     assert_eq!(loopdev::find(&path).unwrap(), []);
 }
 
-/// Zeroes written where nothing was would take space of a thin pool, by whole chunks.
+/// Writing zeroes to an unallocated range would allocate whole chunks in a thin pool.
 #[test]
-fn what_is_freed_in_parts_takes_no_space() {
+fn freeing_partial_chunks_allocates_no_space() {
     const CHUNK: u64 = 1 << 20;
     if !have_loop() {
         return;
@@ -123,7 +127,7 @@ fn what_is_freed_in_parts_takes_no_space() {
         fs::metadata(&path).unwrap().blocks() * 512
     };
     let free = |from, to| blockdev::free(block.as_fd(), from, to - from, CHUNK).unwrap();
-    // Within a chunk, over the border of two, and with a whole one between.
+    // Ranges within one chunk, across a chunk boundary, and around whole chunks.
     free(4096, 8192);
     free(CHUNK - 4096, CHUNK + 4096);
     free(CHUNK + 4096, 4 * CHUNK + 4096);
@@ -135,17 +139,20 @@ fn what_is_freed_in_parts_takes_no_space() {
         assert_eq!(rustix::io::pwrite(&block, &data, at).unwrap(), data.len());
     }
     free(CHUNK, 5 * CHUNK - 4096);
-    let mut back = Buf::new(6 << 20);
-    assert_eq!(rustix::io::pread(&block, &mut *back, 0).unwrap(), back.len());
-    let kept: Vec<_> = (0..back.len() / 4096)
-        .filter(|block| back[block * 4096] != 0)
+    let mut read_back = Buf::new(6 << 20);
+    assert_eq!(
+        rustix::io::pread(&block, &mut *read_back, 0).unwrap(),
+        read_back.len()
+    );
+    let kept: Vec<_> = (0..read_back.len() / 4096)
+        .filter(|block| read_back[block * 4096] != 0)
         .collect();
     let unit = |offset: u64| usize::try_from(offset / 4096).unwrap();
     assert_eq!(kept, [unit(CHUNK - 4096), unit(5 * CHUNK - 4096)]);
 }
 
 #[test]
-fn a_read_only_device_refuses_writes() {
+fn read_only_device_rejects_writes() {
     if !have_loop() {
         return;
     }
@@ -165,22 +172,22 @@ fn a_read_only_device_refuses_writes() {
                 .unwrap_err();
         });
     assert!(error.is_ok() || error.is_err_and(|error| error.raw_os_error().is_some()));
-    let shown = fs::read_to_string(format!("/sys/block/loop{}/ro", attached.0.number)).unwrap();
-    assert_eq!(shown.trim(), "1");
+    let read_only_flag = fs::read_to_string(format!("/sys/block/loop{}/ro", attached.0.number)).unwrap();
+    assert_eq!(read_only_flag.trim(), "1");
 }
 
 #[test]
-fn a_mounted_device_is_busy() {
+fn mounted_device_cannot_be_detached() {
     if !have_loop() {
         return;
     }
     let (attached, _, dir) = attach_new(16 << 20, AttachOptions::default());
-    let made = std::process::Command::new("mkfs.ext4")
+    let mkfs = std::process::Command::new("mkfs.ext4")
         .arg("-q")
         .arg(&attached.0.path)
         .status();
-    if !made.as_ref().is_ok_and(std::process::ExitStatus::success) {
-        return stor_test_support::skipped("devices", format_args!("mkfs.ext4 is missing ({made:?})"));
+    if !mkfs.as_ref().is_ok_and(std::process::ExitStatus::success) {
+        return stor_test_support::skipped("devices", format_args!("mkfs.ext4 is missing ({mkfs:?})"));
     }
     let at = dir.path().join("mounted");
     fs::create_dir(&at).unwrap();
@@ -192,9 +199,9 @@ fn a_mounted_device_is_busy() {
         None,
     )
     .unwrap();
-    let refused = loopdev::detach(attached.0.number, &attached.1);
+    let result = loopdev::detach(attached.0.number, &attached.1);
     rustix::mount::unmount(&at, rustix::mount::UnmountFlags::empty()).unwrap();
-    assert!(matches!(refused, Err(DetachError::Busy { .. })), "{refused:?}");
+    assert!(matches!(result, Err(DetachError::Busy { .. })), "{result:?}");
     assert_eq!(
         loopdev::detach(attached.0.number, &attached.1).unwrap(),
         Detached::Now
@@ -202,7 +209,7 @@ fn a_mounted_device_is_busy() {
 }
 
 #[test]
-fn devices_taken_at_the_same_time_are_all_different() {
+fn concurrent_attaches_each_get_their_own_device() {
     if !have_loop() {
         return;
     }
@@ -221,11 +228,14 @@ fn devices_taken_at_the_same_time_are_all_different() {
 }
 
 #[test]
-fn a_mount_speaks_over_its_descriptor_on_both_backends() {
+fn fuse_requests_are_read_on_both_backends() {
     if !have_fuse() {
         return;
     }
-    for (choice, root) in [(Choice::Auto, Root::Directory), (Choice::Epoll, Root::File)] {
+    for (choice, root) in [
+        (BackendChoice::Auto, Root::Directory),
+        (BackendChoice::Epoll, Root::File),
+    ] {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path().join("with blank");
         match root {
@@ -245,7 +255,7 @@ fn a_mount_speaks_over_its_descriptor_on_both_backends() {
         let mut reactor = Reactor::new(choice).unwrap();
         let fd = reactor.register(fd).unwrap();
         let mut out = Vec::new();
-        let mut turn = |token: u64| {
+        let mut read_request = |token: u64| {
             let mut buf = Buf::new(256 << 10);
             buf.fill(0);
             reactor.read_stream(fd, buf, token);
@@ -254,17 +264,17 @@ fn a_mount_speaks_over_its_descriptor_on_both_backends() {
             }
             out.pop().unwrap()
         };
-        // The kernel begins: FUSE_INIT, opcode 26.
-        let first = turn(1);
+        // The kernel sends the first request: `FUSE_INIT`, opcode 26.
+        let first = read_request(1);
         let Ok(Outcome::Count(count)) = first.result else {
             panic!("{first:?}")
         };
         let buf = first.buf.unwrap();
         assert!(count >= 40, "{count}");
         assert_eq!(u32::from_le_bytes(buf[4..8].try_into().unwrap()), 26);
-        // With the connection aborted, reads fail instead of waiting for ever.
+        // After the connection is aborted, reads fail instead of blocking forever.
         fusemount::unmount(&at, Unmount::Abort).unwrap();
-        let error = turn(2).result.unwrap_err().raw_os_error().unwrap();
+        let error = read_request(2).result.unwrap_err().raw_os_error().unwrap();
         assert!(
             [nix::libc::ENODEV, nix::libc::ECONNABORTED].contains(&error),
             "{error}"
@@ -276,7 +286,7 @@ fn a_mount_speaks_over_its_descriptor_on_both_backends() {
 }
 
 #[test]
-fn a_mount_on_nothing_is_an_error_that_names_it() {
+fn mount_error_names_the_missing_mount_point() {
     if !have_fuse() {
         return;
     }
@@ -286,7 +296,7 @@ fn a_mount_on_nothing_is_an_error_that_names_it() {
 }
 
 #[test]
-fn the_descriptor_of_a_dead_mount_reads_an_error() {
+fn reading_the_connection_fails_after_unmount() {
     if !have_fuse() {
         return;
     }
@@ -294,19 +304,19 @@ fn the_descriptor_of_a_dead_mount_reads_an_error() {
     let mut fd = File::from(fusemount::mount(dir.path(), MountOptions::default()).unwrap());
     fusemount::unmount(dir.path(), Unmount::Lazy).unwrap();
     let mut buf = vec![0; 256 << 10];
-    // What was queued before comes first, and there is little of that.
+    // The few requests that were already queued are read first.
     let error = (0..10)
         .find_map(|_| fd.read(&mut buf).err())
-        .expect("a dead connection answers");
+        .expect("reads still succeed after the unmount");
     assert_eq!(error.raw_os_error(), Some(nix::libc::ENODEV));
 }
 
 #[test]
-fn what_is_discarded_reads_as_zeroes_in_whole_chunks_and_in_parts() {
+fn discarded_whole_and_partial_chunks_read_as_zeroes() {
     if !have_loop() {
         return;
     }
-    for choice in [Choice::Epoll, Choice::Auto] {
+    for choice in [BackendChoice::Epoll, BackendChoice::Auto] {
         let (attached, path, _dir) = attach_new(1 << 20, AttachOptions::default());
         let device = open_data(&attached.0.path, OpenData::Existing).unwrap();
         assert!(device.discards.is_some_and(|chunk| chunk > 0), "{device:?}");
@@ -337,20 +347,20 @@ fn what_is_discarded_reads_as_zeroes_in_whole_chunks_and_in_parts() {
         while done.len() < 4 {
             reactor.wait(None, &mut done).unwrap();
         }
-        let back = done.pop().unwrap().buf.unwrap();
-        for (at, byte) in back.iter().enumerate() {
+        let read_back = done.pop().unwrap().buf.unwrap();
+        for (at, byte) in read_back.iter().enumerate() {
             let inside = (from..to).contains(&(at as u64));
             assert_eq!(*byte, u8::from(!inside), "at {at}, {choice:?}");
         }
         assert!(
             blocks() <= full - 2 * chunk / 512,
-            "the whole chunks are given back"
+            "the whole chunks must be deallocated"
         );
     }
 }
 
 #[test]
-fn a_block_device_is_opened_by_one_alone() {
+fn block_device_is_opened_exclusively() {
     if !have_loop() {
         return;
     }

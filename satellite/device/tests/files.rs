@@ -1,4 +1,4 @@
-//! Disk files through the reactor, with direct I/O, on both backends.
+//! Tests of direct I/O on disk files through the reactor, on both backends.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -9,11 +9,11 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 
-use crate::common::{Driver, on_both, pattern};
+use crate::common::{Driver, on_both_backends, pattern};
 use nix::libc::{EBADF, EINVAL, O_DIRECT};
-use stor_device::{Buf, Choice, Fd, Outcome, Piece, Reactor, Shared, Sync};
+use stor_device::{BackendChoice, Buf, Fd, Outcome, Reactor, Segment, Shared, Sync};
 
-/// A file on a real disk (/tmp may be memory), opened for direct I/O.
+/// Creates a file on a real disk (/tmp may be a tmpfs) and opens it for direct I/O.
 fn direct_file(d: &mut Driver) -> (File, Fd, tempfile::TempDir) {
     let dir = tempfile::tempdir_in("/var/tmp").unwrap();
     let mut options = OpenOptions::new();
@@ -39,7 +39,7 @@ fn shared(bytes: &[u8]) -> Shared {
 fn read(d: &mut Driver, fd: Fd, offset: u64, len: usize) -> Vec<u8> {
     let buf = d.pool.take(len);
     d.reactor.read_at(fd, buf, offset, len, 900);
-    let completion = d.until(900);
+    let completion = d.wait_for(900);
     let Ok(Outcome::Count(count)) = completion.result else {
         panic!("{completion:?}")
     };
@@ -47,8 +47,8 @@ fn read(d: &mut Driver, fd: Fd, offset: u64, len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_was_written_is_read_back() {
-    on_both(|d| {
+fn written_data_is_read_back() {
+    on_both_backends(|d| {
         let (_, fd, _dir) = direct_file(d);
         let data = pattern(1 << 20, 3);
         let all = shared(&data);
@@ -67,7 +67,7 @@ fn what_was_written_is_read_back() {
 
 #[test]
 fn reading_past_the_end_is_short() {
-    on_both(|d| {
+    on_both_backends(|d| {
         let (file, fd, _dir) = direct_file(d);
         d.reactor
             .write_at(fd, shared(&pattern(8192, 1)), 0..8192, 0, Sync::No, 1);
@@ -81,7 +81,7 @@ fn reading_past_the_end_is_short() {
 
 #[test]
 fn holes_and_zeroed_ranges_read_as_zeroes() {
-    on_both(|d| {
+    on_both_backends(|d| {
         let (file, fd, _dir) = direct_file(d);
         let data = pattern(256 << 10, 9);
         d.reactor
@@ -101,8 +101,8 @@ fn holes_and_zeroed_ranges_read_as_zeroes() {
 }
 
 #[test]
-fn more_writes_than_are_under_way_at_once_all_land() {
-    on_both(|d| {
+fn writes_beyond_the_in_flight_limit_all_complete() {
+    on_both_backends(|d| {
         let (_, fd, _dir) = direct_file(d);
         let data = pattern(4096 * 5000, 4);
         let all = shared(&data);
@@ -119,11 +119,11 @@ fn more_writes_than_are_under_way_at_once_all_land() {
 }
 
 #[test]
-fn wrong_requests_are_refused_with_their_buffer() {
-    on_both(|d| {
+fn invalid_requests_are_rejected_and_return_their_buffer() {
+    on_both_backends(|d| {
         let (_, fd, _dir) = direct_file(d);
         d.reactor.read_at(fd, Buf::new(4096), 0, 4097, 1);
-        let completion = d.until(1);
+        let completion = d.wait_for(1);
         assert_eq!(completion.result.unwrap_err().raw_os_error(), Some(EINVAL));
         assert_eq!(completion.buf.unwrap().len(), 4096);
         d.reactor
@@ -131,7 +131,7 @@ fn wrong_requests_are_refused_with_their_buffer() {
         assert_eq!(d.errno(2), EINVAL);
         d.reactor.read_at(fd, Buf::new(4096), u64::MAX - 5, 4096, 3);
         assert_eq!(d.errno(3), EINVAL);
-        // Not aligned: the file system refuses it.
+        // The file system rejects an unaligned write.
         d.reactor.write_at(fd, shared(&[0; 4096]), 0..100, 3, Sync::No, 4);
         assert_eq!(d.errno(4), EINVAL);
         let read_only = File::open("/etc/hostname").unwrap();
@@ -139,29 +139,32 @@ fn wrong_requests_are_refused_with_their_buffer() {
         d.reactor
             .write_at(read_only, shared(&[0; 10]), 0..10, 0, Sync::No, 5);
         assert_eq!(d.errno(5), EBADF);
-        d.reactor.send(read_only, vec![Piece::copy(b"x")], 6);
-        assert!(d.until(6).result.is_err());
+        d.reactor.send(read_only, vec![Segment::copy(b"x")], 6);
+        assert!(d.wait_for(6).result.is_err());
     });
 }
 
 #[test]
-fn closing_under_disk_operations_completes_each_of_them() {
-    on_both(|d| {
+fn close_completes_every_disk_operation_in_flight() {
+    on_both_backends(|d| {
         let (_, fd, _dir) = direct_file(d);
         let all = shared(&pattern(1 << 20, 2));
         for token in 0..100 {
             d.reactor
                 .write_at(fd, all.clone(), 0..1 << 20, token << 20, Sync::No, token);
         }
-        let mut ended = d.whatever_comes(std::time::Duration::ZERO);
+        let mut completions = d.poll_completions(std::time::Duration::ZERO);
         for token in 100..120 {
             d.reactor.read_at(fd, Buf::new(4096), 0, 4096, token);
         }
         d.reactor.close(fd);
         while d.reactor.in_flight() > 0 {
-            ended.extend(d.whatever_comes(std::time::Duration::from_secs(1)));
+            completions.extend(d.poll_completions(std::time::Duration::from_secs(1)));
         }
-        let mut tokens: Vec<_> = ended.into_iter().map(|completion| completion.token).collect();
+        let mut tokens: Vec<_> = completions
+            .into_iter()
+            .map(|completion| completion.token)
+            .collect();
         tokens.sort_unstable();
         assert_eq!(tokens, (0..120).collect::<Vec<_>>());
         assert!(all.try_into_buf().is_ok(), "a buffer is still in use");
@@ -169,8 +172,8 @@ fn closing_under_disk_operations_completes_each_of_them() {
 }
 
 #[test]
-fn dropping_waits_for_disk_operations() {
-    for choice in [Choice::Auto, Choice::Epoll] {
+fn dropping_the_reactor_waits_for_disk_operations() {
+    for choice in [BackendChoice::Auto, BackendChoice::Epoll] {
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
         let file = File::create(dir.path().join("data")).unwrap();
         let mut reactor = Reactor::new(choice).unwrap();

@@ -1,6 +1,6 @@
-//! The integration tests of the reactor and the devices.
+//! Integration tests of the reactor and the devices.
 //!
-//! They are one binary, so that they are linked once. A new suite needs a `mod` line here.
+//! They form one binary, so that they are linked only once. A new suite needs a `mod` line here.
 
 mod common;
 mod devices;

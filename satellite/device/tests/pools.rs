@@ -1,4 +1,5 @@
-//! Isolation between pools, and file systems that lack an operation, on both backends. These need root.
+//! Tests of the isolation between pools, and of file systems that lack an operation, on both backends. They
+//! need root.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 use std::fs::File;
@@ -11,34 +12,36 @@ use nix::libc::ENOBUFS;
 use rustix::fs::OFlags;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use stor_device::reactor::MAX_OPS;
-use stor_device::{Buf, Fd, Piece, Shared, Sync};
+use stor_device::{Buf, Fd, Segment, Shared, Sync};
 use stor_test_support::lossy::{self, Disk};
 use tempfile::TempDir;
 
-use crate::common::on_both;
+use crate::common::on_both_backends;
 
-/// Ends the hang of a disk, also when the test fails.
-struct Hanging<'a>(&'a Disk);
+/// Releases a hung disk on drop, even if the test fails.
+struct HangGuard<'a>(&'a Disk);
 
-impl Drop for Hanging<'_> {
+impl Drop for HangGuard<'_> {
     fn drop(&mut self) {
         self.0.release();
     }
 }
 
 #[test]
-fn a_pool_that_hangs_delays_neither_another_pool_nor_sockets() {
+fn hung_pool_delays_neither_other_pools_nor_sockets() {
     const HUNG: u64 = 1;
-    if let Some(why) = lossy::missing() {
-        return stor_test_support::skipped("a disk that hangs", why);
+    if let Some(reason) = lossy::missing() {
+        return stor_test_support::skipped("a hung disk", reason);
     }
-    on_both(|d| {
+    on_both_backends(|d| {
         let point = tempfile::tempdir().unwrap();
         let disk = Disk::mount(point.path()).unwrap();
         let hung: Vec<_> = (0..8)
             .map(|number| {
-                let file = File::create(disk.point().join(number.to_string())).unwrap();
-                d.reactor.register_in_pool(file.into(), disk.point()).unwrap()
+                let file = File::create(disk.mount_point().join(number.to_string())).unwrap();
+                d.reactor
+                    .register_in_pool(file.into(), disk.mount_point())
+                    .unwrap()
             })
             .collect();
         let file = tempfile::tempfile_in("/var/tmp").unwrap();
@@ -46,10 +49,10 @@ fn a_pool_that_hangs_delays_neither_another_pool_nor_sockets() {
             .reactor
             .register_in_pool(file.into(), Path::new("healthy"))
             .unwrap();
-        let (near, far) = d.connection();
+        let (client, server) = d.connection();
 
-        disk.hold();
-        let hanging = Hanging(&disk);
+        disk.freeze();
+        let hanging = HangGuard(&disk);
         for (number, fd) in hung.iter().cycle().take(MAX_OPS).enumerate() {
             if number < 200 {
                 d.reactor.punch_hole(*fd, 0, 4096, HUNG);
@@ -69,8 +72,8 @@ fn a_pool_that_hangs_delays_neither_another_pool_nor_sockets() {
         d.done(5);
         d.reactor.read_at(healthy, Buf::new(4096), 4096, 4096, 6);
         assert_eq!(d.count(6), 4096);
-        d.reactor.send(near, vec![Piece::copy(b"ping")], 7);
-        assert_eq!(d.receive(far, 4), b"ping");
+        d.reactor.send(client, vec![Segment::copy(b"ping")], 7);
+        assert_eq!(d.receive(server, 4), b"ping");
         assert_eq!(d.count(7), 4);
         assert_eq!(d.reactor.in_flight(), MAX_OPS, "the pool did not hang");
 
@@ -78,17 +81,17 @@ fn a_pool_that_hangs_delays_neither_another_pool_nor_sockets() {
         for fd in hung {
             d.reactor.close(fd);
         }
-        let mut ended = 0;
+        let mut completed = 0;
         while d.reactor.in_flight() > 0 {
-            ended += d.whatever_comes(Duration::from_secs(1)).len();
+            completed += d.poll_completions(Duration::from_secs(1)).len();
         }
-        assert_eq!(ended, MAX_OPS);
+        assert_eq!(completed, MAX_OPS);
     });
 }
 
 #[test]
-fn a_range_is_zeroed_where_the_file_system_cannot_punch_holes() {
-    on_both(|d| {
+fn range_is_zeroed_if_hole_punching_is_unsupported() {
+    on_both_backends(|d| {
         let point = tempfile::tempdir().unwrap();
         if let Err(error) = mount("stor-test", point.path(), "ramfs", MountFlags::empty(), None) {
             return stor_test_support::skipped("mounting ramfs", error);
@@ -102,9 +105,9 @@ fn a_range_is_zeroed_where_the_file_system_cannot_punch_holes() {
         let fd = d.reactor.register(file.try_clone().unwrap().into()).unwrap();
         d.reactor.punch_hole(fd, 4096, 1 << 20, 1);
         d.done(1);
-        let mut back = [1; 16_384];
-        file.read_exact_at(&mut back, 0).unwrap();
-        assert!(back[..4096] == [7; 4096] && back[4096..] == [0; 12_288]);
+        let mut read_back = [1; 16_384];
+        file.read_exact_at(&mut read_back, 0).unwrap();
+        assert!(read_back[..4096] == [7; 4096] && read_back[4096..] == [0; 12_288]);
         assert_eq!(file.metadata().unwrap().len(), 16_384);
     });
 }
@@ -134,25 +137,25 @@ impl Drop for Freezable {
     }
 }
 
-/// io_uring serialises buffered writes by a hash of the inode, as older kernels do direct ones.
+/// io_uring serialises buffered writes by a hash of the inode. Older kernels do the same for direct writes.
 #[test]
-fn buffered_writes_that_hang_in_one_pool_do_not_block_writes_to_another() {
+fn hung_buffered_writes_do_not_block_another_pool() {
     hung_writes_do_not_block_others(OFlags::empty());
 }
 
 #[test]
-fn direct_writes_that_hang_in_one_pool_do_not_block_writes_to_another() {
+fn hung_direct_writes_do_not_block_another_pool() {
     if stor_device::kernel_version::version() < (6, 14) {
-        let why = "older kernels may block the submitting thread on a frozen file system";
-        return stor_test_support::skipped("direct writes that hang", why);
+        let reason = "older kernels may block the submitting thread on a frozen file system";
+        return stor_test_support::skipped("hung direct writes", reason);
     }
     hung_writes_do_not_block_others(OFlags::DIRECT);
 }
 
 fn hung_writes_do_not_block_others(flags: OFlags) {
-    /// Enough to cover nearly all 64 values of the hash.
+    /// Enough files to cover nearly all 64 hash values.
     const FROZEN_FILES: usize = 256;
-    on_both(|d| {
+    on_both_backends(|d| {
         let Some(fs) = Freezable::mount() else {
             return stor_test_support::skipped("a frozen file system", "cannot mount ext4 on a loop device");
         };

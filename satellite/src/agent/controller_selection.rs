@@ -1,9 +1,10 @@
-//! Which controller to dial next.
+//! Selection of the next controller to connect to.
 //!
-//! The controllers given on the command line and those the last session named are taken in turn; a hint
-//! where the leader is goes first. One that went silent comes last for a while, and no hint leads there: the
-//! others name a leader that hangs until they have elected another. The list of the last session is kept on disk: the cluster may have
-//! moved away from every address on the command line.
+//! The controllers from the command line and those reported in the last session are tried in round-robin
+//! order, but a leader hint takes priority. An unresponsive controller is tried last for a while, and hints
+//! that point to it are ignored, because the other controllers keep naming a hung leader until they have
+//! elected a new one. The list from the last session is stored on disk, because the cluster may no longer use
+//! any address from the command line.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -15,182 +16,191 @@ use uuid::Uuid;
 
 use crate::state_file;
 
-/// Pause after the first round without success. A controller that has just started answers within it.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+/// Backoff during the first round of failed attempts. A controller that has just started responds within this
+/// time.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The longest pause: how late a node may be back after the controllers are, and with it a write that waits
-/// for a member's removal while a new leader is elected. Two seconds added over three to such a stall; a
-/// thousand nodes at this pace are two thousand refused connections a second, spread over the controllers.
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// Maximum backoff. It bounds how late a node reconnects after the controllers are available again, and so
+/// the stall of a write that waits for a replica's removal during a leader election. A value of two seconds
+/// lengthened such a stall by more than three seconds. At this rate, a thousand nodes cause two thousand
+/// refused connections per second, spread over the controllers.
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
-/// Hints followed one after the other without a pause: enough for a leader that changes meanwhile, too
-/// few for two controllers that name each other to keep the node busy.
-const HINTS_IN_A_ROW: u32 = 3;
+/// Maximum number of leader hints followed without a backoff. It is enough for a concurrent leader change,
+/// but prevents a busy loop between two controllers that name each other.
+const MAX_CONSECUTIVE_HINTS: u32 = 3;
 
-/// How long a controller that went silent is dialled only if all others are silent, too. Twice the longest wait of a
-/// candidate: by then the others have elected a leader, if they can.
-const SILENT: Duration = Duration::from_secs(3);
+/// How long an unresponsive controller is tried only if all others are unresponsive too. This is twice the
+/// maximum election timeout, so by then the others have elected a leader if they can.
+const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(3);
 
-/// The most addresses remembered.
-const MOST: usize = 16;
+/// Maximum number of controller addresses to remember.
+const MAX_ADDRESSES: usize = 16;
 
-/// The next address and the pause before it.
+/// The next connection attempt.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Next {
-    /// To dial.
+pub struct Attempt {
+    /// The controller to connect to.
     pub address: String,
-    /// To wait before.
-    pub pause: Duration,
+    /// The time to wait before connecting.
+    pub delay: Duration,
 }
 
-/// The choice.
+/// Chooses the controller and the backoff for each connection attempt.
 #[derive(Debug)]
 pub struct Dialer {
-    given: Vec<String>,
+    configured: Vec<String>,
     file: PathBuf,
-    learnt: Vec<String>,
-    turn: VecDeque<String>,
+    discovered: Vec<String>,
+    rotation: VecDeque<String>,
     hint: Option<String>,
-    hints_in_a_row: u32,
+    consecutive_hints: u32,
     failures: u32,
-    /// Since when addresses give no answer.
-    silent: BTreeMap<String, Instant>,
+    /// Unresponsive addresses, each with the time of its last timeout.
+    unresponsive: BTreeMap<String, Instant>,
 }
 
 impl Dialer {
-    /// `given`: from the command line. `file`: where the list of the last session is kept.
-    pub fn new(given: Vec<String>, file: PathBuf) -> Self {
-        let learnt = load(&file);
+    /// `configured` holds the addresses from the command line. `file` stores the addresses reported in the
+    /// last session.
+    pub fn new(configured: Vec<String>, file: PathBuf) -> Self {
+        let discovered = load(&file);
         let mut dialer = Self {
-            given,
+            configured,
             file,
-            learnt,
-            turn: VecDeque::new(),
+            discovered,
+            rotation: VecDeque::new(),
             hint: None,
-            hints_in_a_row: 0,
+            consecutive_hints: 0,
             failures: 0,
-            silent: BTreeMap::new(),
+            unresponsive: BTreeMap::new(),
         };
-        dialer.deal();
+        dialer.rebuild_rotation();
         dialer
     }
 
-    fn deal(&mut self) {
-        self.turn.clear();
-        for address in self.learnt.iter().chain(&self.given) {
-            if !self.turn.contains(address) {
-                self.turn.push_back(address.clone());
+    fn rebuild_rotation(&mut self) {
+        self.rotation.clear();
+        for address in self.discovered.iter().chain(&self.configured) {
+            if !self.rotation.contains(address) {
+                self.rotation.push_back(address.clone());
             }
         }
     }
 
-    /// What to dial next.
-    pub fn choose(&mut self) -> Next {
-        self.silent.retain(|_, since| since.elapsed() < SILENT);
+    /// Returns the next connection attempt.
+    pub fn choose(&mut self) -> Attempt {
+        self.unresponsive
+            .retain(|_, since| since.elapsed() < UNRESPONSIVE_PERIOD);
         if let Some(address) = self.hint.take()
-            && self.hints_in_a_row < HINTS_IN_A_ROW
-            && !self.silent.contains_key(&address)
+            && self.consecutive_hints < MAX_CONSECUTIVE_HINTS
+            && !self.unresponsive.contains_key(&address)
         {
-            self.hints_in_a_row += 1;
-            return Next {
+            self.consecutive_hints += 1;
+            return Attempt {
                 address,
-                pause: Duration::ZERO,
+                delay: Duration::ZERO,
             };
         }
-        self.hints_in_a_row = 0;
-        let pause = self.pause();
-        // On to the next that is not silent; with all silent, to the next.
+        self.consecutive_hints = 0;
+        let delay = self.backoff();
+        // Advance to the next responsive address, or to the next address if all are unresponsive.
         let next = self
-            .turn
+            .rotation
             .iter()
-            .position(|address| !self.silent.contains_key(address));
+            .position(|address| !self.unresponsive.contains_key(address));
         let ahead = next.unwrap_or(0) + 1;
-        self.turn.rotate_left(ahead.min(self.turn.len()));
-        let address = self.turn.back().cloned().unwrap_or_default();
-        Next { address, pause }
+        self.rotation.rotate_left(ahead.min(self.rotation.len()));
+        let address = self.rotation.back().cloned().unwrap_or_default();
+        Attempt { address, delay }
     }
 
-    fn pause(&self) -> Duration {
-        let rounds = self.failures / u32::try_from(self.turn.len().max(1)).unwrap_or(u32::MAX);
+    fn backoff(&self) -> Duration {
+        let rounds = self.failures / u32::try_from(self.rotation.len().max(1)).unwrap_or(u32::MAX);
         if self.failures == 0 {
             return Duration::ZERO;
         }
-        let pause = FIRST_PAUSE.saturating_mul(1 << rounds.min(5)).min(LONGEST_PAUSE);
-        // Between half and the whole: nodes that lost their controller together do not come back together.
+        let delay = INITIAL_BACKOFF
+            .saturating_mul(1 << rounds.min(5))
+            .min(MAX_BACKOFF);
+        // Apply jitter (50 to 100 % of the backoff), so that nodes that lost their controller together do not
+        // all reconnect at once.
         let share = u32::try_from(Uuid::new_v4().as_u128() % 512).unwrap_or(0) + 512;
-        pause * share / 1024
+        delay * share / 1024
     }
 
-    /// The last one did not answer, or was no leader and knew none.
+    /// Records a failed attempt: the connection failed, or the controller is not the leader and knows no
+    /// leader.
     pub fn failed(&mut self) {
         self.failures = self.failures.saturating_add(1);
     }
 
-    /// The last one gave no answer, or has stopped to: another one first.
-    pub fn silent(&mut self, address: &str) {
+    /// Records that a controller did not respond or stopped responding, so that the others are tried first.
+    pub fn mark_unresponsive(&mut self, address: &str) {
         self.failed();
-        if self.silent.len() < MOST || self.silent.contains_key(address) {
-            self.silent.insert(address.to_owned(), Instant::now());
+        if self.unresponsive.len() < MAX_ADDRESSES || self.unresponsive.contains_key(address) {
+            self.unresponsive.insert(address.to_owned(), Instant::now());
         }
     }
 
-    /// The last one said who leads.
-    pub fn leads(&mut self, address: String) {
+    /// Records the leader address that the last controller returned.
+    pub fn set_leader_hint(&mut self, address: String) {
         self.failed();
         self.hint = Some(address);
     }
 
-    /// A session began; the controller named all controllers. What is to be kept of it, and where: for a thread that may wait
-    /// for the disk.
-    pub fn welcomed(&mut self, mut controllers: Vec<String>) -> Option<Keep> {
+    /// Records the start of a session and the controller list that it reported. If the list has changed,
+    /// returns it to be written by a thread that may block on the disk.
+    pub fn session_started(&mut self, mut controllers: Vec<String>) -> Option<PendingWrite> {
         self.failures = 0;
-        self.hints_in_a_row = 0;
-        controllers.truncate(MOST);
+        self.consecutive_hints = 0;
+        controllers.truncate(MAX_ADDRESSES);
         controllers.retain(|address| !address.is_empty());
-        if controllers.is_empty() || controllers == self.learnt {
+        if controllers.is_empty() || controllers == self.discovered {
             return None;
         }
-        self.learnt = controllers;
-        self.deal();
-        Some(Keep {
+        self.discovered = controllers;
+        self.rebuild_rotation();
+        Some(PendingWrite {
             file: self.file.clone(),
-            controllers: self.learnt.clone(),
+            controllers: self.discovered.clone(),
         })
     }
 }
 
-/// A list of controllers to be kept.
+/// A controller list that must be written to disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
-pub struct Keep {
+pub struct PendingWrite {
     file: PathBuf,
     controllers: Vec<String>,
 }
 
-impl Keep {
-    /// Writes it. Waits for the disk.
+impl PendingWrite {
+    /// Writes the list. Blocks on the disk.
     pub fn write(self) {
         let saved = serde_json::to_vec(&self.controllers)
             .map_err(anyhow::Error::from)
             .and_then(|text| Ok(state_file::replace(&self.file, &text)?));
         if let Err(error) = saved {
-            tracing::warn!(%error, "the addresses of the controllers could not be kept");
+            tracing::warn!(%error, "cannot store the controller addresses");
         }
     }
 }
 
-/// The list is a convenience: without it the addresses of the command line are there.
+/// Loads the stored controller list. Errors are only logged, because the addresses from the command line
+/// remain available.
 pub(super) fn load(file: &std::path::Path) -> Vec<String> {
     let text = match fs::read(file) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Vec::new(),
         Err(error) => {
-            tracing::warn!(path = %file.display(), %error, "the addresses of the controllers could not be read");
+            tracing::warn!(path = %file.display(), %error, "cannot read the stored controller addresses");
             return Vec::new();
         }
     };
     serde_json::from_slice(&text).unwrap_or_else(|error| {
-        tracing::warn!(path = %file.display(), %error, "the kept addresses of the controllers are damaged");
+        tracing::warn!(path = %file.display(), %error, "the file with the stored controller addresses is corrupt");
         Vec::new()
     })
 }
@@ -204,44 +214,44 @@ mod tests {
         Dialer::new(given, PathBuf::from("/nonexistent/controllers.json"))
     }
 
-    /// Long after.
-    fn forget_when(dialer: &mut Dialer) {
-        for since in dialer.silent.values_mut() {
-            *since = since.checked_sub(SILENT * 2).unwrap();
+    /// Simulates that the unresponsive period of every address has expired.
+    fn expire_unresponsive(dialer: &mut Dialer) {
+        for since in dialer.unresponsive.values_mut() {
+            *since = since.checked_sub(UNRESPONSIVE_PERIOD * 2).unwrap();
         }
     }
 
     #[test]
-    fn one_that_went_silent_is_passed_over_though_the_others_name_it() {
+    fn unresponsive_controller_is_skipped_despite_leader_hints() {
         let mut dialer = dialer(&["a", "b", "c"]);
         assert_eq!(dialer.choose().address, "a");
-        dialer.silent("a");
+        dialer.mark_unresponsive("a");
         for expected in ["b", "c", "b", "c"] {
             assert_eq!(dialer.choose().address, expected);
-            dialer.leads("a".to_owned());
+            dialer.set_leader_hint("a".to_owned());
         }
-        // The others have elected one of theirs.
-        dialer.leads("c".to_owned());
+        // The other controllers have elected a new leader.
+        dialer.set_leader_hint("c".to_owned());
         assert_eq!(dialer.choose().address, "c");
         dialer.failed();
-        // It may be back by then.
-        forget_when(&mut dialer);
-        dialer.leads("a".to_owned());
+        // After the unresponsive period, the controller may have recovered.
+        expire_unresponsive(&mut dialer);
+        dialer.set_leader_hint("a".to_owned());
         assert_eq!(dialer.choose().address, "a");
     }
 
     #[test]
-    fn with_all_silent_all_are_dialled_in_turn() {
+    fn all_controllers_are_tried_in_rotation_when_all_are_unresponsive() {
         let mut dialer = dialer(&["a", "b"]);
         let mut dialled = Vec::new();
         for _ in 0..4 {
             let next = dialer.choose().address;
-            dialer.silent(&next);
+            dialer.mark_unresponsive(&next);
             dialled.push(next);
         }
         assert_eq!(dialled, ["a", "b", "a", "b"]);
         let mut alone = self::dialer(&["a"]);
-        alone.silent("a");
+        alone.mark_unresponsive("a");
         assert_eq!(alone.choose().address, "a");
     }
 }

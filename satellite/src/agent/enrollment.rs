@@ -1,18 +1,20 @@
-//! The node as a member of the cluster: the certificate it shows the controllers, how it gets one, and another in time.
+//! Node enrollment: joining the cluster, renewing the node's certificate and updating its trust bundle.
 //!
-//! `STATE/identity.pem` (mode 0600) has the node's key and certificate and whom it believes, as the controllers say; `STATE/key.pem`
-//! the key while it joins; `STATE/joined` the id of the token it joined with last, so that one that stays in a unit
-//! file or a container's environment is used once, and another one makes the node join again.
+//! * `STATE/identity.pem` (mode 0600) holds the node's key, its certificate and the trust bundle received
+//!   from the controllers.
+//! * `STATE/key.pem` holds the key while the node is joining.
+//! * `STATE/joined` holds the id of the last join token used. A token that remains in a unit file or in a
+//!   container's environment is therefore used only once, and a different token makes the node rejoin.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use stor_host::atomic_file::sync_directory;
 use stor_pki::{
-    Believed, Credentials, CredentialsError, GivenError, Identity, JoinError, JoinToken, PrivateKey, Trust,
-    TrustError,
+    Credentials, CredentialsError, Identity, JoinError, JoinToken, LoadTokenError, PrivateKey, Trust,
+    TrustBundle, TrustError,
 };
-use stor_proto::satellite::Believe;
+use stor_proto::satellite::TrustUpdate;
 use thiserror::Error;
 use tokio::sync::watch;
 
@@ -20,71 +22,71 @@ use super::{Options, controller_selection};
 use crate::state_dir::Paths;
 use crate::state_file::{self, ReplaceError};
 
-/// One attempt to join; then it is said in the log, and tried again.
-const JOIN: Duration = Duration::from_secs(20);
-/// Before the second attempt to join again with a new token; doubles.
-const JOIN_AGAIN: Duration = Duration::from_secs(5);
-/// Between attempts to get a certificate of an authority that has just begun to issue, or to write one down.
-const AGAIN: Duration = Duration::from_secs(1);
-/// Between looks whether there is a new token.
-const LOOK: Duration = Duration::from_hours(1);
+/// Timeout of one join or renewal attempt. A failed attempt is logged and retried.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Initial backoff between attempts to rejoin with a new token. It doubles after each failure.
+const REJOIN_BACKOFF: Duration = Duration::from_secs(5);
+/// Interval between attempts to get a certificate from a new CA, or to store a certificate.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks for a new join token.
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_hours(1);
 
-/// The node is no member.
+/// An error while enrolling the node or renewing its certificate.
 #[derive(Debug, Error)]
-pub enum MemberError {
-    /// Never was.
+pub enum EnrollmentError {
+    /// The node has never joined and has no join token.
     #[error(
-        "node {node} has not joined the cluster yet: make a token with `storctl node token {node}` and give it with \
-         --join-token-file or in STOR_JOIN_TOKEN"
+        "node {node} has not joined the cluster yet: create a join token with `storctl node token {node}` \
+         and pass it with --join-token-file or in STOR_JOIN_TOKEN"
     )]
     NoToken {
-        /// Its name.
+        /// The node's name.
         node: String,
     },
-    /// Its files.
+    /// The node's credential files cannot be read or written.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The same.
+    /// The node's key, certificate or trust bundle is unusable.
     #[error(transparent)]
     Trust(#[from] TrustError),
-    /// The same.
+    /// A state file cannot be written.
     #[error(transparent)]
     Write(#[from] ReplaceError),
-    /// Refused.
+    /// The join or renewal request failed.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// Its token.
+    /// The join token cannot be read or is invalid.
     #[error(transparent)]
-    Token(#[from] GivenError),
+    Token(#[from] LoadTokenError),
 }
 
-/// When the node tries next to join again.
+/// The schedule of the next attempt to rejoin.
 #[derive(Clone, Copy, Debug)]
-struct Joining {
+struct RejoinSchedule {
     at: Instant,
-    /// Before the next attempt.
-    pause: Duration,
+    /// The delay that follows the next attempt.
+    backoff: Duration,
 }
 
-impl Joining {
-    fn later(self, pause: Duration) -> Self {
+impl RejoinSchedule {
+    fn later(self, backoff: Duration) -> Self {
         Self {
-            at: Instant::now() + self.pause,
-            pause,
+            at: Instant::now() + self.backoff,
+            backoff,
         }
     }
 }
 
-/// Where a node's papers are.
+/// The paths of a node's credential files.
 #[derive(Clone, Debug)]
-pub struct Papers {
+pub struct CredentialFiles {
     identity: PathBuf,
     key: PathBuf,
     joined: PathBuf,
 }
 
-impl Papers {
-    /// In a state directory.
+impl CredentialFiles {
+    /// Returns the paths within a state directory.
     pub fn in_dir(paths: &Paths) -> Self {
         let root = paths.root();
         Self {
@@ -94,51 +96,51 @@ impl Papers {
         }
     }
 
-    /// What the node shows, where it has joined.
+    /// Loads the node's credentials. Returns `None` if the node has not joined or they are unusable.
     pub fn load(&self) -> Option<Trust> {
-        let credentials = Credentials::load(&self.identity).map_err(MemberError::from);
-        let trust = credentials.and_then(|known| Ok(known.map(Trust::new).transpose()?));
+        let credentials = Credentials::load(&self.identity).map_err(EnrollmentError::from);
+        let trust = credentials.and_then(|stored| Ok(stored.map(Trust::new).transpose()?));
         trust.unwrap_or_else(|error| {
-            tracing::error!(%error, "the node's certificate can't be used; it has to join again");
+            tracing::error!(%error, "the node's certificate is unusable; the node must rejoin the cluster");
             None
         })
     }
 
-    /// What the node shows, which was just loaded or stored. `tell` gets its digest.
-    pub fn kept(&self, trust: &Trust, tell: watch::Sender<String>) -> OnDisk {
-        let mut kept = OnDisk {
+    /// Starts tracking credentials that were just loaded or stored. `digest_sender` receives the digest of
+    /// the stored trust bundle.
+    pub fn track_stored(&self, trust: &Trust, digest_sender: watch::Sender<String>) -> StoredCredentials {
+        let mut stored = StoredCredentials {
             credentials: trust.credentials(),
-            tell,
+            digest_sender,
             failed: None,
         };
-        // The agent may have been killed between the file's new name and this.
+        // The agent may have been killed after renaming the file but before syncing its directory.
         let synced = self.identity.parent().map_or(Ok(()), sync_directory);
-        kept.tell(synced.map_err(|error| error.to_string()));
-        kept
+        stored.report(synced.map_err(|error| error.to_string()));
+        stored
     }
 
-    /// Joins the cluster. Cancel-safe: repeat it.
-    pub async fn join_first(&self, options: &Options) -> Result<Trust, MemberError> {
+    /// Joins the cluster for the first time. Cancel-safe: the call can be repeated.
+    pub async fn join_first(&self, options: &Options) -> Result<Trust, EnrollmentError> {
         let token =
-            JoinToken::given(options.join_token_file.as_deref())?.ok_or_else(|| MemberError::NoToken {
+            JoinToken::load(options.join_token_file.as_deref())?.ok_or_else(|| EnrollmentError::NoToken {
                 node: options.node.clone(),
             })?;
         loop {
-            match self.join(options, &token, JOIN).await {
-                Err(MemberError::Join(error @ JoinError::Unreachable { .. })) => {
-                    tracing::warn!(%error, "the node has not joined the cluster yet; asking on");
+            match self.join(options, &token, JOIN_TIMEOUT).await {
+                Err(EnrollmentError::Join(error @ JoinError::Unreachable { .. })) => {
+                    tracing::warn!(%error, "cannot join the cluster yet; retrying");
                 }
                 joined => return Ok(Trust::new(joined?)?),
             }
         }
     }
 
-    /// A token that the node has not joined with, when it has one: then it is to join again.
+    /// Returns the configured join token if the node has not used it yet, which means that the node must
+    /// rejoin.
     fn new_token(&self, options: &Options) -> Option<JoinToken> {
-        // Its file may be gone: it was of use once.
-        let given = JoinToken::given(options.join_token_file.as_deref())
-            .ok()
-            .flatten();
+        // The token file may have been deleted, because it is needed only once.
+        let given = JoinToken::load(options.join_token_file.as_deref()).ok().flatten();
         given.filter(|token| !self.was_used(token))
     }
 
@@ -150,154 +152,167 @@ impl Papers {
         &self,
         options: &Options,
         token: &JoinToken,
-        limit: Duration,
-    ) -> Result<Credentials, MemberError> {
+        timeout: Duration,
+    ) -> Result<Credentials, EnrollmentError> {
         let key = PrivateKey::open(&self.key)?;
-        let who = Identity::node(&options.node);
-        let credentials = stor_pki::join(&options.controllers, token, &who, &key, &[], limit).await?;
+        let identity = Identity::node(&options.node);
+        let credentials = stor_pki::join(&options.controllers, token, &identity, &key, &[], timeout).await?;
         credentials.store(&self.identity)?;
         state_file::replace(&self.joined, token.id.to_string().as_bytes())?;
-        // The next token comes with another key: who has a copy of this one is nobody then.
+        // The next token must be used with a new key, so that a copy of this key is invalid after a rejoin.
         if let Err(error) = std::fs::remove_file(&self.key) {
-            tracing::warn!(path = %self.key.display(), %error, "a key that was used could not be removed");
+            tracing::warn!(path = %self.key.display(), %error, "cannot remove the key file used for joining");
         }
         tracing::info!(node = options.node, "the node joined the cluster");
         Ok(credentials)
     }
 
-    /// For as long as the agent runs: joins again with a new token, renews the certificate when it is due or another authority
-    /// issues them, believes whom the controllers say.
-    pub async fn tend(
+    /// Maintains the credentials for as long as the agent runs: rejoins when a new token is configured,
+    /// renews the certificate when it is due or the CA has changed, and applies the trust bundle sent by the
+    /// controllers.
+    pub async fn maintain(
         self,
         options: Options,
-        learnt: PathBuf,
+        controllers_file: PathBuf,
         trust: Trust,
-        mut believe: watch::Receiver<Option<Believe>>,
-        mut kept: OnDisk,
+        mut trust_updates: watch::Receiver<Option<TrustUpdate>>,
+        mut stored: StoredCredentials,
     ) {
-        let mut joining = Joining {
+        let mut schedule = RejoinSchedule {
             at: Instant::now(),
-            pause: JOIN_AGAIN,
+            backoff: REJOIN_BACKOFF,
         };
         loop {
-            joining = self.join_again(&options, &trust, joining).await;
-            let told = believe.borrow_and_update().clone();
-            let follows = told.is_none_or(|told| follow(&trust, told));
-            if !follows || trust.credentials().is_due() {
-                say_if_expired(&options.node, &trust);
-                match self.renew(&options, &learnt, &trust).await {
-                    Ok(()) => tracing::info!("the node has a new certificate"),
-                    Err(error) => tracing::warn!(%error, "the node has no new certificate yet; tried again"),
+            schedule = self.rejoin(&options, &trust, schedule).await;
+            let update = trust_updates.borrow_and_update().clone();
+            let applied = update.is_none_or(|update| apply_trust_update(&trust, update));
+            if !applied || trust.credentials().is_due() {
+                log_if_expired(&options.node, &trust);
+                match self.renew(&options, &controllers_file, &trust).await {
+                    Ok(()) => tracing::info!("renewed the node's certificate"),
+                    Err(error) => tracing::warn!(%error, "cannot renew the node's certificate; retrying"),
                 }
             }
-            kept.store(&self.identity, &trust);
-            // What came with the certificate may not be all yet: the leader may have been about to change, too.
-            let pause = if follows && kept.failed.is_none() {
-                trust.credentials().next_look()
+            stored.store(&self.identity, &trust);
+            // The trust bundle that came with the certificate may be outdated, because the leader may have
+            // been in the middle of the CA rotation too.
+            let delay = if applied && stored.failed.is_none() {
+                trust.credentials().next_renewal_check()
             } else {
-                AGAIN
+                RETRY_INTERVAL
             };
             tokio::select! {
-                () = tokio::time::sleep_until(joining.at.min(Instant::now() + pause).into()) => {}
-                Ok(()) = believe.changed() => {}
+                () = tokio::time::sleep_until(schedule.at.min(Instant::now() + delay).into()) => {}
+                Ok(()) = trust_updates.changed() => {}
             }
         }
     }
 
-    /// With a token that it was given and has not joined with, if it is time for that.
-    async fn join_again(&self, options: &Options, trust: &Trust, joining: Joining) -> Joining {
-        if Instant::now() < joining.at {
-            return joining;
+    /// Rejoins the cluster if an attempt is due and an unused join token is configured.
+    async fn rejoin(&self, options: &Options, trust: &Trust, schedule: RejoinSchedule) -> RejoinSchedule {
+        if Instant::now() < schedule.at {
+            return schedule;
         }
         let Some(token) = self.new_token(options) else {
-            return joining.later(LOOK);
+            return schedule.later(TOKEN_CHECK_INTERVAL);
         };
-        let joined = match self.join(options, &token, JOIN).await {
-            Ok(credentials) => trust.replace(credentials).map_err(MemberError::from),
+        let joined = match self.join(options, &token, JOIN_TIMEOUT).await {
+            Ok(credentials) => trust.replace(credentials).map_err(EnrollmentError::from),
             Err(error) => Err(error),
         };
         match joined {
-            Ok(()) => joining.later(LOOK),
+            Ok(()) => schedule.later(TOKEN_CHECK_INTERVAL),
             Err(error) => {
-                tracing::warn!(%error, "the node did not join again; it goes on with the certificate it has");
-                joining.later((joining.pause * 2).min(LOOK))
+                tracing::warn!(%error, "cannot rejoin the cluster; the node keeps its current certificate");
+                schedule.later((schedule.backoff * 2).min(TOKEN_CHECK_INTERVAL))
             }
         }
     }
 
-    async fn renew(&self, options: &Options, learnt: &Path, trust: &Trust) -> Result<(), MemberError> {
-        // Those it was started with may all have been replaced since.
-        let mut controllers = controller_selection::load(learnt);
+    async fn renew(
+        &self,
+        options: &Options,
+        controllers_file: &Path,
+        trust: &Trust,
+    ) -> Result<(), EnrollmentError> {
+        // The controllers from the command line may all have been replaced since the start.
+        let mut controllers = controller_selection::load(controllers_file);
         controllers.extend(options.controllers.iter().cloned());
-        let who = Identity::node(&options.node);
-        let renewed = stor_pki::renew(&controllers, trust, &who, &[], JOIN).await?;
+        let identity = Identity::node(&options.node);
+        let renewed = stor_pki::renew(&controllers, trust, &identity, &[], JOIN_TIMEOUT).await?;
         Ok(trust.replace(renewed)?)
     }
 }
 
-/// Controllers take nobody's word whose certificate has expired, so that it can't be renewed. Other nodes do.
-fn say_if_expired(node: &str, trust: &Trust) {
+/// Logs an error if the certificate has expired. Controllers reject an expired certificate, so it cannot be
+/// renewed. Other nodes still accept it.
+fn log_if_expired(node: &str, trust: &Trust) {
     if let Some(ago) = trust.credentials().expired() {
         tracing::error!(
             days = ago.as_secs() / (24 * 3600),
-            "the certificate of node {node} has expired, if this machine's clock is right, and no controller knows the node by \
-             it any more: make a token with `storctl node token {node}`, give it with --join-token-file or in STOR_JOIN_TOKEN, and \
-             restart the satellite"
+            "the certificate of node {node} has expired according to this machine's clock, and the \
+             controllers no longer accept it: create a join token with `storctl node token {node}`, pass it \
+             with --join-token-file or in STOR_JOIN_TOKEN, and restart the satellite"
         );
     }
 }
 
-/// Believes whom a controller says. `false`: for that, the node needs a new certificate first.
-fn follow(trust: &Trust, told: Believe) -> bool {
-    let known = trust.credentials();
-    let mut believed = Believed::new(told.authorities, told.bridge, &told.revoked);
-    if told.keep {
-        believed.revoked.extend(&known.believed().revoked);
+/// Applies a trust bundle sent by a controller. Returns `false` if the node needs a new certificate first.
+fn apply_trust_update(trust: &Trust, update: TrustUpdate) -> bool {
+    let current = trust.credentials();
+    let mut bundle = TrustBundle::new(update.authorities, update.cross_certificate, &update.revoked);
+    if update.keep {
+        bundle.revoked.extend(&current.trust_bundle().revoked);
     }
-    if *known.believed() == believed {
+    if *current.trust_bundle() == bundle {
         return true;
     }
-    let Some(following) = known.believing(&believed) else {
+    let Some(updated) = current.with_trust_bundle(&bundle) else {
         return false;
     };
-    if let Err(error) = trust.replace(following) {
-        tracing::error!(%error, "the node can't believe whom the controllers say");
+    if let Err(error) = trust.replace(updated) {
+        tracing::error!(%error, "cannot apply the trust bundle sent by the controllers");
     }
     true
 }
 
-/// What the node shows and believes, as it is on its disk. What is new counts at once, and is reported only when it would be
-/// there after a crash: whoever shuts out those without a new certificate goes by that.
+/// The node's credentials and trust bundle as stored on disk. A change takes effect immediately, but is
+/// reported only once it is durable, because the controllers rely on that report before they lock out nodes
+/// without a new certificate.
 #[derive(Debug)]
-pub struct OnDisk {
+pub struct StoredCredentials {
     credentials: Credentials,
-    tell: watch::Sender<String>,
-    /// Why the last attempt to write did not succeed.
+    digest_sender: watch::Sender<String>,
+    /// The error of the last write, if it failed.
     failed: Option<String>,
 }
 
-impl OnDisk {
-    /// Writes down what has changed since.
+impl StoredCredentials {
+    /// Writes the credentials if they have changed or the last write failed.
     fn store(&mut self, identity: &Path, trust: &Trust) {
-        let now = trust.credentials();
-        let known = &self.credentials;
-        let same = now.certificate() == known.certificate() && now.believed() == known.believed();
+        let current = trust.credentials();
+        let previous = &self.credentials;
+        let same = current.certificate() == previous.certificate()
+            && current.trust_bundle() == previous.trust_bundle();
         if same && self.failed.is_none() {
             return;
         }
-        let stored = now.store(identity);
+        let stored = current.store(identity);
         if stored.is_ok() {
-            self.credentials = now;
+            self.credentials = current;
         }
-        self.tell(stored.map_err(|error| error.to_string()));
+        self.report(stored.map_err(|error| error.to_string()));
     }
 
-    fn tell(&mut self, stored: Result<(), String>) {
+    fn report(&mut self, stored: Result<(), String>) {
         let failed = stored.err();
         match &failed {
-            None => drop(self.tell.send_replace(self.credentials.believed().digest())),
+            None => drop(
+                self.digest_sender
+                    .send_replace(self.credentials.trust_bundle().digest()),
+            ),
             Some(error) if failed != self.failed => {
-                tracing::error!(%error, "the node's certificate, or whom it believes, can't be written down; tried again");
+                tracing::error!(%error, "cannot store the node's certificate and trust bundle; retrying");
             }
             Some(_) => {}
         }
@@ -307,46 +322,53 @@ impl OnDisk {
 
 #[cfg(test)]
 mod tests {
-    use stor_pki::{Authority, KeyId};
+    use stor_pki::{CertificateAuthority, KeyId};
 
     use super::*;
 
     #[test]
-    fn only_what_is_on_the_disk_is_reported() {
+    fn trust_bundle_is_reported_only_after_it_is_stored() {
         let dir = tempfile::tempdir().unwrap();
-        let papers = Papers {
+        let files = CredentialFiles {
             identity: dir.path().join("identity.pem"),
             key: dir.path().join("key.pem"),
             joined: dir.path().join("joined"),
         };
-        let authority = Authority::generate().unwrap();
+        let authority = CertificateAuthority::generate().unwrap();
         let credentials = Credentials::issue(&authority, &Identity::node("s1"), &[]).unwrap();
-        credentials.store(&papers.identity).unwrap();
-        let trust = papers.load().unwrap();
-        let (tell, told) = watch::channel(String::new());
-        let mut kept = papers.kept(&trust, tell);
-        let before = credentials.believed().digest();
-        assert_eq!(*told.borrow(), before);
+        credentials.store(&files.identity).unwrap();
+        let trust = files.load().unwrap();
+        let (sender, reported) = watch::channel(String::new());
+        let mut tracker = files.track_stored(&trust, sender);
+        let before = credentials.trust_bundle().digest();
+        assert_eq!(*reported.borrow(), before);
 
-        // As with a full disk: the file can't be made.
-        let draft = dir.path().join("identity.pem.new");
-        std::fs::create_dir(&draft).unwrap();
+        // Simulate a full disk: the temporary file cannot be created.
+        let temporary = dir.path().join("identity.pem.new");
+        std::fs::create_dir(&temporary).unwrap();
         let key = KeyId("0a".repeat(32));
-        let revoked = stor_pki::Revoked::from_iter([key.clone()]);
-        let believe = Believe {
+        let revoked = stor_pki::RevokedKeys::from_iter([key.clone()]);
+        let update = TrustUpdate {
             authorities: vec![authority.certificate().to_vec()],
             revoked: revoked.to_bytes(),
-            ..Believe::default()
+            ..TrustUpdate::default()
         };
-        assert!(follow(&trust, believe));
-        kept.store(&papers.identity, &trust);
-        assert!(trust.believed().revoked.contains(&key), "it counts at once");
-        assert_eq!(*told.borrow(), before, "it would be gone after a crash");
+        assert!(apply_trust_update(&trust, update));
+        tracker.store(&files.identity, &trust);
+        assert!(
+            trust.trust_bundle().revoked.contains(&key),
+            "the revocation takes effect immediately"
+        );
+        assert_eq!(
+            *reported.borrow(),
+            before,
+            "a trust bundle that is not durable must not be reported"
+        );
 
-        std::fs::remove_dir(&draft).unwrap();
-        kept.store(&papers.identity, &trust);
-        assert_eq!(*told.borrow(), trust.believed().digest());
-        let stored = Credentials::load(&papers.identity).unwrap().unwrap();
-        assert!(stored.believed().revoked.contains(&key));
+        std::fs::remove_dir(&temporary).unwrap();
+        tracker.store(&files.identity, &trust);
+        assert_eq!(*reported.borrow(), trust.trust_bundle().digest());
+        let stored = Credentials::load(&files.identity).unwrap().unwrap();
+        assert!(stored.trust_bundle().revoked.contains(&key));
     }
 }

@@ -1,9 +1,10 @@
-//! What this node has had: the identity of its pools, and the replicas that were seen ready once.
+//! The node's local inventory: the identity of its pools, and the replicas that have been ready at least
+//! once.
 //!
-//! It answers one question: may something be *made* here? The controllers ask for a replica to be made
-//! until they hear that it is there. Were its files lost in between (a disk that is not mounted, a
-//! directory somebody emptied), an empty replica would be made as a member of the in-sync set, and the
-//! volume's data would be gone. What is written here was there once and is not made again.
+//! It decides whether a replica may be *created* on this node. The controllers request creation until the
+//! replica is reported as ready. If its files were lost before that report (an unmounted disk, an emptied
+//! directory), an empty replica would be created as a member of the in-sync set, and the volume's data would
+//! be lost. Anything recorded here has existed before and is never created again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,38 +15,39 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::pool::lvm::{Device, Thin};
-use crate::pool::write_cache_id::Cache;
+use crate::pool::lvm::{Device, ThinSpec};
+use crate::pool::write_cache_id::WriteCache;
 use crate::pool::{Kind, PoolSpec};
-use crate::state_file::{self, ReplaceError, Unreadable};
+use crate::state_file::{self, ReplaceError, StateFileError};
 
-/// The newest version this program reads.
+/// The newest file format version that this binary can read.
 const VERSION: u32 = 1;
 
-/// A pool as it was used first.
+/// A pool as recorded when it was first used.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct KnownPool {
-    /// The directory.
+pub struct PoolRecord {
+    /// The pool's directory, or its device path for a thin pool.
     pub path: PathBuf,
-    /// Id of its marker; nil while it is being made of disks, which earlier versions can read too.
+    /// The id in the pool's marker. It is nil while the pool is being created from disks, a representation
+    /// that earlier releases can also read.
     pub id: Uuid,
-    /// It is an LVM thin pool, and the path is `/dev/VG/POOL`.
+    /// Whether this is an LVM thin pool, in which case the path is `/dev/VG/POOL`.
     #[serde(default)]
     pub thin: bool,
-    /// Disks that were given to Stor to make it of.
+    /// The disks that were given to Stor to create the pool.
     #[serde(default)]
     pub disks: Vec<String>,
-    /// Revision of what was asked for when it was used first; 0: not known.
+    /// The revision of the pool's spec when it was first used, or 0 if unknown.
     #[serde(default)]
     pub revision: u64,
-    /// Of a thin pool: its volatile state at the last look.
+    /// For a thin pool, the identity of its write cache at the last check.
     #[serde(default)]
-    pub cache: Option<Cache>,
+    pub cache: Option<WriteCache>,
 }
 
-impl KnownPool {
-    /// One that is asked for under a revision, before anything was found of it.
-    pub fn asked(spec: &PoolSpec, revision: u64) -> Self {
+impl PoolRecord {
+    /// Builds the record for a requested pool that has not been opened yet.
+    pub fn from_spec(spec: &PoolSpec, revision: u64) -> Self {
         let (thin, disks) = match &spec.kind {
             Kind::File => (false, Vec::new()),
             Kind::Thin(thin) => (
@@ -63,25 +65,31 @@ impl KnownPool {
         }
     }
 
-    /// Whether it is of another wish than the one under `revision`; 0 is that of any pool that was ready once.
-    fn is_before(&self, revision: u64) -> bool {
+    /// Whether this record belongs to a different spec than `revision`. Revision 0 matches any pool that has
+    /// been ready before.
+    fn is_superseded_by(&self, revision: u64) -> bool {
         revision > 0 && self.revision != revision
     }
 
-    /// As it is to be opened to be given up; `None` if the path is none.
-    pub fn leaving(&self, name: &str) -> Option<PoolSpec> {
+    /// Returns the spec with which to open the pool for removal, or `None` if the recorded path is invalid.
+    pub fn removal_spec(&self, name: &str) -> Option<PoolSpec> {
         let kind = if self.thin {
-            let mut words = self.path.strip_prefix("/dev").ok()?.iter();
-            let mut word = || words.next().and_then(|word| word.to_str()).map(str::to_owned);
+            let mut components = self.path.strip_prefix("/dev").ok()?.iter();
+            let mut next_component = || {
+                components
+                    .next()
+                    .and_then(|next_component| next_component.to_str())
+                    .map(str::to_owned)
+            };
             let device = |path: &String| Device {
                 path: path.clone(),
                 ..Device::default()
             };
-            Kind::Thin(Thin {
-                group: word()?,
-                pool: word()?,
+            Kind::Thin(ThinSpec {
+                group: next_component()?,
+                pool: next_component()?,
                 devices: self.disks.iter().map(device).collect(),
-                make: false,
+                create: false,
                 adopt: false,
             })
         } else {
@@ -98,135 +106,149 @@ impl KnownPool {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Content {
     version: u32,
-    pools: BTreeMap<String, KnownPool>,
-    /// Replicas that were ready once and are not deleted.
-    made: BTreeSet<(VolumeId, ReplicaId)>,
+    pools: BTreeMap<String, PoolRecord>,
+    /// Replicas that have been ready at least once and are not deleted.
+    #[serde(rename = "made")]
+    created: BTreeSet<(VolumeId, ReplicaId)>,
 }
 
-/// Why it could not be read or written.
+/// An error reading or writing the inventory.
 #[derive(Debug, Error)]
-pub enum KnownError {
-    /// The system refused.
+pub enum InventoryError {
+    /// The file cannot be read.
     #[error("cannot read {}: {source}", path.display())]
     Read {
-        /// The file.
+        /// The inventory file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Not what was written.
-    #[error("{} is damaged ({source}). It records which replicas this node has had. Check that every pool's \
-             file system is mounted, then delete the file and start again", path.display())]
-    Damaged {
-        /// The file.
+    /// The file is corrupt.
+    #[error("{} is corrupt ({source}). It records which replicas this node has held. Check that the file \
+         system of every pool is mounted, then delete the file and restart the satellite", path.display())]
+    Corrupt {
+        /// The inventory file.
         path: PathBuf,
-        /// What is wrong.
+        /// The JSON error.
         source: serde_json::Error,
     },
-    /// Of a later release.
-    #[error("{} has version {version}, this stor-satellite reads up to {VERSION}: install the newer release", path.display())]
+    /// The file was written by a newer release.
+    #[error("{} has format version {version}, but this stor-satellite supports only up to {VERSION}: install \
+         the newer release", path.display())]
     Newer {
-        /// The file.
+        /// The inventory file.
         path: PathBuf,
-        /// What it says.
+        /// The format version found in the file.
         version: u32,
     },
-    /// See [`ReplaceError`].
+    /// The file cannot be written.
     #[error(transparent)]
     Write(#[from] ReplaceError),
 }
 
-/// The record and its file.
+/// The local inventory and the path of its file.
 #[derive(Debug)]
-pub struct Known {
+pub struct Inventory {
     path: PathBuf,
     content: Content,
 }
 
-impl Known {
-    /// Reads the record; an absent file is an empty record.
-    pub fn load(path: &Path) -> Result<Self, KnownError> {
+impl Inventory {
+    /// Loads the inventory. A missing file is an empty inventory.
+    pub fn load(path: &Path) -> Result<Self, InventoryError> {
         let path = path.to_owned();
         let content = match state_file::read_record(&path, VERSION) {
             Ok(Some(content)) => content,
             Ok(None) => Content {
                 version: VERSION,
                 pools: BTreeMap::new(),
-                made: BTreeSet::new(),
+                created: BTreeSet::new(),
             },
-            Err(Unreadable::Read(source)) => return Err(KnownError::Read { path, source }),
-            Err(Unreadable::Damaged(source)) => return Err(KnownError::Damaged { path, source }),
-            Err(Unreadable::Newer(version)) => return Err(KnownError::Newer { path, version }),
+            Err(StateFileError::Read(source)) => return Err(InventoryError::Read { path, source }),
+            Err(StateFileError::Corrupt(source)) => return Err(InventoryError::Corrupt { path, source }),
+            Err(StateFileError::Newer(version)) => return Err(InventoryError::Newer { path, version }),
         };
         Ok(Self { path, content })
     }
 
-    /// What is on record of a pool at this path, when it was used before.
-    pub fn pool(&self, name: &str, path: &Path) -> Option<&KnownPool> {
-        self.content.pools.get(name).filter(|known| known.path == path)
+    /// Returns the record of the pool with this name and path, if it has been used before.
+    pub fn pool(&self, name: &str, path: &Path) -> Option<&PoolRecord> {
+        self.content.pools.get(name).filter(|record| record.path == path)
     }
 
-    /// A pool that is still to be given up, though another one that was asked for under `revision` has its name by now.
-    pub fn former(&self, name: &str, revision: u64) -> Option<PoolSpec> {
-        let known = self.content.pools.get(name)?;
-        known.is_before(revision).then(|| known.leaving(name)).flatten()
+    /// Returns a previous pool that still has to be removed although a new pool, requested at `revision`, now
+    /// has its name.
+    pub fn superseded_pool(&self, name: &str, revision: u64) -> Option<PoolSpec> {
+        let record = self.content.pools.get(name)?;
+        record
+            .is_superseded_by(revision)
+            .then(|| record.removal_spec(name))
+            .flatten()
     }
 
-    /// Whether who asks for `spec` under `revision` can mean the pool on record: he names the same place and no disks, or it is the
-    /// very wish that it was made for. A new wish names disks that are unused or to be wiped, whatever they are called.
-    pub fn is_meant_by(&self, spec: &PoolSpec, revision: u64) -> bool {
-        let disks = KnownPool::asked(spec, revision).disks;
-        self.pool(&spec.name, &spec.path)
-            .is_some_and(|known| disks.is_empty() || disks == known.disks && !known.is_before(revision))
+    /// Whether the request for `spec` at `revision` can refer to the recorded pool. That is the case if it
+    /// names the same path and no disks, or if it is the request that created the pool. The disks in a new
+    /// request are unused or are to be wiped, even if their names match the record.
+    pub fn matches_request(&self, spec: &PoolSpec, revision: u64) -> bool {
+        let disks = PoolRecord::from_spec(spec, revision).disks;
+        self.pool(&spec.name, &spec.path).is_some_and(|record| {
+            disks.is_empty() || disks == record.disks && !record.is_superseded_by(revision)
+        })
     }
 
-    /// Notes a pool before it is made of disks: they are given back even if it never comes to be.
-    pub fn begin(&mut self, spec: &PoolSpec, revision: u64) -> Result<(), KnownError> {
-        let makes = matches!(&spec.kind, Kind::Thin(thin) if thin.make && !thin.devices.is_empty());
-        if !makes || self.content.pools.contains_key(&spec.name) {
+    /// Records a pool before it is created from disks, so that the disks are released even if the creation
+    /// never completes.
+    pub fn record_creation(&mut self, spec: &PoolSpec, revision: u64) -> Result<(), InventoryError> {
+        let creates_from_disks =
+            matches!(&spec.kind, Kind::Thin(thin) if thin.create && !thin.devices.is_empty());
+        if !creates_from_disks || self.content.pools.contains_key(&spec.name) {
             return Ok(());
         }
-        self.change([KnownChange::Pool(
+        self.change([InventoryChange::Pool(
             spec.name.clone(),
-            KnownPool::asked(spec, revision),
+            PoolRecord::from_spec(spec, revision),
         )])
     }
 
-    /// The pool on record is the one that is asked for under this revision.
-    pub fn wanted_again(&mut self, name: &str, revision: u64) -> Result<(), KnownError> {
-        let again = self.content.pools.get(name).map(|known| KnownPool {
+    /// Records that the existing pool is the one requested at `revision`.
+    pub fn update_revision(&mut self, name: &str, revision: u64) -> Result<(), InventoryError> {
+        let updated = self.content.pools.get(name).map(|record| PoolRecord {
             revision,
-            ..known.clone()
+            ..record.clone()
         });
-        self.change(again.map(|pool| KnownChange::Pool(name.to_owned(), pool)))
+        self.change(updated.map(|pool| InventoryChange::Pool(name.to_owned(), pool)))
     }
 
-    /// Every pool on record.
-    pub fn pools(&self) -> impl Iterator<Item = (&String, &KnownPool)> {
+    /// Returns all recorded pools.
+    pub fn pools(&self) -> impl Iterator<Item = (&String, &PoolRecord)> {
         self.content.pools.iter()
     }
 
-    /// Whether the replica was ready once.
-    pub fn was_made(&self, volume: VolumeId, replica: ReplicaId) -> bool {
-        self.content.made.contains(&(volume, replica))
+    /// Whether the replica has ever been ready.
+    pub fn was_created(&self, volume: VolumeId, replica: ReplicaId) -> bool {
+        self.content.created.contains(&(volume, replica))
     }
 
-    /// Every replica on record.
-    pub fn made(&self) -> impl Iterator<Item = (VolumeId, ReplicaId)> + '_ {
-        self.content.made.iter().copied()
+    /// Returns all recorded replicas.
+    pub fn created_replicas(&self) -> impl Iterator<Item = (VolumeId, ReplicaId)> + '_ {
+        self.content.created.iter().copied()
     }
 
-    /// Changes the record and writes it when that made a difference.
-    pub fn change(&mut self, changes: impl IntoIterator<Item = KnownChange>) -> Result<(), KnownError> {
+    /// Applies the changes, and writes the file if its content has changed.
+    pub fn change(
+        &mut self,
+        changes: impl IntoIterator<Item = InventoryChange>,
+    ) -> Result<(), InventoryError> {
         let mut content = self.content.clone();
         for change in changes {
             match change {
-                KnownChange::Pool(name, mut pool) => {
-                    // It is told until the pool was seen ready.
+                InventoryChange::Pool(name, mut pool) => {
+                    // The controller sends the revision only until the pool is reported as ready, so keep the
+                    // recorded one.
                     if pool.revision == 0 {
                         pool.revision = content.pools.get(&name).map_or(0, |before| before.revision);
                     }
-                    // Who takes a pool back names no disks.
+                    // A request that adopts an existing pool names no disks, so keep the recorded ones.
                     if let Some(before) = content.pools.get(&name)
                         && before.id == pool.id
                         && pool.disks.is_empty()
@@ -235,21 +257,21 @@ impl Known {
                     }
                     content.pools.insert(name, pool);
                 }
-                KnownChange::NoPool(name) => {
+                InventoryChange::PoolRemoved(name) => {
                     content.pools.remove(&name);
                 }
-                KnownChange::Made(volume, replica) => {
-                    content.made.insert((volume, replica));
+                InventoryChange::Created(volume, replica) => {
+                    content.created.insert((volume, replica));
                 }
-                KnownChange::Deleted(volume, replica) => {
-                    content.made.remove(&(volume, replica));
+                InventoryChange::Deleted(volume, replica) => {
+                    content.created.remove(&(volume, replica));
                 }
             }
         }
         if content == self.content {
             return Ok(());
         }
-        let text = serde_json::to_vec(&content).map_err(|source| KnownError::Damaged {
+        let text = serde_json::to_vec(&content).map_err(|source| InventoryError::Corrupt {
             path: self.path.clone(),
             source,
         })?;
@@ -259,15 +281,15 @@ impl Known {
     }
 }
 
-/// One change of the record.
+/// A change to the inventory.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum KnownChange {
+pub enum InventoryChange {
     /// A pool was opened.
-    Pool(String, KnownPool),
-    /// A pool is no more.
-    NoPool(String),
-    /// A replica was ready.
-    Made(VolumeId, ReplicaId),
+    Pool(String, PoolRecord),
+    /// A pool was removed.
+    PoolRemoved(String),
+    /// A replica became ready.
+    Created(VolumeId, ReplicaId),
     /// A replica was removed.
     Deleted(VolumeId, ReplicaId),
 }

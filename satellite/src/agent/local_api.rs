@@ -1,8 +1,10 @@
-//! What the satellite tells programs of its node, such as the Kubernetes driver: whose device is which, and whether a file
-//! system may be made on it. `STATE/local.sock`, see `proto/local.proto`.
+//! The satellite's local API for processes on its node, such as the CSI driver. It reports which device
+//! belongs to a volume and whether the volume may be formatted. It is served on `STATE/local.sock`; see
+//! `proto/local.proto`.
 //!
-//! Answers come out of memory and from the kernel. The catalogue is asked only about a volume that was blank when it was last
-//! heard of; one that was used is mounted without any controller.
+//! Responses come from memory and from the kernel. The catalogue is queried only for a volume that was
+//! unformatted in the last desired state, so a volume that has been used can be mounted without any
+//! controller.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +13,7 @@ use std::time::Duration;
 
 use stor_proto::local as proto;
 use stor_proto::local::local_server::{Local, LocalServer};
-use stor_proto::satellite::{EngineState, EngineStatus, Status as Seen};
+use stor_proto::satellite::{EngineState, EngineStatus, Status as NodeStatus};
 use stor_replication::ids::{Epoch, VolumeId};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
@@ -19,16 +21,16 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
 use crate::attach::kernel::KernelDevices;
-use crate::catalogue_requests::{Asker, Question, Reply};
+use crate::catalogue_requests::{CatalogueClient, CatalogueRequest, Reply};
 use crate::desired::volume_row::Volume;
-use crate::desired::{Desired, TransportKind, WantedEngine};
+use crate::desired::{Desired, DesiredEngine, TransportKind};
 
-/// For an answer of the catalogue; whoever asks comes again.
-const CATALOGUE: Duration = Duration::from_secs(8);
-/// Calls at work on one connection.
-const AT_ONCE: usize = 32;
+/// Timeout of a catalogue request. The client retries after a timeout.
+const CATALOGUE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum number of concurrent calls per connection.
+const MAX_CONCURRENT_CALLS: usize = 32;
 
-/// A volume that is to be attached here.
+/// A volume that the desired state attaches on this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Attached {
     name: String,
@@ -40,35 +42,36 @@ pub(super) struct Attached {
     transport: &'static str,
 }
 
-/// All of them.
+/// Returns the volumes that the desired state attaches on this node.
 pub(super) fn attached(desired: &Desired) -> Vec<Attached> {
-    let one = |(volume, engine): (&VolumeId, &WantedEngine)| Attached {
+    let to_attached = |(volume, engine): (&VolumeId, &DesiredEngine)| Attached {
         name: engine.volume.name.clone(),
         volume: *volume,
         epoch: engine.volume.row.view.epoch,
         size: engine.volume.row.size,
         blank: engine.volume.blank,
         read_only: engine.read_only,
-        transport: engine.transport.word(),
+        transport: engine.transport.as_str(),
     };
-    // An engine without a device heals a volume that nobody has.
+    // An engine without a device only runs the offline resync of a detached volume.
     let is_used =
-        |(_, engine): &(&VolumeId, &WantedEngine)| !engine.stop && engine.transport != TransportKind::None;
-    desired.engines.iter().filter(is_used).map(one).collect()
+        |(_, engine): &(&VolumeId, &DesiredEngine)| !engine.stop && engine.transport != TransportKind::None;
+    desired.engines.iter().filter(is_used).map(to_attached).collect()
 }
 
-/// See the module.
+/// The gRPC service behind `local.sock`.
 #[derive(Clone, Debug)]
-pub(super) struct Door {
+pub(super) struct LocalApi {
     pub(super) node: String,
     pub(super) attached: watch::Receiver<Vec<Attached>>,
-    pub(super) status: watch::Receiver<Option<Arc<Seen>>>,
+    pub(super) status: watch::Receiver<Option<Arc<NodeStatus>>>,
     pub(super) devices: Arc<KernelDevices>,
-    pub(super) asker: Asker,
+    pub(super) asker: CatalogueClient,
 }
 
-impl Door {
-    /// Listens until it is dropped. The state directory is locked: a socket that is there is nobody's.
+impl LocalApi {
+    /// Serves requests until the future is dropped. The state directory is locked, so an existing socket file
+    /// is stale and can be removed.
     pub(super) async fn serve(self, socket: &Path) -> io::Result<()> {
         match std::fs::remove_file(socket) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -76,7 +79,7 @@ impl Door {
         }
         let listener = UnixListener::bind(socket)?;
         tonic::transport::Server::builder()
-            .concurrency_limit_per_connection(AT_ONCE)
+            .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
             .add_service(LocalServer::new(self))
             .serve_with_incoming(UnixListenerStream::new(listener))
             .await
@@ -89,42 +92,44 @@ impl Door {
         found.ok_or_else(|| Status::not_found(format!("volume {name} is not attached on node {}", self.node)))
     }
 
-    fn status(&self, one: &Attached) -> Option<EngineStatus> {
-        let id = one.volume.to_string();
+    fn status(&self, attached: &Attached) -> Option<EngineStatus> {
+        let id = attached.volume.to_string();
         let status = self.status.borrow();
         let mut engines = status.as_ref()?.engines.iter();
         engines.find(|engine| engine.volume_id == id).cloned()
     }
 
-    /// Whether the volume is blank to the catalogue; with `used`, it is not any more.
-    async fn contents(&self, one: &Attached, used: bool) -> Result<bool, Status> {
-        // The engine may have begun anew since the catalogue was last heard.
+    /// Asks the catalogue whether the volume is unformatted. With `used`, marks the volume as used first.
+    async fn query_blank(&self, attached: &Attached, used: bool) -> Result<bool, Status> {
+        // The engine may have restarted with a newer epoch since the last desired state was received.
         let epoch = self
-            .status(one)
-            .map_or(one.epoch, |is| one.epoch.max(Epoch(is.epoch)));
-        let asked = self.asker.ask(one.volume, Question::Contents { epoch, used });
-        let answer = tokio::time::timeout(CATALOGUE, asked).await;
-        let name = &one.name;
-        // Who only reads does not do anything with a blank volume, and may have it beside the node whose engine serves it.
+            .status(attached)
+            .map_or(attached.epoch, |engine| attached.epoch.max(Epoch(engine.epoch)));
+        let request = self
+            .asker
+            .request(attached.volume, CatalogueRequest::Contents { epoch, used });
+        let response = tokio::time::timeout(CATALOGUE_TIMEOUT, request).await;
+        let name = &attached.name;
+        // A read-only attachment never formats the volume, and may be on another node than the primary.
         let is_ours =
-            |volume: &Volume| one.read_only || volume.row.owner.as_deref() == Some(self.node.as_str());
-        match answer {
+            |volume: &Volume| attached.read_only || volume.row.owner.as_deref() == Some(self.node.as_str());
+        match response {
             Ok(Ok(Reply::Row(volume))) if !is_ours(&volume) => Err(Status::aborted(format!(
-                "volume {name} is not attached on node {} any more",
+                "volume {name} is no longer attached on node {}",
                 self.node
             ))),
             Ok(Ok(Reply::Row(volume))) => Ok(volume.blank),
-            Ok(Ok(Reply::Refused { message, .. })) => Err(Status::aborted(message)),
-            Ok(Err(_)) => Err(Status::unavailable("the satellite ends")),
+            Ok(Ok(Reply::Rejected { message, .. })) => Err(Status::aborted(message)),
+            Ok(Err(_)) => Err(Status::unavailable("the satellite is shutting down")),
             Err(_) => Err(Status::unavailable(format!(
-                "no controller answers, and without one nobody knows whether volume {name} was used"
+                "cannot determine whether volume {name} has been used: no controller is responding"
             ))),
         }
     }
 }
 
 #[tonic::async_trait]
-impl Local for Door {
+impl Local for LocalApi {
     async fn node(&self, _: Request<proto::NodeRequest>) -> Result<Response<proto::NodeReply>, Status> {
         Ok(Response::new(proto::NodeReply {
             node: self.node.clone(),
@@ -136,21 +141,21 @@ impl Local for Door {
         &self,
         request: Request<proto::DeviceRequest>,
     ) -> Result<Response<proto::DeviceReply>, Status> {
-        let one = self.find(&request.get_ref().volume)?;
-        let status = self.status(&one).unwrap_or_default();
-        let (devices, volume) = (Arc::clone(&self.devices), one.volume);
-        // What the kernel says, not what a name points to.
+        let attached = self.find(&request.get_ref().volume)?;
+        let status = self.status(&attached).unwrap_or_default();
+        let (devices, volume) = (Arc::clone(&self.devices), attached.volume);
+        // Ask the kernel instead of following the symbolic link.
         let found = tokio::task::spawn_blocking(move || devices.device(volume)).await;
         let found = found.map_err(|error| Status::unavailable(error.to_string()))?;
         let found = found.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut reply = proto::DeviceReply {
-            volume_id: one.volume.to_string(),
-            size_bytes: one.size,
-            read_only: one.read_only,
+            volume_id: attached.volume.to_string(),
+            size_bytes: attached.size,
+            read_only: attached.read_only,
             serves: status.state() == EngineState::Serving,
             reason: status.reason,
-            cut_off: status.cut_off,
-            transport: one.transport.to_owned(),
+            fenced: status.fenced,
+            transport: attached.transport.to_owned(),
             ..proto::DeviceReply::default()
         };
         if let Some((device, keeps_size)) = found {
@@ -168,17 +173,17 @@ impl Local for Door {
         &self,
         request: Request<proto::BlankRequest>,
     ) -> Result<Response<proto::BlankReply>, Status> {
-        let one = self.find(&request.get_ref().volume)?;
-        let blank = one.blank && self.contents(&one, false).await?;
+        let attached = self.find(&request.get_ref().volume)?;
+        let blank = attached.blank && self.query_blank(&attached, false).await?;
         Ok(Response::new(proto::BlankReply { blank }))
     }
 
     async fn r#use(&self, request: Request<proto::UseRequest>) -> Result<Response<proto::UseReply>, Status> {
-        let one = self.find(&request.get_ref().volume)?;
-        if one.blank && self.contents(&one, true).await? {
+        let attached = self.find(&request.get_ref().volume)?;
+        if attached.blank && self.query_blank(&attached, true).await? {
             return Err(Status::aborted(format!(
-                "volume {} is still blank to the catalogue; ask again",
-                one.name
+                "volume {} is still marked as unformatted in the catalogue; retry later",
+                attached.name
             )));
         }
         Ok(Response::new(proto::UseReply {}))

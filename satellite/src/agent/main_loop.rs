@@ -1,4 +1,5 @@
-//! The agent's main task: hands what is desired to those who make it so, collects what they see.
+//! The agent's main loop: passes the desired state to the storage and volume reconcilers, and collects their
+//! status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,45 +10,48 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::local_api::{self, Attached};
 use super::quarantine::{self, Quarantine};
-use super::session::Order;
+use super::session::Command;
 use super::state_space::SpaceWatch;
-use super::storage::{Done, Storage};
-use super::{AgentError, Ending};
+use super::storage::{JobResult, Storage};
+use super::{AgentError, ShutdownMode};
 use crate::attach::{Volumes, process, transports};
 use crate::desired::{Accepted, Desired, Store, StoreError};
-use crate::pool::disk::lsblk::{Disk, Looks};
-use crate::pool::disk::scan_cache::Disks;
+use crate::pool::disk::lsblk::{Disk, ScanOptions};
+use crate::pool::disk::scan_cache::DiskScanCache;
 use crate::pool::mounts::{self, Mount};
 use crate::state_dir::Paths;
 
-/// Between looks at the replica server while a replica is being opened, and otherwise: a volume is made
-/// and attached in a few hundred milliseconds, of which this must be a small part.
-const SERVER_LOOK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
+/// Minimum and maximum interval between polls of the replica server. The minimum applies while a replica is
+/// being opened: creating and attaching a volume takes a few hundred milliseconds, and polling must add
+/// little to that.
+const SERVER_POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 
-/// What takes long is looked at more seldom: after this part of the time that it has taken.
-const PART: u32 = 20;
+/// Slow operations are polled less often: the interval is their elapsed time divided by this value.
+const POLL_BACKOFF_DIVISOR: u32 = 20;
 
-/// Between looks at the node's disks.
-const DISKS_LOOK: Duration = Duration::from_secs(10);
+/// Interval between scans of the node's disks.
+const DISK_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Between statuses that differ only in progress and counters.
-const COUNTERS: Duration = Duration::from_secs(1);
+/// Interval between status reports that differ only in progress and counters.
+const COUNTER_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Between attempts to write what could not be written.
-const RETRY: Duration = Duration::from_secs(1);
+/// Interval between retries of a failed write to the state directory.
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a node that stops goes on serving replicas to engines elsewhere, which may be about to drain: nodes that
-/// are stopped together end their own engines first. Engines that go on get by without it.
-const LINGER: Duration = Duration::from_secs(5);
+/// How long a halting node keeps serving its replicas to remote engines. Those engines may be about to drain,
+/// because nodes that are stopped together stop their own engines first. Engines that keep running continue
+/// without this node.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the replica server may take to close the replicas at the end.
+/// How long the replica server may take to close the replicas at shutdown.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(3);
 
-/// How long a satellite that leaves its engines running then stays until these can do without its replicas: usually a second. A
-/// container engine kills whatever has not ended ten seconds after it was told to.
-const LET_GO: Duration = Duration::from_secs(5);
+/// How long a satellite that leaves its engines running waits, after closing its replicas, until the engines
+/// can continue without them. This usually takes one second. A container runtime kills a process ten seconds
+/// after asking it to stop.
+const REPLICA_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// See the head of this file.
+/// The state of the agent's main loop.
 #[derive(Debug)]
 pub(super) struct Node {
     paths: Paths,
@@ -60,14 +64,14 @@ pub(super) struct Node {
     disks: Vec<Disk>,
     mounts: Vec<Mount>,
     state_space: SpaceWatch,
-    looks: Looks,
-    told: Instant,
-    /// What a controller wants and could not be written.
+    scan_options: ScanOptions,
+    last_report: Instant,
+    /// A desired state that could not be written to disk and will be retried.
     unwritten: Option<proto::Desired>,
     retried: Instant,
-    /// The last trouble that was logged.
-    said: String,
-    /// The leader has refused this machine as a duplicate, and has sent no desired state since.
+    /// The last write error that was logged.
+    last_logged_error: String,
+    /// The leader has rejected this machine as a duplicate, and has sent no desired state since.
     quarantined: bool,
     /// When a write to the state directory last failed.
     write_failed: Option<Instant>,
@@ -75,12 +79,12 @@ pub(super) struct Node {
 
 enum Event {
     Desired(Box<proto::Desired>),
-    Storage(Box<Done>),
+    Storage(Box<JobResult>),
     Volumes,
     Disks(Vec<Disk>, Vec<Mount>),
-    Ordered(Box<Order>),
+    Command(Box<Command>),
     Tick,
-    End(Ending),
+    Shutdown(ShutdownMode),
 }
 
 impl Node {
@@ -94,7 +98,7 @@ impl Node {
             watch::Sender<Vec<Attached>>,
         ),
         changed: Arc<Notify>,
-        looks: Looks,
+        scan_options: ScanOptions,
     ) -> Self {
         Self {
             quarantined: Quarantine::load(&paths).key().is_some(),
@@ -108,111 +112,116 @@ impl Node {
             changed,
             disks: Vec::new(),
             mounts: Vec::new(),
-            looks,
-            told: Instant::now(),
+            scan_options,
+            last_report: Instant::now(),
             unwritten: None,
             retried: Instant::now(),
-            said: String::new(),
+            last_logged_error: String::new(),
             write_failed: None,
         }
     }
 
-    /// Runs until `ending` says how to end. Nothing else ends it: a state directory that cannot be written
-    /// for a while must not take the node's replicas away.
+    /// Runs until `shutdown` requests a shutdown. Errors never stop the loop: a state directory that is
+    /// temporarily unwritable must not take the node's replicas offline.
     pub(super) async fn run(
         mut self,
         mut desired: mpsc::Receiver<proto::Desired>,
-        mut storage: mpsc::Receiver<Done>,
-        mut orders: mpsc::Receiver<Order>,
-        mut ending: watch::Receiver<Option<Ending>>,
+        mut storage: mpsc::Receiver<JobResult>,
+        mut commands: mpsc::Receiver<Command>,
+        mut shutdown: watch::Receiver<Option<ShutdownMode>>,
     ) {
-        let (disks, mut seen) = mpsc::channel(1);
-        let disks = tokio::spawn(watch_disks(self.looks, disks));
+        let (disks, mut scans) = mpsc::channel(1);
+        let disks = tokio::spawn(watch_disks(self.scan_options, disks));
         let changed = Arc::clone(&self.changed);
-        let (mut next_look, mut since) = (Instant::now(), None);
+        let (mut next_poll, mut pending_since) = (Instant::now(), None);
         if self.quarantined {
             // No pool is opened: its disks may be shared with the original.
             self.quarantine();
         } else {
-            self.make_it_so();
+            self.reconcile();
         }
         loop {
             let event = tokio::select! {
-                // Biased: the end must not wait behind a storm of news.
+                // Biased so that a flood of other events cannot delay the shutdown.
                 biased;
-                ending = ended(&mut ending) => Event::End(ending),
+                shutdown = wait_for_shutdown(&mut shutdown) => Event::Shutdown(shutdown),
                 Some(desired) = desired.recv() => Event::Desired(Box::new(desired)),
                 Some(done) = storage.recv() => Event::Storage(Box::new(done)),
-                Some((disks, mounts)) = seen.recv() => Event::Disks(disks, mounts),
-                Some(order) = orders.recv() => Event::Ordered(Box::new(order)),
+                Some((disks, mounts)) = scans.recv() => Event::Disks(disks, mounts),
+                Some(command) = commands.recv() => Event::Command(Box::new(command)),
                 () = changed.notified() => Event::Volumes,
-                () = tokio::time::sleep_until(next_look) => Event::Tick,
+                () = tokio::time::sleep_until(next_poll) => Event::Tick,
             };
-            // One replica that never comes must not slow down what is asked for now.
-            since = since.filter(|_| !matches!(event, Event::Desired(_)));
-            let news = match event {
-                Event::End(ending) => {
-                    // What is wanted from now on the next satellite hears. The session, which goes on, must not wait for this one.
-                    let deaf = async {
+            // Reset the poll backoff, so that a replica that never opens does not slow down new requests.
+            pending_since = pending_since.filter(|_| !matches!(event, Event::Desired(_)));
+            let status_changed = match event {
+                Event::Shutdown(shutdown) => {
+                    // Discard further desired states; the next satellite process will receive them. The
+                    // session is still running and must not block on this queue.
+                    let discard_desired = async {
                         while desired.recv().await.is_some() {}
                         std::future::pending::<()>().await;
                     };
                     tokio::select! {
-                        () = self.end(ending) => {}
-                        () = deaf => {}
+                        () = self.shut_down(shutdown) => {}
+                        () = discard_desired => {}
                     }
                     break;
                 }
                 event => self.apply(event),
             };
             let now = Instant::now();
-            since = since.or(Some(now)).filter(|_| self.storage.is_pending());
-            let pause = since.map_or(SERVER_LOOK.1, |since| (now - since) / PART);
-            next_look = now + pause.clamp(SERVER_LOOK.0, SERVER_LOOK.1);
-            if news || self.told.elapsed() >= COUNTERS {
-                self.tell();
+            pending_since = pending_since.or(Some(now)).filter(|_| self.storage.is_pending());
+            let interval = pending_since.map_or(SERVER_POLL_INTERVALS.1, |pending_since| {
+                (now - pending_since) / POLL_BACKOFF_DIVISOR
+            });
+            next_poll = now + interval.clamp(SERVER_POLL_INTERVALS.0, SERVER_POLL_INTERVALS.1);
+            if status_changed || self.last_report.elapsed() >= COUNTER_REPORT_INTERVAL {
+                self.publish_status();
             }
         }
         disks.abort();
     }
 
-    /// Returns whether there may be something to tell.
+    /// Handles an event. Returns whether the status may have changed.
     fn apply(&mut self, event: Event) -> bool {
-        let mut news = true;
+        let mut status_changed = true;
         match event {
             Event::Desired(desired) => {
                 self.unwritten = None;
                 self.accept(*desired);
             }
             Event::Storage(done) => {
-                let written = self.storage.take(*done);
-                self.trouble(written.map_err(AgentError::from));
+                let written = self.storage.handle_job_result(*done);
+                self.record_write_result(written.map_err(AgentError::from));
             }
             Event::Disks(disks, mounts) => (self.disks, self.mounts) = (disks, mounts),
-            Event::Ordered(order) => match *order {
-                Order::Remove(remove) => self.storage.remove_orphans(remove),
-                Order::FindChanges(find, answer) => self.storage.find_changes(&find, answer),
-                Order::Quarantine if self.quarantined => {}
-                Order::Quarantine => {
+            Event::Command(command) => match *command {
+                Command::Remove(remove) => self.storage.remove_orphans(remove),
+                Command::FindChanges(find, response_sender) => {
+                    self.storage.find_changes(&find, response_sender)
+                }
+                Command::Quarantine if self.quarantined => {}
+                Command::Quarantine => {
                     if let Some(restricted) = self.quarantine() {
                         self.storage.set(&restricted);
                     }
                 }
             },
-            Event::Volumes | Event::End(_) => {}
+            Event::Volumes | Event::Shutdown(_) => {}
             Event::Tick => {
-                news = false;
+                status_changed = false;
                 self.storage.tick();
-                if self.retried.elapsed() >= RETRY
+                if self.retried.elapsed() >= WRITE_RETRY_INTERVAL
                     && let Some(desired) = self.unwritten.take()
                 {
                     self.accept(desired);
                 }
             }
         }
-        match self.storage.look_at_server() {
-            Ok(changed) => news |= changed,
-            Err(error) => self.trouble(Err(error.into())),
+        match self.storage.poll_server() {
+            Ok(changed) => status_changed |= changed,
+            Err(error) => self.record_write_result(Err(error.into())),
         }
         if self.volumes.any_ended()
             && !self.quarantined
@@ -220,19 +229,19 @@ impl Node {
         {
             self.volumes.set(desired);
         }
-        news
+        status_changed
     }
 
-    /// Says once what cannot be written. What it is about is tried again.
-    fn trouble(&mut self, done: Result<(), AgentError>) {
-        let Err(error) = done else {
+    /// Records a failed write and logs each distinct error once. The write is retried elsewhere.
+    fn record_write_result(&mut self, result: Result<(), AgentError>) {
+        let Err(error) = result else {
             return;
         };
         self.write_failed = Some(Instant::now());
         let text = error.to_string();
-        if text != self.said {
-            tracing::error!(%error, "the state directory cannot be written; trying again");
-            self.said = text;
+        if text != self.last_logged_error {
+            tracing::error!(%error, "cannot write to the state directory; retrying");
+            self.last_logged_error = text;
         }
     }
 
@@ -240,8 +249,8 @@ impl Node {
         let revision = desired.revision;
         let paths = &self.paths;
         let accepted: Result<Accepted, AgentError> = self.store.accept(desired.clone(), |accepted| {
-            for (volume, epoch) in &accepted.doubtful {
-                paths.make_engine(*volume)?;
+            for (volume, epoch) in &accepted.possibly_used {
+                paths.create_engine_dirs(*volume)?;
                 if process::used_epoch(paths, *volume) < *epoch {
                     process::record_epoch(paths, *volume, *epoch)?;
                 }
@@ -249,34 +258,34 @@ impl Node {
             Ok(())
         });
         match accepted {
-            Ok(Accepted { behind: true, .. }) => tracing::warn!(
+            Ok(Accepted { stale: true, .. }) => tracing::warn!(
                 revision,
-                "the controllers' catalogue is older than what this node has seen (restored from a backup?); \
-                 nothing is stopped or deleted on its word"
+                "the controllers' catalogue is older than the state on this node (was it restored from a \
+                 backup?); this node will not stop or delete anything based on it"
             ),
-            Ok(_) => tracing::debug!(revision, "desired state"),
-            // Said by a controller, not by us: the session goes on, and so does what was desired before.
+            Ok(_) => tracing::debug!(revision, "accepted the desired state"),
+            // The controller sent an invalid message. Keep the session and the previous desired state.
             Err(AgentError::Desired(StoreError::Message(error))) => {
-                tracing::error!(revision, %error, "what the controller wants cannot be read; nothing was changed");
+                tracing::error!(revision, %error, "cannot decode the desired state from the controller; nothing was changed");
                 return;
             }
-            // What is not on disk is not acted on: after a crash, nobody would remember it.
+            // Do not act on a desired state that is not on disk, because it would be forgotten after a crash.
             Err(error) => {
                 self.unwritten = Some(desired);
                 self.retried = Instant::now();
-                return self.trouble(Err(error));
+                return self.record_write_result(Err(error));
             }
         }
-        self.said.clear();
+        self.last_logged_error.clear();
         self.quarantined = false;
-        self.make_it_so();
+        self.reconcile();
     }
 
-    /// Ends the engines and their devices. Returns what is left of the desired state.
+    /// Kills the engines and removes their devices. Returns the part of the desired state that still applies.
     fn quarantine(&mut self) -> Option<Desired> {
         tracing::error!(
-            "another machine runs as this node; this one runs no engines and serves no replicas until it joins \
-             with a new token"
+            "another machine is running as this node; this machine will run no engines and serve no \
+             replicas until it joins with a new token"
         );
         (self.quarantined, self.unwritten) = (true, None);
         quarantine::kill_engines(&self.paths);
@@ -287,60 +296,67 @@ impl Node {
         restricted
     }
 
-    fn make_it_so(&mut self) {
+    fn reconcile(&mut self) {
         if let Some(desired) = self.store.desired() {
             self.storage.set(desired);
             self.volumes.set(desired);
             let attached = local_api::attached(desired);
-            self.attached.send_if_modified(|known| {
-                let changed = *known != attached;
-                *known = attached;
+            self.attached.send_if_modified(|current| {
+                let changed = *current != attached;
+                *current = attached;
                 changed
             });
         }
     }
 
-    /// Tells the session what is seen: at once when something changed, at times when only numbers did.
-    fn tell(&mut self) {
+    /// Publishes the status to the session: immediately if the state has changed, and periodically if only
+    /// counters have.
+    fn publish_status(&mut self) {
         // A failed write is retried, so an error that lasts is recent.
-        let failing = self.write_failed.is_some_and(|at| at.elapsed() < 5 * RETRY);
+        let failing = self
+            .write_failed
+            .is_some_and(|at| at.elapsed() < 5 * WRITE_RETRY_INTERVAL);
         let status = proto::Status {
             desired_revision: self.store.desired().map_or(0, |desired| desired.revision),
             pools: self.storage.pools(),
-            left_pools: self.storage.left_pools(),
+            left_pools: self.storage.unreleased_pools(),
             replicas: self.storage.replicas(),
             engines: self.volumes.status(),
             disks: self.disks.iter().map(disk_message).collect(),
             mounts: self.mounts.iter().map(mount_message).collect(),
-            history: self
+            timeline: self
                 .store
                 .desired()
-                .map(|desired| desired.history.clone())
+                .map(|desired| desired.timeline.clone())
                 .unwrap_or_default(),
             searched: self.storage.is_searched(),
-            snapshots: self.storage.snapshot_copies(),
-            state_directory: Some(self.state_space.report(if failing { &self.said } else { "" })),
+            snapshots: self.storage.snapshot_replicas(),
+            state_directory: Some(self.state_space.report(if failing {
+                &self.last_logged_error
+            } else {
+                ""
+            })),
             ublk_exhausted: transports::is_ublk_exhausted(),
-            // The session knows.
-            believed: String::new(),
+            // The session fills in these two fields.
+            trust_digest: String::new(),
             revoked: Vec::new(),
         };
-        let known = self.status.borrow().clone();
-        let news = known
+        let previous = self.status.borrow().clone();
+        let status_changed = previous
             .as_deref()
-            .is_none_or(|known| without_numbers(known) != without_numbers(&status));
-        let due = self.told.elapsed() >= COUNTERS;
+            .is_none_or(|previous| without_counters(previous) != without_counters(&status));
+        let due = self.last_report.elapsed() >= COUNTER_REPORT_INTERVAL;
         if due {
-            self.told = Instant::now();
+            self.last_report = Instant::now();
         }
-        if news || (due && known.as_deref() != Some(&status)) {
+        if status_changed || (due && previous.as_deref() != Some(&status)) {
             self.status.send_replace(Some(Arc::new(status)));
         }
     }
 
-    async fn end(&mut self, ending: Ending) {
-        tracing::info!(?ending, "satellite ends");
-        if ending == Ending::Halt {
+    async fn shut_down(&mut self, mode: ShutdownMode) {
+        tracing::info!(?mode, "satellite is shutting down");
+        if mode == ShutdownMode::Halt {
             self.volumes.halt().await;
             self.linger().await;
         }
@@ -348,73 +364,75 @@ impl Node {
         let deadline = Instant::now() + CLOSE_DEADLINE;
         while !self.storage.is_closed() {
             if Instant::now() >= deadline {
-                tracing::warn!("some replicas are not closed in time; they are left as by a kill");
+                tracing::warn!("timed out closing some replicas; they are left as after an unclean shutdown");
                 break;
             }
-            tokio::time::sleep(SERVER_LOOK.0).await;
+            tokio::time::sleep(SERVER_POLL_INTERVALS.0).await;
         }
-        if ending == Ending::Leave {
-            self.volumes.let_go_of_replicas(Instant::now() + LET_GO).await;
+        if mode == ShutdownMode::Leave {
+            self.volumes
+                .wait_for_local_replica_removal(Instant::now() + REPLICA_RELEASE_TIMEOUT)
+                .await;
         }
     }
 }
 
 impl Node {
-    /// Goes on serving until no engine has a session with a replica any more, for a while.
+    /// Keeps serving until no engine has a session with a local replica, or until the linger timeout.
     async fn linger(&self) {
-        let deadline = Instant::now() + LINGER;
+        let deadline = Instant::now() + LINGER_TIMEOUT;
         if self.storage.sessions() > 0 {
             tracing::info!(
                 engines = self.storage.sessions(),
-                seconds = LINGER.as_secs(),
-                "engines elsewhere use replicas of this node: waiting a while for them to end"
+                seconds = LINGER_TIMEOUT.as_secs(),
+                "engines on other nodes are using replicas of this node; waiting for them to disconnect"
             );
         }
         while self.storage.sessions() > 0 && Instant::now() < deadline {
-            tokio::time::sleep(SERVER_LOOK.0).await;
+            tokio::time::sleep(SERVER_POLL_INTERVALS.0).await;
         }
     }
 }
 
-async fn ended(ending: &mut watch::Receiver<Option<Ending>>) -> Ending {
-    match ending.wait_for(Option::is_some).await {
-        Ok(ending) => ending.unwrap_or(Ending::Leave),
-        // Whoever could say is gone: what runs must not be touched.
-        Err(_) => Ending::Leave,
+async fn wait_for_shutdown(shutdown: &mut watch::Receiver<Option<ShutdownMode>>) -> ShutdownMode {
+    match shutdown.wait_for(Option::is_some).await {
+        Ok(shutdown) => shutdown.unwrap_or(ShutdownMode::Leave),
+        // The sender was dropped without choosing a mode, so leave the engines running.
+        Err(_) => ShutdownMode::Leave,
     }
 }
 
-async fn watch_disks(looks: Looks, disks: mpsc::Sender<(Vec<Disk>, Vec<Mount>)>) {
-    let (known, mut said) = (Disks::default(), String::new());
-    let mut interval = tokio::time::interval(DISKS_LOOK);
+async fn watch_disks(scan_options: ScanOptions, disks: mpsc::Sender<(Vec<Disk>, Vec<Mount>)>) {
+    let (cache, mut last_logged_error) = (DiskScanCache::default(), String::new());
+    let mut interval = tokio::time::interval(DISK_SCAN_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        match known.list(looks).await {
+        match cache.list(scan_options).await {
             Ok(found) => {
-                said.clear();
+                last_logged_error.clear();
                 if disks.send((found, mounts().await)).await.is_err() {
                     return;
                 }
             }
             Err(error) => {
                 let text = error.to_string();
-                if text != said {
-                    tracing::warn!(%error, "the node's disks cannot be listed");
-                    said = text;
+                if text != last_logged_error {
+                    tracing::warn!(%error, "cannot list the node's disks");
+                    last_logged_error = text;
                 }
             }
         }
     }
 }
 
-/// The file systems that could hold pools; none while one of them hangs.
+/// Lists the mounted file systems that could hold pools. Returns an empty list while one of them hangs.
 async fn mounts() -> Vec<Mount> {
     let listed = tokio::task::spawn_blocking(mounts::list);
-    match tokio::time::timeout(DISKS_LOOK, listed).await {
+    match tokio::time::timeout(DISK_SCAN_INTERVAL, listed).await {
         Ok(Ok(Ok(mounts))) => mounts,
         other => {
-            tracing::debug!(?other, "the mounted file systems cannot be listed");
+            tracing::debug!(?other, "cannot list the mounted file systems");
             Vec::new()
         }
     }
@@ -437,21 +455,21 @@ fn disk_message(disk: &Disk) -> proto::Disk {
         serial: disk.serial.clone(),
         rotational: disk.rotational,
         in_use: disk.in_use.clone().unwrap_or_default(),
-        wipeable: disk.left.is_some(),
+        wipeable: disk.leftover.is_some(),
         identity: Some(proto::DiskIdentity {
             wwid: disk.identity.wwid.clone(),
             boot_id: disk.identity.boot.clone(),
             number: disk.identity.number,
         }),
-        content: match (&disk.left, &disk.content) {
+        fingerprint: match (&disk.leftover, &disk.fingerprint) {
             (Some(_), Some(content)) => content.text().to_owned(),
             _ => String::new(),
         },
     }
 }
 
-/// The status less what changes all the time.
-fn without_numbers(status: &proto::Status) -> proto::Status {
+/// Returns the status without the counters that change continuously.
+fn without_counters(status: &proto::Status) -> proto::Status {
     let mut status = status.clone();
     for mount in &mut status.mounts {
         mount.free_bytes = 0;
@@ -467,7 +485,7 @@ fn without_numbers(status: &proto::Status) -> proto::Status {
         replica.allocated_bytes = 0;
     }
     for copy in &mut status.snapshots {
-        (copy.allocated_bytes, copy.own_bytes, copy.own_unknown) = (0, 0, false);
+        (copy.allocated_bytes, copy.exclusive_bytes, copy.exclusive_unknown) = (0, 0, false);
     }
     for engine in &mut status.engines {
         engine.counters = None;

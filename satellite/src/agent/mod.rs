@@ -1,9 +1,9 @@
-//! The agent of a node: makes it what the catalogue wants, and says what it sees.
+//! The node agent: reconciles the node with the desired state from the catalogue and reports its status.
 //!
-//! Data flows one way: a controller says what should be ([`desired`]), [`node`] hands it to those who make
-//! it so ([`storage`] for pools and replicas, [`crate::attach`] for volumes), and what they see goes back
-//! as status ([`session`]). Everything can be killed at any instant: what should be is on disk, what is
-//! can be seen, and the difference is worked off again.
+//! Data flows in one direction. A controller sends the desired state ([`desired`]), the main loop passes it
+//! to the reconcilers ([`storage`] for pools and replicas, [`crate::attach`] for volumes), and their status
+//! goes back through the [`session`]. The agent can be killed at any time: the desired state is on disk, the
+//! actual state can be observed, and reconciliation resumes after a restart.
 
 pub mod controller_selection;
 pub mod enrollment;
@@ -26,119 +26,123 @@ use stor_proto::satellite as proto;
 use thiserror::Error;
 use tokio::sync::{Notify, mpsc, watch};
 
-use self::session::{Ends, PROTOCOL, Session};
+use self::session::{PROTOCOL, Session, SessionChannels};
 use self::storage::Storage;
 use crate::attach::kernel::KernelDevices;
 use crate::attach::{Context, Volumes, transports};
 use crate::desired::{Store, StoreError};
 use crate::peer_tls::Peers;
-use crate::pool::disk::lsblk::Looks;
+use crate::pool::disk::lsblk::ScanOptions;
 use crate::replica_server::{Server, StartError};
 use crate::state_dir::{Paths, StateDir, StateDirError};
 use crate::state_file;
 use controller_selection::Dialer;
-use enrollment::{MemberError, Papers};
-use inventory::{Known, KnownError};
-use local_api::Door;
+use enrollment::{CredentialFiles, EnrollmentError};
+use inventory::{Inventory, InventoryError};
+use local_api::LocalApi;
 use main_loop::Node;
 use quarantine::Quarantine;
-use timeline::{Pin, PinError};
+use timeline::{TimelineError, TimelinePin};
 
-/// Messages between the agent's parts; each part is quick to take them.
-const QUEUE: usize = 16;
+/// Capacity of the channels between the agent's tasks. Every task drains its channel quickly.
+const CHANNEL_CAPACITY: usize = 16;
 
-/// How an agent is run.
+/// The agent's configuration.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The node's name.
     pub node: String,
-    /// Where it keeps its state.
+    /// The state directory.
     pub state_dir: PathBuf,
-    /// Controllers to dial, `https://host:port`.
+    /// The controllers to connect to, as `https://host:port`.
     pub controllers: Vec<String>,
-    /// Holds the token to join the cluster with, where the node has not, or not with this one.
+    /// File with the join token. The token is used if the node has not joined yet, or joined with a different
+    /// token.
     pub join_token_file: Option<PathBuf>,
-    /// Where replicas are served; `None` on a diskless node.
+    /// The listen address of the replica server, or `None` on a diskless node.
     pub data_listen: Option<SocketAddr>,
-    /// `host:port` by which other nodes reach that.
+    /// The `host:port` at which other nodes reach the replica server.
     pub data_address: Option<String>,
-    /// Where the names of devices go.
+    /// The directory for the symbolic links to devices.
     pub device_dir: PathBuf,
-    /// Restricts the transports.
+    /// The transports that may be used, or `None` for all.
     pub transports: Option<Vec<String>>,
-    /// What is listed beside disks.
-    pub looks: Looks,
-    /// What is run as an engine.
+    /// Which devices the disk scan lists in addition to disks.
+    pub scan_options: ScanOptions,
+    /// The binary to run as an engine.
     pub engine_program: PathBuf,
 }
 
-/// How an agent ends.
+/// How the agent shuts down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ending {
-    /// Engines and devices go on; another agent will take over.
+pub enum ShutdownMode {
+    /// Leave the engines and devices running for the next agent to adopt.
     Leave,
-    /// The node stops: devices down, engines stopped. The volumes stay attached.
+    /// Stop the node: remove the devices and stop the engines. The volumes stay attached.
     Halt,
 }
 
-/// Why an agent could not run.
+/// An error that prevents the agent from running.
 #[derive(Debug, Error)]
 pub enum AgentError {
     /// See [`StateDirError`].
     #[error(transparent)]
     StateDir(#[from] StateDirError),
-    /// See [`MemberError`].
+    /// See [`EnrollmentError`].
     #[error(transparent)]
-    Member(#[from] MemberError),
+    Enrollment(#[from] EnrollmentError),
     /// See [`StoreError`].
     #[error(transparent)]
     Desired(#[from] StoreError),
-    /// See [`KnownError`].
+    /// See [`InventoryError`].
     #[error(transparent)]
-    Known(#[from] KnownError),
-    /// See [`PinError`].
+    Inventory(#[from] InventoryError),
+    /// See [`TimelineError`].
     #[error(transparent)]
-    History(#[from] PinError),
+    Timeline(#[from] TimelineError),
     /// See [`StartError`].
     #[error(transparent)]
     Server(#[from] StartError),
-    /// What other nodes would have to dial is not known.
-    #[error("--data-listen {address} is no address other nodes can dial: give --data-address HOST:PORT too")]
+    /// The replica server listens on a wildcard address, and no address for other nodes is configured.
+    #[error("other nodes cannot connect to --data-listen {address}: also pass --data-address HOST:PORT")]
     NoDataAddress {
-        /// Where the server listens.
+        /// The listen address of the replica server.
         address: SocketAddr,
     },
-    /// The address for other nodes cannot be dialled.
-    #[error("--data-address: {0}; give HOST:PORT under which the other nodes reach this one")]
+    /// The address configured for other nodes is invalid.
+    #[error("--data-address: {0}; pass the HOST:PORT at which other nodes can reach this node")]
     DataAddress(#[from] stor_name::address::AddressError),
-    /// The kernel does not say which boot this is.
+    /// The kernel's boot id cannot be read.
     #[error("cannot read the kernel's boot id: {0}; is /proc mounted?")]
     BootId(#[source] io::Error),
-    /// /proc.
-    #[error("cannot look for running engines: {0}; is /proc mounted?")]
+    /// The process list in `/proc` cannot be read.
+    #[error("cannot list the running engines: {0}; is /proc mounted?")]
     Processes(#[source] io::Error),
-    /// No thread for the session with the controllers.
+    /// The thread for the controller session cannot be started.
     #[error("cannot start a thread for the session with the controllers: {0}")]
     Session(#[source] io::Error),
-    /// An epoch could not be noted.
+    /// An epoch cannot be recorded on disk.
     #[error(transparent)]
     Record(#[from] state_file::ReplaceError),
 }
 
-/// Runs an agent until `ending` says how it ends.
-/// Not cancel-safe: what it has begun is left as by a kill.
-pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> Result<(), AgentError> {
+/// Runs the agent until `shutdown` requests a shutdown. Not cancel-safe: dropping the future leaves work in
+/// the same state as a crash.
+pub async fn run(
+    options: Options,
+    shutdown: watch::Receiver<Option<ShutdownMode>>,
+) -> Result<(), AgentError> {
     crate::failpoint::arm(&options.node);
     check_address(options.data_listen, options.data_address.as_deref())?;
     let state = StateDir::open(&options.state_dir, &options.node)?;
     let paths = state.paths().clone();
     let store = Store::load(&paths.desired())?;
-    let known = Known::load(&paths.known())?;
-    let pin = Pin::load(&paths.history())?;
+    let inventory = Inventory::load(&paths.inventory())?;
+    let pin = TimelinePin::load(&paths.timeline())?;
     let boot_id = stor_device::clock::boot_id().map_err(AgentError::BootId)?;
-    let (trust, peers) = (Papers::in_dir(&paths).load(), Peers::default());
+    let (trust, peers) = (CredentialFiles::in_dir(&paths).load(), Peers::default());
     if let Some(trust) = &trust {
-        peers.show(trust.clone());
+        peers.set_trust(trust.clone());
     }
     let serve = |listen| Server::start(listen, peers.clone());
     let server = options.data_listen.map(serve).transpose()?;
@@ -154,7 +158,7 @@ pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> R
         transports: transports::probe(options.transports.as_deref()),
         features: stor_proto::Features::SUPPORTED.bits(),
         process: uuid::Uuid::new_v4().to_string(),
-        // The session sets it.
+        // The session sets this field.
         duplicate: false,
     };
     for probe in hello.transports.iter().filter(|probe| !probe.available) {
@@ -164,14 +168,14 @@ pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> R
             "transport not available"
         );
     }
-    let (asker, asks) = crate::catalogue_requests::channel();
+    let (asker, catalogue_queue) = crate::catalogue_requests::channel();
     let changed = Arc::new(Notify::new());
     let devices = Arc::new(KernelDevices::new(paths.clone(), options.device_dir.clone()));
-    let (attached, to_tell) = watch::channel(Vec::new());
-    let (told, status) = watch::channel(None);
-    let door = Door {
+    let (attached, attached_receiver) = watch::channel(Vec::new());
+    let (status_sender, status) = watch::channel(None);
+    let api = LocalApi {
         node: options.node.clone(),
-        attached: to_tell,
+        attached: attached_receiver,
         status: status.clone(),
         devices: Arc::clone(&devices),
         asker: asker.clone(),
@@ -185,19 +189,19 @@ pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> R
         changed: Arc::clone(&changed),
     };
     let volumes = Volumes::find(Arc::new(context)).map_err(AgentError::Processes)?;
-    let (done, storage_done) = mpsc::channel(QUEUE);
-    let storage = Storage::new(&options.node, &boot_id, known, server, done);
-    let (desired, wishes) = mpsc::channel(QUEUE);
-    let (orders, ordered) = mpsc::channel(QUEUE);
-    let (believe, told_to_believe) = watch::channel(None);
-    let (keep, kept) = watch::channel(String::new());
-    let ends = Ends {
+    let (done, storage_done) = mpsc::channel(CHANNEL_CAPACITY);
+    let storage = Storage::new(&options.node, &boot_id, inventory, server, done);
+    let (desired, desired_receiver) = mpsc::channel(CHANNEL_CAPACITY);
+    let (commands, command_receiver) = mpsc::channel(CHANNEL_CAPACITY);
+    let (trust_updates, trust_update_receiver) = watch::channel(None);
+    let (digest_sender, trust_digest) = watch::channel(String::new());
+    let channels = SessionChannels {
         status,
-        asks,
+        requests: catalogue_queue,
         desired,
-        orders,
-        believe,
-        kept,
+        commands,
+        trust_updates,
+        trust_digest,
     };
     tracing::info!(
         node = options.node,
@@ -205,14 +209,14 @@ pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> R
         "satellite started"
     );
     let is_new = store.desired().is_none();
-    let member = Member {
+    let control_plane = ControlPlaneClient {
         options: options.clone(),
         paths: paths.clone(),
         is_new,
         trust,
         peers,
-        believe: told_to_believe,
-        kept: keep,
+        trust_updates: trust_update_receiver,
+        trust_digest: digest_sender,
     };
     let socket = paths.local_socket();
     let node = Node::new(
@@ -220,51 +224,53 @@ pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> R
         store,
         storage,
         volumes,
-        (told, attached),
+        (status_sender, attached),
         changed,
-        options.looks,
+        options.scan_options,
     );
     tokio::select! {
-        () = node.run(wishes, storage_done, ordered, ending) => {}
-        () = open(door, &socket) => {}
-        error = member.connect(hello, pin, ends) => return Err(error),
+        () = node.run(desired_receiver, storage_done, command_receiver, shutdown) => {}
+        () = serve_local_api(api, &socket) => {}
+        error = control_plane.connect(hello, pin, channels) => return Err(error),
     }
     drop(state);
     Ok(())
 }
 
-/// Answers programs of this node. What the node holds does not depend on it.
-async fn open(door: Door, socket: &Path) {
-    if let Err(error) = door.serve(socket).await {
-        tracing::error!(socket = %socket.display(), %error, "programs of this node can't ask: no pod gets a volume");
+/// Serves the local API. A failure is only logged, because the node's replicas and attachments do not depend
+/// on it.
+async fn serve_local_api(api: LocalApi, socket: &Path) {
+    if let Err(error) = api.serve(socket).await {
+        tracing::error!(socket = %socket.display(), %error, "cannot serve the local API; pods on this node cannot mount volumes");
     }
     std::future::pending::<()>().await;
 }
 
-/// The node's side towards the controllers. What the node holds does not wait for it.
-struct Member {
+/// The node's connection to the control plane: enrollment and session. Replicas and attachments do not wait
+/// for it.
+struct ControlPlaneClient {
     options: Options,
     paths: Paths,
-    /// It was never told what it should hold.
+    /// The node has never received a desired state.
     is_new: bool,
-    /// What it shows, if it has joined.
+    /// The node's credentials, if it has joined.
     trust: Option<Trust>,
-    /// Who is shown the same as the controllers.
+    /// TLS settings for data connections, which use the same credentials as the controller session.
     peers: Peers,
-    /// Whom it is to believe.
-    believe: watch::Receiver<Option<proto::Believe>>,
-    /// Digest of what it shows and believes, as it is on its disk.
-    kept: watch::Sender<String>,
+    /// The latest trust bundle sent by the controllers.
+    trust_updates: watch::Receiver<Option<proto::TrustUpdate>>,
+    /// Receives the digest of the trust bundle that is stored on disk.
+    trust_digest: watch::Sender<String>,
 }
 
-impl Member {
-    /// Joins where it has to, and keeps a session, until it is dropped. Ends only with a node that never was a member and
-    /// can't become one.
-    async fn connect(self, hello: proto::Hello, pin: Pin, ends: Ends) -> AgentError {
-        let papers = Papers::in_dir(&self.paths);
+impl ControlPlaneClient {
+    /// Joins the cluster if necessary, then maintains a session until the future is dropped. Returns only if
+    /// a node that has never been enrolled cannot join, or if the session thread cannot be started.
+    async fn connect(self, hello: proto::Hello, pin: TimelinePin, channels: SessionChannels) -> AgentError {
+        let files = CredentialFiles::in_dir(&self.paths);
         let joined = match self.trust {
             Some(trust) => Ok(trust),
-            None => papers.join_first(&self.options).await,
+            None => files.join_first(&self.options).await,
         };
         let trust = match joined {
             Ok(trust) => trust,
@@ -272,32 +278,39 @@ impl Member {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "the node keeps what it has, without the controllers; engines on other nodes don't reach its replicas \
-                     before it has joined again"
+                    "cannot join the cluster; the node keeps its current state without the controllers, \
+                     and engines on other nodes cannot reach its replicas until it rejoins"
                 );
-                // Whoever asks them something waits, as for controllers that are away.
-                let _ends = ends;
+                // Keep the channels open, so that catalogue requests wait as they do while the controllers
+                // are offline.
+                let _channels = channels;
                 return std::future::pending().await;
             }
         };
-        self.peers.show(trust.clone());
-        let kept = papers.kept(&trust, self.kept);
+        self.peers.set_trust(trust.clone());
+        let stored = files.track_stored(&trust, self.trust_digest);
         let dialer = Dialer::new(self.options.controllers.clone(), self.paths.controllers());
-        let session = Session::new(hello, dialer, &trust, ends)
+        let session = Session::new(hello, dialer, &trust, channels)
             .pinned(pin)
             .with_quarantine(Quarantine::load(&self.paths));
-        let _session = match session::run_apart(session) {
+        let _session = match session::spawn(session) {
             Ok(session) => session,
             Err(error) => return AgentError::Session(error),
         };
-        papers
-            .tend(self.options, self.paths.controllers(), trust, self.believe, kept)
+        files
+            .maintain(
+                self.options,
+                self.paths.controllers(),
+                trust,
+                self.trust_updates,
+                stored,
+            )
             .await;
         std::future::pending().await
     }
 }
 
-/// Whether other nodes can dial a server that is to listen there.
+/// Checks that other nodes will have an address at which to reach a server listening on `listen`.
 pub fn check_address(listen: Option<SocketAddr>, address: Option<&str>) -> Result<(), AgentError> {
     address.map(stor_name::address::check_host_and_port).transpose()?;
     match listen.filter(|listen| listen.ip().is_unspecified() && address.is_none()) {

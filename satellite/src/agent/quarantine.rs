@@ -1,8 +1,9 @@
-//! The quarantine of a machine that the leader has refused as a duplicate of its node, such as a cloned VM.
+//! Quarantine of a machine that the leader has rejected as a duplicate of its node, such as a cloned VM.
 //!
-//! `STATE/duplicate` holds the id of the key with which the machine was refused. While that is its key, the satellite
-//! says so in each hello and no leader admits it. While the file exists, the satellite starts no engine and serves no
-//! replica. It deletes nothing. A new join token gives the machine another key and ends the quarantine.
+//! `STATE/duplicate` holds the id of the key with which the machine was rejected. While the satellite still
+//! has that key, it declares itself a duplicate in each hello, and no leader admits it. While the file
+//! exists, the satellite starts no engine and serves no replica. It deletes nothing. A new join token gives
+//! the machine a new key and ends the quarantine.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,7 +16,7 @@ use crate::desired::Desired;
 use crate::state_dir::Paths;
 use crate::state_file;
 
-/// The record and its file.
+/// The quarantine state and the path of its file.
 #[derive(Clone, Debug)]
 pub struct Quarantine {
     path: PathBuf,
@@ -23,7 +24,7 @@ pub struct Quarantine {
 }
 
 impl Quarantine {
-    /// Reads the record. If it cannot be read, the leader finds the duplicate again.
+    /// Loads the quarantine state. If the file cannot be read, the leader detects the duplicate again.
     pub fn load(paths: &Paths) -> Self {
         let path = paths.root().join("duplicate");
         let key = fs::read_to_string(&path).ok();
@@ -31,12 +32,12 @@ impl Quarantine {
         Self { path, key }
     }
 
-    /// The key with which this machine was refused, if it is in quarantine.
+    /// The key with which this machine was rejected, if it is in quarantine.
     pub fn key(&self) -> Option<&KeyId> {
         self.key.as_ref()
     }
 
-    /// Begins or ends the quarantine in memory. Returns whether that is a change, which is then to be stored.
+    /// Starts or ends the quarantine in memory. Returns whether the state changed and must be stored.
     pub fn set(&mut self, key: Option<KeyId>) -> bool {
         std::mem::replace(&mut self.key, key) != self.key
     }
@@ -51,20 +52,21 @@ impl Quarantine {
             },
         };
         if let Err(error) = stored {
-            tracing::error!(path = %self.path.display(), error, "the quarantine record cannot be changed");
+            tracing::error!(path = %self.path.display(), error, "cannot update the quarantine file");
         }
     }
 }
 
-/// The part of a desired state that a duplicate acts on. The pools stay, because a pool that is not desired is given up.
+/// Returns the part of a desired state that a duplicate acts on. The pools are kept, because a pool that is
+/// missing from the desired state would be removed.
 pub(super) fn restrict(desired: &Desired) -> Desired {
     Desired {
         revision: desired.revision,
         pools: desired.pools.clone(),
         pool_revisions: desired.pool_revisions.clone(),
-        history: desired.history.clone(),
+        timeline: desired.timeline.clone(),
         cluster: desired.cluster.clone(),
-        keep: true,
+        recovering: true,
         ..Desired::default()
     }
 }
@@ -72,13 +74,13 @@ pub(super) fn restrict(desired: &Desired) -> Desired {
 /// Kills the engines. The original's engines may have the same epochs, so these must not flush or close the replicas.
 pub(super) fn kill_engines(paths: &Paths) {
     let running = process::running(paths).unwrap_or_else(|error| {
-        tracing::error!(%error, "cannot see which engines run");
+        tracing::error!(%error, "cannot list the running engines");
         Vec::new()
     });
     for (volume, process) in running {
         match process.kill(volume, paths) {
             Ok(()) => tracing::warn!(%volume, %process, "killed the engine of a duplicate node"),
-            Err(error) => tracing::error!(%volume, %process, %error, "the engine cannot be killed"),
+            Err(error) => tracing::error!(%volume, %process, %error, "cannot kill the engine"),
         }
     }
 }

@@ -1,11 +1,14 @@
-//! The session with the leading controller: says who we are and what we see, hears what the node should
-//! hold, asks the catalogue.
+//! The session with the leading controller. It identifies the node, reports its status, receives the desired
+//! state and carries catalogue requests.
 //!
-//! Promises: every change of the status is told at once, and the whole of it at every heartbeat; every
-//! question is asked again on each new session until it is answered. It dials for ever, because a node
-//! without controllers goes on with what it has and must be there when they come back. A controller that says
-//! nothing any more is left within three seconds, and another one is dialled first. It runs on a thread of its
-//! own ([`run_apart`]): whatever in the agent waits for a disk, the controllers go on hearing that the node is there.
+//! Guarantees:
+//! * Every status change is sent immediately, and the full status is sent with every heartbeat.
+//! * Every request is resent on each new session until it gets a response.
+//! * The session reconnects indefinitely, because a node without controllers keeps its current state and must
+//!   reconnect when they return.
+//! * An unresponsive controller is abandoned within three seconds, and another controller is tried first.
+//! * The session has its own thread ([`spawn`]), so heartbeats continue while the rest of the agent is
+//!   blocked on a disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,83 +28,85 @@ use tonic::{Code, Streaming};
 
 use super::controller_selection::Dialer;
 use super::quarantine::Quarantine;
-use super::timeline::{Pin, PinError};
-use crate::catalogue_requests::{Ask, Reply};
+use super::timeline::{TimelineError, TimelinePin};
+use crate::catalogue_requests::{PendingRequest, Reply};
 use crate::desired::volume_row::Volume;
 
-/// TCP connect; on a LAN it takes a millisecond.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+/// Timeout for the TCP connection, which takes about a millisecond on a LAN.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// From the call to Welcome, and for a message to be taken by the connection. A leader asks the others before it
-/// answers, which takes milliseconds; one that is stopped is connected to by its kernel, and then says nothing.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
+/// Timeout for receiving `Welcome`, and for handing a message to the connection. A leader confirms its
+/// leadership with the other controllers before it responds, which takes milliseconds. A stopped controller
+/// never responds, although its kernel accepts the connection.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A controller that is stopped or cut off is noticed after both together. As long as an election takes: a write may be
-/// waiting for it, and a session that ends for nothing costs a dial.
+/// Keepalive interval and timeout. A stopped or partitioned controller is detected after their sum, which is
+/// about the duration of an election. It is short because a write may be waiting for the controller, while a
+/// false alarm only costs a reconnect.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(2));
 
-/// For the disk to keep the controllers' addresses.
-const KEEP_DEADLINE: Duration = Duration::from_millis(500);
+/// How long the session waits for the controller addresses or the quarantine state to be written to disk.
+const STORE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Threads that may hang on that disk, or on a name server.
-const BLOCKING: usize = 4;
+/// Maximum number of blocking threads, which may hang on the disk or on a DNS server.
+const MAX_BLOCKING_THREADS: usize = 4;
 
-/// An unanswered question is asked again on the same session after this.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+/// A request without a response is resent on the same session after this time.
+const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Messages on their way into the connection.
-const OUTGOING: usize = 16;
+/// Capacity of the queue of outgoing messages.
+const OUTGOING_QUEUE_CAPACITY: usize = 16;
 
-/// Questions open at once; more wait in their queue.
-const OPEN_QUESTIONS: usize = 1024;
+/// Maximum number of outstanding catalogue requests. Further requests wait in their queue.
+const MAX_PENDING_REQUESTS: usize = 1024;
 
-/// Heartbeats outside this range are a controller's mistake.
-const HEARTBEAT: std::ops::RangeInclusive<u32> = 50..=60_000;
+/// Valid heartbeat intervals in milliseconds. A value from the controller is clamped to this range.
+const HEARTBEAT_RANGE_MS: std::ops::RangeInclusive<u32> = 50..=60_000;
 
-/// The protocol version spoken.
+/// The session protocol version that this satellite implements.
 pub const PROTOCOL: u32 = 1;
 
-/// Why a session ended, or did not begin.
+/// The reason why a session ended or could not be established.
 #[derive(Debug, Error)]
 enum SessionError {
-    #[error("{address:?} is no address of a controller: {source}")]
+    #[error("invalid controller address {address:?}: {source}")]
     Address {
         address: String,
         source: tonic::transport::Error,
     },
     #[error("cannot connect: {0}")]
     Connect(String),
-    #[error("no answer within {} s", ANSWER_DEADLINE.as_secs())]
-    Deadline,
-    #[error("it does not lead")]
+    #[error("no response within {} s", RESPONSE_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("the controller is not the leader")]
     NotLeader { leader: Option<String> },
-    #[error("{}", refusal(.0))]
-    Refused(Box<tonic::Status>),
-    #[error("it ended the session")]
+    #[error("{}", rejection_message(.0))]
+    Rejected(Box<tonic::Status>),
+    #[error("the controller closed the session")]
     Ended,
-    #[error("it began with something else than Welcome")]
+    #[error("the controller's first message was not Welcome")]
     NoWelcome,
     #[error("{0}")]
-    History(PinError),
-    #[error("the agent ends")]
-    AgentEnds,
+    Timeline(TimelineError),
+    #[error("the agent is shutting down")]
+    AgentShutdown,
 }
 
 impl SessionError {
-    /// Nothing came in time, or nothing comes any more: of a controller that hangs, or whose packets are lost. One that is
-    /// dead or that refuses has answered.
-    fn is_silence(&self) -> bool {
+    /// Whether the controller timed out, because it hangs or its packets are lost. A refused connection or a
+    /// rejection counts as a response.
+    fn is_timeout(&self) -> bool {
         match self {
-            Self::Deadline => true,
-            // The connection's own word: its keep-alive, or the kernel's.
-            Self::Refused(status) => chain(status.as_ref()).contains("timed out"),
+            Self::Timeout => true,
+            // A timeout reported by the connection itself: the HTTP/2 keepalive or the kernel.
+            Self::Rejected(status) => root_cause(status.as_ref()).contains("timed out"),
             Self::Address { .. }
             | Self::Connect(_)
             | Self::NotLeader { .. }
             | Self::Ended
             | Self::NoWelcome
-            | Self::History(_)
-            | Self::AgentEnds => false,
+            | Self::Timeline(_)
+            | Self::AgentShutdown => false,
         }
     }
 }
@@ -109,7 +114,7 @@ impl SessionError {
 impl From<tonic::Status> for SessionError {
     fn from(status: tonic::Status) -> Self {
         if status.code() != Code::FailedPrecondition {
-            return Self::Refused(Box::new(status));
+            return Self::Rejected(Box::new(status));
         }
         let leader = status
             .metadata()
@@ -119,60 +124,60 @@ impl From<tonic::Status> for SessionError {
             Some(leader) => Self::NotLeader {
                 leader: Some(leader.to_owned()),
             },
-            // A controller says so when it refuses the node for good, too: the message tells which.
+            // A controller also uses this code to reject the node permanently. Only that case has a message.
             None if status.message().is_empty() => Self::NotLeader { leader: None },
-            None => Self::Refused(Box::new(status)),
+            None => Self::Rejected(Box::new(status)),
         }
     }
 }
 
-/// The other ends of a session.
+/// The channels that connect the session to the rest of the agent.
 #[derive(Debug)]
-pub struct Ends {
-    /// What the node sees.
+pub struct SessionChannels {
+    /// The node's current status.
     pub status: watch::Receiver<Option<Arc<proto::Status>>>,
-    /// Questions to ask.
-    pub asks: mpsc::Receiver<Ask>,
-    /// Where the desired state goes.
+    /// Catalogue requests to send.
+    pub requests: mpsc::Receiver<PendingRequest>,
+    /// Receives each desired state from the controller.
     pub desired: mpsc::Sender<proto::Desired>,
-    /// Where orders go that are no state.
-    pub orders: mpsc::Sender<Order>,
-    /// Whom the node is to believe, as a controller said last.
-    pub believe: watch::Sender<Option<proto::Believe>>,
-    /// Digest of what it shows and believes, as it is on its disk.
-    pub kept: watch::Receiver<String>,
+    /// Receives one-time commands, which are not part of the desired state.
+    pub commands: mpsc::Sender<Command>,
+    /// Receives the latest trust bundle from the controller.
+    pub trust_updates: watch::Sender<Option<proto::TrustUpdate>>,
+    /// The digest of the trust bundle that is stored on disk.
+    pub trust_digest: watch::Receiver<String>,
 }
 
-/// What a controller wants done once.
+/// A one-time command from a controller.
 #[derive(Debug)]
-pub enum Order {
-    /// Remove what belongs to nothing.
+pub enum Command {
+    /// Remove orphaned data.
     Remove(proto::RemoveOrphans),
-    /// Look into copies of snapshots, and answer here.
-    FindChanges(proto::FindChanges, mpsc::Sender<proto::FromSatellite>),
-    /// Stop acting as the node: another machine is it.
+    /// Find the allocated or changed extents of a snapshot replica, and send the response to this channel.
+    FindChanges(proto::FindChangedBlocks, mpsc::Sender<proto::FromSatellite>),
+    /// Stop acting as the node, because another machine has the same identity.
     Quarantine,
 }
 
-/// The session's task.
+/// The task that maintains the controller session.
 #[derive(Debug)]
 pub struct Session {
     hello: proto::Hello,
     dialer: Dialer,
     connector: Connector,
     trust: Trust,
-    ends: Ends,
-    open: BTreeMap<u64, Open>,
+    channels: SessionChannels,
+    pending: BTreeMap<u64, Open>,
     next_id: u64,
-    said: String,
-    pin: Option<Pin>,
+    logged_errors: String,
+    pin: Option<TimelinePin>,
     quarantine: Option<Quarantine>,
 }
 
 #[derive(Debug)]
 struct Open {
-    ask: Ask,
-    asked: Instant,
+    request: PendingRequest,
+    sent_at: Instant,
 }
 
 struct Connection {
@@ -182,75 +187,76 @@ struct Connection {
 }
 
 enum Event {
-    Heard(Box<proto::FromController>),
+    Received(Box<proto::FromController>),
     StatusChanged,
     Heartbeat,
-    Asked(Ask),
+    Request(PendingRequest),
     Failed(SessionError),
 }
 
 impl Session {
-    /// Ready to dial.
-    pub fn new(hello: proto::Hello, dialer: Dialer, trust: &Trust, ends: Ends) -> Self {
+    /// Creates a session that connects when it is run.
+    pub fn new(hello: proto::Hello, dialer: Dialer, trust: &Trust, channels: SessionChannels) -> Self {
         Self {
             hello,
             dialer,
             connector: Connector::to_any(trust, Role::Controller),
             trust: trust.clone(),
-            ends,
-            open: BTreeMap::new(),
+            channels,
+            pending: BTreeMap::new(),
             next_id: 1,
-            said: String::new(),
+            logged_errors: String::new(),
             pin: None,
             quarantine: None,
         }
     }
 
-    /// Follows one history of the catalogue only.
+    /// Restricts the session to controllers whose catalogue timeline `pin` accepts.
     #[must_use]
-    pub fn pinned(mut self, pin: Pin) -> Self {
+    pub fn pinned(mut self, pin: TimelinePin) -> Self {
         self.pin = Some(pin);
         self
     }
 
-    /// Records a refusal as a duplicate, and repeats it to every leader.
+    /// Makes the session record a rejection as a duplicate, and report it to every later leader.
     #[must_use]
     pub fn with_quarantine(mut self, quarantine: Quarantine) -> Self {
         self.quarantine = Some(quarantine);
         self
     }
 
-    /// Dials until the agent ends. Cancel-safe: what was asked and not answered is lost with the asker.
+    /// Connects and reconnects until the agent shuts down. Cancel-safe: outstanding requests are dropped
+    /// together with their senders.
     pub async fn run(mut self) {
         loop {
             let next = self.dialer.choose();
-            tokio::time::sleep(next.pause).await;
+            tokio::time::sleep(next.delay).await;
             let key = self.trust.credentials().public_key().ok().map(|key| key.id());
-            let refused_key = self.quarantine.as_ref().and_then(Quarantine::key);
-            self.hello.duplicate = refused_key.is_some() && refused_key == key.as_ref();
+            let rejected_key = self.quarantine.as_ref().and_then(Quarantine::key);
+            self.hello.duplicate = rejected_key.is_some() && rejected_key == key.as_ref();
             let error = match self.connect(&next.address).await {
                 Ok(connection) => {
                     self.set_quarantine(None).await;
-                    tracing::info!(controller = %next.address, "session with the leading controller began");
-                    self.said.clear();
+                    tracing::info!(controller = %next.address, "session with the leading controller established");
+                    self.logged_errors.clear();
                     self.serve(connection).await
                 }
                 Err(error) => error,
             };
             match &error {
-                SessionError::AgentEnds => return,
+                SessionError::AgentShutdown => return,
                 SessionError::NotLeader { leader: Some(leader) } if *leader != next.address => {
-                    self.dialer.leads(leader.clone());
+                    self.dialer.set_leader_hint(leader.clone());
                     continue;
                 }
-                SessionError::Refused(status) if status.code() == Code::AlreadyExists => {
+                SessionError::Rejected(status) if status.code() == Code::AlreadyExists => {
                     self.set_quarantine(key).await;
                     self.dialer.failed();
                 }
-                error if error.is_silence() => self.dialer.silent(&next.address),
+                error if error.is_timeout() => self.dialer.mark_unresponsive(&next.address),
                 _ => self.dialer.failed(),
             }
-            self.say(&next.address, &error);
+            self.log_error(&next.address, &error);
         }
     }
 
@@ -262,53 +268,57 @@ impl Session {
             return;
         }
         let record = quarantine.clone();
-        // The queue is closed only when the agent ends.
-        if record.key().is_some() && self.ends.orders.send(Order::Quarantine).await.is_err() {
+        // The queue is closed only when the agent shuts down.
+        if record.key().is_some() && self.channels.commands.send(Command::Quarantine).await.is_err() {
             return;
         }
         let stored = tokio::task::spawn_blocking(move || record.store());
-        if timeout(KEEP_DEADLINE, stored).await.is_err() {
-            tracing::warn!("the quarantine record is not stored yet: the disk does not answer");
+        if timeout(STORE_TIMEOUT, stored).await.is_err() {
+            tracing::warn!("timed out storing the quarantine state: the disk is not responding");
         }
     }
 
-    /// One line for each new reason of a controller, not one for every attempt.
-    fn say(&mut self, address: &str, error: &SessionError) {
+    /// Logs each distinct error once per controller instead of once per attempt.
+    fn log_error(&mut self, address: &str, error: &SessionError) {
         let text = format!("{address}: {error}");
-        if !self.said.contains(&text) {
-            tracing::warn!(controller = %address, reason = %error, "no session with this controller; dialling on");
-            self.said.push_str(&text);
+        if !self.logged_errors.contains(&text) {
+            tracing::warn!(controller = %address, reason = %error, "no session with this controller; retrying");
+            self.logged_errors.push_str(&text);
         }
-        if self.said.len() > 4096 {
-            self.said.clear();
+        if self.logged_errors.len() > 4096 {
+            self.logged_errors.clear();
         }
     }
 
     async fn connect(&mut self, address: &str) -> Result<Connection, SessionError> {
         let channel = self.dial(address).await?;
         let mut client =
-            SatellitesClient::new(channel).max_decoding_message_size(stor_proto::LARGEST_SESSION_MESSAGE);
-        let (outgoing, queue) = mpsc::channel(OUTGOING);
-        // The queue is empty and takes it; a controller may answer the call only after it has read it.
+            SatellitesClient::new(channel).max_decoding_message_size(stor_proto::MAX_SESSION_MESSAGE_BYTES);
+        let (outgoing, queue) = mpsc::channel(OUTGOING_QUEUE_CAPACITY);
+        // Queue the hello first, because a controller may not respond to the call until it has read it. The
+        // queue is empty, so this does not block.
         send(&outgoing, FromSatellite::Hello(self.hello.clone())).await?;
-        let mut incoming = timeout(ANSWER_DEADLINE, client.session(ReceiverStream::new(queue)))
+        let mut incoming = timeout(RESPONSE_TIMEOUT, client.session(ReceiverStream::new(queue)))
             .await
-            .map_err(|_| SessionError::Deadline)??
+            .map_err(|_| SessionError::Timeout)??
             .into_inner();
-        let first = timeout(ANSWER_DEADLINE, incoming.message())
+        let first = timeout(RESPONSE_TIMEOUT, incoming.message())
             .await
-            .map_err(|_| SessionError::Deadline)??
+            .map_err(|_| SessionError::Timeout)??
             .ok_or(SessionError::Ended)?;
         let Some(FromController::Welcome(welcome)) = first.kind else {
             return Err(SessionError::NoWelcome);
         };
-        // Before anything is told or asked: these may be controllers of a catalogue that was given up.
+        // Check the timeline before sending status or requests: this controller may belong to an abandoned
+        // catalogue.
         if let Some(pin) = &mut self.pin {
-            pin.admit(&welcome.history, welcome.generation)
-                .map_err(SessionError::History)?;
+            pin.admit(&welcome.timeline, welcome.generation)
+                .map_err(SessionError::Timeline)?;
         }
-        self.welcomed(welcome.controllers).await;
-        let heartbeat = welcome.heartbeat_ms.clamp(*HEARTBEAT.start(), *HEARTBEAT.end());
+        self.update_controllers(welcome.controllers).await;
+        let heartbeat = welcome
+            .heartbeat_ms
+            .clamp(*HEARTBEAT_RANGE_MS.start(), *HEARTBEAT_RANGE_MS.end());
         Ok(Connection {
             outgoing,
             incoming,
@@ -322,18 +332,19 @@ impl Session {
             source,
         })?;
         let connecting = endpoint.connect_with_connector(self.connector.clone());
-        timeout(CONNECT_DEADLINE, connecting)
+        timeout(CONNECT_TIMEOUT, connecting)
             .await
-            .map_err(|_| SessionError::Deadline)?
-            .map_err(|error| SessionError::Connect(chain(&error)))
+            .map_err(|_| SessionError::Timeout)?
+            .map_err(|error| SessionError::Connect(root_cause(&error)))
     }
 
-    async fn welcomed(&mut self, controllers: Vec<String>) {
-        if let Some(keep) = self.dialer.welcomed(controllers) {
-            let written = tokio::task::spawn_blocking(move || keep.write());
-            // With a disk that hangs it is written later, or the next start dials by the command line.
-            if timeout(KEEP_DEADLINE, written).await.is_err() {
-                tracing::warn!("the addresses of the controllers are not kept yet: the disk does not answer");
+    async fn update_controllers(&mut self, controllers: Vec<String>) {
+        if let Some(pending_write) = self.dialer.session_started(controllers) {
+            let written = tokio::task::spawn_blocking(move || pending_write.write());
+            // If the disk hangs, the list is written later, or the next start uses the addresses from the
+            // command line.
+            if timeout(STORE_TIMEOUT, written).await.is_err() {
+                tracing::warn!("timed out storing the controller addresses: the disk is not responding");
             }
         }
     }
@@ -341,53 +352,58 @@ impl Session {
     async fn serve(&mut self, mut connection: Connection) -> SessionError {
         let mut heartbeat = tokio::time::interval(connection.heartbeat);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        if let Err(error) = self.ask_again(&connection, Duration::ZERO).await {
+        if let Err(error) = self.resend_pending(&connection, Duration::ZERO).await {
             return error;
         }
         loop {
-            let room = self.open.len() < OPEN_QUESTIONS;
+            let has_capacity = self.pending.len() < MAX_PENDING_REQUESTS;
             let event = tokio::select! {
-                heard = connection.incoming.message() => match heard {
-                    Ok(Some(message)) => Event::Heard(Box::new(message)),
+                received = connection.incoming.message() => match received {
+                    Ok(Some(message)) => Event::Received(Box::new(message)),
                     Ok(None) => Event::Failed(SessionError::Ended),
                     Err(status) => Event::Failed(status.into()),
                 },
-                changed = self.ends.status.changed() => match changed {
+                changed = self.channels.status.changed() => match changed {
                     Ok(()) => Event::StatusChanged,
-                    Err(_) => Event::Failed(SessionError::AgentEnds),
+                    Err(_) => Event::Failed(SessionError::AgentShutdown),
                 },
-                asked = self.ends.asks.recv(), if room => match asked {
-                    Some(ask) => Event::Asked(ask),
-                    None => Event::Failed(SessionError::AgentEnds),
+                next_request = self.channels.requests.recv(), if has_capacity => match next_request {
+                    Some(request) => Event::Request(request),
+                    None => Event::Failed(SessionError::AgentShutdown),
                 },
                 _ = heartbeat.tick() => Event::Heartbeat,
             };
-            let done = match event {
+            let result = match event {
                 Event::Failed(error) => return error,
-                Event::Heard(message) => self.heard(*message, &connection).await,
-                Event::StatusChanged => self.tell_status(&connection).await,
-                Event::Heartbeat => match self.tell_status(&connection).await {
-                    Ok(()) => self.ask_again(&connection, ASK_AGAIN).await,
+                Event::Received(message) => self.handle_message(*message, &connection).await,
+                Event::StatusChanged => self.send_status(&connection).await,
+                Event::Heartbeat => match self.send_status(&connection).await {
+                    Ok(()) => self.resend_pending(&connection, RESEND_INTERVAL).await,
                     failed => failed,
                 },
-                Event::Asked(ask) => self.ask(&connection, ask).await,
+                Event::Request(request) => self.send_request(&connection, request).await,
             };
-            if let Err(error) = done {
+            if let Err(error) = result {
                 return error;
             }
         }
     }
 
-    async fn tell_status(&mut self, connection: &Connection) -> Result<(), SessionError> {
-        let status = self.ends.status.borrow_and_update().clone();
+    async fn send_status(&mut self, connection: &Connection) -> Result<(), SessionError> {
+        let status = self.channels.status.borrow_and_update().clone();
         match status {
             Some(status) => {
-                let keep = |told: &proto::Believe| told.keep;
-                let keeps = self.ends.believe.borrow().as_ref().is_some_and(keep);
+                let is_retaining = |update: &proto::TrustUpdate| update.keep;
+                let report_revoked = self
+                    .channels
+                    .trust_updates
+                    .borrow()
+                    .as_ref()
+                    .is_some_and(is_retaining);
                 let status = proto::Status {
-                    believed: self.ends.kept.borrow().clone(),
-                    revoked: if keeps {
-                        self.trust.believed().revoked.to_bytes()
+                    trust_digest: self.channels.trust_digest.borrow().clone(),
+                    revoked: if report_revoked {
+                        self.trust.trust_bundle().revoked.to_bytes()
                     } else {
                         Vec::new()
                     },
@@ -395,116 +411,125 @@ impl Session {
                 };
                 send(&connection.outgoing, FromSatellite::Status(status)).await
             }
-            // Nothing was looked at yet; the first look is a change.
+            // No status is available yet. The first status triggers a change notification.
             None => Ok(()),
         }
     }
 
-    async fn ask(&mut self, connection: &Connection, ask: Ask) -> Result<(), SessionError> {
-        // It was taken back while there was nobody to ask: a removal that is not wanted any more must not be carried out.
-        if ask.reply.is_closed() {
+    async fn send_request(
+        &mut self,
+        connection: &Connection,
+        request: PendingRequest,
+    ) -> Result<(), SessionError> {
+        // The request was cancelled while no session was open. A replica removal that is no longer needed
+        // must not be carried out.
+        if request.reply.is_closed() {
             return Ok(());
         }
         let id = self.next_id;
         self.next_id += 1;
-        let message = match ask.message(id) {
+        let message = match request.message(id) {
             Ok(message) => message,
             Err(error) => {
-                // The asker learns nothing, as from a controller that does not answer; but this is ours.
-                tracing::error!(volume = %ask.volume, %error, "a question that cannot be asked");
+                // The requester gets no response, as if the controller were unresponsive, but this is a local
+                // error.
+                tracing::error!(volume = %request.volume, %error, "cannot encode a catalogue request");
                 return Ok(());
             }
         };
-        let asked = Instant::now();
-        self.open.insert(id, Open { ask, asked });
+        let sent_at = Instant::now();
+        self.pending.insert(id, Open { request, sent_at });
         send(&connection.outgoing, FromSatellite::Request(message)).await
     }
 
-    /// Asks what has waited for longer than `age`; forgets what nobody wants to know any more.
-    async fn ask_again(&mut self, connection: &Connection, age: Duration) -> Result<(), SessionError> {
-        self.open.retain(|_, open| !open.ask.reply.is_closed());
+    /// Resends the requests that have waited for at least `age`, and drops those that were cancelled.
+    async fn resend_pending(&mut self, connection: &Connection, age: Duration) -> Result<(), SessionError> {
+        self.pending
+            .retain(|_, pending| !pending.request.reply.is_closed());
         let now = Instant::now();
-        for (id, open) in &mut self.open {
-            if now.duration_since(open.asked) < age {
+        for (id, pending) in &mut self.pending {
+            if now.duration_since(pending.sent_at) < age {
                 continue;
             }
-            // One that can't be put into a message was refused when it was asked first.
-            if let Ok(message) = open.ask.message(*id) {
-                open.asked = now;
+            // A request that cannot be encoded was already dropped on the first attempt.
+            if let Ok(message) = pending.request.message(*id) {
+                pending.sent_at = now;
                 send(&connection.outgoing, FromSatellite::Request(message)).await?;
             }
         }
         Ok(())
     }
 
-    async fn heard(
+    async fn handle_message(
         &mut self,
         message: proto::FromController,
         connection: &Connection,
     ) -> Result<(), SessionError> {
         match message.kind {
             Some(FromController::Welcome(welcome)) => {
-                self.welcomed(welcome.controllers).await;
+                self.update_controllers(welcome.controllers).await;
                 Ok(())
             }
             Some(FromController::Desired(desired)) => self
-                .ends
+                .channels
                 .desired
                 .send(desired)
                 .await
-                .map_err(|_| SessionError::AgentEnds),
-            Some(FromController::Answer(answer)) => self.answered(&answer),
-            Some(FromController::Believe(believe)) => {
-                self.ends.believe.send_replace(Some(believe));
+                .map_err(|_| SessionError::AgentShutdown),
+            Some(FromController::Reply(response)) => self.handle_response(&response),
+            Some(FromController::TrustUpdate(update)) => {
+                self.channels.trust_updates.send_replace(Some(update));
                 Ok(())
             }
-            Some(FromController::RemoveOrphans(remove)) => self.order(Order::Remove(remove)).await,
-            Some(FromController::FindChanges(find)) => {
-                let order = Order::FindChanges(find, connection.outgoing.clone());
-                self.order(order).await
+            Some(FromController::RemoveOrphans(remove)) => {
+                self.forward_command(Command::Remove(remove)).await
             }
-            // A message of a later release.
+            Some(FromController::FindChangedBlocks(find)) => {
+                let command = Command::FindChanges(find, connection.outgoing.clone());
+                self.forward_command(command).await
+            }
+            // An unknown message from a newer release.
             None => Ok(()),
         }
     }
 
-    async fn order(&self, order: Order) -> Result<(), SessionError> {
-        self.ends
-            .orders
-            .send(order)
+    async fn forward_command(&self, command: Command) -> Result<(), SessionError> {
+        self.channels
+            .commands
+            .send(command)
             .await
-            .map_err(|_| SessionError::AgentEnds)
+            .map_err(|_| SessionError::AgentShutdown)
     }
 
-    fn answered(&mut self, answer: &proto::Answer) -> Result<(), SessionError> {
-        let Some(open) = self.open.get(&answer.id) else {
+    fn handle_response(&mut self, response: &proto::Reply) -> Result<(), SessionError> {
+        let Some(pending) = self.pending.get(&response.id) else {
             return Ok(());
         };
-        let reply = match reply(answer.clone()) {
+        let reply = match reply(response.clone()) {
             Some(Ok(reply)) => reply,
             Some(Err(error)) => {
-                tracing::error!(volume = %open.ask.volume, %error, "a controller's answer cannot be read");
+                tracing::error!(volume = %pending.request.volume, %error, "cannot decode the controller's response");
                 return Ok(());
             }
             None => return Ok(()),
         };
-        if matches!(&reply, Reply::Refused { code, .. } if code == "not-leader") {
-            // No answer at all: the question stays open for the next leader.
+        if matches!(&reply, Reply::Rejected { code, .. } if code == "not-leader") {
+            // This is not a final response: the request stays pending for the next leader.
             return Err(SessionError::NotLeader { leader: None });
         }
-        if let Some(Open { ask, .. }) = self.open.remove(&answer.id) {
-            if let Reply::Refused { code, message, .. } = &reply {
-                tracing::info!(volume = %ask.volume, question = ?ask.question, code, message, "the catalogue refused a change");
+        if let Some(Open { request, .. }) = self.pending.remove(&response.id) {
+            if let Reply::Rejected { code, message, .. } = &reply {
+                tracing::info!(volume = %request.volume, question = ?request.request, code, message, "the catalogue rejected a change");
             }
-            // Nobody waits any more: then it does not matter.
-            drop(ask.reply.send(reply));
+            // The requester may have stopped waiting, in which case the reply is not needed.
+            drop(request.reply.send(reply));
         }
         Ok(())
     }
 }
 
-/// What a controller says, in its own words; the code's only where it has none.
-fn refusal(status: &tonic::Status) -> String {
+/// Returns the controller's error message, or the description of the status code if the message is empty.
+fn rejection_message(status: &tonic::Status) -> String {
     if status.message().is_empty() {
         status.code().to_string()
     } else {
@@ -512,66 +537,67 @@ fn refusal(status: &tonic::Status) -> String {
     }
 }
 
-/// Runs a session on a thread and runtime of its own, until the answer is dropped: its timers and its connection
-/// wait for nothing that the rest of the agent does.
-pub fn run_apart(session: Session) -> std::io::Result<Apart> {
+/// Runs a session on a dedicated thread and runtime until the returned handle is dropped. Its timers and its
+/// connection are therefore never blocked by the rest of the agent.
+pub fn spawn(session: Session) -> std::io::Result<SessionHandle> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .thread_name("session-disk")
-        .max_blocking_threads(BLOCKING)
+        .max_blocking_threads(MAX_BLOCKING_THREADS)
         .build()?;
-    let (end, ended) = oneshot::channel::<()>();
+    let (stop, stopped) = oneshot::channel::<()>();
     std::thread::Builder::new()
         .name("session".to_owned())
         .spawn(move || {
             runtime.block_on(async {
                 tokio::select! {
                     () = session.run() => {}
-                    // Dropped by whoever runs the agent.
-                    _ = ended => {}
+                    // The agent dropped the handle.
+                    _ = stopped => {}
                 }
             });
-            // It may be writing to a disk that hangs.
+            // Do not wait for blocking threads: one may be writing to a hung disk.
             runtime.shutdown_background();
         })?;
-    Ok(Apart { _end: end })
+    Ok(SessionHandle { _stop: stop })
 }
 
-/// A session that runs on a thread of its own; it ends when this is dropped.
+/// Handle of a session that runs on its own thread. Dropping it stops the session.
 #[derive(Debug)]
-pub struct Apart {
-    _end: oneshot::Sender<()>,
+pub struct SessionHandle {
+    _stop: oneshot::Sender<()>,
 }
 
-fn reply(answer: proto::Answer) -> Option<Result<Reply, crate::desired::volume_row::RowError>> {
-    use proto::answer::Kind;
+fn reply(response: proto::Reply) -> Option<Result<Reply, crate::desired::volume_row::RowError>> {
+    use proto::reply::Kind;
     let boxed = |volume: proto::Volume| Volume::try_from(volume).map(Box::new);
-    Some(match answer.kind? {
+    Some(match response.kind? {
         Kind::Volume(volume) => boxed(volume).map(Reply::Row),
-        Kind::Refused(refused) => refused
+        Kind::Rejected(rejection) => rejection
             .volume
             .map(boxed)
             .transpose()
-            .map(|volume| Reply::Refused {
-                code: refused.code,
-                message: refused.message,
+            .map(|volume| Reply::Rejected {
+                code: rejection.code,
+                message: rejection.message,
                 volume,
             }),
     })
 }
 
-/// Reads a controller's address, `https://host:port`.
+/// Parses a controller address of the form `https://host:port`.
 pub fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(address.to_owned())?
-        // The deadline around it is the one that counts: it is told apart from a refusal.
-        .connect_timeout(CONNECT_DEADLINE * 2)
+        // Longer than the timeout in `dial`, which must expire first so that a timeout can be distinguished
+        // from a refused connection.
+        .connect_timeout(CONNECT_TIMEOUT * 2)
         .http2_keep_alive_interval(KEEP_ALIVE.0)
         .keep_alive_timeout(KEEP_ALIVE.1)
         .keep_alive_while_idle(true))
 }
 
-/// tonic says "transport error"; what is meant is in the sources.
-fn chain(error: &dyn std::error::Error) -> String {
+/// Returns the message of the innermost source error. tonic itself only reports "transport error".
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut last = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {
@@ -586,8 +612,8 @@ async fn send(
     kind: FromSatellite,
 ) -> Result<(), SessionError> {
     let message = proto::FromSatellite { kind: Some(kind) };
-    timeout(ANSWER_DEADLINE, outgoing.send(message))
+    timeout(RESPONSE_TIMEOUT, outgoing.send(message))
         .await
-        .map_err(|_| SessionError::Deadline)?
+        .map_err(|_| SessionError::Timeout)?
         .map_err(|_| SessionError::Ended)
 }

@@ -8,7 +8,8 @@ use tokio::sync::watch;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Measures in the background, because `statvfs` hangs with the disk. The task ends when this is dropped.
+/// Measures free space in a background task, because `statvfs` blocks if the disk hangs. The task stops when
+/// this value is dropped.
 #[derive(Debug)]
 pub(super) struct SpaceWatch(watch::Receiver<StateDirectory>);
 

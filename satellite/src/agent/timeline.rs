@@ -1,9 +1,10 @@
-//! Which history of the catalogue this node follows.
+//! The catalogue timeline that this node follows.
 //!
-//! A catalogue restored from a backup begins a history of its own, one generation above the backup's. Controllers of
-//! the history before may still run somewhere, and two restores may have been made of the same backup. Following
-//! both would be following two catalogues that give the same epochs away. So a node that has heard a generation
-//! never goes back to a lower one, nor to another history of the same.
+//! A catalogue restored from a backup starts a new timeline, one generation above that of the backup.
+//! Controllers of the previous timeline may still be running, and the same backup may have been restored
+//! twice. Following two timelines would mean following two catalogues that assign the same epochs. A node
+//! that has seen a generation therefore never accepts a lower one, or a different timeline of the same
+//! generation.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,112 +12,116 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::state_file::{self, ReplaceError, Unreadable};
+use crate::state_file::{self, ReplaceError, StateFileError};
 
-/// The newest version this program reads.
+/// The newest file format version that this binary can read.
 const VERSION: u32 = 1;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Followed {
+struct TimelineRecord {
     version: u32,
-    history: String,
+    #[serde(rename = "history")]
+    timeline: String,
     generation: u64,
 }
 
-/// Why the record could not be used.
+/// An error loading or storing the timeline, or a rejected timeline.
 #[derive(Debug, Error)]
-pub enum PinError {
-    /// The system refused.
+pub enum TimelineError {
+    /// The file cannot be read.
     #[error("cannot read {}: {source}", path.display())]
     Read {
-        /// The file.
+        /// The timeline file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Not what was written.
-    #[error("{} is damaged ({source}). It records which catalogue this node follows. If no catalogue was restored \
-             lately, delete it and start again; otherwise stop the controllers of the old one first", path.display())]
-    Damaged {
-        /// The file.
+    /// The file is corrupt.
+    #[error("{} is corrupt ({source}). It records which catalogue this node follows. If the catalogue was not \
+         restored recently, delete the file and restart the satellite; otherwise stop the controllers of \
+         the old catalogue first", path.display())]
+    Corrupt {
+        /// The timeline file.
         path: PathBuf,
-        /// What is wrong.
+        /// The JSON error.
         source: serde_json::Error,
     },
-    /// Of a later release.
-    #[error("{} has version {version}, this stor-satellite reads up to {VERSION}: install the newer release", path.display())]
+    /// The file was written by a newer release.
+    #[error("{} has format version {version}, but this stor-satellite supports only up to {VERSION}: install \
+         the newer release", path.display())]
     Newer {
-        /// The file.
+        /// The timeline file.
         path: PathBuf,
-        /// What it says.
+        /// The format version found in the file.
         version: u32,
     },
-    /// See [`ReplaceError`].
+    /// The file cannot be written.
     #[error(transparent)]
     Write(#[from] ReplaceError),
-    /// Controllers of a catalogue that was superseded, or of a second restore of the same backup.
+    /// The controller belongs to a superseded catalogue, or to a second restore of the same backup.
     #[error(
-        "its catalogue (history {history}, generation {generation}) is not the one this node follows \
-         (history {followed}, generation {above}): stop the controllers of the one that is given up"
+        "the controller's catalogue (timeline {timeline}, generation {generation}) is not the one that this \
+         node follows (timeline {followed}, generation {followed_generation}): stop the controllers of the obsolete \
+         catalogue"
     )]
     Superseded {
-        /// Theirs.
-        history: String,
-        /// Theirs.
+        /// The controller's timeline.
+        timeline: String,
+        /// The controller's generation.
         generation: u64,
-        /// Ours.
+        /// The timeline that this node follows.
         followed: String,
-        /// Ours.
-        above: u64,
+        /// The generation that this node follows.
+        followed_generation: u64,
     },
 }
 
-/// The record and its file.
+/// The timeline to which this node is pinned, and the path of its file.
 #[derive(Debug)]
-pub struct Pin {
+pub struct TimelinePin {
     path: PathBuf,
-    followed: Option<Followed>,
+    followed: Option<TimelineRecord>,
 }
 
-impl Pin {
-    /// Reads the record; an absent file follows whoever comes first.
-    pub fn load(path: &Path) -> Result<Self, PinError> {
+impl TimelinePin {
+    /// Loads the pinned timeline. Without a file, the node accepts the first timeline that it sees.
+    pub fn load(path: &Path) -> Result<Self, TimelineError> {
         let path = path.to_owned();
         match state_file::read_record(&path, VERSION) {
             Ok(followed) => Ok(Self { path, followed }),
-            Err(Unreadable::Read(source)) => Err(PinError::Read { path, source }),
-            Err(Unreadable::Damaged(source)) => Err(PinError::Damaged { path, source }),
-            Err(Unreadable::Newer(version)) => Err(PinError::Newer { path, version }),
+            Err(StateFileError::Read(source)) => Err(TimelineError::Read { path, source }),
+            Err(StateFileError::Corrupt(source)) => Err(TimelineError::Corrupt { path, source }),
+            Err(StateFileError::Newer(version)) => Err(TimelineError::Newer { path, version }),
         }
     }
 
-    /// Follows a catalogue from now on, durably, or refuses it.
-    pub fn admit(&mut self, history: &str, generation: u64) -> Result<(), PinError> {
+    /// Accepts a controller's timeline and stores it durably, or rejects it.
+    pub fn admit(&mut self, timeline: &str, generation: u64) -> Result<(), TimelineError> {
         match &self.followed {
-            Some(known) if known.history == history => return Ok(()),
-            // A controller of a release that knows no histories, which can't have been restored.
-            None if history.is_empty() => return Ok(()),
-            Some(known) if known.generation == 0 && history.is_empty() => return Ok(()),
-            Some(known) if generation <= known.generation => {
-                return Err(PinError::Superseded {
-                    history: history.to_owned(),
+            Some(current) if current.timeline == timeline => return Ok(()),
+            // A controller from a release without timelines. Its catalogue cannot have been restored.
+            None if timeline.is_empty() => return Ok(()),
+            Some(current) if current.generation == 0 && timeline.is_empty() => return Ok(()),
+            Some(current) if generation <= current.generation => {
+                return Err(TimelineError::Superseded {
+                    timeline: timeline.to_owned(),
                     generation,
-                    followed: known.history.clone(),
-                    above: known.generation,
+                    followed: current.timeline.clone(),
+                    followed_generation: current.generation,
                 });
             }
-            Some(known) => tracing::warn!(
-                history, generation, before = %known.history,
-                "the catalogue was restored from a backup; this node follows the new history from here on"
+            Some(current) => tracing::warn!(
+                timeline, generation, before = %current.timeline,
+                "the catalogue was restored from a backup; this node now follows the new timeline"
             ),
             None => {}
         }
-        let followed = Followed {
+        let followed = TimelineRecord {
             version: VERSION,
-            history: history.to_owned(),
+            timeline: timeline.to_owned(),
             generation,
         };
-        let text = serde_json::to_vec(&followed).map_err(|source| PinError::Damaged {
+        let text = serde_json::to_vec(&followed).map_err(|source| TimelineError::Corrupt {
             path: self.path.clone(),
             source,
         })?;
@@ -133,28 +138,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_never_goes_back() {
+    fn superseded_timelines_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.json");
-        let mut pin = Pin::load(&path).unwrap();
+        let mut pin = TimelinePin::load(&path).unwrap();
         pin.admit("", 0).unwrap();
         pin.admit("a", 0).unwrap();
         pin.admit("", 0).unwrap();
         assert!(pin.admit("b", 0).is_err(), "another cluster");
         pin.admit("c", 1).unwrap();
-        let mut pin = Pin::load(&path).unwrap();
-        for (history, generation) in [("a", 0), ("d", 1), ("", 0), ("e", 0)] {
-            let refused = pin.admit(history, generation);
-            assert!(matches!(refused, Err(PinError::Superseded { .. })), "{history}");
+        let mut pin = TimelinePin::load(&path).unwrap();
+        for (timeline, generation) in [("a", 0), ("d", 1), ("", 0), ("e", 0)] {
+            let rejected = pin.admit(timeline, generation);
+            assert!(
+                matches!(rejected, Err(TimelineError::Superseded { .. })),
+                "{timeline}"
+            );
         }
         pin.admit("c", 1).unwrap();
         pin.admit("f", 5).unwrap();
         fs::write(&path, b"{").unwrap();
-        assert!(matches!(Pin::load(&path), Err(PinError::Damaged { .. })));
+        assert!(matches!(
+            TimelinePin::load(&path),
+            Err(TimelineError::Corrupt { .. })
+        ));
         fs::write(&path, br#"{"version":2,"otherwise":9}"#).unwrap();
         assert!(matches!(
-            Pin::load(&path),
-            Err(PinError::Newer { version: 2, .. })
+            TimelinePin::load(&path),
+            Err(TimelineError::Newer { version: 2, .. })
         ));
     }
 }

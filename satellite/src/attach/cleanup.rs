@@ -1,9 +1,9 @@
-//! What an agent or an engine that was killed left behind, besides running processes: directories of
-//! engines, mounts, loop devices.
+//! Discovery of the leftovers of a killed agent or engine, other than running processes: engine directories,
+//! mounts and loop devices.
 //!
-//! Only what is under this node's own state directory is looked at, so that everything found is surely
-//! ours. It is not removed here: each volume found gets a task, and the task removes it when the desired
-//! state, once known, has no place for it.
+//! Only this node's own state directory is searched, so everything found belongs to this node. Nothing is
+//! removed here. Each volume that is found gets a task, which removes the leftovers once the desired state is
+//! known and does not include the volume.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,23 +13,23 @@ use uuid::Uuid;
 
 use super::Context;
 
-/// Volumes of which something is there.
+/// Returns the volumes that have leftovers on this node.
 pub(super) fn volumes(context: &Context) -> BTreeSet<VolumeId> {
     let mut found = BTreeSet::new();
     let directory = context.paths.engines();
     match fs::read_dir(&directory) {
         Ok(entries) => {
-            // What can't be looked at, and what is named otherwise, is not of ours.
+            // Ignore entries that cannot be read or whose name is not a volume id; they are not Stor's.
             let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
             found.extend(names.filter_map(|name| Uuid::parse_str(&name).ok()).map(VolumeId));
         }
         Err(error) => {
-            tracing::warn!(directory = %directory.display(), %error, "cannot look for leftovers of engines");
+            tracing::warn!(directory = %directory.display(), %error, "cannot scan for leftover engine directories");
         }
     }
     match context.devices.leftovers() {
         Ok(volumes) => found.extend(volumes),
-        Err(error) => tracing::warn!(%error, "cannot look for leftovers of devices"),
+        Err(error) => tracing::warn!(%error, "cannot scan for leftover devices"),
     }
     found
 }

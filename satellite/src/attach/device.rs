@@ -1,8 +1,8 @@
-//! What the task of a volume needs of the kernel: a FUSE mount and a loop device on the file in it, or an nbd or ublk
-//! device; and the name `/dev/stor/<volume>`.
+//! The kernel operations that a volume's task needs: a FUSE mount with a loop device on its file, or an nbd
+//! or ublk device, and the symbolic link `/dev/stor/<volume>`.
 //!
-//! Every call blocks, possibly for long (a loop device is detached only when what was written to it has
-//! been written), so that they run on threads made for that.
+//! Every call blocks, possibly for a long time (a loop device is detached only after its outstanding writes
+//! have completed), so the calls run on blocking threads.
 
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -14,121 +14,122 @@ use tokio::sync::broadcast;
 
 use crate::desired::TransportKind;
 
-/// Why a device could not be made or taken away.
+/// An error creating, resizing or removing a device.
 #[derive(Debug, Error)]
 pub enum DeviceError {
-    /// Somebody uses it; said who.
+    /// The device is in use. The text lists its users.
     #[error("the device is in use: {0}")]
     Busy(String),
-    /// The system refused.
+    /// A system call or another operation failed.
     #[error("{0}")]
     Failed(String),
-    /// This device will never be as it should.
+    /// The device cannot be resized, so a retry is pointless.
     #[error("{0}")]
-    Fixed(String),
+    NotResizable(String),
 }
 
-/// How much of a volume's device is there.
+/// The parts of a volume's device that exist in the kernel.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Found {
-    /// Nothing.
+pub enum ExistingDevice {
+    /// No mount and no device.
     Nothing,
-    /// The FUSE mount.
+    /// Only the FUSE mount.
     Mount,
-    /// The mount and a loop device on it.
+    /// The FUSE mount and a loop device on its file.
     Loop {
-        /// Writes to it are refused.
+        /// The device is read-only.
         read_only: bool,
     },
-    /// An nbd device. Whether its sockets live is not known.
+    /// An nbd device. Its sockets may or may not be connected.
     Nbd {
-        /// Its number.
+        /// The device index.
         index: u32,
-        /// Writes to it are refused.
+        /// The device is read-only.
         read_only: bool,
     },
-    /// A ublk device. Whether it has a process is not known.
+    /// A ublk device. It may or may not have a server process.
     Ublk {
-        /// Its number.
+        /// The device index.
         index: u32,
-        /// Writes to it are refused.
+        /// The device is read-only.
         read_only: bool,
     },
 }
 
-/// What an nbd or ublk device is to be.
+/// The desired configuration of an nbd or ublk device.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Wish {
-    /// Of which of them.
+pub struct DeviceSpec {
+    /// The transport: nbd or ublk.
     pub transport: TransportKind,
-    /// The process that serves it.
+    /// The pid of the engine that serves the device.
     pub engine: i32,
     /// The volume's name.
     pub name: String,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// Writes are refused.
+    /// The device is read-only.
     pub read_only: bool,
 }
 
 /// A device that an engine serves.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Connected {
-    /// Its name.
+    /// The path of the device.
     pub path: PathBuf,
-    /// Its number.
+    /// The device index.
     pub index: u32,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
 }
 
-/// How a device is taken away.
+/// How a device is removed.
 #[derive(Debug)]
-pub enum Ending {
-    /// When nobody uses it, and everything written to it is with its engine. An nbd or ublk device goes only with the
-    /// claim that [`Devices::claim`] gave.
-    InOrder(Option<Claim>),
-    /// The engine is gone for good: what is still open fails with I/O errors.
-    ByForce,
+pub enum Teardown {
+    /// Remove the device only if it is unused and all its writes have reached the engine. An nbd or ublk
+    /// device requires the claim returned by [`Devices::claim`].
+    Graceful(Option<Claim>),
+    /// The engine has stopped permanently. Users that still have the device open get I/O errors.
+    Forced,
 }
 
-/// Stands for every nbd device, in [`Devices::links`].
+/// Wildcard index for all nbd devices in [`Devices::dead_links`].
 pub const ALL_NBD: u32 = u32::MAX;
 
-/// The kernel's side of volumes.
+/// The kernel operations on the devices of volumes.
 pub trait Devices: Send + Sync + std::fmt::Debug {
-    /// What is there of a volume; asks no engine.
-    fn find(&self, volume: VolumeId) -> Result<Found, DeviceError>;
+    /// Returns the parts of the volume's device that exist. Does not contact the engine.
+    fn find(&self, volume: VolumeId) -> Result<ExistingDevice, DeviceError>;
 
-    /// Mounts the FUSE file system of a volume. The connection lives as long as the descriptor or a
-    /// copy of it.
+    /// Mounts the FUSE file system of a volume. The connection stays open as long as the returned descriptor
+    /// or a duplicate of it.
     fn mount(&self, volume: VolumeId) -> Result<OwnedFd, DeviceError>;
 
-    /// Makes a ublk device that waits for an engine, or has the one that is there wait for another. Returns its number,
-    /// and whether it is new.
-    fn make(&self, volume: VolumeId, wish: &Wish) -> Result<(u32, bool), DeviceError>;
+    /// Creates a ublk device that waits for an engine, or prepares the existing device for a new engine.
+    /// Returns its index and whether it was created.
+    fn prepare_ublk(&self, volume: VolumeId, spec: &DeviceSpec) -> Result<(u32, bool), DeviceError>;
 
-    /// Gives the device the size that the engine serves now. [`DeviceError::Fixed`]: it cannot have it.
+    /// Resizes the device to the size that the engine now serves. Returns [`DeviceError::NotResizable`] if
+    /// the device does not support that.
     fn resize(&self, volume: VolumeId, size: u64) -> Result<(), DeviceError>;
 
-    /// Puts a loop device on the volume's file and the name on the loop device. Returns the name. Doing
-    /// it again finds what is there.
+    /// Attaches a loop device to the volume's file and creates the symbolic link to it. Returns the path of
+    /// the link. Idempotent.
     fn attach(&self, volume: VolumeId, name: &str, read_only: bool) -> Result<PathBuf, DeviceError>;
 
-    /// Connects an nbd device to the volume's engine, anew if it was connected to an earlier one; or lets requests of
-    /// its ublk device go to the engine. Puts the name on it.
-    fn connect(&self, volume: VolumeId, wish: &Wish) -> Result<Connected, DeviceError>;
+    /// Connects an nbd device to the volume's engine, replacing any connections to an earlier engine, or
+    /// starts the ublk device so that its requests reach the engine. Creates the symbolic link.
+    fn connect(&self, volume: VolumeId, spec: &DeviceSpec) -> Result<Connected, DeviceError>;
 
-    /// Numbers of nbd devices that lose a connection, from now on; [`ALL_NBD`]: any may have. `None`: there are no
-    /// such devices here.
-    fn links(&self) -> Option<broadcast::Receiver<u32>>;
+    /// Subscribes to the indexes of nbd devices that lose a connection. [`ALL_NBD`] means that any device may
+    /// have lost one. Returns `None` if this node does not support nbd.
+    fn dead_links(&self) -> Option<broadcast::Receiver<u32>>;
 
     /// Claims the volume's nbd or ublk device, if there is one.
     fn claim(&self, volume: VolumeId) -> Result<Option<Claim>, DeviceError>;
 
-    /// Takes name, device and mount away.
-    fn take_down(&self, volume: VolumeId, name: &str, how: Ending) -> Result<(), DeviceError>;
+    /// Removes the symbolic link, the device and the mount.
+    fn take_down(&self, volume: VolumeId, name: &str, mode: Teardown) -> Result<(), DeviceError>;
 
-    /// Volumes of which something is there.
+    /// Returns the volumes that have a device or a mount point on this node.
     fn leftovers(&self) -> Result<Vec<VolumeId>, DeviceError>;
 }

@@ -1,4 +1,5 @@
-//! Who uses a block device, for people; and taking one that nobody uses. Whoever uses a partition of it uses it.
+//! Listing of a block device's users for messages, and exclusive claiming of an unused device. A user of a
+//! partition counts as a user of the device.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,12 +8,12 @@ use std::path::{Path, PathBuf};
 use stor_device::blockdev::{self, Claim};
 use stor_host::{mountinfo, process};
 
-use super::device::{DeviceError, Ending};
+use super::device::{DeviceError, Teardown};
 
-/// The most users of a device that are named.
-const NAMED: usize = 4;
+/// Maximum number of users listed in a message.
+const MAX_LISTED_USERS: usize = 4;
 
-/// Claims the device `name` of the kernel, whose node is `path`.
+/// Claims the device with the kernel name `name` and the device node `path`.
 pub(super) fn claim(name: &str, path: &Path) -> Result<Claim, DeviceError> {
     let busy = || DeviceError::Busy(users(name, path));
     if !processes(name).is_empty() {
@@ -23,47 +24,51 @@ pub(super) fn claim(name: &str, path: &Path) -> Result<Claim, DeviceError> {
     claimed.ok_or_else(busy)
 }
 
-/// The claim without which a device does not go in order; none is needed when it is cut off.
-pub(super) fn claim_of(how: &mut Ending, name: &str, path: &Path) -> Result<Option<Claim>, DeviceError> {
-    let Ending::InOrder(claim) = how else {
+/// Takes the claim that a graceful teardown requires. A forced teardown needs none.
+pub(super) fn take_claim(mode: &mut Teardown, name: &str, path: &Path) -> Result<Option<Claim>, DeviceError> {
+    let Teardown::Graceful(claim) = mode else {
         return Ok(None);
     };
-    // Who opened it since has written, or may.
+    // A process that opened the device after it was claimed may have written to it, or still may.
     if !processes(name).is_empty() {
         return Err(DeviceError::Busy(users(name, path)));
     }
-    let missing = || DeviceError::Failed(format!("{} is not written out", path.display()));
+    let missing = || DeviceError::Failed(format!("{} has not been flushed", path.display()));
     claim.take().ok_or_else(missing).map(Some)
 }
 
-/// What uses the device `name` of the kernel (`loop3`), whose node is `path`. Never empty.
+/// Describes the users of the device with the kernel name `name` (such as `loop3`) and the device node
+/// `path`. The result is never empty.
 pub(super) fn users(name: &str, path: &Path) -> String {
     let mut users = mounts(name);
-    let holders = with_partitions(Path::new(BLOCKS), name)
+    let holders = with_partitions(Path::new(SYS_BLOCK), name)
         .into_iter()
         .filter_map(|device| fs::read_dir(device.join("holders")).ok());
     users.extend(holders.flatten().filter_map(|entry| {
         let name = entry.ok()?.file_name().into_string().ok()?;
-        Some(format!("/dev/{name} is on it"))
+        Some(format!("held by /dev/{name}"))
     }));
     if users.is_empty() {
         users = processes(name);
     }
     if users.is_empty() {
-        return format!("{} is open somewhere, perhaps in a container", path.display());
+        return format!(
+            "{} is open in an unknown process, possibly in a container",
+            path.display()
+        );
     }
-    let more = match users.len().saturating_sub(NAMED) {
+    let more = match users.len().saturating_sub(MAX_LISTED_USERS) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    users.truncate(NAMED);
+    users.truncate(MAX_LISTED_USERS);
     format!("{}: {}{more}", path.display(), users.join(", "))
 }
 
-/// Where the kernel has each block device that is no partition.
-const BLOCKS: &str = "/sys/block";
+/// The sysfs directory that lists the block devices, excluding partitions.
+const SYS_BLOCK: &str = "/sys/block";
 
-/// Where the kernel tells of a device and of its partitions.
+/// Returns the sysfs directories of a device and its partitions.
 fn with_partitions(blocks: &Path, name: &str) -> Vec<PathBuf> {
     let device = blocks.join(name);
     let inside = fs::read_dir(&device).into_iter().flatten().flatten();
@@ -73,7 +78,8 @@ fn with_partitions(blocks: &Path, name: &str) -> Vec<PathBuf> {
     all
 }
 
-/// Major and minor numbers of a device and of its partitions, as text; none when there is no such device any more.
+/// Returns the `major:minor` numbers of a device and its partitions. The set is empty if the device no longer
+/// exists.
 fn numbers(blocks: &Path, name: &str) -> BTreeSet<String> {
     let number = |device: PathBuf| fs::read_to_string(device.join("dev")).ok();
     let numbers = with_partitions(blocks, name).into_iter().filter_map(number);
@@ -81,7 +87,7 @@ fn numbers(blocks: &Path, name: &str) -> BTreeSet<String> {
 }
 
 fn mounts(name: &str) -> Vec<String> {
-    let wanted = numbers(Path::new(BLOCKS), name);
+    let wanted = numbers(Path::new(SYS_BLOCK), name);
     let table = mountinfo::read().unwrap_or_default();
     mountinfo::parse(&table)
         .filter(|mount| wanted.contains(&mount.device_number()))
@@ -89,18 +95,20 @@ fn mounts(name: &str) -> Vec<String> {
         .collect()
 }
 
-/// Processes that have the device or a partition open, but for this one, which may have claimed it. By numbers: a pod has it under
-/// a name of its own. What cannot be looked at is left out.
+/// Lists the processes that have the device or one of its partitions open, except this process, which may
+/// have claimed it. Devices are compared by number, because a pod sees them under a different path. Processes
+/// that cannot be inspected are skipped.
 fn processes(name: &str) -> Vec<String> {
-    let wanted = numbers(Path::new(BLOCKS), name);
-    let own = std::process::id().cast_signed();
+    let wanted = numbers(Path::new(SYS_BLOCK), name);
+    let own_pid = std::process::id().cast_signed();
     process::pids()
-        .filter(|pid| *pid != own && process::descriptors(*pid).any(|file| is_device(&file, &wanted)))
+        .filter(|pid| *pid != own_pid && process::descriptors(*pid).any(|file| is_device(&file, &wanted)))
         .map(|pid| format!("open in {} (pid {pid})", process::name(pid).unwrap_or_default()))
         .collect()
 }
 
-/// Whether an open file is a device of one of these numbers. Nothing is asked of a file system, which may not answer.
+/// Whether an open file is a block device with one of these numbers. Uses only cached attributes, because the
+/// file system may be unresponsive.
 fn is_device(open: &Path, numbers: &BTreeSet<String>) -> bool {
     let found = rustix::fs::statx(
         rustix::fs::CWD,
@@ -121,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_partition_is_a_part_of_its_device() {
+    fn device_numbers_include_partitions() {
         let sys = tempfile::tempdir().unwrap();
         for (device, number) in [("nbd0", "43:0"), ("nbd0/nbd0p1", "43:1"), ("nbd0/nbd0p2", "43:2")] {
             fs::create_dir_all(sys.path().join(device)).unwrap();
@@ -133,6 +141,9 @@ mod tests {
         fs::create_dir(sys.path().join("nbd0/queue")).unwrap();
         let all = ["43:0", "43:1", "43:2"].map(str::to_owned);
         assert_eq!(numbers(sys.path(), "nbd0"), BTreeSet::from(all));
-        assert!(numbers(sys.path(), "nbd1").is_empty(), "it is gone");
+        assert!(
+            numbers(sys.path(), "nbd1").is_empty(),
+            "the device does not exist"
+        );
     }
 }

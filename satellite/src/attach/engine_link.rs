@@ -1,8 +1,8 @@
 //! The connection to an engine's control socket (see [`crate::engine_control`]).
 //!
-//! A link dials until the engine listens, reads its messages and passes them on, and says when it is
-//! lost. It has no opinion of what they mean. When the engine does not read (it is stopped, or hangs), the
-//! queue fills up and the link is given up; the volume's task never waits for an engine.
+//! A link retries until the engine is listening, forwards the engine's messages without interpreting them,
+//! and reports when the connection is lost. If the engine stops reading (it is stopped or hung), the send
+//! queue fills up and the link is abandoned, so the volume's task never blocks on an engine.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -19,59 +19,59 @@ use tokio::task::AbortHandle;
 
 use crate::engine_control::{FromEngine, MAX_MESSAGE, ToEngine};
 
-/// First pause between attempts to connect: an engine listens a few milliseconds after its start.
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
+/// Initial delay between connection attempts. An engine is listening a few milliseconds after it starts.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 
-/// The longest pause. Dialling goes on as long as the process is there.
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// Maximum delay between connection attempts, which continue for as long as the engine process exists.
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
-/// Messages to an engine that does not read.
-const OUTGOING: usize = 64;
+/// Maximum number of messages queued for an engine that is not reading.
+const OUTGOING_QUEUE_CAPACITY: usize = 64;
 
-/// Read at once.
-const CHUNK: usize = 16 << 10;
+/// Maximum number of bytes per read.
+const READ_BUFFER_BYTES: usize = 16 << 10;
 
-/// What a link says. `link` tells a link from the one before it.
+/// An event on a link. `link` distinguishes the current link from earlier ones.
 #[derive(Debug)]
 pub struct LinkEvent {
-    /// Number of the link.
+    /// The number of the link.
     pub link: u64,
-    /// What happened.
-    pub news: News,
+    /// The kind of event.
+    pub kind: LinkEventKind,
 }
 
-/// See [`LinkEvent`].
+/// The kind of a [`LinkEvent`].
 #[derive(Debug)]
-pub enum News {
-    /// Connected.
+pub enum LinkEventKind {
+    /// The connection was established.
     Up {
-        /// The process at the other end.
+        /// The pid of the peer process.
         pid: i32,
     },
-    /// A message, with the descriptor that came with it.
+    /// A message from the engine, with the file descriptor that accompanied it, if any.
     Message(Box<FromEngine>, Option<OwnedFd>),
-    /// Gone.
+    /// The connection was lost.
     Lost(LinkError),
 }
 
-/// Why a link is lost.
+/// The reason why a link was lost.
 #[derive(Debug, Error)]
 pub enum LinkError {
-    /// The engine ended, or closed it.
+    /// The engine exited or closed the socket.
     #[error("the engine closed its control socket")]
     Closed,
-    /// The system said no.
+    /// An I/O error on the socket.
     #[error("control socket: {0}")]
     System(#[from] io::Error),
-    /// A length above the limit.
-    #[error("a message of {0} bytes from the engine, above the limit")]
+    /// A message exceeds the size limit.
+    #[error("a message of {0} bytes from the engine exceeds the size limit")]
     TooLong(usize),
-    /// Not JSON, or of another release.
-    #[error("a message from the engine cannot be read: {0}")]
+    /// A message is not valid JSON, or comes from an incompatible release.
+    #[error("cannot decode a message from the engine: {0}")]
     Unreadable(#[source] serde_json::Error),
 }
 
-/// A link; ends when dropped.
+/// A connection to an engine's control socket. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct Link {
     number: u64,
@@ -86,9 +86,9 @@ impl Drop for Link {
 }
 
 impl Link {
-    /// Begins to dial `socket`; everything that follows is told to `events`.
+    /// Starts connecting to `socket`. All events of the link are sent to `events`.
     pub fn start(number: u64, socket: PathBuf, events: mpsc::Sender<LinkEvent>) -> Self {
-        let (outgoing, queue) = mpsc::channel(OUTGOING);
+        let (outgoing, queue) = mpsc::channel(OUTGOING_QUEUE_CAPACITY);
         let task = tokio::spawn(run(number, socket, queue, events)).abort_handle();
         Self {
             number,
@@ -97,19 +97,20 @@ impl Link {
         }
     }
 
-    /// Number given at the start.
+    /// Returns the number that was passed to `start`.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Sends a message. `false`: the engine does not read, the link should be given up.
+    /// Queues a message. Returns `false` if the engine is not reading, in which case the link should be
+    /// abandoned.
     pub fn send(&self, message: &ToEngine) -> bool {
         let Ok(text) = serde_json::to_vec(message) else {
-            tracing::error!("a message to an engine that cannot be written");
+            tracing::error!("cannot encode a message to the engine");
             return false;
         };
         let Ok(length) = u32::try_from(text.len()) else {
-            tracing::error!(bytes = text.len(), "a message to an engine that is too long");
+            tracing::error!(bytes = text.len(), "a message to the engine is too long");
             return false;
         };
         let mut frame = Vec::with_capacity(4 + text.len());
@@ -121,10 +122,10 @@ impl Link {
 
 async fn run(link: u64, socket: PathBuf, queue: mpsc::Receiver<Vec<u8>>, events: mpsc::Sender<LinkEvent>) {
     let stream = Arc::new(dial(&socket).await);
-    let tell = |news| events.send(LinkEvent { link, news });
+    let emit = |kind| events.send(LinkEvent { link, kind });
     let pid =
         rustix::net::sockopt::socket_peercred(&*stream).map_or(0, |peer| peer.pid.as_raw_nonzero().get());
-    if tell(News::Up { pid }).await.is_err() {
+    if emit(LinkEventKind::Up { pid }).await.is_err() {
         return;
     }
     let mut reader = Reader {
@@ -138,7 +139,7 @@ async fn run(link: u64, socket: PathBuf, queue: mpsc::Receiver<Vec<u8>>, events:
             loop {
                 match reader.next().await {
                     Ok((message, descriptor)) => {
-                        if tell(News::Message(Box::new(message), descriptor)).await.is_err() {
+                        if emit(LinkEventKind::Message(Box::new(message), descriptor)).await.is_err() {
                             return LinkError::Closed;
                         }
                     }
@@ -147,28 +148,27 @@ async fn run(link: u64, socket: PathBuf, queue: mpsc::Receiver<Vec<u8>>, events:
             }
         } => error,
     };
-    // The task of the volume is gone when this fails: nobody to tell.
-    // The volume's task is gone when this fails, and with it the interest.
-    drop(tell(News::Lost(error)).await);
+    // This fails only if the volume's task has exited, in which case the event is not needed.
+    drop(emit(LinkEventKind::Lost(error)).await);
 }
 
-/// Dials until it is heard; whoever started the link ends it when the process is gone.
+/// Retries until the connection succeeds. The owner of the link drops it when the engine process exits.
 async fn dial(socket: &Path) -> UnixStream {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         match UnixStream::connect(socket).await {
             Ok(stream) => return stream,
             Err(error) => {
-                tracing::trace!(socket = %socket.display(), %error, "the engine does not listen yet");
+                tracing::trace!(socket = %socket.display(), %error, "the engine is not listening yet");
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
-/// Writes what is queued until nobody queues any more. A failed write ends nothing: what the engine said
-/// before it went is still to be read, and the reader sees the end after it.
+/// Writes queued messages until the queue is closed. A failed write does not close the link: the engine's
+/// last messages must still be read, and the reader then sees the end of the stream.
 async fn write(stream: &UnixStream, mut queue: mpsc::Receiver<Vec<u8>>) -> LinkError {
     while let Some(frame) = queue.recv().await {
         let mut rest = frame.as_slice();
@@ -179,7 +179,7 @@ async fn write(stream: &UnixStream, mut queue: mpsc::Receiver<Vec<u8>>) -> LinkE
             match written {
                 Ok(count) => rest = rest.get(count..).unwrap_or_default(),
                 Err(error) => {
-                    tracing::debug!(%error, "the engine takes no more messages");
+                    tracing::debug!(%error, "cannot write to the engine's control socket");
                     return std::future::pending().await;
                 }
             }
@@ -200,7 +200,7 @@ impl Reader {
             if let Some(message) = self.take()? {
                 return Ok((message, self.descriptor.take()));
             }
-            let mut chunk = vec![0; CHUNK];
+            let mut chunk = vec![0; READ_BUFFER_BYTES];
             let received = self
                 .stream
                 .async_io(Interest::READABLE, || {
@@ -217,10 +217,10 @@ impl Reader {
     }
 
     fn take(&mut self) -> Result<Option<FromEngine>, LinkError> {
-        let Some(head) = self.bytes.first_chunk::<4>() else {
+        let Some(header) = self.bytes.first_chunk::<4>() else {
             return Ok(None);
         };
-        let length = usize::try_from(u32::from_le_bytes(*head)).unwrap_or(usize::MAX);
+        let length = usize::try_from(u32::from_le_bytes(*header)).unwrap_or(usize::MAX);
         if length > MAX_MESSAGE {
             return Err(LinkError::TooLong(length));
         }

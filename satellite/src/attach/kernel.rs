@@ -1,16 +1,16 @@
-//! [`Devices`] of the running kernel.
+//! The implementation of [`Devices`] for the running kernel.
 //!
 //! ```text
-//! STATE/fuse/<volume>/<node>/          FUSE mount; its connection is the engine's and the agent's
+//! STATE/fuse/<volume>/<node>/          FUSE mount; the engine and the agent share its connection
 //! STATE/fuse/<volume>/<node>/volume    the volume as a file
-//! /dev/loopN                           on that file, direct I/O, blocks of 4096 bytes
-//! /dev/nbdN                            transport nbd, see [`super::nbd`]
-//! /dev/ublkbN                          transport ublk, see [`super::ublk`]
-//! DEVICE_DIR/<name>                    symbolic link to one of these
+//! /dev/loopN                           backed by that file, direct I/O, 4096-byte blocks
+//! /dev/nbdN                            nbd transport, see [`super::nbd`]
+//! /dev/ublkbN                          ublk transport, see [`super::ublk`]
+//! DEVICE_DIR/<name>                    symbolic link to one of these devices
 //! ```
 //!
-//! A link is replaced or removed only when it is surely ours: it points to a device on our file or of our
-//! engine, or to one that is on nothing at all.
+//! A link is replaced or removed only if it certainly belongs to the volume: it points to a device that is
+//! backed by the volume's file or engine, or to a device with no backing at all.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io;
@@ -27,17 +27,17 @@ use uuid::Uuid;
 
 use tokio::sync::broadcast;
 
-use super::device::{Connected, DeviceError, Devices, Ending, Found, Wish};
+use super::device::{Connected, DeviceError, DeviceSpec, Devices, ExistingDevice, Teardown};
 use super::device_holders::users;
 use super::nbd::NbdDevices;
 use super::ublk::UblkDevices;
 use crate::desired::TransportKind;
 use crate::state_dir::Paths;
 
-/// The file in the FUSE mount.
+/// The name of the volume's file in the FUSE mount.
 const FILE: &str = "volume";
 
-/// See the head of this file.
+/// Manages the FUSE mounts, block devices and symbolic links of this node's volumes.
 #[derive(Debug)]
 pub struct KernelDevices {
     paths: Paths,
@@ -46,12 +46,12 @@ pub struct KernelDevices {
     ublk: UblkDevices,
 }
 
-fn failed(doing: &str, path: &Path, error: impl std::fmt::Display) -> DeviceError {
-    DeviceError::Failed(format!("cannot {doing} {}: {error}", path.display()))
+fn failed(action: &str, path: &Path, error: impl std::fmt::Display) -> DeviceError {
+    DeviceError::Failed(format!("cannot {action} {}: {error}", path.display()))
 }
 
 impl KernelDevices {
-    /// `directory`: where the names of devices go.
+    /// `directory` is where the symbolic links to the devices are created.
     pub fn new(paths: Paths, directory: PathBuf) -> Self {
         Self {
             nbd: NbdDevices::new(paths.clone()),
@@ -61,22 +61,24 @@ impl KernelDevices {
         }
     }
 
-    /// The device that the kernel says is a volume's, and whether it keeps its size when the volume grows; `None`: it has none.
+    /// Returns the volume's device according to the kernel, and whether it keeps its size when the volume is
+    /// expanded. Returns `None` if the volume has no device.
     pub fn device(&self, volume: VolumeId) -> Result<Option<(PathBuf, bool)>, DeviceError> {
         if let Some(device) = self.nbd.find(volume)?.first() {
             return Ok(Some((device.path(), false)));
         }
-        if let Some(Found::Ublk { index, .. }) = self.ublk.find(volume)? {
-            return Ok(Some((block_path(index), UblkDevices::keep_size()?)));
+        if let Some(ExistingDevice::Ublk { index, .. }) = self.ublk.find(volume)? {
+            return Ok(Some((block_path(index), UblkDevices::is_size_fixed()?)));
         }
         let found = self.loops(volume)?.into_iter().next();
         Ok(found.map(|device| (device.path, false)))
     }
 
-    /// Where the volume is mounted, or will be. What an earlier version mounted stays where it is until it is taken down. If nothing is
-    /// mounted there, a loop device on that path is of another node, which has its files at the same place.
+    /// Returns the volume's current or future mount point. A mount created by an earlier release keeps its
+    /// old path until it is removed. If nothing is mounted at the old path, a loop device on that path
+    /// belongs to another node that uses the same state directory path.
     fn mount_point(&self, volume: VolumeId) -> Result<PathBuf, DeviceError> {
-        let old = self.paths.old_mount_point(volume);
+        let old = self.paths.legacy_mount_point(volume);
         Ok(if is_mounted(&old)? {
             old
         } else {
@@ -84,27 +86,25 @@ impl KernelDevices {
         })
     }
 
-    /// In the mount.
+    /// Returns the path of the volume's file in the FUSE mount.
     fn file(&self, volume: VolumeId) -> Result<PathBuf, DeviceError> {
         Ok(self.mount_point(volume)?.join(FILE))
     }
 
     fn loops(&self, volume: VolumeId) -> Result<Vec<LoopDevice>, DeviceError> {
         let file = self.file(volume)?;
-        loopdev::find(&file).map_err(|error| failed("look for loop devices of", &file, error))
+        loopdev::find(&file).map_err(|error| failed("find the loop devices of", &file, error))
     }
 
     fn link_path(&self, name: &str) -> Result<PathBuf, DeviceError> {
-        // A controller checks names; a path that leaves the directory must not come from one either.
+        // The controller validates names, but check again so that the path can never escape the directory.
         if name.is_empty() || name.starts_with('.') || name.contains(['/', '\0']) {
-            return Err(DeviceError::Failed(format!(
-                "{name:?} cannot be the name of a device"
-            )));
+            return Err(DeviceError::Failed(format!("invalid device name {name:?}")));
         }
         Ok(self.directory.join(name))
     }
 
-    fn make_loop(&self, volume: VolumeId, read_only: bool) -> Result<LoopDevice, DeviceError> {
+    fn create_loop(&self, volume: VolumeId, read_only: bool) -> Result<LoopDevice, DeviceError> {
         let file = self.file(volume)?;
         let opened = OpenOptions::new()
             .read(true)
@@ -124,13 +124,13 @@ impl KernelDevices {
             .recursive(true)
             .mode(0o755)
             .create(&self.directory)
-            .map_err(|error| failed("make", &self.directory, error))?;
+            .map_err(|error| failed("create", &self.directory, error))?;
         match self.owner(volume, &link)? {
-            Owner::Nobody | Owner::Us => {}
-            Owner::Other(what) => {
+            Owner::Absent | Owner::Us => {}
+            Owner::Other(description) => {
                 return Err(DeviceError::Failed(format!(
-                    "{} is already there ({what}) and is not this volume's; move it away, or give this satellite \
-                     another --device-dir",
+                    "{} already exists ({description}) and does not belong to this volume; move it, or start this \
+                     satellite with a different --device-dir",
                     link.display()
                 )));
             }
@@ -144,22 +144,23 @@ impl KernelDevices {
         }
         symlink(device, &temporary)
             .and_then(|()| fs::rename(&temporary, &link))
-            .map_err(|error| failed("make", &link, error))?;
+            .map_err(|error| failed("create", &link, error))?;
         Ok(link)
     }
 
     fn unlink(&self, volume: VolumeId, name: &str) -> Result<(), DeviceError> {
-        // An engine that never had a name has no link.
+        // An engine that never received a volume name has no link.
         let Ok(link) = self.link_path(name) else {
             return Ok(());
         };
         match self.owner(volume, &link)? {
             Owner::Us => fs::remove_file(&link).map_err(|error| failed("remove", &link, error)),
-            Owner::Nobody | Owner::Other(_) => Ok(()),
+            Owner::Absent | Owner::Other(_) => Ok(()),
         }
     }
 
-    /// Removes the links to devices that are no more, under whatever name: the volume's may not be known.
+    /// Removes all links to the given removed devices. Links are matched by target, because the volume's name
+    /// may be unknown.
     fn unlink_all(&self, devices: &[PathBuf]) -> Result<(), DeviceError> {
         let entries = match fs::read_dir(&self.directory) {
             Ok(entries) => entries,
@@ -181,19 +182,19 @@ impl KernelDevices {
     fn owner(&self, volume: VolumeId, link: &Path) -> Result<Owner, DeviceError> {
         let target = match fs::read_link(link) {
             Ok(target) => target,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Owner::Nobody),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Owner::Absent),
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 return Ok(Owner::Other("not a symbolic link".to_owned()));
             }
-            Err(error) => return Err(failed("look at", link, error)),
+            Err(error) => return Err(failed("inspect", link, error)),
         };
         let number_after = |prefix| target.to_str()?.strip_prefix(prefix)?.parse::<u32>().ok();
-        let of_a_driver = match (number_after("/dev/nbd"), number_after("/dev/ublkb")) {
+        let driver_owner = match (number_after("/dev/nbd"), number_after("/dev/ublkb")) {
             (Some(index), _) => Some(self.nbd.owner(volume, index)?),
             (_, Some(index)) => Some(self.ublk.owner(volume, index)?),
             _ => None,
         };
-        if let Some(owner) = of_a_driver {
+        if let Some(owner) = driver_owner {
             return Ok(match owner {
                 Some(other) => Owner::Other(format!("a link to {}, which is {other}", target.display())),
                 None => Owner::Us,
@@ -206,12 +207,13 @@ impl KernelDevices {
         let ours = self.loops(volume)?.iter().any(|device| device.number == number);
         let file = fs::read_to_string(format!("/sys/block/loop{number}/loop/backing_file"));
         Ok(match file {
-            // A loop device that is on no file: what a crash left, whosever it was.
+            // A loop device without a backing file is left over from a crash, so the link can be reused
+            // regardless of its former owner.
             Err(error) if is_absent(&error) => Owner::Us,
-            Err(error) => return Err(failed("look at", link, error)),
+            Err(error) => return Err(failed("inspect", link, error)),
             Ok(_) if ours => Owner::Us,
             Ok(file) => Owner::Other(format!(
-                "a link to {}, which is on {}",
+                "a link to {}, which is backed by {}",
                 target.display(),
                 file.trim_end()
             )),
@@ -220,10 +222,10 @@ impl KernelDevices {
 }
 
 fn is_mounted(at: &Path) -> Result<bool, DeviceError> {
-    fusemount::is_mounted(at).map_err(|error| failed("look for the mount", at, error))
+    fusemount::is_mounted(at).map_err(|error| failed("check for a mount at", at, error))
 }
 
-/// sysfs has no such attribute, or not any more.
+/// Whether the error means that a sysfs attribute does not exist or was just removed.
 fn is_absent(error: &io::Error) -> bool {
     use rustix::io::Errno;
     matches!(
@@ -233,15 +235,15 @@ fn is_absent(error: &io::Error) -> bool {
 }
 
 enum Owner {
-    Nobody,
+    Absent,
     Us,
     Other(String),
 }
 
 impl Devices for KernelDevices {
-    fn find(&self, volume: VolumeId) -> Result<Found, DeviceError> {
+    fn find(&self, volume: VolumeId) -> Result<ExistingDevice, DeviceError> {
         if let Some(device) = self.nbd.find(volume)?.first() {
-            return Ok(Found::Nbd {
+            return Ok(ExistingDevice::Nbd {
                 index: device.index,
                 read_only: device.read_only,
             });
@@ -249,26 +251,26 @@ impl Devices for KernelDevices {
         if let Some(found) = self.ublk.find(volume)? {
             return Ok(found);
         }
-        // A loop device may be left of a mount that is gone.
+        // A loop device can outlive its mount.
         match self.loops(volume)?.into_iter().next() {
             Some(device) => {
                 let flag = PathBuf::from(format!("/sys/block/loop{}/ro", device.number));
                 let flag = fs::read_to_string(&flag).map_err(|error| failed("read", &flag, error))?;
-                Ok(Found::Loop {
+                Ok(ExistingDevice::Loop {
                     read_only: flag.trim() != "0",
                 })
             }
-            None if is_mounted(&self.mount_point(volume)?)? => Ok(Found::Mount),
-            None => Ok(Found::Nothing),
+            None if is_mounted(&self.mount_point(volume)?)? => Ok(ExistingDevice::Mount),
+            None => Ok(ExistingDevice::Nothing),
         }
     }
 
     fn mount(&self, volume: VolumeId) -> Result<OwnedFd, DeviceError> {
         let at = self.paths.mount_point(volume);
-        for path in [&self.paths.old_mount_point(volume), &at] {
+        for path in [&self.paths.legacy_mount_point(volume), &at] {
             match DirBuilder::new().mode(0o700).create(path) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                    return Err(failed("make", path, error));
+                    return Err(failed("create", path, error));
                 }
                 _ => {}
             }
@@ -279,38 +281,39 @@ impl Devices for KernelDevices {
     }
 
     fn attach(&self, volume: VolumeId, name: &str, read_only: bool) -> Result<PathBuf, DeviceError> {
-        // Before anything is made: a name that cannot be given would leave a device nobody finds.
+        // Validate the name before creating anything. A device without a link could not be found by its
+        // users.
         self.link_path(name)?;
-        let there = self.loops(volume)?.into_iter().next();
-        let device = there.map_or_else(|| self.make_loop(volume, read_only), Ok)?;
+        let existing = self.loops(volume)?.into_iter().next();
+        let device = existing.map_or_else(|| self.create_loop(volume, read_only), Ok)?;
         if !device.direct_io {
-            tracing::warn!(%volume, device = %device.path.display(), "the loop device has no direct I/O: it will use more memory");
+            tracing::warn!(%volume, device = %device.path.display(), "the loop device does not use direct I/O and will use more memory");
         }
         self.link(volume, name, &device.path)
     }
 
-    fn make(&self, volume: VolumeId, wish: &Wish) -> Result<(u32, bool), DeviceError> {
-        // As in `attach`.
-        self.link_path(&wish.name)?;
+    fn prepare_ublk(&self, volume: VolumeId, spec: &DeviceSpec) -> Result<(u32, bool), DeviceError> {
+        // Validate the name first, as in `attach`.
+        self.link_path(&spec.name)?;
         let unlink = |path: &Path| self.unlink_all(&[path.to_owned()]);
-        self.ublk.make(volume, wish, &unlink)
+        self.ublk.create(volume, spec, &unlink)
     }
 
-    fn connect(&self, volume: VolumeId, wish: &Wish) -> Result<Connected, DeviceError> {
-        // As in `attach`.
-        self.link_path(&wish.name)?;
+    fn connect(&self, volume: VolumeId, spec: &DeviceSpec) -> Result<Connected, DeviceError> {
+        // Validate the name first, as in `attach`.
+        self.link_path(&spec.name)?;
         let unlink = |path: &Path| self.unlink_all(&[path.to_owned()]);
-        let device = if wish.transport == TransportKind::Ublk {
-            self.ublk.start(volume, wish, &unlink)?
+        let device = if spec.transport == TransportKind::Ublk {
+            self.ublk.start(volume, spec, &unlink)?
         } else {
-            self.nbd.connect(volume, wish, &unlink)?
+            self.nbd.connect(volume, spec, &unlink)?
         };
-        let path = self.link(volume, &wish.name, &device.path)?;
+        let path = self.link(volume, &spec.name, &device.path)?;
         Ok(Connected { path, ..device })
     }
 
-    fn links(&self) -> Option<broadcast::Receiver<u32>> {
-        self.nbd.links()
+    fn dead_links(&self) -> Option<broadcast::Receiver<u32>> {
+        self.nbd.dead_links()
     }
 
     fn resize(&self, volume: VolumeId, size: u64) -> Result<(), DeviceError> {
@@ -333,17 +336,17 @@ impl Devices for KernelDevices {
         }
     }
 
-    fn take_down(&self, volume: VolumeId, name: &str, mut how: Ending) -> Result<(), DeviceError> {
+    fn take_down(&self, volume: VolumeId, name: &str, mut how: Teardown) -> Result<(), DeviceError> {
         let unlink = |path: &Path| self.unlink_all(&[path.to_owned()]);
-        // It has one of one of them at most, and the claim is to that.
+        // A volume has at most one nbd or ublk device, and the claim belongs to that device.
         self.nbd.take_down(volume, &mut how, &unlink)?;
         self.ublk.take_down(volume, &mut how, &unlink)?;
-        let force = matches!(how, Ending::ByForce);
+        let force = matches!(how, Teardown::Forced);
         let (devices, file) = (self.loops(volume)?, self.file(volume)?);
         for device in &devices {
             match loopdev::detach(device.number, &file) {
                 Ok(Detached::Now) => {}
-                // Its users have it open already and only get errors from now on.
+                // Processes that still have the device open only get I/O errors from now on.
                 Ok(Detached::WhenClosed) if force => {}
                 Ok(Detached::WhenClosed) | Err(DetachError::Busy { .. }) => {
                     let name = format!("loop{}", device.number);
@@ -353,8 +356,8 @@ impl Devices for KernelDevices {
             }
         }
         self.unlink(volume, name)?;
-        let gone: Vec<_> = devices.into_iter().map(|device| device.path).collect();
-        self.unlink_all(&gone)?;
+        let detached: Vec<_> = devices.into_iter().map(|device| device.path).collect();
+        self.unlink_all(&detached)?;
         let at = self.mount_point(volume)?;
         if is_mounted(&at)? {
             let how = if force { Unmount::Abort } else { Unmount::Now };
@@ -372,7 +375,8 @@ impl Devices for KernelDevices {
 
     fn leftovers(&self) -> Result<Vec<VolumeId>, DeviceError> {
         let directory = self.paths.fuse();
-        // Only names are read: a look into a dead mount fails, one into a live mount waits for its engine.
+        // Read only the entry names. Accessing a dead mount fails, and accessing a live mount waits for its
+        // engine.
         let entries = fs::read_dir(&directory).map_err(|error| failed("list", &directory, error))?;
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
         Ok(names

@@ -1,10 +1,10 @@
-//! Volumes attached to this node: their engines and devices.
+//! The volumes attached to this node, with their engines and devices.
 //!
-//! Each has a task of its own, so that a hanging device or a slow engine holds up nobody else. What a
-//! task does is decided by [`next_step`], a pure function; the rest carries it out.
+//! Each volume has its own task, so a hung device or a slow engine does not block other volumes. The pure
+//! function in [`next_step`] decides what a task does next; the other modules carry it out.
 //!
-//! Engines are no children in lifetime: they go on when the agent ends, and the next agent finds them by
-//! their command lines and control sockets.
+//! Engines outlive the agent that started them. The next agent finds them by their command lines and control
+//! sockets.
 
 pub mod cleanup;
 pub mod device;
@@ -32,44 +32,44 @@ use tokio::time::Instant;
 use self::device::Devices;
 use self::process::ProcessId;
 use self::volume::VolumeTask;
-use crate::catalogue_requests::Asker;
-use crate::desired::{Desired, WantedEngine};
+use crate::catalogue_requests::CatalogueClient;
+use crate::desired::{Desired, DesiredEngine};
 use crate::state_dir::Paths;
 
-/// How long the stop of a node waits for devices that are used and engines that drain.
+/// How long a node halt waits for busy devices and draining engines.
 const HALT_DEADLINE: Duration = Duration::from_secs(15);
 
-/// How often the halt looks whether it is done.
-const HALT_LOOK: Duration = Duration::from_millis(20);
+/// Interval at which the shutdown checks whether it has completed.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// For what was said last to reach the engines' sockets.
-const LAST_WORDS: Duration = Duration::from_millis(100);
+/// Time allowed for the last messages to reach the engines' sockets before the agent exits.
+const FINAL_MESSAGE_DELAY: Duration = Duration::from_millis(100);
 
-/// What the tasks of volumes share.
+/// The state shared by all volume tasks.
 #[derive(Debug)]
 pub struct Context {
-    /// This node.
+    /// The name of this node.
     pub node: String,
-    /// Where things are.
+    /// The layout of the state directory.
     pub paths: Paths,
-    /// The program that is run as an engine.
+    /// The binary to run as an engine.
     pub engine_program: PathBuf,
-    /// Where the catalogue is asked.
-    pub asker: Asker,
-    /// The kernel's side.
+    /// The client for catalogue requests.
+    pub asker: CatalogueClient,
+    /// The kernel's device operations.
     pub devices: Arc<dyn Devices>,
-    /// Rung when the status of any volume changed.
+    /// Notified when the status of any volume changes.
     pub changed: Arc<Notify>,
 }
 
-/// What is wanted of one volume here.
+/// The desired state of one volume on this node.
 #[derive(Clone, PartialEq, Debug)]
 enum Wanted {
-    /// No controller has said yet, and the disk does not know.
+    /// No desired state has been received from a controller or loaded from disk yet.
     Unknown,
-    /// An engine, or its orderly end.
-    Engine(Box<WantedEngine>),
-    /// Nothing.
+    /// An engine should run, or should stop gracefully.
+    Engine(Box<DesiredEngine>),
+    /// The volume should not be on this node.
     Nothing,
 }
 
@@ -77,24 +77,24 @@ enum Wanted {
 struct Volume {
     wanted: watch::Sender<Wanted>,
     status: watch::Receiver<Option<proto::EngineStatus>>,
-    /// Its engine needs a replica of this node, and could do without.
-    leans: watch::Receiver<bool>,
+    /// The engine has a replica of this node in its in-sync set, and could continue without it.
+    uses_local_replica: watch::Receiver<bool>,
     task: JoinHandle<()>,
 }
 
-/// The volumes of this node.
+/// The tasks of all volumes attached to this node.
 #[derive(Debug)]
 pub struct Volumes {
     context: Arc<Context>,
     halt: watch::Sender<bool>,
     tasks: BTreeMap<VolumeId, Volume>,
-    /// Volumes that are wanted have no task yet: it could not be seen which engines run.
+    /// Some desired volumes have no task yet, because the running engines could not be listed.
     unstarted: bool,
 }
 
 impl Volumes {
-    /// Finds what an agent before left running, and goes on with it. Nothing is stopped or taken away
-    /// before [`Volumes::set`] has said what is wanted.
+    /// Finds and adopts the engines and devices that a previous agent left running. Nothing is stopped or
+    /// removed until [`Volumes::set`] provides the desired state.
     pub fn find(context: Arc<Context>) -> std::io::Result<Self> {
         let mut volumes = Self {
             halt: watch::Sender::new(false),
@@ -105,7 +105,8 @@ impl Volumes {
         for (volume, process) in process::running(&volumes.context.paths)? {
             volumes.start(volume, Wanted::Unknown, Some(process));
         }
-        // Whatever cannot be looked at now is looked at again when the volume is wanted.
+        // Leftovers that cannot be inspected now are found later, when the volume appears in the desired
+        // state.
         for volume in cleanup::volumes(&volumes.context) {
             if !volumes.tasks.contains_key(&volume) {
                 volumes.start(volume, Wanted::Unknown, None);
@@ -116,39 +117,40 @@ impl Volumes {
 
     fn start(&mut self, volume: VolumeId, wanted: Wanted, adopted: Option<ProcessId>) {
         let wanted = watch::Sender::new(wanted);
-        let (told, status) = watch::channel(None);
-        let (tell_leans, leans) = watch::channel(false);
+        let (status_sender, status) = watch::channel(None);
+        let (uses_local_replica_sender, uses_local_replica) = watch::channel(false);
         let task = VolumeTask::new(
             Arc::clone(&self.context),
             volume,
             wanted.subscribe(),
             self.halt.subscribe(),
-            (told, tell_leans),
+            (status_sender, uses_local_replica_sender),
         );
         let task = tokio::spawn(task.run(adopted));
-        let volume_here = Volume {
+        let entry = Volume {
             wanted,
             status,
-            leans,
+            uses_local_replica,
             task,
         };
-        self.tasks.insert(volume, volume_here);
+        self.tasks.insert(volume, entry);
     }
 
-    /// Says what is wanted. Returns at once; the tasks make it so.
+    /// Sets the desired state. Returns immediately; the tasks reconcile in the background.
     pub fn set(&mut self, desired: &Desired) {
-        for (volume, known) in &self.tasks {
+        for (volume, entry) in &self.tasks {
             let wanted = match desired.engines.get(volume) {
                 Some(engine) => Wanted::Engine(Box::new(engine.clone())),
                 None => Wanted::Nothing,
             };
-            known.wanted.send_if_modified(|now| {
-                let changed = *now != wanted;
-                *now = wanted;
+            entry.wanted.send_if_modified(|current| {
+                let changed = *current != wanted;
+                *current = wanted;
                 changed
             });
         }
-        // One that ended in order has nothing here; if the volume is wanted again, it begins anew.
+        // A task that finished normally has left nothing behind. If the volume is desired again, it gets a
+        // new task.
         self.tasks.retain(|_, volume| !volume.task.is_finished());
         let new = |volume: &&VolumeId| !self.tasks.contains_key(volume);
         let new: Vec<_> = desired.engines.keys().filter(new).copied().collect();
@@ -156,12 +158,13 @@ impl Volumes {
             self.unstarted = false;
             return;
         }
-        // One that ended otherwise has left its engine running: a second one must never be started.
+        // A task that ended abnormally may have left its engine running, and a second engine must never be
+        // started.
         let running: BTreeMap<_, _> = match process::running(&self.context.paths) {
             Ok(running) => running.into_iter().collect(),
             Err(error) => {
                 if !std::mem::replace(&mut self.unstarted, true) {
-                    tracing::error!(%error, "cannot see which engines run; no volume is started before");
+                    tracing::error!(%error, "cannot list the running engines; no volume is started until this succeeds");
                 }
                 return;
             }
@@ -188,31 +191,35 @@ impl Volumes {
         self.unstarted || self.tasks.values().any(|volume| volume.task.is_finished())
     }
 
-    /// Stays until no engine of this node needs a replica of this node any more, which are closed by now; or until `deadline`. Their
-    /// writes wait for a closed replica until it is out of the in-sync set, and only through this process can they ask for that.
-    /// Cancel-safe.
-    pub async fn let_go_of_replicas(&self, deadline: Instant) {
-        let leaning = || self.tasks.values().filter(|volume| *volume.leans.borrow());
-        if leaning().next().is_none() {
+    /// Waits until no local engine depends on a local replica, or until `deadline`. The replicas are already
+    /// closed at this point. Writes wait for a closed replica until it is removed from the in-sync set, and
+    /// the engines can request that removal only through this process. Cancel-safe.
+    pub async fn wait_for_local_replica_removal(&self, deadline: Instant) {
+        let dependent = || {
+            self.tasks
+                .values()
+                .filter(|volume| *volume.uses_local_replica.borrow())
+        };
+        if dependent().next().is_none() {
             return;
         }
-        while leaning().next().is_some() && Instant::now() < deadline {
-            tokio::time::sleep(HALT_LOOK).await;
+        while dependent().next().is_some() && Instant::now() < deadline {
+            tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
-        let left = leaning().count();
-        if left > 0 {
+        let remaining = dependent().count();
+        if remaining > 0 {
             tracing::warn!(
-                volumes = left,
-                "no controller has taken this node's replicas out of their in-sync sets: writes to these volumes wait until the \
-                 next satellite runs here"
+                volumes = remaining,
+                "no controller has removed this node's replicas from their in-sync sets: writes to these \
+                 volumes are suspended until the satellite runs again on this node"
             );
         }
-        tokio::time::sleep(LAST_WORDS).await;
+        tokio::time::sleep(FINAL_MESSAGE_DELAY).await;
     }
 
-    /// Stops the node's engines in order: devices down, drained, flushed. The volumes stay attached. A
-    /// device that is used keeps its engine: what uses it waits until the node is started again.
-    /// Not cancel-safe: call it only at the end.
+    /// Stops the node's engines gracefully: removes the devices, then drains and flushes. The volumes stay
+    /// attached. A device that is in use keeps its engine, and its users wait until the node is started
+    /// again. Not cancel-safe: call it only during shutdown.
     pub async fn halt(&mut self) {
         self.halt.send_replace(true);
         let deadline = Instant::now() + HALT_DEADLINE;
@@ -222,17 +229,17 @@ impl Volumes {
                 Ok(running) if Instant::now() >= deadline => {
                     for (volume, process) in running {
                         let reason = self.reason(volume);
-                        tracing::warn!(%volume, %process, reason, "this engine is left running");
+                        tracing::warn!(%volume, %process, reason, "timed out stopping the engine; leaving it running");
                     }
                     return;
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::error!(%error, "cannot see which engines run");
+                    tracing::error!(%error, "cannot list the running engines");
                     return;
                 }
             }
-            tokio::time::sleep(HALT_LOOK).await;
+            tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
 

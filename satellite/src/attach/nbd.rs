@@ -1,11 +1,12 @@
-//! Devices of the kernel's nbd driver, for the transport `nbd`.
+//! Block devices of the kernel's nbd driver, for the `nbd` transport.
 //!
-//! The kernel is a client on the engine's NBD socket, on several connections. This module makes them, negotiates,
-//! and hands them over by netlink. A device waits for its engine: when all connections are lost, what is
-//! written to it stays in the kernel until [`NbdDevices::connect`] has given it new ones.
+//! The kernel is a client of the engine's NBD socket and uses several connections. This module opens the
+//! connections, performs the handshake and passes them to the kernel over netlink. A device waits for its
+//! engine: if all connections are lost, writes stay queued in the kernel until [`NbdDevices::connect`]
+//! provides new ones.
 //!
-//! Whose a device is stands in the kernel (`/sys/block/nbdN/backend`): `stor:VOLUME:NODE:STATE-DIRECTORY`. Only those of
-//! our own node are ever touched.
+//! The owner of a device is stored in the kernel (`/sys/block/nbdN/backend`) as
+//! `stor:VOLUME:NODE:STATE-DIRECTORY`. Only devices of this node are ever modified.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -18,85 +19,90 @@ use std::time::Duration;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
 use stor_device::blockdev::Claim;
-use stor_device::nbddev::{self, Control, DeadLinks, Device, NbdError, NewDevice, Waits};
+use stor_device::nbddev::{self, Control, DeadLinks, Device, NbdError, NewDevice, Timeouts};
 use stor_replication::ids::VolumeId;
 use stor_replication::range::SECTOR;
 use stor_transport::nbd::client::Client;
 use tokio::sync::broadcast;
 use uuid::Uuid;
 
-use super::device::{ALL_NBD, Connected, DeviceError, Ending, Wish};
+use super::device::{ALL_NBD, Connected, DeviceError, DeviceSpec, Teardown};
 use super::device_holders::{self, users};
 use crate::failpoint;
 use crate::state_dir::Paths;
 
-/// Connections of a device. An engine has one thread; more than these only cost.
+/// Number of connections per device. An engine has a single data thread, so more connections only add
+/// overhead.
 const CONNECTIONS: usize = 4;
 
-/// How long a device waits.
-const WAITS: Waits = Waits {
-    // Also for what was under way to an engine that died: a short time lets I/O go on soon after a crash. An engine that is slow
-    // beyond it costs a new connection, and is asked the same again.
-    timeout: Duration::from_secs(5),
-    // In effect until somebody does something about it. The kernel wants an end.
-    patience: Duration::from_hours(30 * 24),
+/// The timeouts of a device in normal operation.
+const TIMEOUTS: Timeouts = Timeouts {
+    // This also applies to requests in flight to a crashed engine, so a short timeout resumes I/O soon after
+    // a crash. If an engine is only slow, the timeout costs a new connection and the request is sent again.
+    request: Duration::from_secs(5),
+    // Effectively unlimited: requests wait until an administrator intervenes. The kernel requires a finite
+    // value.
+    reconnect: Duration::from_hours(30 * 24),
 };
 
-/// The same for the moment in which it grows, and can't be given connections ([`Control::set_size`]).
-const WAITS_GROWING: Waits = Waits {
-    // Three times as long as an engine waits for a replica that hangs.
-    timeout: Duration::from_secs(30),
-    // Should the engine die in that moment, this device's requests fail. Otherwise all nbd devices would hang until the next boot.
-    patience: Duration::from_secs(30),
+/// The timeouts of a device during a resize, when it cannot be given new connections ([`Control::set_size`]).
+const RESIZE_TIMEOUTS: Timeouts = Timeouts {
+    // Three times as long as an engine waits for a hung replica.
+    request: Duration::from_secs(30),
+    // If the engine crashes during the resize, this device's requests fail. With a long timeout, all nbd
+    // devices would hang until the next boot.
+    reconnect: Duration::from_secs(30),
 };
 
-/// Transmission flag of NBD.
+/// The NBD transmission flag for a read-only export.
 const READ_ONLY: u16 = 1 << 1;
-/// Another one, which the kernel is not told of: it would ask for 4 GiB of zeroes at once, which a thin pool has to write, give up
-/// after [`WAITS`], and ask again for ever. Without it, it sends zeroes like other data.
+/// The NBD transmission flag for write-zeroes, which is hidden from the kernel. The kernel would request 4
+/// GiB of zeroes at once, which a thin pool has to write, then time out after [`TIMEOUTS_VAR`] and retry forever.
+/// Without the flag, it sends zeroes as ordinary writes.
 const WRITE_ZEROES: u16 = 1 << 6;
 
 /// The largest discard request, in bytes. By default the kernel sends 4 GiB in one, which a pool may not finish
-/// within [`WAITS`].
+/// within [`TIMEOUTS`].
 const MAX_DISCARD: u64 = 32 << 20;
 
-/// For each step of a negotiation with an engine.
-const NEGOTIATION: Duration = Duration::from_secs(5);
+/// Timeout for each step of the NBD handshake with an engine.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Notices of lost connections that a volume's task has not looked at yet.
-const NOTICES: usize = 256;
+/// Maximum number of lost-connection notifications buffered for a volume's task.
+const NOTIFICATION_CAPACITY: usize = 256;
 
-/// How often the listener looks whether it should end, and its pause after an error.
-const LISTEN: Duration = Duration::from_secs(1);
+/// Interval at which the listener checks whether to exit. Also its delay after an error.
+const LISTENER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// Manages the nbd devices of this node.
 #[derive(Debug)]
 pub(super) struct NbdDevices {
     paths: Paths,
-    /// None: the kernel has no such driver.
-    links: Option<Arc<broadcast::Sender<u32>>>,
+    /// Notifications of lost connections, or `None` if the kernel has no nbd driver.
+    dead_links: Option<Arc<broadcast::Sender<u32>>>,
 }
 
 fn failed(error: &NbdError) -> DeviceError {
     DeviceError::Failed(error.to_string())
 }
 
-/// What this node lacks for these devices; `None`: nothing.
+/// Returns what the administrator must do to enable nbd on this node, or `None` if nbd is available.
 pub(super) fn remedy() -> Option<String> {
     match Control::open() {
-        Ok(_) if DeadLinks::are_heard() => None,
+        Ok(_) if DeadLinks::are_receivable() => None,
         Ok(_) => Some(
-            "run the satellite in the machine's own network (a container: --network host): only there does the kernel tell of nbd \
-             connections that are lost"
+            "run the satellite in the host's network namespace (for a container: --network host): the \
+             kernel reports lost nbd connections only there"
                 .to_owned(),
         ),
-        Err(NbdError::Absent) => Some(
-            "load the kernel module nbd (`modprobe nbd`; at every boot: `echo nbd >/etc/modules-load.d/stor.conf`), \
-             in a container on its host, and start the container with --network host; a kernel without it was built \
-             without CONFIG_BLK_DEV_NBD"
+        Err(NbdError::NotLoaded) => Some(
+            "load the nbd kernel module (`modprobe nbd`; to load it at boot: `echo nbd \
+             >/etc/modules-load.d/stor.conf`); for a container, load it on the host and start the container \
+             with --network host; if the module does not exist, the kernel was built without \
+             CONFIG_BLK_DEV_NBD"
                 .to_owned(),
         ),
-        Err(NbdError::TooOld) => Some("use a kernel of Linux 5.14 or later".to_owned()),
+        Err(NbdError::TooOld) => Some("use Linux 5.14 or later".to_owned()),
         Err(error) => Some(error.to_string()),
     }
 }
@@ -104,33 +110,36 @@ pub(super) fn remedy() -> Option<String> {
 impl NbdDevices {
     pub(super) fn new(paths: Paths) -> Self {
         let links = Control::open().is_ok().then(|| {
-            let links = Arc::new(broadcast::Sender::new(NOTICES));
-            let told = Arc::downgrade(&links);
+            let links = Arc::new(broadcast::Sender::new(NOTIFICATION_CAPACITY));
+            let sender = Arc::downgrade(&links);
             let started = thread::Builder::new()
                 .name("nbd-links".to_owned())
-                .spawn(move || listen(&told));
+                .spawn(move || listen(&sender));
             if let Err(error) = started {
-                tracing::error!(%error, "nbd devices that lose a connection are not noticed");
+                tracing::error!(%error, "cannot start the nbd listener thread; lost nbd connections will not be detected");
             }
             links
         });
-        Self { paths, links }
+        Self {
+            paths,
+            dead_links: links,
+        }
     }
 
-    pub(super) fn links(&self) -> Option<broadcast::Receiver<u32>> {
-        self.links.as_ref().map(|links| links.subscribe())
+    pub(super) fn dead_links(&self) -> Option<broadcast::Receiver<u32>> {
+        self.dead_links.as_ref().map(|links| links.subscribe())
     }
 
     fn backend(&self, volume: VolumeId) -> String {
-        format!("stor:{}", self.paths.mark(volume))
+        format!("stor:{}", self.paths.device_label(volume))
     }
 
     fn all() -> Result<Vec<Device>, DeviceError> {
         nbddev::devices()
-            .map_err(|error| DeviceError::Failed(format!("cannot look for nbd devices: {error}")))
+            .map_err(|error| DeviceError::Failed(format!("cannot list the nbd devices: {error}")))
     }
 
-    /// The devices of a volume; one, or none.
+    /// Returns the devices of a volume: one or none.
     pub(super) fn find(&self, volume: VolumeId) -> Result<Vec<Device>, DeviceError> {
         let backend = self.backend(volume);
         let mut devices = Self::all()?;
@@ -138,7 +147,7 @@ impl NbdDevices {
         Ok(devices)
     }
 
-    /// Volumes that have a device of this node.
+    /// Returns the volumes that have an nbd device owned by this node.
     pub(super) fn leftovers(&self) -> Result<Vec<VolumeId>, DeviceError> {
         let ours = |device: Device| {
             let id = device.backend.strip_prefix("stor:")?.split(':').next()?;
@@ -148,48 +157,49 @@ impl NbdDevices {
         Ok(Self::all()?.into_iter().filter_map(ours).collect())
     }
 
-    /// Whose a device is that is not this volume's; `None`: this one's, or nobody's.
+    /// Returns the owner of a device that does not belong to this volume. Returns `None` if the device
+    /// belongs to this volume or is unused.
     pub(super) fn owner(&self, volume: VolumeId, index: u32) -> Result<Option<String>, DeviceError> {
         let found = Self::all()?.into_iter().find(|device| device.index == index);
         Ok(match found {
             Some(device) if device.backend == self.backend(volume) => None,
             Some(device) => Some(device.backend),
-            // Set up by somebody who did not say who he is.
+            // The device was set up by a process that did not set a backend identifier.
             None if Path::new(&format!("/sys/block/nbd{index}/pid")).exists() => {
-                Some("somebody else's".to_owned())
+                Some("in use by another process".to_owned())
             }
             None => None,
         })
     }
 
-    /// Connects the volume's device, or a new one, to the engine that listens now. `unlink`: as in
+    /// Connects the volume's existing device, or a new one, to the current engine. For `unlink`, see
     /// [`NbdDevices::take_down`].
     pub(super) fn connect(
         &self,
         volume: VolumeId,
-        wish: &Wish,
+        spec: &DeviceSpec,
         unlink: &dyn Fn(&Path) -> Result<(), DeviceError>,
     ) -> Result<Connected, DeviceError> {
         let backend = self.backend(volume);
-        let (sockets, flags) = self.dial(volume, &wish.name, |client| is_as_wished(client, wish))?;
+        let (sockets, flags) = self.dial(volume, &spec.name, |client| check_export(client, spec))?;
         let sockets: Vec<_> = sockets.iter().map(OwnedFd::as_fd).collect();
         let mut control = Control::open().map_err(|error| failed(&error))?;
         let mut index = None;
         if let Some(device) = self.find(volume)?.first() {
-            match control.reconnect(device.index, &backend, &sockets, WAITS) {
+            match control.reconnect(device.index, &backend, &sockets, TIMEOUTS) {
                 Ok(()) => index = Some(device.index),
-                // It was taken down, and somebody still has it open. It is not to be revived.
+                // The device was disconnected but is still held open. It must not be reused.
                 Err(error) => {
-                    tracing::warn!(%volume, device = %device.path().display(), %error, "the device is beyond help");
-                    self.take_down(volume, &mut Ending::ByForce, unlink)?;
+                    tracing::warn!(%volume, device = %device.path().display(), %error, "cannot reconnect the device; removing it");
+                    self.take_down(volume, &mut Teardown::Forced, unlink)?;
                 }
             }
         }
         let new = NewDevice {
-            size: wish.size,
+            size: spec.size,
             block_size: SECTOR,
             flags,
-            waits: WAITS,
+            timeouts: TIMEOUTS,
             backend: &backend,
         };
         let index = if let Some(index) = index {
@@ -199,21 +209,21 @@ impl NbdDevices {
             limit_discards(index);
             index
         };
-        // Nobody is sent to a device that is not surely this volume's. One from before the volume grew is smaller, and
-        // grows now that its requests have somewhere to go.
+        // Verify that the device belongs to this volume before exposing it. A device from before an expansion
+        // may be smaller; it is resized now that its requests can be served.
         let found = self.find(volume)?;
         let [device] = found.as_slice() else {
             return Err(DeviceError::Failed(format!(
-                "the kernel was asked for one device and has {found:?}"
+                "expected exactly one nbd device for the volume, but the kernel reports {found:?}"
             )));
         };
-        if device.index != index || device.read_only != wish.read_only || device.size > wish.size {
+        if device.index != index || device.read_only != spec.read_only || device.size > spec.size {
             return Err(DeviceError::Failed(format!(
-                "the kernel was asked for device {index} of {} bytes and has {device:?}",
-                wish.size
+                "expected nbd device {index} with {} bytes, but the kernel reports {device:?}",
+                spec.size
             )));
         }
-        nbddev::make_node(index, &device.path()).map_err(|error| failed(&error))?;
+        nbddev::ensure_node(index, &device.path()).map_err(|error| failed(&error))?;
         Ok(Connected {
             path: device.path(),
             index,
@@ -221,7 +231,8 @@ impl NbdDevices {
         })
     }
 
-    /// Connections to the volume's engine, each after `check`, and the transmission flags for the kernel.
+    /// Opens the connections to the volume's engine and runs `check` on each. Returns them with the
+    /// transmission flags for the kernel.
     fn dial(
         &self,
         volume: VolumeId,
@@ -230,17 +241,17 @@ impl NbdDevices {
     ) -> Result<(Vec<OwnedFd>, u16), DeviceError> {
         let path = self.paths.nbd_socket(volume);
         let mut flags = 0;
-        let mut one = || {
+        let mut connect_one = || {
             let mut client = negotiate(&path, export)?;
             check(&mut client)?;
             flags = client.flags() & !WRITE_ZEROES;
             let socket = OwnedFd::from(client.into_stream());
-            // The kernel would take a quiet connection for a dead one.
+            // Clear the socket timeouts, or the kernel would treat an idle connection as dead.
             set_socket_timeout(&socket, Timeout::Send, None)?;
             set_socket_timeout(&socket, Timeout::Recv, None)?;
             Ok(socket)
         };
-        let sockets: io::Result<_> = (0..CONNECTIONS).map(|_| one()).collect();
+        let sockets: io::Result<_> = (0..CONNECTIONS).map(|_| connect_one()).collect();
         let sockets = sockets.map_err(|error| {
             DeviceError::Failed(format!(
                 "cannot connect to the engine on {}: {error}",
@@ -250,7 +261,7 @@ impl NbdDevices {
         Ok((sockets, flags))
     }
 
-    /// Gives the volume's device another size, if it has one.
+    /// Resizes the volume's device, if it has one.
     pub(super) fn resize(&self, volume: VolumeId, size: u64) -> Result<(), DeviceError> {
         for device in self.find(volume)? {
             failpoint::point("nbd-to-grow");
@@ -258,7 +269,7 @@ impl NbdDevices {
             let grown = self.grow(volume, &mut control, &device, size);
             if grown.is_err() {
                 control
-                    .reconnect(device.index, &device.backend, &[], WAITS)
+                    .reconnect(device.index, &device.backend, &[], TIMEOUTS)
                     .map_err(|error| failed(&error))?;
             }
             grown?;
@@ -268,7 +279,8 @@ impl NbdDevices {
         Ok(())
     }
 
-    /// Only right after the engine has answered a flush, and with all connections alive.
+    /// Resizes a device, but only directly after the engine has acknowledged a flush and while all
+    /// connections are alive.
     fn grow(
         &self,
         volume: VolumeId,
@@ -276,17 +288,18 @@ impl NbdDevices {
         device: &Device,
         size: u64,
     ) -> Result<(), DeviceError> {
-        // The second answer shows that the engine has outlived the long patience: no request waits with that.
+        // The second flush proves that the engine was still alive after the long timeout was replaced, so no
+        // request is waiting with that timeout.
         for _ in 0..2 {
             let (sockets, _) = self.dial(volume, "", |client| client.flush().map_err(io::Error::other))?;
             let sockets: Vec<_> = sockets.iter().map(OwnedFd::as_fd).collect();
             control
-                .reconnect(device.index, &device.backend, &sockets, WAITS_GROWING)
+                .reconnect(device.index, &device.backend, &sockets, RESIZE_TIMEOUTS)
                 .map_err(|error| failed(&error))?;
         }
         failpoint::point("nbd-growing");
         control
-            .set_size(device.index, size, &device.backend, WAITS)
+            .set_size(device.index, size, &device.backend, TIMEOUTS)
             .map_err(|error| failed(&error))
     }
 
@@ -296,36 +309,37 @@ impl NbdDevices {
             return Ok(None);
         };
         let path = device.path();
-        nbddev::make_node(device.index, &path).map_err(|error| failed(&error))?;
+        nbddev::ensure_node(device.index, &path).map_err(|error| failed(&error))?;
         device_holders::claim(&format!("nbd{}", device.index), &path).map(Some)
     }
 
-    /// Takes the volume's devices down. `unlink` takes away the names of a node, before its device goes: nothing
-    /// else would tell the next agent of them if this one were killed in between.
+    /// Removes the volume's devices. `unlink` removes the symbolic links to a device node. It runs before the
+    /// device is removed, because if this agent were killed in between, the next one would have no way to
+    /// find the links.
     pub(super) fn take_down(
         &self,
         volume: VolumeId,
-        how: &mut Ending,
+        mode: &mut Teardown,
         unlink: &dyn Fn(&Path) -> Result<(), DeviceError>,
     ) -> Result<(), DeviceError> {
         let devices = self.find(volume)?;
         for device in &devices {
             let (path, name) = (device.path(), format!("nbd{}", device.index));
-            let claim = device_holders::claim_of(how, &name, &path)?;
+            let claim = device_holders::take_claim(mode, &name, &path)?;
             unlink(&path)?;
             let mut control = Control::open().map_err(|error| failed(&error))?;
             control.disconnect(device.index).map_err(|error| failed(&error))?;
             if let Some(claim) = claim {
                 claim.release();
             }
-            // With its last user the kernel forgets whose it was.
-            if !nbddev::settled(device.index, &device.backend) {
+            // The kernel clears the backend identifier when the last user closes the device.
+            if !nbddev::wait_until_released(device.index, &device.backend) {
                 return Err(DeviceError::Busy(users(&name, &path)));
             }
         }
         if !devices.is_empty() {
-            // The device was the engine's client, and is no more.
-            crate::engine::forget_guest(&self.paths.control_socket(volume));
+            // The removed device is no longer a client of the engine.
+            crate::engine::forget_inherited_client(&self.paths.control_socket(volume));
         }
         Ok(())
     }
@@ -337,7 +351,8 @@ fn limit_discards(index: u32) {
     }
 }
 
-/// A connection to an engine on which requests may follow. An empty name is that of whatever it serves.
+/// Connects to an engine and performs the NBD handshake. An empty export name selects the volume that the
+/// engine serves.
 fn negotiate(path: &Path, export: &str) -> io::Result<Client<UnixStream>> {
     let socket = socket_with(
         AddressFamily::UNIX,
@@ -345,48 +360,51 @@ fn negotiate(path: &Path, export: &str) -> io::Result<Client<UnixStream>> {
         SocketFlags::CLOEXEC,
         None,
     )?;
-    // It counts for the connecting as well, should the engine not accept.
-    set_socket_timeout(&socket, Timeout::Send, Some(NEGOTIATION))?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(NEGOTIATION))?;
+    // The send timeout also limits `connect`, in case the engine does not accept the connection.
+    set_socket_timeout(&socket, Timeout::Send, Some(HANDSHAKE_TIMEOUT))?;
+    set_socket_timeout(&socket, Timeout::Recv, Some(HANDSHAKE_TIMEOUT))?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
     Client::negotiate(UnixStream::from(socket), export)
 }
 
-fn is_as_wished(client: &Client<UnixStream>, wish: &Wish) -> io::Result<()> {
+fn check_export(client: &Client<UnixStream>, spec: &DeviceSpec) -> io::Result<()> {
     let (size, flags) = (client.size(), client.flags());
-    if size != wish.size || (flags & READ_ONLY != 0) != wish.read_only {
+    if size != spec.size || (flags & READ_ONLY != 0) != spec.read_only {
         return Err(io::Error::other(format!(
-            "it serves {size} bytes with flags {flags:#x}, not {} bytes{}",
-            wish.size,
-            if wish.read_only { " read-only" } else { "" }
+            "the engine exports {size} bytes with flags {flags:#x}, expected {} bytes{}",
+            spec.size,
+            if spec.read_only { " read-only" } else { "" }
         )));
     }
     Ok(())
 }
 
-/// Passes notices on as long as anybody could want them.
-fn listen(told: &Weak<broadcast::Sender<u32>>) {
-    while told.strong_count() > 0 {
-        let error = match DeadLinks::listen(LISTEN) {
+/// Forwards lost-connection notifications for as long as the sender exists.
+fn listen(sender: &Weak<broadcast::Sender<u32>>) {
+    while sender.strong_count() > 0 {
+        let error = match DeadLinks::listen(LISTENER_POLL_INTERVAL) {
             Ok(mut links) => loop {
                 let dead = match links.wait() {
                     Ok(dead) => dead,
                     Err(error) => break error.to_string(),
                 };
-                let Some(told) = told.upgrade() else {
+                let Some(sender) = sender.upgrade() else {
                     return;
                 };
                 for index in dead {
-                    // Nobody listens: no volume has a task.
-                    _ = told.send(index);
+                    // Sending fails only if there is no subscriber, which means that no volume has a task.
+                    _ = sender.send(index);
                 }
             },
             Err(error) => error.to_string(),
         };
-        tracing::warn!(error, "notices of lost nbd connections are lost themselves");
-        if let Some(told) = told.upgrade() {
-            _ = told.send(ALL_NBD);
+        tracing::warn!(
+            error,
+            "cannot receive notifications of lost nbd connections; some may have been missed"
+        );
+        if let Some(sender) = sender.upgrade() {
+            _ = sender.send(ALL_NBD);
         }
-        thread::sleep(LISTEN);
+        thread::sleep(LISTENER_POLL_INTERVAL);
     }
 }

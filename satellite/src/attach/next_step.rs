@@ -1,26 +1,27 @@
-//! What to do next for one volume: a pure function of what is wanted and what is there.
+//! The reconciliation logic for one volume: a pure function from the desired and observed state to the next
+//! step.
 //!
-//! It is asked after every event, so that there is no state to be in: a crash of the agent at any instant
-//! is answered by looking at what is there and asking again.
+//! It is called after every event and keeps no state of its own. After an agent crash at any point, the new
+//! agent observes the state and calls it again.
 //!
 //! ```text
-//! serve:  new epoch if the present one was used → remove a device that does not fit → mount (fuse, ublk) → spawn
-//!         → (engine serves) → attach; an nbd device again whenever it has lost a connection
-//! stop:   write an nbd or ublk device out → take the device down → stop the engine → give the right up → rest
-//! none:   stop the engine, at once → drop the FUSE connection → take the device down → forget
-//! halt:   as stop, but for the right, which is kept
+//! serve:  new epoch if the current one was used → remove an incompatible device → mount (fuse, ublk)
+//!         → spawn → (engine serves) → attach; reconnect an nbd device whenever it loses a connection
+//! stop:   flush an nbd or ublk device → remove the device → stop the engine → detach → wait
+//! none:   stop the engine immediately → drop the FUSE connection → remove the device → forget
+//! halt:   like stop, but the volume stays attached
 //! ```
 //!
-//! A guest's engine ([`crate::multi_attach`]) needs no epoch. When its node becomes the owner, the process gets one and becomes the volume's
-//! engine, and its device stays.
+//! The engine of a secondary attachment ([`crate::multi_attach`]) needs no epoch. When its node becomes the
+//! primary, the same process gets an epoch and becomes the volume's engine, and its device is kept.
 //!
-//! What was written to a device may have to wait for the next engine, and that one for something to be done with the device:
-//! writing out holds nothing else up.
+//! Flushing a device never blocks other steps: the flush may have to wait for the next engine, and that
+//! engine may need another operation on the device first.
 //!
-//! A device outlives its engine only from one epoch to the very next: in between, nobody can have written
-//! to the volume. What waits in an older one, and the file system mounted on it, is of a volume that may
-//! have changed since, and must never reach it. Who shares a volume knows that others write to it: his device lives as long as
-//! his attachment, whoever serves.
+//! A device outlives its engine only from one epoch to the very next, because no other node can have written
+//! to the volume in between. With a larger gap the volume may have changed, so the device's queued writes and
+//! its mounted file system are stale and must never reach the volume. A shared attachment expects concurrent
+//! writers, so its device lives as long as the attachment, regardless of which node is the primary.
 
 use std::time::Duration;
 
@@ -29,205 +30,209 @@ use stor_replication::volume_row::VolumeRow;
 use tokio::time::Instant;
 
 use crate::desired::TransportKind;
-use crate::mutations::Defect;
+use crate::mutations::Mutation;
 
-/// For an engine that has no right any more: what it still holds is not acknowledged and never will be.
+/// Grace period for an engine that no longer has the right to write. Its outstanding requests are not
+/// acknowledged and never will be.
 pub const SHORT_GRACE: Duration = Duration::from_secs(2);
 
-/// For an engine that is to drain and flush. One that cannot (its replicas are away) is ended then: what
-/// it had acknowledged is on the replicas, what it had not is the writer's to repeat.
+/// Grace period for an engine to drain and flush. An engine that cannot (its replicas are offline) is then
+/// killed: acknowledged writes are on the replicas, and the client must repeat unacknowledged ones.
 pub const LONG_GRACE: Duration = Duration::from_mins(1);
 
-/// How the volume is to be reached.
+/// How the volume is attached on this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Access {
-    /// By what.
+    /// The transport that exposes the volume.
     pub transport: TransportKind,
-    /// Writes are refused.
+    /// The attachment is read-only.
     pub read_only: bool,
-    /// By the engine of another node.
-    pub guest: bool,
+    /// This is a secondary attachment, which forwards its I/O to the engine on another node.
+    pub secondary: bool,
 }
 
-/// What should be.
+/// The desired state of the volume on this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Goal {
-    /// Not known yet: change nothing.
+    /// The desired state is not known yet. Change nothing.
     Unknown,
-    /// Run.
+    /// Run the engine and expose the device.
     Serve(Access),
-    /// End in order and give the right up.
+    /// Stop gracefully and detach the volume.
     Stop(Access),
-    /// Nothing of it should be here.
+    /// Remove everything that belongs to the volume from this node.
     Nothing,
-    /// The node stops: end in order, keep the right.
+    /// The node is halting. Stop gracefully, but keep the volume attached.
     Halt,
 }
 
-/// The engine process.
+/// The state of the engine process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Engine {
-    /// There is none; the next one may be started at this time.
+    /// No engine is running.
     Absent {
-        /// Back-off.
+        /// The earliest time at which the next engine may be started (backoff).
         not_before: Instant,
     },
-    /// There is one.
+    /// An engine is running.
     Running {
-        /// What it was started for.
+        /// The epoch for which the engine was started.
         epoch: Epoch,
-        /// It has said that it serves.
+        /// The engine has reported that it is serving.
         serving: bool,
-        /// It was told to stop, then; or said that it ends.
+        /// When the engine was asked to stop, or reported that it is stopping.
         stopping: Option<Instant>,
-        /// It said that it ends: nothing is left to wait for.
+        /// The engine has reported that it is exiting, so there is no drain to wait for.
         ended: bool,
-        /// It is a guest's, by this attachment; `epoch` means nothing then.
+        /// For the engine of a secondary attachment, the attachment number. `epoch` is meaningless in that
+        /// case.
         forwards: Option<u64>,
     },
 }
 
-/// The device, as far as the transport has one.
+/// The state of the device, if the transport has one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Device {
-    /// It could not be seen what is there.
+    /// The state could not be determined.
     Unknown,
-    /// Nothing is there.
+    /// No mount and no device exist.
     None,
-    /// The FUSE mount; an nbd device that is not, or not wholly, connected to the present engine; a ublk device whose
-    /// requests do not go to it yet.
+    /// The FUSE mount exists; or an nbd device is not fully connected to the current engine; or a ublk device
+    /// does not send its requests to the engine yet.
     Mounted,
-    /// The loop device, too; an nbd or ublk device that is connected.
+    /// The loop device exists too, or the nbd or ublk device is connected.
     Attached,
 }
 
-/// What was written to an nbd or ublk device, before that is taken down.
+/// The progress of flushing an nbd or ublk device before it is removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Written {
-    /// Some of it may be in the kernel.
-    No,
-    /// It is on its way to an engine.
-    UnderWay,
-    /// All of it is with the present engine, and a claim keeps others from using the device.
-    Out,
+pub enum FlushState {
+    /// Some written data may still be in the kernel.
+    NotFlushed,
+    /// The data is being flushed to an engine.
+    Flushing,
+    /// All data has reached the current engine, and a claim prevents others from using the device.
+    Flushed,
 }
 
-/// All the plan depends on.
+/// All inputs from which the next step is decided.
 #[derive(Clone, Debug)]
 pub struct Facts {
-    /// This node.
+    /// The name of this node.
     pub node: String,
-    /// What should be.
+    /// The desired state.
     pub goal: Goal,
-    /// The catalogue's row, the latest seen.
+    /// The latest known catalogue row of the volume.
     pub row: Option<VolumeRow>,
-    /// Last epoch an engine was started under here.
+    /// The last epoch at which an engine was started on this node.
     pub used: Epoch,
-    /// The process.
+    /// The state of the engine process.
     pub engine: Engine,
-    /// It was found running and has not said yet what it is: nothing is made of it before.
-    pub unheard: Option<Instant>,
-    /// The device.
+    /// Set while an adopted engine has not identified itself yet. No decision about it is made before this
+    /// deadline.
+    pub hello_deadline: Option<Instant>,
+    /// The state of the device.
     pub device: Device,
     /// The agent holds the FUSE connection.
     pub connection: bool,
-    /// The device is one of this driver: it waits in the kernel for an engine.
-    pub waits: Option<TransportKind>,
-    /// The ublk device can be taken by a new engine: none has been started since it was seen to.
-    pub free: bool,
-    /// The engine answers I/O at this moment, be it with errors, and is not only known to have begun.
+    /// The driver (nbd or ublk) of a device that queues requests in the kernel while it has no engine.
+    pub queueing_driver: Option<TransportKind>,
+    /// The ublk device is ready for a new engine: no engine has been started since it was prepared.
+    pub ublk_prepared: bool,
+    /// The engine is completing I/O right now, even if with errors. It has not merely started.
     pub ready: bool,
-    /// The device was taken from its users by force, and is there only because they have not let go.
-    pub cut_off: bool,
-    /// Last epoch whose engine had that connection or that nbd or ublk device, if any had.
+    /// The device was forcibly removed from its users, and exists only because they still hold it open.
+    pub fenced: bool,
+    /// The last epoch whose engine used the FUSE connection or the nbd or ublk device, if any.
     pub connection_epoch: Option<Epoch>,
-    /// Number of the node's attachment.
+    /// The number of this node's attachment.
     pub attachment: u64,
-    /// The guest's attachment that the device was of last.
-    pub device_of: Option<u64>,
-    /// How the device was made, if there is one: whether writes are refused.
+    /// The number of the secondary attachment that last used the device.
+    pub device_attachment: Option<u64>,
+    /// Whether the existing device was created read-only, or `None` if there is no device.
     pub loop_read_only: Option<bool>,
-    /// The engine serves more bytes than the device is known to have, which can have them.
-    pub device_behind: bool,
-    /// Nothing is done with the device before: back-off after an error.
+    /// The engine serves a larger size than the device is known to have, and the device can be resized.
+    pub needs_resize: bool,
+    /// The earliest time for the next device operation (backoff after an error).
     pub device_not_before: Instant,
-    /// Something is being done with the device; not in between.
+    /// A device operation is in progress, so no other may start.
     pub device_busy: bool,
-    /// See [`Written`].
-    pub written: Written,
-    /// A question of ours is open.
-    pub asking: bool,
-    /// Nothing is asked before: back-off after a refusal.
-    pub ask_not_before: Instant,
-    /// The engine of this epoch said that it ended clean; 0: a guest's.
+    /// The progress of the flush that precedes the device's removal.
+    pub flush: FlushState,
+    /// A catalogue request is outstanding.
+    pub request_pending: bool,
+    /// The earliest time for the next catalogue request (backoff after a rejection).
+    pub request_not_before: Instant,
+    /// The epoch whose engine reported a clean shutdown. Epoch 0 stands for the engine of a secondary
+    /// attachment.
     pub clean: Option<Epoch>,
-    /// The right of this epoch was given up, or had been taken.
-    pub given_up: Option<Epoch>,
+    /// The epoch whose attachment this node has released or lost.
+    pub released: Option<Epoch>,
 }
 
-/// What to do.
+/// The next action for a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Nothing, until something happens or the time has come.
-    Rest(Option<Instant>),
-    /// Ask for a new epoch.
-    AskRestart {
-        /// The one that was used.
+    /// Do nothing until the next event or the given time.
+    Wait(Option<Instant>),
+    /// Request a new epoch from the catalogue.
+    RequestRestart {
+        /// The epoch that has already been used.
         expect: Epoch,
     },
-    /// Give the right up.
-    AskDetach {
-        /// Of this epoch; for a guest, of this attachment.
+    /// Ask the catalogue to detach the volume from this node.
+    RequestDetach {
+        /// The epoch to detach, or the attachment number for a secondary attachment.
         expect: Epoch,
-        /// Its engine said so.
+        /// The engine shut down cleanly.
         clean: bool,
     },
-    /// Look what is there of the device.
+    /// Determine which parts of the device exist.
     Find,
-    /// Mount FUSE; or make the ublk device, or have it wait for a new engine.
+    /// Mount the FUSE file system, or create the ublk device or prepare it for a new engine.
     Mount,
     /// Start the engine.
     Spawn {
-        /// Under this epoch.
+        /// The epoch of the new engine.
         epoch: Epoch,
     },
-    /// Have the guest's engine become the volume's.
+    /// Promote the engine of a secondary attachment to primary.
     Promote {
-        /// Under this epoch.
+        /// The epoch of the new primary.
         epoch: Epoch,
     },
     /// Tell the engine to stop.
     StopEngine,
-    /// End the engine.
+    /// Kill the engine.
     Kill,
-    /// Put the loop device on; or connect the nbd or ublk device.
+    /// Attach the loop device, or connect the nbd or ublk device.
     Attach,
-    /// Have the device take the volume's new size over.
+    /// Resize the device to the volume's new size.
     Resize,
-    /// Close the FUSE connection: what waits in the kernel fails.
+    /// Close the FUSE connection, which fails the requests that are queued in the kernel.
     DropConnection,
-    /// Claim the nbd or ublk device and write out what was written to it.
-    WriteOut,
-    /// Let others use the device again.
-    GiveBack,
-    /// Take the device away.
+    /// Claim the nbd or ublk device and flush its writes.
+    Flush,
+    /// Release the claim, so that others can use the device again.
+    ReleaseClaim,
+    /// Remove the device.
     TakeDown {
-        /// Even when it is used.
+        /// Remove it even if it is in use.
         force: bool,
     },
-    /// Nothing is left: remove the traces.
+    /// No engine and no device remain. Remove the volume's local state.
     Forget,
 }
 
-/// Decides.
+/// Returns the next step for the given state.
 pub fn next(facts: &Facts, now: Instant) -> Step {
-    let ends = matches!(facts.goal, Goal::Stop(_) | Goal::Halt);
-    // It was written out to the engine it was connected to then.
-    if facts.written == Written::Out && !(ends && facts.device == Device::Attached) {
-        return Step::GiveBack;
+    let stopping = matches!(facts.goal, Goal::Stop(_) | Goal::Halt);
+    // A flush is valid only for the engine to which the device was connected at the time.
+    if facts.flush == FlushState::Flushed && !(stopping && facts.device == Device::Attached) {
+        return Step::ReleaseClaim;
     }
     match facts.goal {
-        Goal::Unknown => Step::Rest(None),
+        Goal::Unknown => Step::Wait(None),
         Goal::Serve(access) => serve(facts, access, now),
         Goal::Stop(access) => stop(facts, access, now),
         Goal::Nothing => clear(facts, now),
@@ -237,57 +242,60 @@ pub fn next(facts: &Facts, now: Instant) -> Step {
 
 fn serve(facts: &Facts, access: Access, now: Instant) -> Step {
     let Some(row) = &facts.row else {
-        return Step::Rest(None);
+        return Step::Wait(None);
     };
     let fuse = access.transport == TransportKind::Fuse;
     let ublk = access.transport == TransportKind::Ublk;
     match &facts.engine {
         Engine::Running {
             stopping: Some(_), ..
-        } => end(facts, SHORT_GRACE, now),
-        Engine::Running { .. } if facts.unheard.is_some_and(|until| now < until) => Step::Rest(facts.unheard),
-        // Of an attachment that has ended since.
+        } => stop_engine(facts, SHORT_GRACE, now),
+        Engine::Running { .. } if facts.hello_deadline.is_some_and(|until| now < until) => {
+            Step::Wait(facts.hello_deadline)
+        }
+        // The engine belongs to an attachment that has since ended.
         Engine::Running {
-            forwards: Some(of), ..
-        } if *of != facts.attachment => end(facts, SHORT_GRACE, now),
+            forwards: Some(attachment),
+            ..
+        } if *attachment != facts.attachment => stop_engine(facts, SHORT_GRACE, now),
         Engine::Running {
             forwards: Some(_), ..
-        } if !access.guest => promote(facts, row, now),
-        // Its right has ended: somebody gave the volume, and be it to this node, a later epoch.
+        } if !access.secondary => promote(facts, row, now),
+        // The engine has been superseded: the volume has a later epoch, possibly on this same node.
         Engine::Running {
             epoch,
             forwards: None,
             ..
-        } if *epoch < row.view.epoch || access.guest => end(facts, SHORT_GRACE, now),
+        } if *epoch < row.view.epoch || access.secondary => stop_engine(facts, SHORT_GRACE, now),
         _ if facts.device == Device::Unknown => with_device(facts, Step::Find, now),
-        // Its mount or device is gone. It has no way to a new one.
+        // The engine's mount or device has disappeared, and a running engine cannot be given a new one.
         Engine::Running { .. } if (fuse || ublk) && facts.device == Device::None && !facts.device_busy => {
-            end(facts, SHORT_GRACE, now)
+            stop_engine(facts, SHORT_GRACE, now)
         }
         Engine::Running { serving: true, .. } if fuse && facts.device == Device::Mounted => {
             with_device(facts, Step::Attach, now)
         }
         Engine::Running { serving: true, .. }
-            if fuse && facts.device == Device::Attached && facts.device_behind =>
+            if fuse && facts.device == Device::Attached && facts.needs_resize =>
         {
             with_device(facts, Step::Resize, now)
         }
         Engine::Running { .. } if ublk || access.transport == TransportKind::Nbd => connect(facts, now),
-        Engine::Running { .. } => Step::Rest(None),
+        Engine::Running { .. } => Step::Wait(None),
         Engine::Absent { not_before } => {
-            if !access.guest
-                && let Some(step) = without_epoch(facts, row, now)
+            if !access.secondary
+                && let Some(step) = obtain_epoch(facts, row, now)
             {
                 return step;
             }
-            if !fits(facts, access, row) {
+            if !can_reuse_device(facts, access, row) {
                 return remove(facts, now);
             }
-            if fuse && facts.device == Device::None || ublk && !facts.free {
+            if fuse && facts.device == Device::None || ublk && !facts.ublk_prepared {
                 return with_device(facts, Step::Mount, now);
             }
             if now < *not_before {
-                return Step::Rest(Some(*not_before));
+                return Step::Wait(Some(*not_before));
             }
             Step::Spawn {
                 epoch: row.view.epoch,
@@ -296,51 +304,54 @@ fn serve(facts: &Facts, access: Access, now: Instant) -> Step {
     }
 }
 
-/// What has to be done before an engine can begin under the row's epoch, if anything.
-fn without_epoch(facts: &Facts, row: &VolumeRow, now: Instant) -> Option<Step> {
+/// Returns the step that is required before an engine can start at the row's epoch, if any.
+fn obtain_epoch(facts: &Facts, row: &VolumeRow, now: Instant) -> Option<Step> {
     if row.owner.as_ref() != Some(&facts.node) {
-        return Some(Step::Rest(None));
+        return Some(Step::Wait(None));
     }
     let expect = row.view.epoch;
-    (expect <= facts.used).then(|| ask(facts, Step::AskRestart { expect }, now))
+    (expect <= facts.used).then(|| with_catalogue(facts, Step::RequestRestart { expect }, now))
 }
 
 fn promote(facts: &Facts, row: &VolumeRow, now: Instant) -> Step {
     let epoch = row.view.epoch;
-    without_epoch(facts, row, now).unwrap_or(Step::Promote { epoch })
+    obtain_epoch(facts, row, now).unwrap_or(Step::Promote { epoch })
 }
 
-/// Whether an engine of the row's epoch may go on with what is there.
-fn fits(facts: &Facts, access: Access, row: &VolumeRow) -> bool {
-    let kind = facts.waits.unwrap_or(TransportKind::Fuse);
-    let attached_so =
-        access.transport == kind && facts.loop_read_only.is_none_or(|is| is == access.read_only);
-    match (&facts.device, facts.connection || facts.waits.is_some()) {
+/// Whether an engine at the row's epoch may reuse the existing device.
+fn can_reuse_device(facts: &Facts, access: Access, row: &VolumeRow) -> bool {
+    let kind = facts.queueing_driver.unwrap_or(TransportKind::Fuse);
+    let same_access = access.transport == kind
+        && facts
+            .loop_read_only
+            .is_none_or(|read_only| read_only == access.read_only);
+    match (&facts.device, facts.connection || facts.queueing_driver.is_some()) {
         (Device::None, false) => true,
-        // Either without the other is dead; nothing revives it.
+        // A device without its FUSE connection, or the reverse, is dead and cannot be recovered.
         (Device::None, true) | (_, false) => false,
-        // It was attached in another way since: no engine would answer its I/O, or not all of it.
-        (_, true) if !attached_so => false,
-        // Its users have lost writes. Not every kernel refuses to connect it again.
-        (_, true) if facts.cut_off => false,
-        // Others were meant to write all the time.
+        // The volume has since been attached with another transport or access mode, so the engine would not
+        // serve all of the device's I/O.
+        (_, true) if !same_access => false,
+        // The device's users have lost writes. Some kernels would still allow it to be reconnected.
+        (_, true) if facts.fenced => false,
+        // A shared attachment expects concurrent writers, so its device stays valid.
         //= docs/replication.md#H6
-        (_, true) if facts.device_of == Some(facts.attachment) => true,
-        (_, true) if facts.device_of.is_some() && Defect::DeviceOutlives.is_on() => true,
-        // With an epoch in between, somebody else may have written.
+        (_, true) if facts.device_attachment == Some(facts.attachment) => true,
+        (_, true) if facts.device_attachment.is_some() && Mutation::DeviceOutlives.is_on() => true,
+        // If there was an epoch in between, another node may have written to the volume.
         (_, true) => facts
             .connection_epoch
-            .is_none_or(|last| !access.guest && last.0.checked_add(1) == Some(row.view.epoch.0)),
+            .is_none_or(|last| !access.secondary && last.0.checked_add(1) == Some(row.view.epoch.0)),
     }
 }
 
-/// Connects an nbd or ublk device. Not while I/O waits for replicas: the kernel would give connections of nbd up for
-/// being slow, again and again, and send everything anew each time.
+/// Connects an nbd or ublk device, but not while I/O is waiting for replicas. The kernel would repeatedly
+/// time out the nbd connections and resend all requests each time.
 fn connect(facts: &Facts, now: Instant) -> Step {
     match facts.device {
-        _ if !facts.ready => Step::Rest(None),
-        Device::Attached if facts.device_behind => with_device(facts, Step::Resize, now),
-        Device::Attached => Step::Rest(None),
+        _ if !facts.ready => Step::Wait(None),
+        Device::Attached if facts.needs_resize => with_device(facts, Step::Resize, now),
+        Device::Attached => Step::Wait(None),
         _ => with_device(facts, Step::Attach, now),
     }
 }
@@ -353,17 +364,18 @@ fn remove(facts: &Facts, now: Instant) -> Step {
 }
 
 fn stop(facts: &Facts, access: Access, now: Instant) -> Step {
-    // What its clients have written and nobody has taken yet goes to an engine, and there is no other.
+    // Promote the engine first: writes from its clients that are still pending need a primary, and there is
+    // no other.
     if let (
         false,
         Some(row),
         Engine::Running {
             stopping: None,
-            forwards: Some(of),
+            forwards: Some(attachment),
             ..
         },
-    ) = (access.guest, &facts.row, &facts.engine)
-        && *of == facts.attachment
+    ) = (access.secondary, &facts.row, &facts.engine)
+        && *attachment == facts.attachment
     {
         return promote(facts, row, now);
     }
@@ -371,47 +383,50 @@ fn stop(facts: &Facts, access: Access, now: Instant) -> Step {
         return with_device(facts, Step::Find, now);
     }
     if facts.device != Device::None {
-        let waits = facts.waits.is_some();
-        return match (&facts.engine, facts.connection || waits) {
-            (Engine::Running { stopping: None, .. }, _) if waits && facts.device == Device::Mounted => {
+        let queues_requests = facts.queueing_driver.is_some();
+        return match (&facts.engine, facts.connection || queues_requests) {
+            (Engine::Running { stopping: None, .. }, _)
+                if queues_requests && facts.device == Device::Mounted =>
+            {
                 serve(facts, access, now)
             }
-            // What was written to the device and has not left the kernel needs an engine to go to.
+            // Writes that are still queued in the kernel need an engine to receive them.
             (Engine::Absent { .. }, true) => serve(facts, access, now),
             (Engine::Absent { .. }, false) => with_device(facts, Step::TakeDown { force: true }, now),
             (Engine::Running { .. }, _) => take_down(facts, now),
         };
     }
     if let Engine::Running { forwards, .. } = facts.engine {
-        // The volume came to this node while its guest's engine ended: nobody is left who could answer that one.
-        let deserted = forwards.is_some() && !access.guest;
-        return end(facts, if deserted { SHORT_GRACE } else { LONG_GRACE }, now);
+        // This node became the primary while its secondary engine was stopping, so no engine is left to
+        // complete the forwarded requests.
+        let no_primary = forwards.is_some() && !access.secondary;
+        return stop_engine(facts, if no_primary { SHORT_GRACE } else { LONG_GRACE }, now);
     }
     let Some(row) = &facts.row else {
-        return Step::Rest(None);
+        return Step::Wait(None);
     };
-    if access.guest {
+    if access.secondary {
         let expect = Epoch(facts.attachment);
-        if facts.given_up == Some(expect) {
-            return Step::Rest(None);
+        if facts.released == Some(expect) {
+            return Step::Wait(None);
         }
-        // Otherwise something that it has asked for may still be done.
+        // Without a clean shutdown, a request that the engine forwarded may still be executed.
         let clean = facts.clean == Some(Epoch(0));
-        return ask(facts, Step::AskDetach { expect, clean }, now);
+        return with_catalogue(facts, Step::RequestDetach { expect, clean }, now);
     }
     let ours = row.owner.as_ref() == Some(&facts.node);
-    if !ours || facts.given_up == Some(row.view.epoch) {
-        return Step::Rest(None);
+    if !ours || facts.released == Some(row.view.epoch) {
+        return Step::Wait(None);
     }
     let expect = row.view.epoch;
-    // Without an engine it ends as it began.
+    // If no engine ran at this epoch, the volume is as clean as it was before.
     let clean = facts.clean == Some(expect) || (facts.used < expect && row.clean_before);
-    ask(facts, Step::AskDetach { expect, clean }, now)
+    with_catalogue(facts, Step::RequestDetach { expect, clean }, now)
 }
 
 fn clear(facts: &Facts, now: Instant) -> Step {
     if let Engine::Running { .. } = facts.engine {
-        return end(facts, SHORT_GRACE, now);
+        return stop_engine(facts, SHORT_GRACE, now);
     }
     if facts.connection {
         return Step::DropConnection;
@@ -430,27 +445,29 @@ fn halt(facts: &Facts, now: Instant) -> Step {
         return with_device(facts, Step::Find, now);
     }
     if facts.device != Device::None && matches!(facts.engine, Engine::Running { .. }) {
-        if facts.waits.is_some() && facts.device == Device::Mounted {
-            // What was written to it has to reach the engine first.
+        if facts.queueing_driver.is_some() && facts.device == Device::Mounted {
+            // The device's writes must reach the engine first.
             return connect(facts, now);
         }
         return take_down(facts, now);
     }
     if let Engine::Running { .. } = facts.engine {
-        return end(facts, LONG_GRACE, now);
+        return stop_engine(facts, LONG_GRACE, now);
     }
-    Step::Rest(None)
+    Step::Wait(None)
 }
 
 fn take_down(facts: &Facts, now: Instant) -> Step {
-    match (facts.waits, facts.written) {
-        (Some(_), Written::No) => with_device(facts, Step::WriteOut, now),
-        (Some(_), Written::UnderWay) => Step::Rest(None),
-        (Some(_), Written::Out) | (None, _) => with_device(facts, Step::TakeDown { force: false }, now),
+    match (facts.queueing_driver, facts.flush) {
+        (Some(_), FlushState::NotFlushed) => with_device(facts, Step::Flush, now),
+        (Some(_), FlushState::Flushing) => Step::Wait(None),
+        (Some(_), FlushState::Flushed) | (None, _) => {
+            with_device(facts, Step::TakeDown { force: false }, now)
+        }
     }
 }
 
-fn end(facts: &Facts, grace: Duration, now: Instant) -> Step {
+fn stop_engine(facts: &Facts, grace: Duration, now: Instant) -> Step {
     match facts.engine {
         Engine::Running { stopping: None, .. } => Step::StopEngine,
         Engine::Running {
@@ -458,33 +475,33 @@ fn end(facts: &Facts, grace: Duration, now: Instant) -> Step {
             ended,
             ..
         } => {
-            let end = since + if ended { SHORT_GRACE } else { grace };
-            if now >= end {
+            let deadline = since + if ended { SHORT_GRACE } else { grace };
+            if now >= deadline {
                 Step::Kill
             } else {
-                Step::Rest(Some(end))
+                Step::Wait(Some(deadline))
             }
         }
-        Engine::Absent { .. } => Step::Rest(None),
+        Engine::Absent { .. } => Step::Wait(None),
     }
 }
 
 fn with_device(facts: &Facts, step: Step, now: Instant) -> Step {
     if facts.device_busy {
-        return Step::Rest(None);
+        return Step::Wait(None);
     }
     if now < facts.device_not_before {
-        return Step::Rest(Some(facts.device_not_before));
+        return Step::Wait(Some(facts.device_not_before));
     }
     step
 }
 
-fn ask(facts: &Facts, step: Step, now: Instant) -> Step {
-    if facts.asking {
-        return Step::Rest(None);
+fn with_catalogue(facts: &Facts, step: Step, now: Instant) -> Step {
+    if facts.request_pending {
+        return Step::Wait(None);
     }
-    if now < facts.ask_not_before {
-        return Step::Rest(Some(facts.ask_not_before));
+    if now < facts.request_not_before {
+        return Step::Wait(Some(facts.request_not_before));
     }
     step
 }

@@ -1,7 +1,7 @@
-//! Engine processes as the kernel knows them: started, found again, ended.
+//! Engine process management: spawning, rediscovery after an agent restart, and killing.
 //!
-//! A process is named by its pid *and* the time it began, so that a pid that the kernel has given to
-//! somebody else is never taken for the engine, and never killed.
+//! A process is identified by its PID *and* its start time, so that a process with a reused PID is never
+//! mistaken for the engine and never killed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -23,16 +23,16 @@ use uuid::Uuid;
 use crate::state_dir::Paths;
 use crate::state_file::{self, ReplaceError};
 
-/// A log above this size begins anew at the next start of the engine; the one before is kept.
-const LOG_SIZE: u64 = 4 << 20;
-/// See [`record_cut_off`].
-const CUT_OFF: &str = "cut-off";
+/// A log above this size is rotated at the next engine start. One previous log is kept.
+const MAX_LOG_SIZE: u64 = 4 << 20;
+/// Name of the marker file that [`record_fenced`] writes.
+const FENCED_MARKER: &str = "cut-off";
 
-/// A process: the pid alone may be somebody else's by now.
+/// The identity of a process: PID and start time, because PIDs are reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProcessId {
     pid: Pid,
-    /// Clock ticks since boot.
+    /// Start time in clock ticks since boot.
     start: u64,
 }
 
@@ -43,7 +43,7 @@ impl std::fmt::Display for ProcessId {
 }
 
 impl ProcessId {
-    /// The process that has this pid now, unless it has ended (a zombie has).
+    /// Returns the process that has this PID now, or `None` if it has exited. A zombie has exited.
     pub fn of(pid: i32) -> Option<Self> {
         let start = process::start_time(pid)?;
         Some(Self {
@@ -52,17 +52,17 @@ impl ProcessId {
         })
     }
 
-    /// Its number.
+    /// Returns the PID.
     pub fn pid(self) -> i32 {
         self.pid.as_raw_nonzero().get()
     }
 
-    /// Whether it is still there.
+    /// Whether the process is still running.
     pub fn is_alive(self) -> bool {
         Self::of(self.pid()) == Some(self)
     }
 
-    /// Ends it at once, when it is the engine of `volume`; anything else is left alone.
+    /// Sends SIGKILL if the process is the engine of `volume`. Does nothing otherwise.
     pub fn kill(self, volume: VolumeId, paths: &Paths) -> io::Result<()> {
         if !self.is_alive() || engine_of(self.pid(), paths) != Some(volume) {
             return Ok(());
@@ -74,26 +74,28 @@ impl ProcessId {
     }
 }
 
-/// Which of our volumes the process is the engine of, told by its command line.
+/// Returns the volume that the process serves, according to its command line. `None` if it is not an engine
+/// of this state directory.
 fn engine_of(pid: i32, paths: &Paths) -> Option<VolumeId> {
     let line = CommandLine::of(pid).filter(|line| line.has_subcommand("engine"))?;
     let volume = VolumeId(Uuid::parse_str(line.value_of("--volume")?.to_str()?).ok()?);
     let control = Path::new(line.value_of("--control")?);
-    (control == paths.control_socket(volume) && sees_our_state(pid, paths)).then_some(volume)
+    (control == paths.control_socket(volume) && shares_state_dir(pid, paths)).then_some(volume)
 }
 
-/// Whether our state directory is what the process has at its path. Another container of this machine may have its own there.
-fn sees_our_state(pid: i32, paths: &Paths) -> bool {
+/// Whether the process sees this agent's state directory under the same path. Another container on this
+/// machine may have a different directory at that path.
+fn shares_state_dir(pid: i32, paths: &Paths) -> bool {
     let mut theirs = PathBuf::from(format!("/proc/{pid}/root"));
     theirs.extend(paths.root().components().skip(1));
     match (fs::metadata(theirs), fs::metadata(paths.root())) {
         (Ok(theirs), Ok(ours)) => (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()),
-        // Its command line has to do: an engine that is overlooked gets a second one beside it.
+        // Rely on the command line alone: if an engine were overlooked, a second one would be started.
         _ => true,
     }
 }
 
-/// Every engine of this state directory that runs.
+/// Lists the running engines of this state directory.
 pub fn running(paths: &Paths) -> io::Result<Vec<(VolumeId, ProcessId)>> {
     let mut found = Vec::new();
     for pid in process::try_pids()? {
@@ -110,43 +112,43 @@ pub fn running(paths: &Paths) -> io::Result<Vec<(VolumeId, ProcessId)>> {
 /// Why an engine could not be started.
 #[derive(Debug, Error)]
 pub enum SpawnError {
-    /// Its directory.
+    /// The engine's directory could not be created.
     #[error(transparent)]
     Directory(#[from] crate::state_dir::StateDirError),
-    /// The note of its epoch, without which it must not run.
+    /// The epoch file or PID file could not be written. An engine must not run unless its epoch is recorded.
     #[error(transparent)]
     Record(#[from] ReplaceError),
-    /// Its log.
+    /// The engine's log could not be opened.
     #[error("cannot open {}: {source}", path.display())]
     Log {
-        /// The file.
+        /// The log file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// A socket of the engine before it.
+    /// The previous engine's control socket could not be removed.
     #[error("cannot remove {}: {source}", path.display())]
     Socket {
-        /// The socket.
+        /// The socket path.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// The process itself.
+    /// The process could not be spawned.
     #[error("cannot start an engine ({}): {source}", program.display())]
     Start {
-        /// What was to run.
+        /// The engine binary.
         program: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// The FUSE descriptor could not be handed over.
-    #[error("cannot hand the FUSE connection to the engine: {0}")]
+    /// The FUSE descriptor could not be passed to the engine.
+    #[error("cannot pass the FUSE connection to the engine: {0}")]
     Fuse(#[source] io::Error),
 }
 
-/// Starts the engine of `volume` under `epoch`. The epoch is on disk before the process is there: no
-/// second one is ever started under it.
+/// Starts the engine of `volume` at `epoch`. The epoch is persisted before the process is spawned, so that no
+/// second engine is ever started at the same epoch.
 pub fn spawn(
     program: &Path,
     paths: &Paths,
@@ -154,7 +156,7 @@ pub fn spawn(
     epoch: Epoch,
     fuse: Option<&OwnedFd>,
 ) -> Result<(ProcessId, Child), SpawnError> {
-    paths.make_engine(volume)?;
+    paths.create_engine_dirs(volume)?;
     record_epoch(paths, volume, epoch)?;
     let control = paths.control_socket(volume);
     match fs::remove_file(&control) {
@@ -184,8 +186,8 @@ pub fn spawn(
         command.args(["--fuse-fd", &fuse.as_raw_fd().to_string()]);
         stor_device::process::keep_open(&mut command, vec![fuse]);
     }
-    // Neither our end nor a signal to our terminal is the engine's.
-    stor_device::process::own_session(&mut command);
+    // The engine must survive the agent's exit and signals sent to the agent's terminal.
+    stor_device::process::new_session(&mut command);
     let start_error = |source| SpawnError::Start {
         program: program.to_owned(),
         source,
@@ -195,9 +197,9 @@ pub fn spawn(
         .id()
         .and_then(|pid| i32::try_from(pid).ok())
         .and_then(ProcessId::of)
-        .ok_or_else(|| start_error(io::Error::other("it ended at once")))?;
-    let note = format!("{} {}\n", process.pid(), process.start);
-    state_file::replace(&paths.engine(volume).join("pid"), note.as_bytes())?;
+        .ok_or_else(|| start_error(io::Error::other("the process exited immediately")))?;
+    let contents = format!("{} {}\n", process.pid(), process.start);
+    state_file::replace(&paths.engine(volume).join("pid"), contents.as_bytes())?;
     Ok((process, child))
 }
 
@@ -206,7 +208,7 @@ fn open_log(path: &Path) -> Result<File, SpawnError> {
         path: path.to_owned(),
         source,
     };
-    if fs::metadata(path).is_ok_and(|log| log.len() > LOG_SIZE) {
+    if fs::metadata(path).is_ok_and(|log| log.len() > MAX_LOG_SIZE) {
         fs::rename(path, path.with_extension("log.1")).map_err(error)?;
     }
     OpenOptions::new()
@@ -217,13 +219,14 @@ fn open_log(path: &Path) -> Result<File, SpawnError> {
         .map_err(error)
 }
 
-/// Notes that `epoch` is used: whatever happened to its engine, the next one needs a later epoch.
+/// Persists that `epoch` has been used. The next engine needs a later epoch, regardless of how this engine
+/// ended.
 pub fn record_epoch(paths: &Paths, volume: VolumeId, epoch: Epoch) -> Result<(), ReplaceError> {
     state_file::replace(
         &paths.engine(volume).join("epoch"),
         format!("{epoch}\n").as_bytes(),
     )?;
-    // The directory may be new, and the note must not vanish with it.
+    // The engine's directory may be new. Sync its parent so that a crash cannot lose the epoch file.
     let engines = paths.engines();
     sync_directory(&engines).map_err(|source| ReplaceError {
         path: engines,
@@ -231,83 +234,91 @@ pub fn record_epoch(paths: &Paths, volume: VolumeId, epoch: Epoch) -> Result<(),
     })
 }
 
-/// A guest's engine that is started here.
+/// The persisted identity of a secondary engine started on this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct GuestNote {
-    /// Whose the volume's device is from then on.
+pub struct SecondaryRecord {
+    /// The attachment that the volume's device belongs to once this engine has started.
     pub attachment: u64,
-    /// Higher than that of every process before: what a dead one has said may still be on its way to the volume's engine.
+    /// Session number, higher than that of every earlier process: messages from a crashed process may still
+    /// be in flight to the primary.
     pub session: u64,
 }
 
-/// Notes that a guest's engine is about to be started, and gives it its number.
-pub fn record_guest(paths: &Paths, volume: VolumeId, attachment: u64) -> Result<GuestNote, ReplaceError> {
-    let before = guest_of(paths, volume).map_or(0, |note| note.session);
-    // Should the note be lost, the clock has moved on. Should that have been set back, there is the note.
+/// Records that a secondary engine is about to start and assigns its session number.
+pub fn record_secondary(
+    paths: &Paths,
+    volume: VolumeId,
+    attachment: u64,
+) -> Result<SecondaryRecord, ReplaceError> {
+    let previous = secondary_record(paths, volume).map_or(0, |record| record.session);
+    // The clock keeps the number increasing if the record is lost. The record does so if the clock is set
+    // back.
     let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let time = u64::try_from(time.as_nanos()).unwrap_or(0);
-    let session = time.max(before.saturating_add(1));
+    let session = time.max(previous.saturating_add(1));
     let path = paths.engine(volume).join("attachment");
     state_file::replace(&path, format!("{attachment} {session}\n").as_bytes())?;
-    Ok(GuestNote { attachment, session })
+    Ok(SecondaryRecord { attachment, session })
 }
 
-/// What [`record_guest`] noted last. What can't be read is of no attachment: the device is made anew.
-pub fn guest_of(paths: &Paths, volume: VolumeId) -> Option<GuestNote> {
+/// Reads the last record written by [`record_secondary`]. An unreadable record matches no attachment, so the
+/// device is re-created.
+pub fn secondary_record(paths: &Paths, volume: VolumeId) -> Option<SecondaryRecord> {
     let text = fs::read_to_string(paths.engine(volume).join("attachment")).ok()?;
     let mut numbers = text.split_whitespace().map(str::parse);
     let attachment = numbers.next()?.ok()?;
-    // A release before this noted no more.
+    // Records written by older releases have no session number.
     let session = numbers.next().unwrap_or(Ok(0)).ok()?;
-    Some(GuestNote { attachment, session })
+    Some(SecondaryRecord { attachment, session })
 }
 
-/// The last epoch an engine was started under here; zero when there was none. What cannot be read counts
-/// as the highest there is: a new epoch is asked for, and no used one is taken for unused.
+/// Returns the last epoch at which an engine was started on this node, or zero if none was. An unreadable
+/// file yields the maximum epoch, so that a new epoch is requested and a used one is never reused.
 pub fn used_epoch(paths: &Paths, volume: VolumeId) -> Epoch {
     let path = paths.engine(volume).join("epoch");
     match fs::read_to_string(&path) {
         Ok(text) => match text.trim().parse() {
             Ok(epoch) => Epoch(epoch),
             Err(error) => {
-                tracing::error!(path = %path.display(), %error, "the note of the last epoch is damaged");
+                tracing::error!(path = %path.display(), %error, "the engine's epoch file is corrupt");
                 Epoch(u64::MAX)
             }
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Epoch(0),
         Err(error) => {
-            tracing::error!(path = %path.display(), %error, "the note of the last epoch cannot be read");
+            tracing::error!(path = %path.display(), %error, "cannot read the engine's epoch file");
             Epoch(u64::MAX)
         }
     }
 }
 
-/// Notes whether the volume's device was taken from its users by force: the kernel does not tell that to the next agent.
-pub fn record_cut_off(paths: &Paths, volume: VolumeId, is: bool) -> io::Result<()> {
-    let note = paths.engine(volume).join(CUT_OFF);
-    // Not flushed: no device outlives the machine.
-    if is {
-        paths.make_engine(volume).map_err(io::Error::other)?;
-        return fs::write(note, "");
+/// Records whether the volume's device was forcibly detached from its users. The next agent cannot learn this
+/// from the kernel.
+pub fn record_fenced(paths: &Paths, volume: VolumeId, fenced: bool) -> io::Result<()> {
+    let marker = paths.engine(volume).join(FENCED_MARKER);
+    // No fsync is needed: devices do not survive a reboot.
+    if fenced {
+        paths.create_engine_dirs(volume).map_err(io::Error::other)?;
+        return fs::write(marker, "");
     }
-    match fs::remove_file(note) {
+    match fs::remove_file(marker) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
 }
 
-/// What [`record_cut_off`] noted last.
-pub fn is_cut_off(paths: &Paths, volume: VolumeId) -> bool {
-    paths.engine(volume).join(CUT_OFF).exists()
+/// Returns the value last written by [`record_fenced`].
+pub fn is_fenced(paths: &Paths, volume: VolumeId) -> bool {
+    paths.engine(volume).join(FENCED_MARKER).exists()
 }
 
-/// Writes a line of ours into an engine's log, beside its own.
-pub fn note_in_log(paths: &Paths, volume: VolumeId, line: &str) {
-    let noted = open_log(&paths.engine(volume).join("engine.log"))
+/// Appends a line from the agent to the engine's log.
+pub fn append_to_log(paths: &Paths, volume: VolumeId, line: &str) {
+    let written = open_log(&paths.engine(volume).join("engine.log"))
         .map_err(io::Error::other)
         .and_then(|mut log| writeln!(log, "agent: {line}"));
-    if let Err(error) = noted {
-        tracing::debug!(%volume, %error, "no line in the engine's log");
+    if let Err(error) = written {
+        tracing::debug!(%volume, %error, "cannot append to the engine's log");
     }
 }
 
@@ -318,22 +329,25 @@ mod tests {
     use crate::state_dir::StateDir;
 
     #[test]
-    fn every_process_of_a_guest_has_a_higher_number() {
+    fn secondary_session_numbers_always_increase() {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::open(dir.path(), "k1").unwrap();
         let paths = state.paths().clone();
         let volume = VolumeId::default();
-        paths.make_engine(volume).unwrap();
-        assert_eq!(guest_of(&paths, volume), None);
-        let first = record_guest(&paths, volume, 7).unwrap();
-        assert_eq!(guest_of(&paths, volume), Some(first));
-        let note = paths.engine(volume).join("attachment");
-        // The clock was set back since.
+        paths.create_engine_dirs(volume).unwrap();
+        assert_eq!(secondary_record(&paths, volume), None);
+        let first = record_secondary(&paths, volume, 7).unwrap();
+        assert_eq!(secondary_record(&paths, volume), Some(first));
+        let record = paths.engine(volume).join("attachment");
+        // Simulate a clock that was set back.
         let ahead = first.session + (1 << 60);
-        fs::write(&note, format!("7 {ahead}\n")).unwrap();
-        assert_eq!(record_guest(&paths, volume, 7).unwrap().session, ahead + 1);
-        fs::write(&note, "7\n").unwrap();
-        assert_eq!(guest_of(&paths, volume).map(|note| note.attachment), Some(7));
-        assert!(record_guest(&paths, volume, 7).unwrap().session >= first.session);
+        fs::write(&record, format!("7 {ahead}\n")).unwrap();
+        assert_eq!(record_secondary(&paths, volume, 7).unwrap().session, ahead + 1);
+        fs::write(&record, "7\n").unwrap();
+        assert_eq!(
+            secondary_record(&paths, volume).map(|record| record.attachment),
+            Some(7)
+        );
+        assert!(record_secondary(&paths, volume, 7).unwrap().session >= first.session);
     }
 }

@@ -1,4 +1,4 @@
-//! What this node can attach volumes with, found once at the start.
+//! Detection of the transports that this node supports. Runs once at startup.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -11,20 +11,20 @@ use stor_proto::satellite as proto;
 
 use crate::pool::subprocess;
 
-/// The transports, in the order in which they are preferred.
+/// All transports, in order of preference.
 const ALL: [&str; 4] = ["ublk", "nbd", "fuse", "socket"];
 
-/// Only from then on does the kernel give requests on FUSE again that the last engine had not answered.
-const GIVES_AGAIN: (u32, u32) = (6, 9);
+/// First kernel version that can resend the FUSE requests that a crashed engine left unanswered.
+const MIN_FUSE_RESEND_KERNEL: (u32, u32) = (6, 9);
 
-/// A module is loaded in milliseconds.
-const LOAD: Duration = Duration::from_secs(10);
+/// Timeout for `modprobe`. Loading a module normally takes milliseconds.
+const MODPROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Free ublk devices at which attaches that name no transport go to another one. The margin is for attaches that
-/// the controller accepts before the node's next report.
+/// With this many free ublk devices or fewer, attaches that name no transport use another one. The margin
+/// covers attaches that the controller accepts before the node's next report.
 const UBLK_RESERVE: usize = 8;
 
-/// Whether the ublk driver is at or near its limit of devices.
+/// Whether the ublk driver is at or near its device limit.
 pub fn is_ublk_exhausted() -> bool {
     Capacity::now().is_some_and(is_exhausted)
 }
@@ -33,7 +33,7 @@ fn is_exhausted(capacity: Capacity) -> bool {
     capacity.free() <= UBLK_RESERVE.min(capacity.limit / 4)
 }
 
-/// A restriction of the command line (`--transports nbd,socket`); unknown names are refused.
+/// Parses the value of `--transports`, such as `nbd,socket`. Unknown names are rejected.
 pub fn parse(names: &str) -> Result<Vec<String>, String> {
     let names: Vec<_> = names
         .split(',')
@@ -42,73 +42,79 @@ pub fn parse(names: &str) -> Result<Vec<String>, String> {
         .collect();
     match names.iter().find(|name| !ALL.contains(name)) {
         Some(name) => Err(format!(
-            "unknown transport {name:?}; there are: {}",
+            "unknown transport {name:?}; valid transports: {}",
             ALL.join(", ")
         )),
         None => Ok(names.into_iter().map(str::to_owned).collect()),
     }
 }
 
-/// Tries each. `allowed`: the restriction, if there is one. A driver that is not there is loaded, if that can be done from here.
+/// Probes each transport. `allowed` is the `--transports` list, if given. Loads missing kernel modules where
+/// possible.
 pub fn probe(allowed: Option<&[String]>) -> Vec<proto::TransportProbe> {
-    let switched_off = |name: &str| allowed.is_some_and(|allowed| !allowed.iter().any(|one| one == name));
+    let is_disabled = |name: &str| allowed.is_some_and(|allowed| !allowed.iter().any(|one| one == name));
     ALL.iter()
         .map(|name| {
             let remedy = match *name {
-                name if switched_off(name) => {
+                name if is_disabled(name) => {
                     Some(format!("add {name} to --transports of this node's satellite"))
                 }
                 "ublk" => {
                     let limit = format!("ublks_max={}", ublk::DEVICE_LIMIT);
-                    with_driver("ublk_drv", Some(&limit), super::ublk::remedy)
+                    probe_driver("ublk_drv", Some(&limit), super::ublk::remedy)
                 }
-                "nbd" => with_driver("nbd", None, super::nbd::remedy),
+                "nbd" => probe_driver("nbd", None, super::nbd::remedy),
                 "fuse" => fuse_remedy(),
                 _ => None,
             };
             let available = remedy.is_none();
-            let weakness = || weakness(name, stor_device::kernel_version::version());
+            let caveat = || limitation(name, stor_device::kernel_version::version());
             proto::TransportProbe {
                 name: (*name).to_owned(),
                 available,
-                remedy: remedy.unwrap_or_else(weakness),
+                remedy: remedy.unwrap_or_else(caveat),
             }
         })
         .collect()
 }
 
-/// What is missing, in one line; `None`: nothing is.
-fn together<const N: usize>(missing: [Option<String>; N]) -> Option<String> {
+/// Joins the remedies into one line. Returns `None` if nothing is missing.
+fn join_remedies<const N: usize>(missing: [Option<String>; N]) -> Option<String> {
     let missing: Vec<_> = missing.into_iter().flatten().collect();
     (!missing.is_empty()).then(|| missing.join("; "))
 }
 
-/// What is to be known of a transport that works; mostly nothing.
-fn weakness(name: &str, kernel: (u32, u32)) -> String {
-    if name != "fuse" || kernel >= GIVES_AGAIN {
+/// Returns a known limitation of an available transport, or an empty string.
+fn limitation(name: &str, kernel: (u32, u32)) -> String {
+    if name != "fuse" || kernel >= MIN_FUSE_RESEND_KERNEL {
         return String::new();
     }
-    "before Linux 6.9, I/O that is under way hangs when the engine dies: use nbd or ublk where they are to be had".to_owned()
+    "before Linux 6.9, in-flight I/O hangs if the engine crashes: use nbd or ublk if available".to_owned()
 }
 
-/// What is missing of a transport with a driver in the kernel, once the driver's module was loaded, where that can be.
-fn with_driver(module: &str, default_option: Option<&str>, remedy: fn() -> Option<String>) -> Option<String> {
+/// Returns the remedy for a transport that needs a kernel driver, after trying to load the driver's module.
+/// `None` if the transport is available.
+fn probe_driver(
+    module: &str,
+    default_option: Option<&str>,
+    remedy: fn() -> Option<String>,
+) -> Option<String> {
     let privilege = privilege_remedy();
     if privilege.is_none() && remedy().is_some() {
         let modprobe = Path::new("modprobe");
         // An option on the command line would override the machine's own setting.
         let option = default_option.filter(|option| {
-            let configured = subprocess::run(modprobe, &["--showconfig"], LOAD);
+            let configured = subprocess::run(modprobe, &["--showconfig"], MODPROBE_TIMEOUT);
             !configured.is_ok_and(|config| sets_option(&String::from_utf8_lossy(&config), module, option))
         });
         let arguments: Vec<_> = ["--quiet", module].into_iter().chain(option).collect();
-        match subprocess::run(modprobe, &arguments, LOAD) {
-            Ok(_) => tracing::info!(module, "the module was loaded"),
-            // What to do about it is in the remedy.
-            Err(error) => tracing::debug!(%error, module, "the module could not be loaded"),
+        match subprocess::run(modprobe, &arguments, MODPROBE_TIMEOUT) {
+            Ok(_) => tracing::info!(module, "loaded the kernel module"),
+            // The remedy already explains what to do.
+            Err(error) => tracing::debug!(%error, module, "cannot load the kernel module"),
         }
     }
-    together([privilege, remedy()])
+    join_remedies([privilege, remedy()])
 }
 
 /// Whether the output of `modprobe --showconfig` gives the parameter of `option` (`NAME=VALUE`) any value.
@@ -122,7 +128,7 @@ fn sets_option(config: &str, module: &str, option: &str) -> bool {
 }
 
 fn fuse_remedy() -> Option<String> {
-    together([
+    join_remedies([
         privilege_remedy(),
         device_remedy("/dev/fuse", "load the kernel module fuse", "--device /dev/fuse"),
         device_remedy(
@@ -137,7 +143,7 @@ fn privilege_remedy() -> Option<String> {
     let may_mount = rustix::thread::capabilities(None)
         .is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_ADMIN));
     (!may_mount).then(|| {
-        "making devices is not allowed: run the satellite as root (in a container with --privileged)"
+        "no permission to create devices: run the satellite as root (in a container, with --privileged)"
             .to_owned()
     })
 }
@@ -154,10 +160,11 @@ fn device_remedy(path: &str, on_host: &str, in_container: &str) -> Option<String
         }
         io::ErrorKind::PermissionDenied => {
             format!(
-                "{path} cannot be opened ({error}): run the satellite as root, or start the container with {in_container}"
+                "cannot open {path} ({error}): run the satellite as root, or start the container with \
+                 {in_container}"
             )
         }
-        _ => format!("{path} cannot be opened ({error}): {on_host}"),
+        _ => format!("cannot open {path} ({error}): {on_host}"),
     })
 }
 
@@ -173,16 +180,16 @@ mod tests {
     }
 
     #[test]
-    fn a_module_option_of_the_machine_is_recognised() {
+    fn module_option_configured_on_the_host_is_detected() {
         let sets = |config| sets_option(config, "ublk_drv", "ublks_max=1024");
         assert!(sets("alias a b\noptions ublk_drv x=1 ublks_max=4096\n"));
         assert!(!sets("options ublk_drv x=1\noptions nbd ublks_max=1\n"));
     }
 
     #[test]
-    fn only_fuse_on_old_kernels_is_weak() {
-        assert!(weakness("fuse", (6, 8)).contains("nbd"));
-        assert_eq!(weakness("fuse", (6, 9)), "");
-        assert_eq!(weakness("nbd", (5, 14)), "");
+    fn only_fuse_on_old_kernels_has_a_limitation() {
+        assert!(limitation("fuse", (6, 8)).contains("nbd"));
+        assert_eq!(limitation("fuse", (6, 9)), "");
+        assert_eq!(limitation("nbd", (5, 14)), "");
     }
 }

@@ -1,8 +1,8 @@
-//! The task of one volume on this node: carries out what [`super::next_step`] decides, keeps the connection to
-//! the engine and relays its proposals to the catalogue.
+//! The per-volume task. It executes the steps that [`super::next_step`] chooses, maintains the connection to
+//! the engine, and relays the engine's proposals to the catalogue.
 //!
-//! One task owns everything about the volume. It never waits for the engine, a device or a controller:
-//! each of them answers with an event.
+//! One task owns all state of the volume. It never blocks on the engine, a device or a controller: each
+//! result arrives as an event.
 
 mod device_work;
 mod engine;
@@ -25,23 +25,23 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::device::{ALL_NBD, Connected, DeviceError, Found, Wish};
+use super::device::{ALL_NBD, Connected, DeviceError, DeviceSpec, ExistingDevice};
 use super::engine_link::{Link, LinkEvent};
 use super::next_step::{self, Device, Step};
-use super::process::{self, GuestNote, ProcessId};
+use super::process::{self, ProcessId, SecondaryRecord};
 use super::{Context, Wanted};
 use crate::catalogue_requests::Reply;
 use crate::desired::volume_row::Volume;
-use crate::desired::{TransportKind, WantedEngine};
+use crate::desired::{DesiredEngine, TransportKind};
 use crate::engine_control;
 
-/// A device operation is called slow after this.
-const DEVICE_IS_SLOW: Duration = Duration::from_secs(10);
+/// A device operation is reported as slow after this time.
+const SLOW_DEVICE_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// News of links and processes.
-const EVENTS: usize = 64;
+/// Capacity of the channels for link events and process exits.
+const EVENT_QUEUE_SIZE: usize = 64;
 
-/// The engine's process and what it said.
+/// A running engine process and the state it has reported.
 #[derive(Debug)]
 struct Running {
     process: ProcessId,
@@ -53,28 +53,28 @@ struct Running {
     /// See [`next_step::Engine::Running`].
     forwards: Option<u64>,
     link: Option<Link>,
-    /// The present link is connected: what the engine said last may still be in it.
+    /// The current link is connected, so the engine's last messages may still be unread.
     up: bool,
-    /// The process has ended, so.
+    /// The exit status, once the process has exited.
     exited: Option<String>,
-    /// See [`next_step::Facts::unheard`].
-    unheard: Option<Instant>,
-    /// It said hello on the present link.
-    greeted: bool,
+    /// See [`next_step::Facts::hello_deadline`].
+    hello_deadline: Option<Instant>,
+    /// The engine has sent its hello on the current link.
+    hello_received: bool,
     configured: Option<engine_control::Config>,
     report: Option<engine_control::Report>,
-    /// What it announced in its hello.
+    /// The features that the engine announced in its hello.
     features: engine_control::Features,
-    /// When it last reported, or said hello.
+    /// Time of the engine's last report or hello.
     reported_at: Instant,
     watcher: AbortHandle,
 }
 
 impl Running {
-    /// When it counts as hung, unless it reports before. `None` for an engine that sends no heartbeats.
+    /// When the engine is considered hung if it sends no report. `None` for an engine without heartbeats.
     fn unresponsive_at(&self) -> Option<Instant> {
-        let beats = self.features.contains(engine_control::Features::HEARTBEAT);
-        beats.then(|| self.reported_at + 3 * engine_control::HEARTBEAT)
+        let has_heartbeat = self.features.contains(engine_control::Features::HEARTBEAT);
+        has_heartbeat.then(|| self.reported_at + 3 * engine_control::HEARTBEAT)
     }
 }
 
@@ -86,156 +86,158 @@ impl Drop for Running {
 
 #[derive(Debug)]
 enum Event {
-    Wanted,
-    Mode,
+    DesiredChanged,
+    HaltChanged,
     Link(LinkEvent),
-    Ended {
+    Exited {
         process: ProcessId,
-        how: String,
+        status: String,
     },
-    Answered(Purpose, Reply),
-    /// What was done with the device, and what is there of it now, if that is in doubt.
-    Device(DeviceDone, Option<Result<Found, DeviceError>>),
-    WrittenOut(Result<Option<Claim>, DeviceError>),
+    Response(Origin, Reply),
+    /// The result of a device operation, and a fresh lookup if the operation left the device's state
+    /// uncertain.
+    Device(DeviceDone, Option<Result<ExistingDevice, DeviceError>>),
+    WritebackDone(Result<Option<Claim>, DeviceError>),
     /// An nbd device lost a connection.
     LinkDead(u32),
     Dial,
-    Time,
-    AgentEnds,
+    Timer,
+    AgentShutdown,
 }
 
-/// A process that ended, and how.
-type End = (ProcessId, String);
+/// An exited process and its exit status.
+type Exit = (ProcessId, String);
 
 #[derive(Clone, Debug)]
-enum Purpose {
-    Ours(Change),
+enum Origin {
+    Agent(Change),
     Engine { id: u64, change: Change },
 }
 
 #[derive(Debug)]
 enum DeviceDone {
-    /// It was looked for.
-    Sought,
+    /// A lookup of the device.
+    LookedUp,
     Mounted(Result<OwnedFd, DeviceError>),
-    /// And whether it was made read-only.
+    /// The loop device's path, and whether it is read-only.
     Attached(Result<PathBuf, DeviceError>, bool),
-    /// The number of a ublk device, and whether it is new; and whether it was made read-only.
-    Made(Result<(u32, bool), DeviceError>, bool),
-    /// An nbd or ublk device, and what it was to be.
-    Connected(Result<Connected, DeviceError>, Wish),
-    Down(Result<(), DeviceError>),
-    /// To so many bytes.
+    /// The ublk device's index and whether it is new, followed by whether it is read-only.
+    Created(Result<(u32, bool), DeviceError>, bool),
+    /// A connected nbd or ublk device, and the spec it was connected with.
+    Connected(Result<Connected, DeviceError>, DeviceSpec),
+    Removed(Result<(), DeviceError>),
+    /// A resize to this size in bytes.
     Resized(Result<(), DeviceError>, u64),
 }
 
-/// See [`next_step::Written`].
+/// Writeback state of the device. See [`next_step::FlushState`].
 #[derive(Debug)]
-enum Written {
-    No,
-    UnderWay(Instant),
-    Out(Option<Claim>),
+enum Writeback {
+    NotStarted,
+    InProgress(Instant),
+    Done(Option<Claim>),
 }
 
-/// The task's state.
+/// The state of the per-volume task.
 #[derive(Debug)]
 pub(super) struct VolumeTask {
     context: Arc<Context>,
     volume: VolumeId,
-    wanted: watch::Receiver<Wanted>,
+    desired: watch::Receiver<Wanted>,
     halt: watch::Receiver<bool>,
     status: watch::Sender<Option<proto::EngineStatus>>,
-    /// See [`VolumeTask::leans`].
-    tell_leans: watch::Sender<bool>,
-    /// The last wish that named an engine.
-    engine: Option<WantedEngine>,
+    /// Publishes [`VolumeTask::uses_local_replica`].
+    uses_local_replica_tx: watch::Sender<bool>,
+    /// The most recent desired state that contained an engine.
+    engine: Option<DesiredEngine>,
     latest: Option<Volume>,
-    used: Epoch,
+    used_epoch: Epoch,
     running: Option<Running>,
     failures: u32,
     not_before: Instant,
-    /// How the last engine ended, when it was not asked to.
-    last_end: String,
+    /// Why the last engine failed to start or exited unexpectedly.
+    last_failure: String,
     connection: Option<Arc<OwnedFd>>,
     connection_epoch: Option<Epoch>,
-    /// The guest's engine that was started last, if one was.
-    guest: Option<GuestNote>,
+    /// The record of the most recently started secondary engine, if any.
+    secondary: Option<SecondaryRecord>,
     device: Device,
     device_path: Option<PathBuf>,
-    /// What is there of the device was given up, whoever uses it: no engine will answer it any more.
-    cut_off: bool,
+    /// The device was forcibly abandoned, even if it is still in use. No engine will serve it again.
+    fenced: bool,
     loop_read_only: Option<bool>,
-    /// Bytes the device is known to have.
+    /// The known size of the device in bytes.
     device_size: u64,
-    /// Why the device cannot be resized, once that was tried.
-    fixed: String,
-    /// Driver and number of the device, when it is one of nbd or ublk.
+    /// Why the device cannot be resized. Empty until a resize has been attempted.
+    fixed_size_reason: String,
+    /// The driver and device index, for an nbd or ublk device.
     driver: Option<(TransportKind, u32)>,
-    /// See [`next_step::Facts::free`].
+    /// See [`next_step::Facts::ublk_prepared`].
     free: bool,
     dead_links: Option<broadcast::Receiver<u32>>,
     /// A connection was lost while the device was being connected.
     relink: bool,
     device_error: String,
     device_not_before: Instant,
-    operations: JoinSet<(DeviceDone, Option<Result<Found, DeviceError>>)>,
+    operations: JoinSet<(DeviceDone, Option<Result<ExistingDevice, DeviceError>>)>,
     operation_since: Option<Instant>,
-    /// Beside the operations: it may wait for an engine, which may wait for one of them.
-    writing: JoinSet<Result<Option<Claim>, DeviceError>>,
-    written: Written,
-    questions: JoinSet<Option<(Purpose, Reply)>>,
+    /// Writeback runs separately from `operations`: it may wait for an engine, which may itself wait for a
+    /// device operation.
+    writeback_task: JoinSet<Result<Option<Claim>, DeviceError>>,
+    writeback: Writeback,
+    requests: JoinSet<Option<(Origin, Reply)>>,
     relayed: BTreeMap<u64, AbortHandle>,
-    /// Of these, the last that removes members.
+    /// The most recent relayed proposal that removes replicas from the in-sync set.
     removal: Option<u64>,
-    asking: bool,
-    ask_not_before: Instant,
-    refused: String,
+    request_pending: bool,
+    request_not_before: Instant,
+    rejection: String,
     clean: Option<Epoch>,
     /// The milestone that the engine of this epoch reported when it stopped.
     final_milestone: (Epoch, Milestone),
-    given_up: Option<Epoch>,
+    released: Option<Epoch>,
     links: u64,
     dial_at: Option<Instant>,
     link_events: (mpsc::Sender<LinkEvent>, mpsc::Receiver<LinkEvent>),
-    ends: (mpsc::Sender<End>, mpsc::Receiver<End>),
+    exits: (mpsc::Sender<Exit>, mpsc::Receiver<Exit>),
 }
 
 impl VolumeTask {
     pub(super) fn new(
         context: Arc<Context>,
         volume: VolumeId,
-        wanted: watch::Receiver<Wanted>,
+        desired: watch::Receiver<Wanted>,
         halt: watch::Receiver<bool>,
-        (status, tell_leans): (watch::Sender<Option<proto::EngineStatus>>, watch::Sender<bool>),
+        (status, uses_local_replica_tx): (watch::Sender<Option<proto::EngineStatus>>, watch::Sender<bool>),
     ) -> Self {
         let now = Instant::now();
         let used = process::used_epoch(&context.paths, volume);
-        let guest = process::guest_of(&context.paths, volume);
-        let cut_off = process::is_cut_off(&context.paths, volume);
-        let dead_links = context.devices.links();
+        let secondary = process::secondary_record(&context.paths, volume);
+        let fenced = process::is_fenced(&context.paths, volume);
+        let dead_links = context.devices.dead_links();
         Self {
             context,
             volume,
-            wanted,
+            desired,
             halt,
             status,
-            tell_leans,
+            uses_local_replica_tx,
             engine: None,
             latest: None,
-            used,
+            used_epoch: used,
             running: None,
             failures: 0,
             not_before: now,
-            last_end: String::new(),
+            last_failure: String::new(),
             connection: None,
             connection_epoch: None,
-            guest,
+            secondary,
             device: Device::Unknown,
             device_path: None,
-            cut_off,
+            fenced,
             loop_read_only: None,
             device_size: 0,
-            fixed: String::new(),
+            fixed_size_reason: String::new(),
             driver: None,
             free: false,
             dead_links,
@@ -244,49 +246,49 @@ impl VolumeTask {
             device_not_before: now,
             operations: JoinSet::new(),
             operation_since: None,
-            writing: JoinSet::new(),
-            written: Written::No,
-            questions: JoinSet::new(),
+            writeback_task: JoinSet::new(),
+            writeback: Writeback::NotStarted,
+            requests: JoinSet::new(),
             relayed: BTreeMap::new(),
             removal: None,
-            asking: false,
-            ask_not_before: now,
-            refused: String::new(),
+            request_pending: false,
+            request_not_before: now,
+            rejection: String::new(),
             clean: None,
             final_milestone: Default::default(),
-            given_up: None,
+            released: None,
             links: 0,
             dial_at: None,
-            link_events: mpsc::channel(EVENTS),
-            ends: mpsc::channel(EVENTS),
+            link_events: mpsc::channel(EVENT_QUEUE_SIZE),
+            exits: mpsc::channel(EVENT_QUEUE_SIZE),
         }
     }
 
-    /// Runs until nothing of the volume is here. `adopted`: its engine, when one was found running.
-    /// Not cancel-safe: only the end of the agent cancels it.
+    /// Runs until nothing of the volume remains on this node. `adopted` is the volume's engine, if one was
+    /// already running. Not cancel-safe: only the agent's shutdown cancels it.
     pub(super) async fn run(mut self, adopted: Option<ProcessId>) {
-        self.take_wanted();
+        self.apply_desired();
         if let Some(process) = adopted {
-            tracing::info!(volume = %self.volume, %process, "found the volume's engine running");
-            let epoch = self.used;
-            self.now_running(process, epoch, None);
+            tracing::info!(volume = %self.volume, %process, "adopted the volume's running engine");
+            let epoch = self.used_epoch;
+            self.track_engine(process, epoch, None);
         }
         loop {
             let until = loop {
                 let now = Instant::now();
                 self.sync_configuration();
                 match next_step::next(&self.facts(), now) {
-                    Step::Rest(until) => break until,
+                    Step::Wait(until) => break until,
                     Step::Forget => {
-                        self.forget();
+                        self.clean_up();
                         return;
                     }
-                    step => self.carry_out(step, now),
+                    step => self.execute(step, now),
                 }
             };
             self.publish();
             match self.event(until).await {
-                Event::AgentEnds => return,
+                Event::AgentShutdown => return,
                 event => self.apply(event),
             }
         }
@@ -294,8 +296,8 @@ impl VolumeTask {
 
     async fn event(&mut self, until: Option<Instant>) -> Event {
         let slow = self
-            .device_since()
-            .map(|since| since + DEVICE_IS_SLOW)
+            .device_busy_since()
+            .map(|since| since + SLOW_DEVICE_THRESHOLD)
             .filter(|at| *at > Instant::now());
         let hung = self
             .running
@@ -304,73 +306,73 @@ impl VolumeTask {
             .filter(|at| *at > Instant::now());
         let wake = [until, slow, hung].into_iter().flatten().min();
         tokio::select! {
-            changed = self.wanted.changed() => if changed.is_ok() { Event::Wanted } else { Event::AgentEnds },
-            changed = self.halt.changed() => if changed.is_ok() { Event::Mode } else { Event::AgentEnds },
+            changed = self.desired.changed() => if changed.is_ok() { Event::DesiredChanged } else { Event::AgentShutdown },
+            changed = self.halt.changed() => if changed.is_ok() { Event::HaltChanged } else { Event::AgentShutdown },
             Some(event) = self.link_events.1.recv() => Event::Link(event),
-            Some((process, how)) = self.ends.1.recv() => Event::Ended { process, how },
-            Some(answered) = self.questions.join_next() => match answered {
-                Ok(Some((purpose, reply))) => Event::Answered(purpose, reply),
-                Ok(None) => Event::AgentEnds,
-                // A question withdrawn.
-                Err(_) => Event::Time,
+            Some((process, status)) = self.exits.1.recv() => Event::Exited { process, status },
+            Some(answered) = self.requests.join_next() => match answered {
+                Ok(Some((origin, reply))) => Event::Response(origin, reply),
+                Ok(None) => Event::AgentShutdown,
+                // The request was cancelled.
+                Err(_) => Event::Timer,
             },
             Some(done) = self.operations.join_next() => match done {
                 Ok((done, found)) => Event::Device(done, found),
                 Err(error) => {
                     let error = DeviceError::Failed(error.to_string());
-                    Event::Device(DeviceDone::Sought, Some(Err(error)))
+                    Event::Device(DeviceDone::LookedUp, Some(Err(error)))
                 }
             },
-            Some(done) = self.writing.join_next() => Event::WrittenOut(match done {
+            Some(done) = self.writeback_task.join_next() => Event::WritebackDone(match done {
                 Ok(done) => done,
                 Err(error) => Err(DeviceError::Failed(error.to_string())),
             }),
-            index = lost(&mut self.dead_links) => Event::LinkDead(index),
-            () = at(self.dial_at) => Event::Dial,
-            () = at(wake) => Event::Time,
+            index = next_dead_link(&mut self.dead_links) => Event::LinkDead(index),
+            () = sleep_until_some(self.dial_at) => Event::Dial,
+            () = sleep_until_some(wake) => Event::Timer,
         }
     }
 
     fn apply(&mut self, event: Event) {
         match event {
-            Event::Wanted => self.take_wanted(),
-            Event::Mode | Event::Time | Event::AgentEnds => {}
+            Event::DesiredChanged => self.apply_desired(),
+            Event::HaltChanged | Event::Timer | Event::AgentShutdown => {}
             Event::Link(event) => self.link_event(event),
-            Event::Ended { process, how } => self.engine_exited(process, how),
-            Event::Answered(purpose, reply) => self.answered(purpose, reply),
+            Event::Exited { process, status } => self.engine_exited(process, status),
+            Event::Response(origin, reply) => self.on_response(origin, reply),
             Event::Device(done, found) => self.device_done(done, found),
-            Event::WrittenOut(done) => self.written_out(done),
+            Event::WritebackDone(done) => self.on_writeback_done(done),
             Event::LinkDead(index) => self.link_dead(index),
             Event::Dial => self.dial(),
         }
-        self.settle_end();
+        self.process_exit_if_drained();
     }
 
-    fn take_wanted(&mut self) {
-        let wanted = self.wanted.borrow_and_update().clone();
-        let Wanted::Engine(engine) = wanted else {
+    fn apply_desired(&mut self) {
+        let desired = self.desired.borrow_and_update().clone();
+        let Wanted::Engine(engine) = desired else {
             return;
         };
         let mut volume = engine.volume.clone();
         if let Some(latest) = &self.latest
             && rank(latest) > rank(&volume)
         {
-            // The row is from before an answer we have had; the addresses are newer all the same, and the right
-            // is if it is to the same epoch.
+            // The desired row is older than a response that was already received. Its addresses are still
+            // newer, and so is its attach token if the epoch is the same.
             if latest.row.view.epoch > volume.row.view.epoch {
-                volume.right = latest.right.clone();
+                volume.attach_token = latest.attach_token.clone();
             }
             volume.row = latest.row.clone();
         }
-        self.take_row(volume);
+        self.apply_row(volume);
         self.engine = Some(*engine);
     }
 
-    fn take_row(&mut self, mut volume: Volume) {
+    fn apply_row(&mut self, mut volume: Volume) {
         if volume.name.is_empty()
             && let Some(latest) = &self.latest
         {
-            // An answer about a volume that is being deleted has none.
+            // A response about a volume that is being deleted has no name.
             volume.name.clone_from(&latest.name);
         }
         let epoch = volume.row.view.epoch;
@@ -379,14 +381,15 @@ impl VolumeTask {
             .as_ref()
             .is_none_or(|latest| latest.row.view.epoch < epoch)
         {
-            self.ask_not_before = Instant::now();
-            self.refused.clear();
+            self.request_not_before = Instant::now();
+            self.rejection.clear();
         }
         self.latest = Some(volume);
     }
 
-    /// Whether the volume's engine runs here and has a replica of this node in its in-sync set, which it could do without.
-    fn leans(&self) -> bool {
+    /// Whether the primary engine runs on this node and its in-sync set contains a local replica that could
+    /// be removed without falling below the minimum.
+    fn uses_local_replica(&self) -> bool {
         let serves = |running: &Running| running.forwards.is_none() && running.exited.is_none();
         let Some(volume) = self
             .latest
@@ -396,16 +399,16 @@ impl VolumeTask {
             return false;
         };
         let row = &volume.row;
-        let is_here = |replica: &ReplicaId| {
+        let is_local = |replica: &ReplicaId| {
             let member = row.replicas.get(replica);
             member.is_some_and(|member| member.node == self.context.node)
         };
-        let (here, elsewhere): (Vec<_>, Vec<_>) = row.in_sync().partition(is_here);
-        !here.is_empty() && elsewhere.len() >= row.least_in_sync()
+        let (local, remote): (Vec<_>, Vec<_>) = row.in_sync().partition(is_local);
+        !local.is_empty() && remote.len() >= row.effective_min_in_sync()
     }
 
     fn publish(&self) {
-        self.tell_leans.send_replace(self.leans());
+        self.uses_local_replica_tx.send_replace(self.uses_local_replica());
         let status = report::status(self);
         let changed = self.status.send_if_modified(|known| {
             let changed = *known != status;
@@ -417,9 +420,9 @@ impl VolumeTask {
         }
     }
 
-    fn forget(&mut self) {
+    fn clean_up(&mut self) {
         if let Err(error) = self.context.paths.remove_engine(self.volume) {
-            tracing::warn!(volume = %self.volume, %error, "what the engine left could not be removed");
+            tracing::warn!(volume = %self.volume, %error, "cannot remove the engine's state directory");
         }
         self.status.send_replace(None);
         self.context.changed.notify_one();
@@ -430,15 +433,15 @@ fn rank(volume: &Volume) -> (Epoch, u64) {
     (volume.row.view.epoch, volume.row.revision)
 }
 
-async fn at(time: Option<Instant>) {
+async fn sleep_until_some(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
         None => std::future::pending().await,
     }
 }
 
-/// The next nbd device that loses a connection. Cancel-safe.
-async fn lost(links: &mut Option<broadcast::Receiver<u32>>) -> u32 {
+/// Waits for an nbd device to lose a connection and returns its index. Cancel-safe.
+async fn next_dead_link(links: &mut Option<broadcast::Receiver<u32>>) -> u32 {
     let Some(receiver) = links else {
         return std::future::pending().await;
     };

@@ -1,4 +1,4 @@
-//! Messages out of a stream of bytes that comes in any portions.
+//! Frame decoder: reassembles messages from a byte stream that arrives in arbitrary chunks.
 
 use stor_device::{Buf, BufPool, Shared};
 use stor_replication::body::Body;
@@ -6,10 +6,10 @@ use stor_replication::wire::{Features, Framed, HEADER, Header, Kind, WireError};
 
 use crate::payload::Data;
 
-/// What was received: messages, in order.
+/// Received messages, in arrival order.
 pub(crate) type Messages = Vec<(Header, Body<Data>)>;
 
-/// A payload that is not whole: whose, and how much of it is there.
+/// A partly received payload: its frame header and the number of bytes received.
 #[derive(Debug)]
 pub(super) struct Partial {
     framed: Framed,
@@ -17,18 +17,18 @@ pub(super) struct Partial {
 }
 
 impl Partial {
-    /// Where the next byte goes.
+    /// The offset of the next byte in the payload buffer.
     pub(super) fn filled(&self) -> usize {
         self.filled
     }
 }
 
-/// See the module.
+/// The decoder state of one connection.
 #[derive(Debug)]
 pub(super) struct Frames {
-    /// The beginning of a header.
-    head: [u8; HEADER],
-    have: usize,
+    /// A partly received header.
+    header: [u8; HEADER],
+    header_len: usize,
     partial: Option<(Partial, Buf)>,
     /// From the last header; `None` before the first.
     pub(super) features: Option<Features>,
@@ -37,26 +37,26 @@ pub(super) struct Frames {
 impl Frames {
     pub(super) fn new() -> Self {
         Self {
-            head: [0; HEADER],
-            have: 0,
+            header: [0; HEADER],
+            header_len: 0,
             partial: None,
             features: None,
         }
     }
 
-    /// The next byte is the first of a message.
-    pub(super) fn is_between(&self) -> bool {
-        self.have == 0 && self.partial.is_none()
+    /// Whether the next byte starts a new message.
+    pub(super) fn is_at_boundary(&self) -> bool {
+        self.header_len == 0 && self.partial.is_none()
     }
 
-    /// Bytes missing of a payload that has begun.
-    pub(super) fn lacking(&self) -> usize {
+    /// The number of bytes still missing from the current payload.
+    pub(super) fn remaining(&self) -> usize {
         let partial = self.partial.as_ref();
         partial.map_or(0, |(partial, buf)| buf.len() - partial.filled)
     }
 
-    /// Takes the next bytes.
-    pub(super) fn take(
+    /// Consumes `bytes` and appends each completed message to `messages`.
+    pub(super) fn feed(
         &mut self,
         mut bytes: &[u8],
         pool: &BufPool,
@@ -64,34 +64,34 @@ impl Frames {
     ) -> Result<(), WireError> {
         while !bytes.is_empty() {
             if let Some((mut partial, mut buf)) = self.partial.take() {
-                let room = buf.get_mut(partial.filled..).unwrap_or_default();
-                let (now, rest) = bytes.split_at(bytes.len().min(room.len()));
-                if let Some(room) = room.get_mut(..now.len()) {
-                    room.copy_from_slice(now);
+                let target = buf.get_mut(partial.filled..).unwrap_or_default();
+                let (chunk, rest) = bytes.split_at(bytes.len().min(target.len()));
+                if let Some(target) = target.get_mut(..chunk.len()) {
+                    target.copy_from_slice(chunk);
                 }
-                partial.filled += now.len();
+                partial.filled += chunk.len();
                 bytes = rest;
-                self.give_back(partial, buf, messages)?;
+                self.complete_or_keep(partial, buf, messages)?;
                 continue;
             }
             let framed = match bytes.split_first_chunk::<HEADER>() {
-                Some((header, rest)) if self.have == 0 => {
+                Some((header, rest)) if self.header_len == 0 => {
                     bytes = rest;
                     Framed::try_from(header)?
                 }
                 _ => {
-                    let room = self.head.get_mut(self.have..).unwrap_or_default();
-                    let (now, rest) = bytes.split_at(bytes.len().min(room.len()));
-                    if let Some(room) = room.get_mut(..now.len()) {
-                        room.copy_from_slice(now);
+                    let target = self.header.get_mut(self.header_len..).unwrap_or_default();
+                    let (chunk, rest) = bytes.split_at(bytes.len().min(target.len()));
+                    if let Some(target) = target.get_mut(..chunk.len()) {
+                        target.copy_from_slice(chunk);
                     }
-                    self.have += now.len();
+                    self.header_len += chunk.len();
                     bytes = rest;
-                    if self.have < HEADER {
+                    if self.header_len < HEADER {
                         return Ok(());
                     }
-                    self.have = 0;
-                    Framed::try_from(&self.head)?
+                    self.header_len = 0;
+                    Framed::try_from(&self.header)?
                 }
             };
             self.features = Some(framed.features);
@@ -105,13 +105,13 @@ impl Frames {
         Ok(())
     }
 
-    /// A payload of which at least `rest` bytes are missing, to be received right where it will stay.
-    pub(super) fn lend(&mut self, rest: usize) -> Option<(Partial, Buf)> {
+    /// Lends out the payload buffer for a direct receive, if at least `min_remaining` bytes are missing.
+    pub(super) fn lend(&mut self, min_remaining: usize) -> Option<(Partial, Buf)> {
         self.partial
-            .take_if(|(partial, buf)| buf.len() - partial.filled >= rest)
+            .take_if(|(partial, buf)| buf.len() - partial.filled >= min_remaining)
     }
 
-    /// It is back, with `count` bytes more.
+    /// Takes back a lent buffer after `count` more bytes were received into it.
     pub(super) fn received(
         &mut self,
         mut partial: Partial,
@@ -120,10 +120,15 @@ impl Frames {
         messages: &mut Messages,
     ) -> Result<(), WireError> {
         partial.filled += count;
-        self.give_back(partial, buf, messages)
+        self.complete_or_keep(partial, buf, messages)
     }
 
-    fn give_back(&mut self, partial: Partial, buf: Buf, messages: &mut Messages) -> Result<(), WireError> {
+    fn complete_or_keep(
+        &mut self,
+        partial: Partial,
+        buf: Buf,
+        messages: &mut Messages,
+    ) -> Result<(), WireError> {
         if partial.filled < buf.len() {
             self.partial = Some((partial, buf));
         } else {
@@ -133,7 +138,7 @@ impl Frames {
     }
 }
 
-/// A message whose payload is whole, if it is as it was sent.
+/// Builds the message for a complete payload after verifying its checksum.
 fn message(framed: &Framed, buf: Buf) -> Result<(Header, Body<Data>), WireError> {
     let found = framed.check(&buf)?;
     let body = if matches!(framed.header.kind, Kind::Write | Kind::Read) {

@@ -1,15 +1,16 @@
-//! One connection of the replication protocol over the reactor: frames in, frames out.
+//! One framed connection of the replication protocol, driven by the reactor.
 //!
 //! ```text
-//! shaking hands ---> sealed   every frame is encrypted
-//!       |      `---> plain    none is: both ends were told that the network is theirs alone
-//!       `----------> an error: the other end is nobody, or not who was expected
+//! handshake ---> encrypted   every frame is encrypted
+//!     |    `---> plaintext   both ends are configured for a private network
+//!     `--------> error       the peer is unauthenticated or is not the expected node
 //! ```
 //!
-//! One receive is always under way, one send at most. What is received comes into an inbox of [`INBOX`] bytes or more, many
-//! messages at a time; the rest of a large payload is received where it will stay, unless it has to be decrypted. Frames
-//! to be sent gather until [`Channel::flush`], so that one batch of work costs one system call, and none leaves before
-//! it is known who the other end is. What does not check out ends the connection: [`ChannelError`].
+//! One receive is always in flight, and at most one send. Data is received into an inbox of at least
+//! [`INBOX_SIZE`] bytes, many messages at a time. The rest of a large payload is received directly into its
+//! final buffer, unless it must be decrypted. Outgoing frames are queued until [`Channel::flush`], so that a
+//! batch of work costs one system call. No frame is sent before the peer is authenticated. Any failed check
+//! closes the connection with a [`ChannelError`].
 
 mod frames;
 #[cfg(test)]
@@ -20,7 +21,7 @@ pub(crate) mod tls;
 
 use std::io;
 
-use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Piece, Reactor};
+use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Reactor, Segment};
 use stor_pki::Wire;
 use stor_replication::body::Body;
 use stor_replication::wire::{Features, HEADER, Header, WireError, crc32c};
@@ -28,90 +29,91 @@ use thiserror::Error;
 
 pub(crate) use self::frames::Messages;
 use self::frames::{Frames, Partial};
-use self::tls::{Failed, Tls, TlsError};
+use self::tls::{DecryptError, Tls, TlsError};
 use crate::payload::Data;
 
-/// Bytes received at once. Holds seven 4 KiB writes, and more than one TLS record.
-const INBOX: usize = 32 << 10;
-/// A payload that lacks more than that is received straight into its place.
-const DIRECT: usize = INBOX / 2;
-/// The inbox while a payload that lacks more than that has to be decrypted first: a quarter of the system calls.
-const LARGE: usize = 4 * INBOX;
-/// Bytes that may wait to be sent. Far above what both sides have in flight; a peer that lets more pile up
-/// does not read.
-const OUTBOX: usize = 256 << 20;
-/// Frames are encrypted for one send until they are as many bytes as this: a backlog neither takes its memory twice nor holds
-/// up everybody else on the thread.
-const SEALED: usize = 512 << 10;
-/// Pieces a connection keeps room for while none waits.
-const ROOM: usize = 256;
-/// How an encrypted message of TLS begins. In plain mode it is the other end's word that it does not take our certificate.
-const RECORD: [u8; 3] = [23, 3, 3];
+/// Size of one receive. Holds seven 4 KiB writes, and more than one TLS record.
+const INBOX_SIZE: usize = 32 << 10;
+/// A payload with at least this many bytes missing is received directly into its own buffer.
+const DIRECT_RECEIVE_THRESHOLD: usize = INBOX_SIZE / 2;
+/// Inbox size while a large payload is being received and must be decrypted. Cuts system calls to a quarter.
+const LARGE_INBOX_SIZE: usize = 4 * INBOX_SIZE;
+/// Maximum number of bytes queued for sending. Far more than both sides have in flight, so a larger backlog
+/// means that the peer is not reading.
+const MAX_QUEUED_BYTES: usize = 256 << 20;
+/// Frames are encrypted for one send until they reach this many bytes, so that a backlog neither doubles its
+/// memory use nor stalls other work on the thread.
+const ENCRYPT_BATCH_BYTES: usize = 512 << 10;
+/// Capacity, in pieces, that an empty send queue keeps.
+const IDLE_QUEUE_CAPACITY: usize = 256;
+/// The first bytes of an encrypted TLS record. In plaintext mode, such a record is the peer's alert that it
+/// rejects this node's certificate.
+const TLS_RECORD_PREFIX: [u8; 3] = [23, 3, 3];
 
-/// Why a connection is of no more use.
+/// An error that closes the connection.
 #[derive(Debug, Error)]
 pub(crate) enum ChannelError {
-    /// The peer closed it, or the network did.
-    #[error("the connection ended")]
-    Ended,
-    /// The system said no.
+    /// The peer or the network closed the connection.
+    #[error("the connection was closed")]
+    Closed,
+    /// A system call failed.
     #[error("{0}")]
     System(#[from] io::Error),
-    /// Not the protocol.
+    /// The peer violated the wire protocol.
     #[error("{0}")]
     Wire(#[from] WireError),
-    /// Nobody of the cluster, or not who was expected.
+    /// TLS failed, for example because the peer is not a node of this cluster or not the expected node.
     #[error("{0}")]
     Tls(#[from] TlsError),
-    /// The peer does not take our certificate.
-    #[error("the other end refuses this node's certificate")]
-    Refused,
-    /// The peer does not read.
-    #[error("the peer does not take its messages")]
-    Stuffed,
+    /// The peer rejected this node's certificate.
+    #[error("the peer rejected this node's certificate")]
+    CertificateRejected,
+    /// The send queue exceeded [`MAX_QUEUED_BYTES`].
+    #[error("the send queue is full because the peer is not reading")]
+    SendQueueFull,
 }
 
-impl From<Failed> for ChannelError {
-    fn from(failed: Failed) -> Self {
+impl From<DecryptError> for ChannelError {
+    fn from(failed: DecryptError) -> Self {
         match failed {
-            Failed::Tls(error) => Self::Tls(error),
-            Failed::Wire(error) => Self::Wire(error),
+            DecryptError::Tls(error) => Self::Tls(error),
+            DecryptError::Wire(error) => Self::Wire(error),
         }
     }
 }
 
-/// What goes over the wire now.
+/// The protocol stage of a connection.
 #[derive(Debug)]
 enum Stage {
-    /// The handshake. Frames wait.
-    Shaking(Box<Tls>),
-    Sealed(Box<Tls>),
-    Plain,
+    /// The TLS handshake is in progress. Outgoing frames stay queued.
+    Handshake(Box<Tls>),
+    Encrypted(Box<Tls>),
+    Plaintext,
 }
 
-/// See the module.
+/// An authenticated connection that sends and receives replication messages.
 #[derive(Debug)]
 pub(crate) struct Channel {
     fd: Fd,
     recv_token: u64,
     send_token: u64,
     stage: Stage,
-    /// The node at the other end, once the handshake is over.
+    /// The peer's node name, once the handshake has completed.
     peer: Option<String>,
     frames: Frames,
-    /// Bytes of an unfinished record at the start of the inbox.
-    have: usize,
-    /// The inbox, and the payload that is received right into its place meanwhile.
+    /// Length of the incomplete TLS record at the start of the inbox.
+    buffered: usize,
+    /// During a direct receive: the idle inbox and the state of the payload.
     direct: Option<(Buf, Partial)>,
-    /// TLS's own messages: they go before everything else.
-    notes: Vec<u8>,
-    out: Vec<Piece>,
+    /// Pending TLS protocol messages. They are sent before any frame.
+    tls_output: Vec<u8>,
+    out: Vec<Segment>,
     out_bytes: usize,
     sending: bool,
 }
 
 impl Channel {
-    /// Takes a connection over, begins to shake hands and to receive.
+    /// Takes ownership of a connection, starts the handshake and submits the first receive.
     pub(crate) fn new(
         fd: Fd,
         tls: Tls,
@@ -123,20 +125,20 @@ impl Channel {
             fd,
             recv_token,
             send_token,
-            stage: Stage::Shaking(Box::new(tls)),
+            stage: Stage::Handshake(Box::new(tls)),
             peer: None,
             frames: Frames::new(),
-            have: 0,
+            buffered: 0,
             direct: None,
-            notes: Vec::new(),
+            tls_output: Vec::new(),
             out: Vec::new(),
             out_bytes: 0,
             sending: false,
         };
-        // The client speaks first.
-        channel.take(&mut [], pool, &mut Messages::new())?;
+        // The client sends the first handshake message.
+        channel.consume(&mut [], pool, &mut Messages::new())?;
         channel.flush(reactor, pool)?;
-        reactor.recv(fd, pool.take(INBOX), 0, recv_token);
+        reactor.recv(fd, pool.take(INBOX_SIZE), 0, recv_token);
         Ok(channel)
     }
 
@@ -145,7 +147,7 @@ impl Channel {
         self.fd
     }
 
-    /// The node at the other end, once that is known: then the connection can be used.
+    /// The peer's node name. `Some` once the peer is authenticated and the connection is usable.
     pub(crate) fn peer(&self) -> Option<&str> {
         self.peer.as_deref()
     }
@@ -155,7 +157,8 @@ impl Channel {
         self.frames.features
     }
 
-    /// A receive completed: appends the messages it brought and goes on receiving. There may be something to send then.
+    /// Handles a completed receive: appends the decoded messages and submits the next receive. There may be
+    /// data to send afterwards.
     pub(crate) fn received(
         &mut self,
         completion: Completion,
@@ -164,59 +167,60 @@ impl Channel {
         messages: &mut Messages,
     ) -> Result<(), ChannelError> {
         let (Outcome::Count(count @ 1..), Some(mut buf)) = (completion.result?, completion.buf) else {
-            return Err(ChannelError::Ended);
+            return Err(ChannelError::Closed);
         };
         if let Some((inbox, partial)) = self.direct.take() {
             self.frames.received(partial, count, buf, messages)?;
             buf = inbox;
         } else {
-            let have = self.have + count;
-            let received = buf.get_mut(..have).unwrap_or_default();
-            let known = messages.len();
-            let taken = self.take(received, pool, messages);
-            if taken.is_err() {
-                self.say_last(reactor);
-                // What came with the end of the handshake was opened before it was known that it is of nobody.
+            let buffered = self.buffered + count;
+            let received = buf.get_mut(..buffered).unwrap_or_default();
+            let previous_len = messages.len();
+            let consumed = self.consume(received, pool, messages);
+            if consumed.is_err() {
+                self.send_alert(reactor);
+                // Discard messages that arrived with the end of the handshake: they were decrypted before the
+                // peer was found not to be a node.
                 if self.peer.is_none() {
-                    messages.truncate(known);
+                    messages.truncate(previous_len);
                 }
             }
-            let taken = taken?;
-            buf.copy_within(taken..have, 0);
-            self.have = have - taken;
+            let consumed = consumed?;
+            buf.copy_within(consumed..buffered, 0);
+            self.buffered = buffered - consumed;
         }
-        if matches!(self.stage, Stage::Plain)
-            && let Some((partial, place)) = self.frames.lend(DIRECT)
+        if matches!(self.stage, Stage::Plaintext)
+            && let Some((partial, payload)) = self.frames.lend(DIRECT_RECEIVE_THRESHOLD)
         {
             let from = partial.filled();
             self.direct = Some((buf, partial));
-            reactor.recv(self.fd, place, from, self.recv_token);
+            reactor.recv(self.fd, payload, from, self.recv_token);
         } else {
-            let inbox = self.fitting(buf, pool);
-            reactor.recv(self.fd, inbox, self.have, self.recv_token);
+            let inbox = self.resize_inbox(buf, pool);
+            reactor.recv(self.fd, inbox, self.buffered, self.recv_token);
         }
         Ok(())
     }
 
-    /// An inbox of the size that what comes next asks for, with what is in this one.
-    fn fitting(&self, inbox: Buf, pool: &BufPool) -> Buf {
+    /// Returns an inbox of the right size for the next receive, with the buffered bytes preserved.
+    fn resize_inbox(&self, inbox: Buf, pool: &BufPool) -> Buf {
         let size = match self.stage {
-            Stage::Sealed(_) if self.frames.lacking() > DIRECT => LARGE,
-            Stage::Shaking(_) | Stage::Sealed(_) | Stage::Plain => INBOX,
+            Stage::Encrypted(_) if self.frames.remaining() > DIRECT_RECEIVE_THRESHOLD => LARGE_INBOX_SIZE,
+            Stage::Handshake(_) | Stage::Encrypted(_) | Stage::Plaintext => INBOX_SIZE,
         };
         if inbox.len() == size {
             return inbox;
         }
         let mut other = pool.take(size);
-        // Less than a record.
-        if let (Some(room), Some(there)) = (other.get_mut(..self.have), inbox.get(..self.have)) {
-            room.copy_from_slice(there);
+        // This copies less than one TLS record.
+        if let (Some(target), Some(pending)) = (other.get_mut(..self.buffered), inbox.get(..self.buffered)) {
+            target.copy_from_slice(pending);
         }
         other
     }
 
-    /// Takes what it can of these bytes; answers how many.
-    fn take(
+    /// Decodes as much of `received` as possible and returns the number of bytes consumed.
+    fn consume(
         &mut self,
         received: &mut [u8],
         pool: &BufPool,
@@ -224,39 +228,40 @@ impl Channel {
     ) -> Result<usize, ChannelError> {
         let frames = &mut self.frames;
         let mut used = 0;
-        if let Stage::Shaking(tls) | Stage::Sealed(tls) = &mut self.stage {
-            let take = &mut |plain: &[u8]| frames.take(plain, pool, messages);
-            used = tls.open(received, &mut self.notes, take)?;
+        if let Stage::Handshake(tls) | Stage::Encrypted(tls) = &mut self.stage {
+            let take = &mut |plain: &[u8]| frames.feed(plain, pool, messages);
+            used = tls.decrypt(received, &mut self.tls_output, take)?;
         }
-        if let Stage::Shaking(tls) = &self.stage
+        if let Stage::Handshake(tls) = &self.stage
             && tls.is_ready()
         {
             let (peer, wire) = tls.peer()?;
             self.peer = Some(peer);
-            self.stage = match (wire, std::mem::replace(&mut self.stage, Stage::Plain)) {
-                (Wire::Sealed, Stage::Shaking(tls)) => Stage::Sealed(tls),
-                (Wire::Sealed | Wire::Plain, _) => Stage::Plain,
+            self.stage = match (wire, std::mem::replace(&mut self.stage, Stage::Plaintext)) {
+                (Wire::Encrypted, Stage::Handshake(tls)) => Stage::Encrypted(tls),
+                (Wire::Encrypted | Wire::Plain, _) => Stage::Plaintext,
             };
         }
-        if matches!(self.stage, Stage::Plain) {
+        if matches!(self.stage, Stage::Plaintext) {
             let plain = received.get(used..).unwrap_or_default();
-            if self.frames.is_between() && plain.starts_with(&RECORD) {
-                return Err(ChannelError::Refused);
+            if self.frames.is_at_boundary() && plain.starts_with(&TLS_RECORD_PREFIX) {
+                return Err(ChannelError::CertificateRejected);
             }
-            self.frames.take(plain, pool, messages)?;
+            self.frames.feed(plain, pool, messages)?;
             used = received.len();
         }
         Ok(used)
     }
 
-    /// Tells the other end why this one goes, if there is something to tell and it fits into the socket.
-    fn say_last(&self, reactor: &mut Reactor) {
-        if self.notes.is_empty() || self.sending {
+    /// Sends the pending TLS alert before the connection closes, if there is one and it fits in the socket
+    /// buffer.
+    fn send_alert(&self, reactor: &mut Reactor) {
+        if self.tls_output.is_empty() || self.sending {
             return;
         }
         if let Some(socket) = reactor.descriptor(self.fd) {
             let flags = rustix::net::SendFlags::DONTWAIT | rustix::net::SendFlags::NOSIGNAL;
-            let _courtesy = rustix::net::send(socket, &self.notes, flags);
+            let _best_effort = rustix::net::send(socket, &self.tls_output, flags);
         }
     }
 
@@ -265,58 +270,58 @@ impl Channel {
         let piece = match body {
             Body::None => None,
             Body::Data(data) => Some((
-                Piece::Shared(data.buffer.clone(), data.range.clone()),
+                Segment::Shared(data.buffer.clone(), data.range.clone()),
                 data.len(),
                 data.crc,
             )),
             Body::Bytes(bytes) if bytes.is_empty() => None,
             Body::Bytes(bytes) => {
                 let (len, crc) = (bytes.len(), crc32c(&bytes));
-                Some((Piece::Bytes(bytes.into()), len, crc))
+                Some((Segment::Bytes(bytes.into()), len, crc))
             }
         };
         let (len, crc) = piece.as_ref().map_or((0, 0), |(_, len, crc)| (*len, *crc));
-        self.out.push(Piece::copy(
+        self.out.push(Segment::copy(
             &header.encode(u32::try_from(len).unwrap_or(u32::MAX), crc),
         ));
         self.out.extend(piece.map(|(piece, ..)| piece));
         self.out_bytes += HEADER + len;
     }
 
-    /// Sends what is queued, unless a send is under way: then its end sends it.
+    /// Sends the queued data. If a send is in flight, its completion sends the data instead.
     pub(crate) fn flush(&mut self, reactor: &mut Reactor, pool: &BufPool) -> Result<(), ChannelError> {
-        if self.out_bytes > OUTBOX {
-            return Err(ChannelError::Stuffed);
+        if self.out_bytes > MAX_QUEUED_BYTES {
+            return Err(ChannelError::SendQueueFull);
         }
         if self.sending || !self.has_more() {
             return Ok(());
         }
-        let mut pieces = reactor.pieces();
-        if !self.notes.is_empty() {
-            pieces.push(Piece::Bytes(std::mem::take(&mut self.notes).into()));
+        let mut pieces = reactor.segment_vec();
+        if !self.tls_output.is_empty() {
+            pieces.push(Segment::Bytes(std::mem::take(&mut self.tls_output).into()));
         }
         match &mut self.stage {
-            Stage::Shaking(_) => {}
-            Stage::Sealed(tls) => {
+            Stage::Handshake(_) => {}
+            Stage::Encrypted(tls) => {
                 let mut bytes = 0;
-                let portion = self.out.iter().take_while(|piece| {
-                    let fits = bytes < SEALED;
+                let batch = self.out.iter().take_while(|piece| {
+                    let fits = bytes < ENCRYPT_BATCH_BYTES;
                     bytes += if fits { piece.as_slice().len() } else { 0 };
                     fits
                 });
-                let count = portion.count();
-                tls.seal(self.out.get(..count).unwrap_or_default(), pool, &mut pieces)?;
+                let count = batch.count();
+                tls.encrypt(self.out.get(..count).unwrap_or_default(), pool, &mut pieces)?;
                 self.out.drain(..count);
                 self.out_bytes = self.out_bytes.saturating_sub(bytes);
                 if self.out.is_empty() {
-                    self.out.shrink_to(ROOM);
+                    self.out.shrink_to(IDLE_QUEUE_CAPACITY);
                 }
             }
-            Stage::Plain if pieces.is_empty() => {
+            Stage::Plaintext if pieces.is_empty() => {
                 std::mem::swap(&mut pieces, &mut self.out);
                 self.out_bytes = 0;
             }
-            Stage::Plain => {
+            Stage::Plaintext => {
                 pieces.append(&mut self.out);
                 self.out_bytes = 0;
             }
@@ -326,18 +331,18 @@ impl Channel {
         Ok(())
     }
 
-    /// There is something that could be sent now.
+    /// Whether any queued data is ready to be sent.
     pub(crate) fn has_more(&self) -> bool {
-        let frames = !self.out.is_empty() && !matches!(self.stage, Stage::Shaking(_));
-        frames || !self.notes.is_empty()
+        let frames = !self.out.is_empty() && !matches!(self.stage, Stage::Handshake(_));
+        frames || !self.tls_output.is_empty()
     }
 
-    /// Something has not left yet.
+    /// Whether a send is in flight or data is ready to be sent.
     pub(crate) fn is_sending(&self) -> bool {
         self.sending || self.has_more()
     }
 
-    /// A send completed.
+    /// Handles a completed send.
     pub(crate) fn sent(
         &mut self,
         completion: Completion,

@@ -1,4 +1,4 @@
-//! Channels over real sockets.
+//! Channel tests over real sockets.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,31 +12,32 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use rustls::ClientConnection;
-use stor_device::{BufPool, Choice, Reactor, Shared};
-use stor_pki::{Authority, Identity, data_name};
+use stor_device::{BackendChoice, BufPool, Reactor, Shared};
+use stor_pki::{CertificateAuthority, Identity, data_name};
 use stor_replication::ids::OpId;
 
 use super::tests::{header, node, trust};
 use super::tls::{Tls, TlsError};
 use super::*;
 
-/// The token of a receive is the number of its end, that of a send ten more.
+/// Channel ends on one reactor. The receive token of an end is its index, and its send token is the index
+/// plus ten.
 struct Sockets {
     reactor: Reactor,
     pool: BufPool,
     ends: Vec<Channel>,
-    heard: Messages,
-    /// How large the inboxes were, receive by receive.
+    received: Messages,
+    /// The inbox size of each receive.
     inboxes: Vec<usize>,
 }
 
 impl Sockets {
     fn new() -> Self {
         Self {
-            reactor: Reactor::new(Choice::Auto).unwrap(),
+            reactor: Reactor::new(BackendChoice::Auto).unwrap(),
             pool: BufPool::new(),
             ends: Vec::new(),
-            heard: Messages::new(),
+            received: Messages::new(),
             inboxes: Vec::new(),
         }
     }
@@ -49,8 +50,8 @@ impl Sockets {
         self.ends.push(channel.unwrap());
     }
 
-    /// Does what there is to do; waits for something.
-    fn turn(&mut self) -> Result<(), ChannelError> {
+    /// Waits for completions and handles them.
+    fn poll(&mut self) -> Result<(), ChannelError> {
         let mut completions = Vec::new();
         let (reactor, pool) = (&mut self.reactor, &self.pool);
         reactor
@@ -61,7 +62,7 @@ impl Sockets {
             let end = &mut self.ends[token % 10];
             if token < 10 {
                 self.inboxes.extend(completion.buf.as_ref().map(|buf| buf.len()));
-                end.received(completion, reactor, pool, &mut self.heard)?;
+                end.received(completion, reactor, pool, &mut self.received)?;
                 end.flush(reactor, pool)?;
             } else {
                 end.sent(completion, reactor, pool)?;
@@ -72,69 +73,69 @@ impl Sockets {
 }
 
 #[test]
-fn what_somebody_says_who_is_no_node_is_not_heard_even_if_it_comes_with_the_handshake() {
-    let authority = Authority::generate().unwrap();
+fn messages_from_a_non_node_sent_with_the_handshake_are_discarded() {
+    let ca = CertificateAuthority::generate().unwrap();
     let (mut theirs, ours) = UnixStream::pair().unwrap();
     let mut sockets = Sockets::new();
-    sockets.add(Tls::server(&node(&authority, "s1"), false), ours);
-    let controller = trust(&authority, &Identity::controller("c1")).data_client(false);
+    sockets.add(Tls::server(&node(&ca, "s1"), false), ours);
+    let controller = trust(&ca, &Identity::controller("c1")).data_client(false);
     let mut client = ClientConnection::new(controller, data_name("s1").unwrap()).unwrap();
     client.write_tls(&mut theirs).unwrap();
     while !sockets.ends[0].sending {
-        sockets.turn().unwrap();
+        sockets.poll().unwrap();
     }
     while client.is_handshaking() {
-        sockets.turn().unwrap();
+        sockets.poll().unwrap();
         client.read_tls(&mut theirs).unwrap();
         client.process_new_packets().unwrap();
     }
     client.writer().write_all(&header(1, 0).encode(0, 0)).unwrap();
-    let mut said = Vec::new();
+    let mut output = Vec::new();
     while client.wants_write() {
-        client.write_tls(&mut said).unwrap();
+        client.write_tls(&mut output).unwrap();
     }
-    theirs.write_all(&said).unwrap();
-    let refused = loop {
-        if let Err(error) = sockets.turn() {
+    theirs.write_all(&output).unwrap();
+    let rejection = loop {
+        if let Err(error) = sockets.poll() {
             break error;
         }
     };
     assert!(
-        matches!(refused, ChannelError::Tls(TlsError::NotANode)),
-        "{refused}"
+        matches!(rejection, ChannelError::Tls(TlsError::NotANode)),
+        "{rejection}"
     );
-    assert!(sockets.heard.is_empty(), "{:?}", sockets.heard);
+    assert!(sockets.received.is_empty(), "{:?}", sockets.received);
 }
 
 #[test]
-fn a_backlog_is_encrypted_as_it_leaves() {
-    let authority = Authority::generate().unwrap();
+fn backlog_is_encrypted_in_batches() {
+    let ca = CertificateAuthority::generate().unwrap();
     let (one, other) = UnixStream::pair().unwrap();
     let mut sockets = Sockets::new();
-    sockets.add(Tls::client(&node(&authority, "k1"), "s1", false), one);
-    sockets.add(Tls::server(&node(&authority, "s1"), false), other);
+    sockets.add(Tls::client(&node(&ca, "k1"), "s1", false), one);
+    sockets.add(Tls::server(&node(&ca, "s1"), false), other);
     let (count, length) = (64, 64 << 10);
     for op in 1..=count {
         let bytes = vec![u8::try_from(op).unwrap(); length];
         let data = Data::whole(Shared::from(sockets.pool.copy_of(&bytes)));
-        // Before it is known who is there: it waits.
+        // Frames stay queued until the peer is authenticated.
         sockets.ends[0].push(&header(op, length), Body::Data(data));
     }
     let all = sockets.ends[0].out_bytes;
     while sockets.ends[0].peer().is_none() {
         assert_eq!(sockets.ends[0].out_bytes, all);
-        sockets.turn().unwrap();
+        sockets.poll().unwrap();
     }
-    let waits = sockets.ends[0].out_bytes;
+    let queued = sockets.ends[0].out_bytes;
     assert!(
-        waits < all && all - waits < 2 * SEALED,
-        "{waits} of {all} bytes wait"
+        queued < all && all - queued < 2 * ENCRYPT_BATCH_BYTES,
+        "{queued} of {all} bytes are queued"
     );
-    while sockets.heard.len() < usize::try_from(count).unwrap() {
-        sockets.turn().unwrap();
+    while sockets.received.len() < usize::try_from(count).unwrap() {
+        sockets.poll().unwrap();
     }
     assert_eq!(sockets.ends[0].out_bytes, 0);
-    for (op, (header, body)) in (1..).zip(&sockets.heard) {
+    for (op, (header, body)) in (1..).zip(&sockets.received) {
         let Body::Data(data) = body else {
             panic!("{body:?}")
         };
@@ -144,26 +145,29 @@ fn a_backlog_is_encrypted_as_it_leaves() {
 }
 
 #[test]
-fn the_inbox_is_large_only_while_a_large_payload_comes() {
-    let authority = Authority::generate().unwrap();
+fn inbox_grows_only_while_receiving_a_large_payload() {
+    let ca = CertificateAuthority::generate().unwrap();
     let (one, other) = UnixStream::pair().unwrap();
     let mut sockets = Sockets::new();
-    sockets.add(Tls::client(&node(&authority, "k1"), "s1", false), one);
-    sockets.add(Tls::server(&node(&authority, "s1"), false), other);
-    let mut hear = |length: usize| {
+    sockets.add(Tls::client(&node(&ca, "k1"), "s1", false), one);
+    sockets.add(Tls::server(&node(&ca, "s1"), false), other);
+    let mut transfer = |length: usize| {
         sockets.inboxes.clear();
-        sockets.heard.clear();
+        sockets.received.clear();
         let data = Data::whole(Shared::from(sockets.pool.copy_of(&vec![7; length])));
         sockets.ends[0].push(&header(1, length), Body::Data(data));
         let (reactor, pool) = (&mut sockets.reactor, &sockets.pool);
         sockets.ends[0].flush(reactor, pool).unwrap();
-        while sockets.heard.is_empty() {
-            sockets.turn().unwrap();
+        while sockets.received.is_empty() {
+            sockets.poll().unwrap();
         }
         std::mem::take(&mut sockets.inboxes)
     };
-    assert!(hear(4096).iter().all(|size| *size == INBOX));
-    let sizes = hear(1 << 20);
-    assert_eq!((sizes.first(), sizes.last()), (Some(&INBOX), Some(&LARGE)));
-    assert!(hear(4096).iter().all(|size| *size == INBOX));
+    assert!(transfer(4096).iter().all(|size| *size == INBOX_SIZE));
+    let sizes = transfer(1 << 20);
+    assert_eq!(
+        (sizes.first(), sizes.last()),
+        (Some(&INBOX_SIZE), Some(&LARGE_INBOX_SIZE))
+    );
+    assert!(transfer(4096).iter().all(|size| *size == INBOX_SIZE));
 }

@@ -1,12 +1,12 @@
-//! TLS without I/O: bytes of the network in, messages out, and the other way round.
+//! Sans-I/O TLS layer: decrypts received bytes and encrypts outgoing data.
 //!
 //! ```text
-//! received --[open]--> what the peer said, and notes: TLS's own messages to it, which go before all else
-//! pieces   --[seal]--> buffers of whole records
+//! received --[decrypt]--> plaintext, and TLS protocol messages to send before any data
+//! pieces   --[encrypt]--> buffers of complete records
 //! ```
 //!
-//! Records are handed to rustls one by one. In plain mode the handshake's last record is followed by bytes that are none,
-//! and rustls would take them for one.
+//! Records are passed to rustls one at a time. In plaintext mode, the last handshake record is followed by
+//! bytes that are not TLS, and rustls would try to parse them as a record.
 
 use std::fmt;
 
@@ -14,58 +14,58 @@ use rustls::CertificateError;
 use rustls::client::UnbufferedClientConnection;
 use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{ConnectionState, EncodeError, EncodeTlsData, EncryptError, UnbufferedStatus};
-use stor_device::{Buf, BufPool, Piece, Shared};
+use stor_device::{Buf, BufPool, Segment, Shared};
 use stor_pki::{Trust, Wire, data_name, node_of};
 use stor_replication::wire::WireError;
 use thiserror::Error;
 
-/// What one record carries: four of them fill a buffer of [`CHUNK`].
-const RECORD: usize = (16 << 10) - 64;
-/// What a record takes beside that: header, kind, tag.
-const AROUND: usize = 5 + 1 + 16;
-/// Room for messages of TLS itself between records, such as new keys.
-const SPARE: usize = 96;
-/// The largest buffer that records are put into.
-const CHUNK: usize = 64 << 10;
-/// The longest record there may be, without its header.
-const LONGEST: u16 = (16 << 10) + 256;
+/// Plaintext bytes per record, chosen so that four records fill a buffer of [`MAX_BUFFER_SIZE`].
+const RECORD_PAYLOAD: usize = (16 << 10) - 64;
+/// Overhead per record: header, content type and authentication tag.
+const RECORD_OVERHEAD: usize = 5 + 1 + 16;
+/// Space reserved between records for TLS protocol messages, such as key updates.
+const CONTROL_RESERVE: usize = 96;
+/// Maximum size of a buffer of encrypted records.
+const MAX_BUFFER_SIZE: usize = 64 << 10;
+/// Maximum length of a valid record, without its header.
+const MAX_RECORD_LEN: u16 = (16 << 10) + 256;
 
-const _: () = assert!(4 * (RECORD + AROUND) + SPARE <= CHUNK);
+const _: () = assert!(4 * (RECORD_PAYLOAD + RECORD_OVERHEAD) + CONTROL_RESERVE <= MAX_BUFFER_SIZE);
 
-/// Why TLS came to its end.
+/// An error that closes a TLS connection.
 #[derive(Debug, Error)]
 pub(crate) enum TlsError {
-    /// The handshake failed, or a record is not what was sent.
-    #[error("{}", told(.0))]
+    /// The handshake failed, or a record failed its integrity check.
+    #[error("{}", describe(.0))]
     Tls(#[from] rustls::Error),
-    /// Its name.
+    /// The node name is not a valid TLS server name.
     #[error("{0}")]
     Name(#[source] std::io::Error),
-    /// The first bytes are no record.
-    #[error("the other end does not speak TLS")]
+    /// The received bytes are not a TLS record.
+    #[error("the peer does not use TLS")]
     NotTls,
-    /// It has a certificate of the cluster, but no node's; or it is no data connection.
-    #[error("the other end is no node of the cluster")]
+    /// The peer has a cluster certificate that is not a node's, or did not negotiate a data connection.
+    #[error("the peer is not a node of this cluster")]
     NotANode,
-    /// What is allowed and makes no sense, such as half a message between two records of data.
-    #[error("the other end says something out of turn")]
-    OutOfTurn,
-    /// It said goodbye.
-    #[error("the other end closed the connection")]
+    /// The peer sent valid but unsupported TLS traffic, such as a partial message between two data records.
+    #[error("the peer sent an unexpected TLS message")]
+    UnexpectedMessage,
+    /// The peer sent a TLS close notification.
+    #[error("the peer closed the connection")]
     Closed,
 }
 
-/// With what helps, where that can be said.
-fn told(error: &rustls::Error) -> String {
-    use CertificateError as Wrong;
+/// Formats a rustls error and appends a hint where the likely cause is known.
+fn describe(error: &rustls::Error) -> String {
+    use CertificateError as Invalid;
     let remedy = match error {
-        rustls::Error::InvalidCertificate(Wrong::UnknownIssuer | Wrong::BadSignature) => {
-            "; it is of another cluster, or one of the two nodes has to join again"
+        rustls::Error::InvalidCertificate(Invalid::UnknownIssuer | Invalid::BadSignature) => {
+            "; the peer belongs to another cluster, or one of the two nodes must rejoin the cluster"
         }
-        rustls::Error::InvalidCertificate(Wrong::NotValidForName | Wrong::NotValidForNameContext { .. }) => {
-            "; another node has this address: see the --data-address of both"
-        }
-        rustls::Error::AlertReceived(_) => "; the log of that node's satellite says more",
+        rustls::Error::InvalidCertificate(
+            Invalid::NotValidForName | Invalid::NotValidForNameContext { .. },
+        ) => "; a different node is using this address: check --data-address on both nodes",
+        rustls::Error::AlertReceived(_) => "; see the satellite log on the peer node for details",
         _ => "",
     };
     format!("{error}{remedy}")
@@ -76,11 +76,11 @@ enum Side {
     Server(UnbufferedServerConnection),
 }
 
-/// See the module.
+/// The TLS state of one data connection, as client or server.
 pub(crate) struct Tls {
     side: Side,
-    /// Bytes at the front of what was received that rustls has seen, and wants to see again: part of a message.
-    seen: usize,
+    /// Length of the incomplete message at the start of the input, which must be passed to rustls again.
+    pending: usize,
 }
 
 impl fmt::Debug for Tls {
@@ -93,45 +93,45 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// Takes what was opened.
-pub(super) type Take<'a> = dyn FnMut(&[u8]) -> Result<(), WireError> + 'a;
+/// Callback that receives decrypted data.
+pub(super) type PlaintextSink<'a> = dyn FnMut(&[u8]) -> Result<(), WireError> + 'a;
 
-/// What one look at the records came to.
-struct Looked {
-    /// Bytes that are done with.
-    done: usize,
-    /// There is more to be had of the same bytes.
+/// The result of one processing step.
+struct Processed {
+    /// Number of input bytes consumed.
+    consumed: usize,
+    /// Another step on the same input may make progress.
     again: bool,
 }
 
-/// Why a look failed.
+/// An error from TLS or from decoding the decrypted data.
 #[derive(Debug)]
-pub(super) enum Failed {
+pub(super) enum DecryptError {
     Tls(TlsError),
     Wire(WireError),
 }
 
-impl From<TlsError> for Failed {
+impl From<TlsError> for DecryptError {
     fn from(error: TlsError) -> Self {
         Self::Tls(error)
     }
 }
 
 impl Tls {
-    /// For a connection to a node; `plain`: it need not be encrypted.
+    /// Creates the client side of a connection to `node`. With `plain`, it offers plaintext mode.
     pub(crate) fn client(trust: &Trust, node: &str, plain: bool) -> Result<Self, TlsError> {
         let name = data_name(node).map_err(TlsError::Name)?;
         let side = Side::Client(UnbufferedClientConnection::new(trust.data_client(plain), name)?);
-        Ok(Self { side, seen: 0 })
+        Ok(Self { side, pending: 0 })
     }
 
-    /// For a connection that came in.
+    /// Creates the server side of an accepted connection.
     pub(crate) fn server(trust: &Trust, plain: bool) -> Result<Self, TlsError> {
         let side = Side::Server(UnbufferedServerConnection::new(trust.data_server(plain))?);
-        Ok(Self { side, seen: 0 })
+        Ok(Self { side, pending: 0 })
     }
 
-    /// The handshake is over.
+    /// Whether the handshake has completed.
     pub(super) fn is_ready(&self) -> bool {
         match &self.side {
             Side::Client(side) => !side.is_handshaking(),
@@ -139,7 +139,7 @@ impl Tls {
         }
     }
 
-    /// After the handshake: who the other end is, and what is spoken now.
+    /// Returns the peer's node name and the negotiated mode. Valid only after the handshake.
     pub(super) fn peer(&self) -> Result<(String, Wire), TlsError> {
         let certificates = match &self.side {
             Side::Client(side) => side.peer_certificates(),
@@ -149,253 +149,260 @@ impl Tls {
     }
 
     fn wire(&self) -> Option<Wire> {
-        Wire::agreed(match &self.side {
+        Wire::from_alpn(match &self.side {
             Side::Client(side) => side.alpn_protocol(),
             Side::Server(side) => side.alpn_protocol(),
         })
     }
 
-    /// Takes the whole records at the front of what was received, and answers how many bytes are done with. What is to be
-    /// said to the other end because of them is added to `notes`, also after an error. In plain mode it stops behind the
-    /// handshake.
-    pub(super) fn open(
+    /// Decrypts the complete records at the start of `received` and returns the number of bytes consumed. TLS
+    /// protocol messages for the peer are appended to `tls_output`, even after an error. In plaintext mode,
+    /// it stops at the end of the handshake.
+    pub(super) fn decrypt(
         &mut self,
         received: &mut [u8],
-        notes: &mut Vec<u8>,
-        take: &mut Take<'_>,
-    ) -> Result<usize, Failed> {
-        let (mut start, mut end) = (0, self.seen);
+        tls_output: &mut Vec<u8>,
+        sink: &mut PlaintextSink<'_>,
+    ) -> Result<usize, DecryptError> {
+        let (mut start, mut end) = (0, self.pending);
         loop {
             loop {
                 let part = received.get_mut(start..end).unwrap_or_default();
-                let looked = self.look(part, notes, take)?;
-                start += looked.done;
-                if !looked.again {
+                let processed = self.process_records(part, tls_output, sink)?;
+                start += processed.consumed;
+                if !processed.again {
                     break;
                 }
             }
-            self.seen = end - start;
+            self.pending = end - start;
             if self.is_ready() {
-                // `seal` relies on it.
-                if self.seen > 0 {
-                    return Err(TlsError::OutOfTurn.into());
+                // `encrypt` requires that no partial message is pending.
+                if self.pending > 0 {
+                    return Err(TlsError::UnexpectedMessage.into());
                 }
                 if self.wire() == Some(Wire::Plain) {
                     return Ok(start);
                 }
             }
-            match record(received.get(end..).unwrap_or_default())? {
+            match record_len(received.get(end..).unwrap_or_default())? {
                 Some(length) => end += length,
                 None => return Ok(start),
             }
         }
     }
 
-    fn look(
+    fn process_records(
         &mut self,
         records: &mut [u8],
-        notes: &mut Vec<u8>,
-        take: &mut Take<'_>,
-    ) -> Result<Looked, Failed> {
-        let (done, looked) = match &mut self.side {
+        tls_output: &mut Vec<u8>,
+        sink: &mut PlaintextSink<'_>,
+    ) -> Result<Processed, DecryptError> {
+        let (done, processed) = match &mut self.side {
             Side::Client(side) => {
                 let status = side.process_tls_records(records);
-                (status.discard, looked(status, notes, take))
+                (status.discard, handle_state(status, tls_output, sink))
             }
             Side::Server(side) => {
                 let status = side.process_tls_records(records);
-                (status.discard, looked(status, notes, take))
+                (status.discard, handle_state(status, tls_output, sink))
             }
         };
-        if let Err(Failed::Tls(TlsError::Tls(_))) = &looked {
+        if let Err(DecryptError::Tls(TlsError::Tls(_))) = &processed {
             let rest = records.get_mut(done..).unwrap_or_default();
             match &mut self.side {
-                Side::Client(side) => last_note(side.process_tls_records(rest), notes),
-                Side::Server(side) => last_note(side.process_tls_records(rest), notes),
+                Side::Client(side) => collect_alert(side.process_tls_records(rest), tls_output),
+                Side::Server(side) => collect_alert(side.process_tls_records(rest), tls_output),
             }
         }
-        looked
+        processed
     }
 
-    /// Encrypts all of it, in order, and adds what came of it to `sealed`.
-    pub(super) fn seal(
+    /// Encrypts all pieces in order and appends the resulting buffers to `encrypted`.
+    pub(super) fn encrypt(
         &mut self,
-        pieces: &[Piece],
+        pieces: &[Segment],
         pool: &BufPool,
-        sealed: &mut Vec<Piece>,
+        encrypted: &mut Vec<Segment>,
     ) -> Result<(), TlsError> {
-        let left = pieces.iter().map(|piece| piece.as_slice().len()).sum();
-        let mut sealing = Sealing {
+        let remaining = pieces.iter().map(|piece| piece.as_slice().len()).sum();
+        let mut writer = RecordWriter {
             side: &mut self.side,
             pool,
-            sealed,
-            left,
+            encrypted,
+            remaining,
             buf: None,
-            at: 0,
+            filled: 0,
         };
-        // Headers and small payloads share a record; what fills records by itself is not copied before.
-        let mut gathered = pool.take(RECORD.min(left));
-        let mut have = 0;
+        // Headers and small payloads are gathered into one record. Data that fills a whole record is
+        // encrypted without that copy.
+        let mut gathered = pool.take(RECORD_PAYLOAD.min(remaining));
+        let mut buffered = 0;
         for piece in pieces {
             let mut bytes = piece.as_slice();
             while !bytes.is_empty() {
-                if have == 0 && bytes.len() >= RECORD {
-                    let (record, rest) = bytes.split_at(RECORD);
-                    sealing.add(record)?;
+                if buffered == 0 && bytes.len() >= RECORD_PAYLOAD {
+                    let (record, rest) = bytes.split_at(RECORD_PAYLOAD);
+                    writer.add(record)?;
                     bytes = rest;
                     continue;
                 }
-                let (now, rest) = bytes.split_at(bytes.len().min(gathered.len() - have));
-                if let Some(room) = gathered.get_mut(have..have + now.len()) {
-                    room.copy_from_slice(now);
+                let (chunk, rest) = bytes.split_at(bytes.len().min(gathered.len() - buffered));
+                if let Some(target) = gathered.get_mut(buffered..buffered + chunk.len()) {
+                    target.copy_from_slice(chunk);
                 }
-                (have, bytes) = (have + now.len(), rest);
-                if have == gathered.len() {
-                    sealing.add(&gathered)?;
-                    have = 0;
+                (buffered, bytes) = (buffered + chunk.len(), rest);
+                if buffered == gathered.len() {
+                    writer.add(&gathered)?;
+                    buffered = 0;
                 }
             }
         }
-        if have > 0 {
-            sealing.add(gathered.get(..have).unwrap_or_default())?;
+        if buffered > 0 {
+            writer.add(gathered.get(..buffered).unwrap_or_default())?;
         }
-        sealing.next(0);
+        writer.next_buffer(0);
         Ok(())
     }
 }
 
-/// How long the record at the front is, if all of it is there.
-fn record(bytes: &[u8]) -> Result<Option<usize>, TlsError> {
+/// Returns the length of the first record, or `None` if it is incomplete.
+fn record_len(bytes: &[u8]) -> Result<Option<usize>, TlsError> {
     let Some([kind, major, _, high, low]) = bytes.first_chunk::<5>() else {
         return Ok(None);
     };
     let length = u16::from_be_bytes([*high, *low]);
-    if !(20..=23).contains(kind) || *major != 3 || length > LONGEST {
+    if !(20..=23).contains(kind) || *major != 3 || length > MAX_RECORD_LEN {
         return Err(TlsError::NotTls);
     }
-    let whole = 5 + usize::from(length);
-    Ok((bytes.len() >= whole).then_some(whole))
+    let total = 5 + usize::from(length);
+    Ok((bytes.len() >= total).then_some(total))
 }
 
-/// Does what rustls asks for next.
-fn looked<D>(
+/// Performs the action that rustls requests next.
+fn handle_state<D>(
     status: UnbufferedStatus<'_, '_, D>,
-    notes: &mut Vec<u8>,
-    take: &mut Take<'_>,
-) -> Result<Looked, Failed> {
+    tls_output: &mut Vec<u8>,
+    sink: &mut PlaintextSink<'_>,
+) -> Result<Processed, DecryptError> {
     let mut done = status.discard;
     let again = match status.state.map_err(TlsError::Tls)? {
         ConnectionState::ReadTraffic(mut traffic) => {
             while let Some(record) = traffic.next_record() {
                 let record = record.map_err(TlsError::Tls)?;
                 done += record.discard;
-                take(record.payload).map_err(Failed::Wire)?;
+                sink(record.payload).map_err(DecryptError::Wire)?;
             }
             true
         }
         ConnectionState::EncodeTlsData(mut data) => {
-            encode(&mut data, notes);
+            encode(&mut data, tls_output);
             true
         }
         ConnectionState::TransmitTlsData(data) => {
-            // They are sent before anything that is sealed later.
+            // These messages are sent before any data that is encrypted later.
             data.done();
             true
         }
         ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_) => false,
         ConnectionState::PeerClosed | ConnectionState::Closed => return Err(TlsError::Closed.into()),
-        // Neither early data nor what a later release may add is asked for.
-        _ => return Err(TlsError::OutOfTurn.into()),
+        // Early data and any states added by later rustls releases are not used.
+        _ => return Err(TlsError::UnexpectedMessage.into()),
     };
-    Ok(Looked { done, again })
+    Ok(Processed {
+        consumed: done,
+        again,
+    })
 }
 
-/// After an error: what rustls wants the other end to know of it comes first, before it looks at any byte.
-fn last_note<D>(status: UnbufferedStatus<'_, '_, D>, notes: &mut Vec<u8>) {
+/// Collects the alert after an error. rustls returns it first, before it processes further input.
+fn collect_alert<D>(status: UnbufferedStatus<'_, '_, D>, tls_output: &mut Vec<u8>) {
     if let Ok(ConnectionState::EncodeTlsData(mut data)) = status.state {
-        encode(&mut data, notes);
+        encode(&mut data, tls_output);
     }
 }
 
-/// Adds a message of TLS's own.
-fn encode<D>(data: &mut EncodeTlsData<'_, D>, notes: &mut Vec<u8>) {
-    // It says how much room it needs when there is none.
+/// Appends a TLS protocol message to `tls_output`.
+fn encode<D>(data: &mut EncodeTlsData<'_, D>, tls_output: &mut Vec<u8>) {
+    // Encoding into an empty buffer returns the required size.
     if let Err(EncodeError::InsufficientSize(needed)) = data.encode(&mut []) {
-        let from = notes.len();
-        notes.resize(from + needed.required_size, 0);
-        let written = data.encode(notes.get_mut(from..).unwrap_or_default());
-        debug_assert!(written.is_ok(), "it has the room it asked for");
+        let from = tls_output.len();
+        tls_output.resize(from + needed.required_size, 0);
+        let written = data.encode(tls_output.get_mut(from..).unwrap_or_default());
+        debug_assert!(written.is_ok(), "the buffer has the size that rustls requested");
     }
 }
 
-/// Records on their way into buffers.
-struct Sealing<'a> {
+/// Writes encrypted records into pooled buffers.
+struct RecordWriter<'a> {
     side: &'a mut Side,
     pool: &'a BufPool,
-    sealed: &'a mut Vec<Piece>,
-    /// Bytes not yet sealed.
-    left: usize,
+    encrypted: &'a mut Vec<Segment>,
+    /// Plaintext bytes not yet encrypted.
+    remaining: usize,
     buf: Option<Buf>,
-    /// So much of it is taken.
-    at: usize,
+    /// Number of bytes used in `buf`.
+    filled: usize,
 }
 
-impl Sealing<'_> {
-    /// One record.
+impl RecordWriter<'_> {
+    /// Encrypts one record.
     fn add(&mut self, plain: &[u8]) -> Result<(), TlsError> {
-        let needed = plain.len() + AROUND + SPARE;
-        let room = self.buf.as_ref().map_or(0, |buf| buf.len() - self.at);
-        if room < needed {
-            let all = self.left + (self.left / RECORD + 1) * AROUND + SPARE;
-            self.next(all.min(CHUNK).max(needed));
+        let needed = plain.len() + RECORD_OVERHEAD + CONTROL_RESERVE;
+        let target = self.buf.as_ref().map_or(0, |buf| buf.len() - self.filled);
+        if target < needed {
+            let all =
+                self.remaining + (self.remaining / RECORD_PAYLOAD + 1) * RECORD_OVERHEAD + CONTROL_RESERVE;
+            self.next_buffer(all.min(MAX_BUFFER_SIZE).max(needed));
         }
         loop {
-            let room = self.buf.as_mut().and_then(|buf| buf.get_mut(self.at..));
-            let room = room.unwrap_or_default();
+            let target = self.buf.as_mut().and_then(|buf| buf.get_mut(self.filled..));
+            let target = target.unwrap_or_default();
             let (written, done) = match &mut self.side {
-                Side::Client(side) => sealed(side.process_tls_records(&mut []), plain, room),
-                Side::Server(side) => sealed(side.process_tls_records(&mut []), plain, room),
+                Side::Client(side) => write_record(side.process_tls_records(&mut []), plain, target),
+                Side::Server(side) => write_record(side.process_tls_records(&mut []), plain, target),
             }?;
-            self.at += written;
+            self.filled += written;
             if done {
-                self.left = self.left.saturating_sub(plain.len());
+                self.remaining = self.remaining.saturating_sub(plain.len());
                 return Ok(());
             }
         }
     }
 
-    /// Puts the buffer to the others and takes one of `size` bytes, if any.
-    fn next(&mut self, size: usize) {
-        let at = std::mem::take(&mut self.at);
+    /// Appends the current buffer to the output and allocates a new one of `size` bytes, unless `size` is
+    /// zero.
+    fn next_buffer(&mut self, size: usize) {
+        let at = std::mem::take(&mut self.filled);
         if let Some(mut buf) = self.buf.take().filter(|_| at > 0) {
             buf.set_len(at);
-            self.sealed.push(Piece::whole(Shared::from(buf)));
+            self.encrypted.push(Segment::whole(Shared::from(buf)));
         }
         self.buf = (size > 0).then(|| self.pool.take(size));
     }
 }
 
-/// Bytes written, and whether the record is among them.
-fn sealed<D>(
+/// Writes the record or a pending TLS protocol message. Returns the number of bytes written and whether the
+/// record was written.
+fn write_record<D>(
     status: UnbufferedStatus<'_, '_, D>,
     plain: &[u8],
-    room: &mut [u8],
+    target: &mut [u8],
 ) -> Result<(usize, bool), TlsError> {
     match status.state? {
-        ConnectionState::WriteTraffic(mut traffic) => match traffic.encrypt(plain, room) {
+        ConnectionState::WriteTraffic(mut traffic) => match traffic.encrypt(plain, target) {
             Ok(written) => Ok((written, true)),
             Err(EncryptError::InsufficientSize(_) | EncryptError::EncryptExhausted) => {
-                Err(TlsError::OutOfTurn)
+                Err(TlsError::UnexpectedMessage)
             }
         },
         ConnectionState::EncodeTlsData(mut data) => {
-            let written = data.encode(room).map_err(|_| TlsError::OutOfTurn)?;
+            let written = data.encode(target).map_err(|_| TlsError::UnexpectedMessage)?;
             Ok((written, false))
         }
         ConnectionState::TransmitTlsData(data) => {
             data.done();
             Ok((0, false))
         }
-        _ => Err(TlsError::OutOfTurn),
+        _ => Err(TlsError::UnexpectedMessage),
     }
 }

@@ -1,21 +1,21 @@
-//! What the node should hold, as the controllers said last.
+//! The node's desired state, as last sent by the controllers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use stor_attach_token::{Keyring, PublicKey, TrustedKey};
 use stor_proto::satellite as proto;
-use stor_replication::engine::SnapshotAsk;
+use stor_replication::engine::SnapshotTask;
 use stor_replication::ids::{Lineage, ReplicaId, ScrubRun, VolumeId};
-use stor_replication::scrub::ScrubAsk;
+use stor_replication::scrub::ScrubTask;
 
-use crate::engine_control::Guest;
 use crate::engine_control::Limits;
-use crate::pool::disk::fingerprint::{Consent, Content};
+use crate::engine_control::SecondaryAttachment;
+use crate::pool::disk::fingerprint::{Fingerprint, WipeConfirmation};
 use crate::pool::disk::identity::Identity;
-use crate::pool::lvm::{Device, Thin};
+use crate::pool::lvm::{Device, ThinSpec};
 use crate::pool::{Kind, PoolSpec};
-use snapshots::{CopyKey, Source, WantedCopy};
+use snapshots::{DesiredSnapshotReplica, SnapshotReplicaKey, Source};
 use volume_row::{RowError, Volume};
 
 mod retained;
@@ -25,90 +25,91 @@ pub mod volume_row;
 
 pub use store::{Accepted, Store, StoreError};
 
-/// All the node should hold.
+/// The complete desired state of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Desired {
-    /// Of the catalogue.
+    /// The catalogue revision.
     pub revision: u64,
-    /// By name.
+    /// The pools, by name.
     pub pools: BTreeMap<String, PoolSpec>,
-    /// Which wish each of them is, for whoever is told what was found.
+    /// The revision of each pool's spec, so that a status report can name the spec that it refers to.
     pub pool_revisions: BTreeMap<String, u64>,
     /// Pools whose previous storage is to be abandoned.
     pub replaced_pools: BTreeSet<String>,
-    /// Replicas to serve, make or delete.
-    pub replicas: BTreeMap<(VolumeId, ReplicaId), WantedReplica>,
-    /// Copies for snapshots to keep or delete.
-    pub copies: BTreeMap<CopyKey, WantedCopy>,
-    /// Engines to run or end.
-    pub engines: BTreeMap<VolumeId, WantedEngine>,
-    /// What replicas check rights with.
+    /// Replicas to serve, create or delete.
+    pub replicas: BTreeMap<(VolumeId, ReplicaId), DesiredReplica>,
+    /// Snapshot replicas to keep or delete.
+    pub snapshot_replicas: BTreeMap<SnapshotReplicaKey, DesiredSnapshotReplica>,
+    /// Engines to run or stop.
+    pub engines: BTreeMap<VolumeId, DesiredEngine>,
+    /// The keys with which replicas verify attach tokens.
     pub keys: Keyring,
-    /// Of the catalogue: revisions of different ones can't be compared.
-    pub history: String,
-    /// The catalogue was restored or doubts some of its rows: it is told all that is in the pools.
-    pub keep: bool,
-    /// Identity of the cluster; empty when it was not told.
+    /// The catalogue's timeline. Revisions from different timelines are not comparable.
+    pub timeline: String,
+    /// The catalogue was restored or has unverified rows, so the node reports the full contents of its pools.
+    pub recovering: bool,
+    /// The cluster ID, or empty if the controller sent none.
     pub cluster: String,
-    /// Data connections need not be encrypted.
+    /// Data connections may be unencrypted.
     pub plain: bool,
 }
 
-/// A replica the node should hold, or have no more.
+/// A replica that the node should hold or delete.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WantedReplica {
+pub struct DesiredReplica {
     /// The volume's name.
     pub volume_name: String,
-    /// Pool it is in.
+    /// The pool that holds the replica.
     pub pool: String,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// History it must belong to.
+    /// The lineage that the replica must belong to.
     pub lineage: Lineage,
-    /// What should become of it.
-    pub wish: Wish,
-    /// What it holds at first, if it is to be made; otherwise it is empty.
+    /// What the node should do with the replica.
+    pub action: ReplicaAction,
+    /// The snapshot that a new replica is cloned from. Without one, it starts empty.
     pub source: Option<Source>,
 }
 
-/// What should become of a replica.
+/// What the node should do with a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wish {
-    /// Serve it; it must be there.
+pub enum ReplicaAction {
+    /// Serve the replica, which must already exist.
     Serve,
-    /// Serve it, make it first if it was never there; with `in_sync` as a member of the in-sync set.
-    Make {
-        /// The volume is new: all its replicas are equal, being empty.
+    /// Serve the replica, and create it first if it has never existed. With `in_sync`, it starts in the
+    /// in-sync set.
+    Create {
+        /// The volume is new, so all of its replicas are empty and therefore identical.
         in_sync: bool,
     },
-    /// Remove it.
+    /// Delete the replica.
     Delete,
 }
 
-/// An engine the node should run.
+/// An engine that the node should run.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WantedEngine {
-    /// How its device is reached.
+pub struct DesiredEngine {
+    /// How clients access the volume.
     pub transport: TransportKind,
-    /// Refuse writes.
+    /// Reject writes.
     pub read_only: bool,
-    /// What its clients get.
+    /// The rate limits for this node's clients.
     pub limits: Limits,
     /// See [`Desired::plain`].
     pub plain: bool,
-    /// Drain, flush, end, give up the right.
+    /// Drain, flush, exit and release the attachment.
     pub stop: bool,
-    /// The snapshot to be made now.
-    pub snapshot: Option<SnapshotAsk>,
-    /// The scrub that is to go on.
-    pub scrub: Option<ScrubAsk>,
-    /// Names the attachment for good.
+    /// The snapshot to create now.
+    pub snapshot: Option<SnapshotTask>,
+    /// The scrub to run or continue.
+    pub scrub: Option<ScrubTask>,
+    /// The permanent ID of the attachment.
     pub attachment: u64,
-    /// Another node serves the volume: this one is its guest.
+    /// This is a secondary attachment: the engine forwards its I/O to the primary on another node.
     pub forwards: bool,
-    /// Of the volume's engine.
-    pub guests: Vec<Guest>,
-    /// Its volume.
+    /// The secondary attachments that this engine serves as primary.
+    pub secondaries: Vec<SecondaryAttachment>,
+    /// The volume to serve.
     pub volume: Volume,
 }
 
@@ -128,8 +129,8 @@ pub enum TransportKind {
 }
 
 impl TransportKind {
-    /// As it is told.
-    pub fn word(self) -> &'static str {
+    /// The transport's name in messages to and from the controllers.
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Ublk => "ublk",
             Self::Nbd => "nbd",
@@ -146,8 +147,8 @@ impl TryFrom<proto::Desired> for Desired {
     fn try_from(from: proto::Desired) -> Result<Self, RowError> {
         let mut desired = Self {
             revision: from.revision,
-            history: from.history,
-            keep: from.keep,
+            timeline: from.timeline,
+            recovering: from.keep,
             cluster: from.cluster,
             plain: from.plain_data,
             ..Self::default()
@@ -157,21 +158,21 @@ impl TryFrom<proto::Desired> for Desired {
                 .replaced_pools
                 .extend(pool.replaces.then(|| pool.name.clone()));
             desired.pool_revisions.insert(pool.name.clone(), pool.revision);
-            desired.pools.insert(pool.name.clone(), wanted_pool(pool)?);
+            desired.pools.insert(pool.name.clone(), decode_pool(pool)?);
         }
         for replica in from.replicas {
             let key = (
                 volume_row::volume_id(&replica.volume_id)?,
                 ReplicaId(replica.replica),
             );
-            desired.replicas.insert(key, wanted_replica(replica)?);
+            desired.replicas.insert(key, decode_replica(replica)?);
         }
         for copy in from.snapshots {
-            let (key, copy) = snapshots::wanted(copy)?;
-            desired.copies.insert(key, copy);
+            let (key, copy) = snapshots::decode(copy)?;
+            desired.snapshot_replicas.insert(key, copy);
         }
         for engine in from.engines {
-            let engine = wanted_engine(engine, from.plain_data)?;
+            let engine = decode_engine(engine, from.plain_data)?;
             desired.engines.insert(engine.volume.row.volume, engine);
         }
         let keys: Result<_, RowError> = from.keys.into_iter().map(trusted_key).collect();
@@ -180,28 +181,28 @@ impl TryFrom<proto::Desired> for Desired {
     }
 }
 
-fn wanted_pool(from: proto::Pool) -> Result<PoolSpec, RowError> {
+fn decode_pool(from: proto::Pool) -> Result<PoolSpec, RowError> {
     let (path, kind) = match from.kind.as_str() {
         "file" => (PathBuf::from(from.path), Kind::File),
         "lvm-thin" => {
             let Some((group, pool)) = from.path.split_once('/') else {
                 return Err(RowError::Unknown {
-                    what: "the volume group and thin pool",
+                    field: "the volume group and thin pool",
                     text: from.path,
                 });
             };
-            let thin = Thin {
+            let thin = ThinSpec {
                 group: lvm_name(group)?,
                 pool: lvm_name(pool)?,
                 devices: from.devices.into_iter().map(device).collect(),
-                make: from.make,
+                create: from.create,
                 adopt: from.adopt,
             };
             (Path::new("/dev").join(group).join(pool), Kind::Thin(thin))
         }
         _ => {
             return Err(RowError::Unknown {
-                what: "the kind of a pool",
+                field: "the pool kind",
                 text: from.kind,
             });
         }
@@ -213,13 +214,13 @@ fn wanted_pool(from: proto::Pool) -> Result<PoolSpec, RowError> {
     })
 }
 
-/// What LVM takes for a name, and no command line for anything else.
+/// Validates an LVM name. A valid name cannot be mistaken for a command-line option or a path.
 fn lvm_name(text: &str) -> Result<String, RowError> {
-    let good = |byte: u8| byte.is_ascii_alphanumeric() || b"+_.-".contains(&byte);
-    let whole = !text.is_empty() && text.len() <= 127 && text.bytes().all(good);
-    if !whole || text.starts_with(['-', '.']) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"+_.-".contains(&byte);
+    let valid = !text.is_empty() && text.len() <= 127 && text.bytes().all(is_allowed);
+    if !valid || text.starts_with(['-', '.']) {
         return Err(RowError::Unknown {
-            what: "the name of a volume group or thin pool",
+            field: "the volume group or thin pool name",
             text: text.to_owned(),
         });
     }
@@ -237,9 +238,9 @@ fn device(from: proto::PoolDevice) -> Device {
             boot: identity.boot_id,
             number: identity.number,
         }),
-        consent: from.consent.map(|consent| Consent {
-            shown: consent.shown,
-            content: Content::told(consent.content),
+        wipe_confirmation: from.wipe_confirmation.map(|consent| WipeConfirmation {
+            description: consent.confirmed_reason,
+            fingerprint: Fingerprint::from_text(consent.fingerprint),
         }),
     }
 }
@@ -253,25 +254,25 @@ fn trusted_key(from: proto::SigningKey) -> Result<TrustedKey, RowError> {
     })
 }
 
-fn wanted_replica(from: proto::Replica) -> Result<WantedReplica, RowError> {
+fn decode_replica(from: proto::Replica) -> Result<DesiredReplica, RowError> {
     let source = from.source.as_ref().map(snapshots::source).transpose()?;
-    Ok(WantedReplica {
+    Ok(DesiredReplica {
         source,
         volume_name: from.volume_name,
         pool: from.pool,
         size: volume_row::size(from.size_bytes)?,
         lineage: volume_row::lineage(&from.lineage)?,
-        wish: match (from.delete, from.create) {
-            (true, _) => Wish::Delete,
-            (false, true) => Wish::Make {
+        action: match (from.delete, from.create) {
+            (true, _) => ReplicaAction::Delete,
+            (false, true) => ReplicaAction::Create {
                 in_sync: from.in_sync,
             },
-            (false, false) => Wish::Serve,
+            (false, false) => ReplicaAction::Serve,
         },
     })
 }
 
-fn wanted_engine(from: proto::Engine, plain: bool) -> Result<WantedEngine, RowError> {
+fn decode_engine(from: proto::Engine, plain: bool) -> Result<DesiredEngine, RowError> {
     let transport = match from.transport.as_str() {
         "ublk" => TransportKind::Ublk,
         "nbd" => TransportKind::Nbd,
@@ -280,46 +281,46 @@ fn wanted_engine(from: proto::Engine, plain: bool) -> Result<WantedEngine, RowEr
         "none" => TransportKind::None,
         _ => {
             return Err(RowError::Unknown {
-                what: "the transport",
+                field: "the transport",
                 text: from.transport,
             });
         }
     };
     let volume = from.volume.ok_or(RowError::Absent {
-        what: "the volume of an engine",
+        field: "the volume of an engine",
     })?;
     let snapshot = match from.snapshot_id.as_str() {
         "" => None,
-        id => Some(SnapshotAsk {
+        id => Some(SnapshotTask {
             snapshot: volume_row::snapshot_id(id)?,
             hold: from.snapshot_hold,
         }),
     };
-    let scrub = from.scrub.map(|scrub| ScrubAsk {
+    let scrub = from.scrub.map(|scrub| ScrubTask {
         run: ScrubRun(scrub.run),
         from: scrub.from,
         reports: scrub.reports,
         found: scrub.found,
         rate: scrub.rate,
-        mend: scrub.mend,
+        repair: scrub.repair,
         prefer: scrub.prefer.map(ReplicaId),
     });
-    let guest = |guest: proto::Guest| Guest {
-        node: guest.node,
-        attachment: guest.attachment,
-        read_only: guest.read_only,
+    let secondary = |secondary: proto::Secondary| SecondaryAttachment {
+        node: secondary.node,
+        attachment: secondary.attachment,
+        read_only: secondary.read_only,
     };
-    Ok(WantedEngine {
+    Ok(DesiredEngine {
         attachment: from.attachment,
         forwards: from.forwards,
-        guests: from.guests.into_iter().map(guest).collect(),
+        secondaries: from.secondaries.into_iter().map(secondary).collect(),
         transport,
         snapshot,
         scrub,
         read_only: from.read_only,
         limits: Limits {
-            requests: Some(from.most_requests).filter(|most| *most > 0),
-            bytes: Some(from.most_bytes).filter(|most| *most > 0),
+            requests: Some(from.max_iops).filter(|limit| *limit > 0),
+            bytes: Some(from.max_bytes_per_second).filter(|limit| *limit > 0),
         },
         plain,
         stop: from.stop,

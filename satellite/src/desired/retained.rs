@@ -1,65 +1,75 @@
-//! What an earlier history of the catalogue wanted of this node and the present one does not mention.
+//! Retained state: the parts of an earlier timeline's desired state that the current timeline does not
+//! mention.
 //!
-//! A restored catalogue does not know what happened after its backup: volumes made since, engines started since. Until
-//! it says that it knows all (`keep` is not set any more), nothing is stopped or closed for not being mentioned.
-//! What it does mention is its own from then on: it stops and deletes it like anything else. It is not believed
-//! about an engine that runs with a later view than it knows.
+//! A restored catalogue does not know about volumes created or engines started after its backup. Until it
+//! reports that recovery is complete (`keep` is no longer set), nothing is stopped or closed merely because
+//! the catalogue does not mention it. Once the catalogue mentions an object, it controls that object and can
+//! stop or delete it as usual. The exception is an engine that runs with a newer view than the catalogue
+//! knows: the catalogue's entry for it is ignored.
 
 use std::collections::BTreeSet;
 
 use stor_proto::satellite as proto;
 
-/// What stays out of `current` (all that was acted on before), now that `message` speaks for a new history.
+/// Computes the retained state when `message` starts a new timeline. `current` is the complete state in
+/// effect until now.
 pub(super) fn begin(current: &proto::Desired, message: &proto::Desired) -> proto::Desired {
-    let mut kept = current.clone();
-    kept.kept = None;
-    // What is not mentioned is not touched.
-    kept.snapshots.clear();
-    for replica in &mut kept.replicas {
-        // Nothing is made or deleted on the word of a history that has ended.
+    let mut retained = current.clone();
+    retained.retained = None;
+    // Snapshot replicas need not be retained: those that are not mentioned are left untouched.
+    retained.snapshots.clear();
+    for replica in &mut retained.replicas {
+        // Nothing is created or deleted on behalf of a timeline that has ended.
         replica.create = false;
         replica.delete = false;
     }
-    thin(&mut kept, message);
-    kept
+    remove_mentioned(&mut retained, message);
+    retained
 }
 
-/// Takes out of `kept` what `message` mentions.
-pub(super) fn thin(kept: &mut proto::Desired, message: &proto::Desired) {
+/// Removes from `retained` every object that `message` mentions.
+pub(super) fn remove_mentioned(retained: &mut proto::Desired, message: &proto::Desired) {
     let pools: BTreeSet<&str> = message.pools.iter().map(|pool| pool.name.as_str()).collect();
-    kept.pools.retain(|pool| !pools.contains(pool.name.as_str()));
+    retained.pools.retain(|pool| !pools.contains(pool.name.as_str()));
     let key = |replica: &proto::Replica| (replica.volume_id.clone(), replica.replica);
     let replicas: BTreeSet<_> = message.replicas.iter().map(key).collect();
-    kept.replicas.retain(|replica| !replicas.contains(&key(replica)));
-    kept.engines
-        .retain(|engine| !message.engines.iter().any(|other| succeeds(other, engine)));
+    retained
+        .replicas
+        .retain(|replica| !replicas.contains(&key(replica)));
+    retained
+        .engines
+        .retain(|engine| !message.engines.iter().any(|other| supersedes(other, engine)));
 }
 
-/// All that is to be acted on.
+/// Returns the effective desired state: the message combined with its retained state.
 pub(super) fn merged(message: &proto::Desired) -> proto::Desired {
     let mut all = message.clone();
-    let Some(kept) = all.kept.take() else {
+    let Some(retained) = all.retained.take() else {
         return all;
     };
-    let kept = *kept;
-    // What an engine that goes on was given stays good; nothing new is opened with it.
+    let retained = *retained;
+    // Keep old signing keys as retired: tokens of running engines stay valid, but open nothing new.
     let known: BTreeSet<_> = all.keys.iter().map(|key| key.public.clone()).collect();
-    let old = kept.keys.into_iter().filter(|key| !known.contains(&key.public));
+    let old = retained
+        .keys
+        .into_iter()
+        .filter(|key| !known.contains(&key.public));
     all.keys
         .extend(old.map(|key| proto::SigningKey { retired: true, ..key }));
-    all.pools.extend(kept.pools);
-    all.replicas.extend(kept.replicas);
-    // Those left in `kept` are of later views than any that is mentioned.
+    all.pools.extend(retained.pools);
+    all.replicas.extend(retained.replicas);
+    // Retained engines have newer views than the message's entries for the same volumes, so they take
+    // precedence.
     let id = |engine: &proto::Engine| engine.volume.as_ref().map(|volume| volume.volume_id.clone());
-    let running: BTreeSet<_> = kept.engines.iter().filter_map(id).collect();
+    let running: BTreeSet<_> = retained.engines.iter().filter_map(id).collect();
     all.engines
         .retain(|engine| id(engine).is_some_and(|volume| !running.contains(&volume)));
-    all.engines.extend(kept.engines);
+    all.engines.extend(retained.engines);
     all
 }
 
-/// Whether `new` is of the same volume and knows at least the view of `old`.
-fn succeeds(new: &proto::Engine, old: &proto::Engine) -> bool {
+/// Whether `new` is for the same volume as `old` and its view is at least as recent.
+fn supersedes(new: &proto::Engine, old: &proto::Engine) -> bool {
     match (&new.volume, &old.volume) {
         (Some(new), Some(old)) => {
             new.volume_id == old.volume_id && new.epoch >= old.epoch && new.config >= old.config
@@ -76,7 +86,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::desired::{Desired, Store, StoreError, Wish};
+    use crate::desired::{Desired, ReplicaAction, Store, StoreError};
 
     fn id(number: u128) -> String {
         Uuid::from_u128(number).to_string()
@@ -107,7 +117,7 @@ mod tests {
                 owner: "k1".into(),
                 lineage: id(9),
                 min_in_sync: 1,
-                members: vec![proto::Member {
+                members: vec![proto::VolumeReplica {
                     node: "s1".into(),
                     in_sync: true,
                     ever_in_sync: true,
@@ -119,10 +129,10 @@ mod tests {
         }
     }
 
-    fn message(history: &str, revision: u64, keep: bool) -> proto::Desired {
+    fn message(timeline: &str, revision: u64, keep: bool) -> proto::Desired {
         proto::Desired {
             revision,
-            history: history.into(),
+            timeline: timeline.into(),
             keep,
             ..Default::default()
         }
@@ -135,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_restored_catalogue_does_not_mention_goes_on_until_it_knows_all() {
+    fn unmentioned_state_is_retained_until_catalogue_recovery_completes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("desired");
         let mut store = Store::load(&path).unwrap();
@@ -157,11 +167,11 @@ mod tests {
         before.engines = vec![engine(1, 5, 4), engine(4, 2, 1)];
         accept(&mut store, &before);
 
-        // Lower revisions, another history: nothing is taken away, nothing is made or deleted either.
+        // A new timeline with a lower revision: nothing is stopped, created or deleted.
         let mut restored = message("h2", 10, true);
         restored.engines = vec![engine(1, 5, 3)];
         let accepted = accept(&mut store, &restored);
-        assert!(!accepted.behind, "revisions of two histories were compared");
+        assert!(!accepted.stale, "revisions of two timelines were compared");
         for _ in 0..2 {
             let desired = store.desired().unwrap();
             assert_eq!((desired.pools.len(), desired.replicas.len()), (1, 3));
@@ -169,15 +179,19 @@ mod tests {
                 desired
                     .replicas
                     .values()
-                    .all(|replica| replica.wish == Wish::Serve)
+                    .all(|replica| replica.action == ReplicaAction::Serve)
             );
-            assert_eq!(view(desired, 1), Some((5, 4)), "the row it has is older");
+            assert_eq!(
+                view(desired, 1),
+                Some((5, 4)),
+                "the restored catalogue's row is older"
+            );
             assert_eq!(view(desired, 4), Some((2, 1)));
-            // The same from the disk.
+            // Repeat the checks with the state reloaded from disk.
             store = Store::load(&path).unwrap();
         }
 
-        // What it mentions is its own: adopted, deleted, stopped.
+        // The catalogue controls the objects that it mentions, and can adopt, delete or stop them.
         let mut adopted = message("h2", 11, true);
         adopted.engines = vec![engine(1, 6, 5)];
         adopted.replicas = vec![replica(1, false, true)];
@@ -188,11 +202,11 @@ mod tests {
             .replicas
             .iter()
             .find(|(key, _)| key.0 == VolumeId(Uuid::from_u128(1)));
-        assert_eq!(first.unwrap().1.wish, Wish::Delete);
+        assert_eq!(first.unwrap().1.action, ReplicaAction::Delete);
         assert_eq!(desired.replicas.len(), 3);
         accept(&mut store, &message("h2", 12, true));
         let desired = store.desired().unwrap();
-        assert_eq!(view(desired, 1), None, "it had been mentioned");
+        assert_eq!(view(desired, 1), None, "a mentioned engine is no longer retained");
         assert_eq!(view(desired, 4), Some((2, 1)));
         assert_eq!(desired.replicas.len(), 2);
 

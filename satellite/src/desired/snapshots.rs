@@ -1,55 +1,55 @@
 //! The snapshot replicas that the node should hold, decoded from the controllers' message.
 
-use stor_attach_token::SignedRight;
+use stor_attach_token::AttachToken;
 use stor_proto::satellite as proto;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 
 use super::volume_row::{self, RowError};
 
-/// Whose copy of which snapshot.
-pub type CopyKey = (VolumeId, SnapshotId, ReplicaId);
+/// Identifies a snapshot replica by volume, snapshot and replica.
+pub type SnapshotReplicaKey = (VolumeId, SnapshotId, ReplicaId);
 
-/// What should become of a copy.
+/// What the node should do with a snapshot replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum CopyWish {
-    /// An engine may have it made.
-    Make,
-    /// It is made anew, of another one.
-    Recopy,
-    /// It is there and stays.
+pub enum SnapshotAction {
+    /// Allow an engine to create the snapshot replica.
+    Create,
+    /// Rebuild it from another replica of the snapshot.
+    Rebuild,
+    /// Keep the existing snapshot replica.
     Keep,
-    /// Remove it.
+    /// Delete the snapshot replica.
     Delete,
 }
 
-/// A copy the node should hold, or have no more.
+/// A snapshot replica that the node should hold or delete.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WantedCopy {
-    /// Pool it is in.
+pub struct DesiredSnapshotReplica {
+    /// The pool that holds the snapshot replica.
     pub pool: String,
-    /// What should become of it.
-    pub wish: CopyWish,
-    /// Bytes of the snapshot; zero, where controllers don't say it.
+    /// What the node should do with it.
+    pub action: SnapshotAction,
+    /// The snapshot's size in bytes, or zero if the controller sent none.
     pub size: u64,
-    /// Of what, for [`CopyWish::Recopy`].
-    pub recopy: Option<Recopied>,
+    /// The rebuild parameters, for [`SnapshotAction::Rebuild`].
+    pub rebuild: Option<RebuildSpec>,
 }
 
-/// What a copy is made anew of.
+/// The parameters for rebuilding a snapshot replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Recopied {
-    /// Bytes of the snapshot.
+pub struct RebuildSpec {
+    /// The snapshot's size in bytes.
     pub size: u64,
-    /// Who has one.
-    pub sources: Vec<Holder>,
-    /// To read them.
-    pub right: SignedRight,
+    /// The nodes that hold a replica of the snapshot.
+    pub sources: Vec<RebuildSource>,
+    /// The token that authorizes reading from the sources.
+    pub token: AttachToken,
 }
 
-/// A node that has a copy others may read.
+/// A node with a snapshot replica that other nodes may read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Holder {
-    /// Whose copy it is.
+pub struct RebuildSource {
+    /// The volume replica that the snapshot replica belongs to.
     pub replica: ReplicaId,
     /// The node's name.
     pub node: String,
@@ -57,55 +57,57 @@ pub struct Holder {
     pub address: String,
 }
 
-/// Where a replica's first data come from.
+/// The snapshot replica that provides a new replica's initial data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Source {
-    /// Volume the snapshot is of.
+    /// The volume that the snapshot was taken from.
     pub volume: VolumeId,
-    /// Snapshot.
+    /// The snapshot's ID.
     pub snapshot: SnapshotId,
-    /// Whose copy, in the same pool.
+    /// The volume replica that the snapshot replica belongs to. It is in the same pool as the new replica.
     pub replica: ReplicaId,
 }
 
-/// Reads a copy from the controllers' message.
-pub(super) fn wanted(from: proto::SnapshotCopy) -> Result<(CopyKey, WantedCopy), RowError> {
+/// Decodes a snapshot replica from the controllers' message.
+pub(super) fn decode(
+    from: proto::SnapshotReplica,
+) -> Result<(SnapshotReplicaKey, DesiredSnapshotReplica), RowError> {
     let key = (
         volume_row::volume_id(&from.volume_id)?,
         volume_row::snapshot_id(&from.snapshot_id)?,
         ReplicaId(from.replica),
     );
-    let recopy = from.recopy.map(recopied).transpose()?;
-    let wish = match (from.delete, from.may_make) {
-        (true, _) => CopyWish::Delete,
-        (false, true) => CopyWish::Make,
-        (false, false) if recopy.is_some() => CopyWish::Recopy,
-        (false, false) => CopyWish::Keep,
+    let rebuild = from.rebuild.map(decode_rebuild).transpose()?;
+    let action = match (from.delete, from.may_create) {
+        (true, _) => SnapshotAction::Delete,
+        (false, true) => SnapshotAction::Create,
+        (false, false) if rebuild.is_some() => SnapshotAction::Rebuild,
+        (false, false) => SnapshotAction::Keep,
     };
     let pool = from.pool;
-    let copy = WantedCopy {
+    let snapshot_replica = DesiredSnapshotReplica {
         pool,
-        wish,
+        action,
         size: from.size_bytes,
-        recopy,
+        rebuild,
     };
-    Ok((key, copy))
+    Ok((key, snapshot_replica))
 }
 
-fn recopied(from: proto::Recopy) -> Result<Recopied, RowError> {
-    let source = |source: proto::CopySource| Holder {
+fn decode_rebuild(from: proto::SnapshotRebuild) -> Result<RebuildSpec, RowError> {
+    let source = |source: proto::RebuildSource| RebuildSource {
         replica: ReplicaId(source.replica),
         node: source.node,
         address: source.address,
     };
-    Ok(Recopied {
+    Ok(RebuildSpec {
         size: volume_row::size(from.size_bytes)?,
         sources: from.sources.into_iter().map(source).collect(),
-        right: SignedRight::new(from.right),
+        token: AttachToken::new(from.attach_token),
     })
 }
 
-/// Reads where a replica's first data come from.
+/// Decodes the source of a new replica's initial data.
 pub(super) fn source(from: &proto::SnapshotSource) -> Result<Source, RowError> {
     Ok(Source {
         volume: volume_row::volume_id(&from.volume_id)?,

@@ -1,7 +1,7 @@
-//! The desired state and its file.
+//! Persistent storage of the desired state.
 //!
-//! It is kept on disk, so that a node that boots while no controller answers serves its replicas and its
-//! volumes. The file is replaced whole and carries a checksum:
+//! The state is kept on disk so that a node that boots while no controller is reachable still serves its
+//! replicas and volumes. The file is replaced atomically and has a checksum:
 //!
 //! ```text
 //!  0  magic "STORDSRD"
@@ -13,11 +13,14 @@
 //! 64  the message: proto.Desired
 //! ```
 //!
-//! A catalogue restored from a backup names another history; what it does not mention stays then, as told in
-//! [`kept`]. Within a history, revisions only rise. One that is lower than what this node has seen comes from
-//! a controller whose files were put back behind the cluster's back. Such a catalogue does not know what happened after the backup, so that nothing
-//! is taken away on its word: it can add and change, but what it does not mention stays, and what it
-//! wants deleted or stopped stays as well, until its revisions have passed those seen here.
+//! A catalogue restored from a backup has a new timeline. Objects that it does not mention are then retained,
+//! as described in [`retained`].
+//!
+//! Within a timeline, revisions only increase. A revision below the highest that this node has seen comes
+//! from a controller whose files were rolled back without a proper restore. Such a stale catalogue does not
+//! know what happened after the backup, so it may add and change objects but not remove them. Until its
+//! revision catches up, objects that it does not mention are kept, and its delete and stop requests are
+//! ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -36,55 +39,56 @@ use crate::state_file::{self, ReplaceError};
 
 const MAGIC: &[u8; 8] = b"STORDSRD";
 const VERSION: u32 = 1;
-const HEADER: usize = 64;
-const CHECKED: usize = 32;
+const HEADER_LEN: usize = 64;
+const CHECKSUM_OFFSET: usize = 32;
 
-/// Why the file of the desired state could not be used.
+/// An error while loading or updating the desired state.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// The system refused.
+    /// The file could not be read.
     #[error("cannot read {}: {source}", path.display())]
     Read {
-        /// The file.
+        /// The desired state file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// Of a later release.
-    #[error("{} has version {version}, this stor-satellite reads up to {VERSION}: install the newer release", path.display())]
+    /// The file was written by a newer release.
+    #[error("{} has format version {version}, but this stor-satellite supports only up to {VERSION}: install \
+         the newer release", path.display())]
     Newer {
-        /// The file.
+        /// The desired state file.
         path: PathBuf,
-        /// What it says.
+        /// The format version in the file.
         version: u32,
     },
-    /// A damaged file could not be put aside.
-    #[error("cannot put the damaged {} aside: {source}", path.display())]
-    PutAside {
-        /// The file.
+    /// A corrupt file could not be renamed.
+    #[error("cannot rename the corrupt file {}: {source}", path.display())]
+    Quarantine {
+        /// The desired state file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// See [`ReplaceError`].
+    /// The file could not be written.
     #[error(transparent)]
     Write(#[from] ReplaceError),
-    /// A controller sent what cannot be read.
-    #[error("what the controller wants of this node cannot be read: {0}; nothing was changed")]
+    /// A controller sent an invalid message.
+    #[error("cannot decode the desired state from the controller: {0}; nothing was changed")]
     Message(#[from] RowError),
 }
 
-/// What happened to a message.
+/// The result of accepting a controller's message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Accepted {
-    /// Its revision was below the highest seen: nothing was taken away.
-    pub behind: bool,
-    /// Epochs that may have been used before, because this node has no memory of the time before the
-    /// message: an engine needs a new one.
-    pub doubtful: Vec<(VolumeId, Epoch)>,
+    /// The message's revision was below the highest one seen, so nothing was removed.
+    pub stale: bool,
+    /// Epochs that may already have been used, because this node has no reliable record of the time before
+    /// the message. An engine for these volumes needs a new epoch.
+    pub possibly_used: Vec<(VolumeId, Epoch)>,
 }
 
-/// The desired state and its file.
+/// The current desired state, backed by a file.
 #[derive(Debug)]
 pub struct Store {
     path: PathBuf,
@@ -94,8 +98,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Reads the file. A damaged one is put aside and logged: the controllers say again what they want,
-    /// and nothing is stopped or deleted before they have.
+    /// Loads the file. A corrupt file is renamed and an error is logged. The controllers then resend the
+    /// desired state, and nothing is stopped or deleted until they do.
     pub fn load(path: &Path) -> Result<Self, StoreError> {
         let mut store = Self {
             path: path.to_owned(),
@@ -125,65 +129,65 @@ impl Store {
                     version,
                 });
             }
-            Err(Undecodable::Damaged(reason)) => {
-                let aside = put_aside(path)?;
+            Err(Undecodable::Corrupt(reason)) => {
+                let moved_to = quarantine(path)?;
                 tracing::error!(
-                    path = %path.display(), aside = %aside.display(), reason,
-                    "the desired state on disk is damaged; nothing is served before a controller answers"
+                    path = %path.display(), moved_to = %moved_to.display(), reason,
+                    "the desired state file is corrupt; nothing is served until a controller is reachable"
                 );
             }
         }
         Ok(store)
     }
 
-    /// What the node should hold; `None` until it is known.
+    /// Returns the desired state, or `None` until it is known.
     pub fn desired(&self) -> Option<&Desired> {
         self.desired.as_ref()
     }
 
-    /// Takes a controller's message. When it returns, the new state is on disk.
-    /// `before_save` gets what [`Accepted`] calls doubtful, and makes it durable before the message is.
+    /// Applies a controller's message. The new state is on disk when this returns. `before_save` must persist
+    /// [`Accepted::possibly_used`], and runs before the message is persisted.
     pub fn accept<E: From<StoreError>>(
         &mut self,
         message: proto::Desired,
         before_save: impl FnOnce(&Accepted) -> Result<(), E>,
     ) -> Result<Accepted, E> {
-        // Before anything else: a message that cannot be read changes nothing.
-        let plain = Desired::try_from(message.clone()).map_err(StoreError::from)?;
-        let other = self.is_other_history(&message);
-        let behind = !other && message.revision < self.highest;
+        // Validate first, so that an invalid message changes nothing.
+        let decoded = Desired::try_from(message.clone()).map_err(StoreError::from)?;
+        let new_timeline = self.is_new_timeline(&message);
+        let stale = !new_timeline && message.revision < self.highest;
         let message = match &self.message {
-            Some(current) if behind => proto::Desired {
-                kept: current.kept.clone(),
+            Some(current) if stale => proto::Desired {
+                retained: current.retained.clone(),
                 ..merge_older(current, message)
             },
-            Some(current) if other => proto::Desired {
-                kept: Some(Box::new(retained::begin(&retained::merged(current), &message))),
+            Some(current) if new_timeline => proto::Desired {
+                retained: Some(Box::new(retained::begin(&retained::merged(current), &message))),
                 ..message
             },
             Some(current) if message.keep => {
-                let mut left = current.kept.clone();
-                if let Some(left) = &mut left {
-                    retained::thin(left, &message);
+                let mut remaining = current.retained.clone();
+                if let Some(remaining) = &mut remaining {
+                    retained::remove_mentioned(remaining, &message);
                 }
                 proto::Desired {
-                    kept: left,
+                    retained: remaining,
                     ..message
                 }
             }
-            // It knows all: what it does not mention is wanted no more.
+            // Recovery is complete: objects that the message does not mention are no longer desired.
             _ => message,
         };
-        let desired = if message.kept.is_none() && !behind {
-            plain
+        let desired = if message.retained.is_none() && !stale {
+            decoded
         } else {
             Desired::try_from(retained::merged(&message)).map_err(StoreError::from)?
         };
         let accepted = Accepted {
-            behind,
-            doubtful: self.doubtful(&desired, behind || other),
+            stale,
+            possibly_used: self.possibly_used_epochs(&desired, stale || new_timeline),
         };
-        let highest = if other {
+        let highest = if new_timeline {
             message.revision
         } else {
             self.highest.max(message.revision)
@@ -198,23 +202,23 @@ impl Store {
         Ok(accepted)
     }
 
-    /// A controller speaks for another history than the last one did.
-    fn is_other_history(&self, message: &proto::Desired) -> bool {
-        let before = self.message.as_ref().map_or("", |known| known.history.as_str());
-        !before.is_empty() && !message.history.is_empty() && before != message.history
+    /// Whether the message belongs to a different timeline than the previous one.
+    fn is_new_timeline(&self, message: &proto::Desired) -> bool {
+        let before = self.message.as_ref().map_or("", |known| known.timeline.as_str());
+        !before.is_empty() && !message.timeline.is_empty() && before != message.timeline
     }
 
-    fn doubtful(&self, desired: &Desired, behind: bool) -> Vec<(VolumeId, Epoch)> {
-        let seen = |volume: &VolumeId| {
+    fn possibly_used_epochs(&self, desired: &Desired, stale: bool) -> Vec<(VolumeId, Epoch)> {
+        let is_known = |volume: &VolumeId| {
             self.desired
                 .as_ref()
                 .is_some_and(|known| known.engines.contains_key(volume))
         };
-        let forgetful = self.desired.is_none() || behind;
+        let no_record = self.desired.is_none() || stale;
         desired
             .engines
             .iter()
-            .filter(|(volume, _)| forgetful && !seen(volume))
+            .filter(|(volume, _)| no_record && !is_known(volume))
             .map(|(volume, engine)| (*volume, engine.volume.row.view.epoch))
             .collect()
     }
@@ -222,7 +226,7 @@ impl Store {
 
 fn encode(highest: u64, message: &proto::Desired) -> Vec<u8> {
     let message = message.encode_to_vec();
-    let mut bytes = Vec::with_capacity(HEADER + message.len());
+    let mut bytes = Vec::with_capacity(HEADER_LEN + message.len());
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&VERSION.to_le_bytes());
     bytes.extend_from_slice(&[0; 4]);
@@ -244,23 +248,25 @@ fn checksum(header: &[u8], message: &[u8]) -> [u8; 32] {
 
 enum Undecodable {
     Newer(u32),
-    Damaged(&'static str),
+    Corrupt(&'static str),
 }
 
 fn decode(bytes: &[u8]) -> Result<(u64, proto::Desired, Desired), Undecodable> {
-    use Undecodable::{Damaged, Newer};
-    let (header, message) = bytes.split_at_checked(HEADER).ok_or(Damaged("it is too short"))?;
+    use Undecodable::{Corrupt, Newer};
+    let (header, message) = bytes
+        .split_at_checked(HEADER_LEN)
+        .ok_or(Corrupt("the file is too short"))?;
     let (checked, sum) = header
-        .split_at_checked(CHECKED)
-        .ok_or(Damaged("it is too short"))?;
+        .split_at_checked(CHECKSUM_OFFSET)
+        .ok_or(Corrupt("the file is too short"))?;
     let field = |from: usize| {
         let bytes = checked.get(from..from + 8)?;
         Some(u64::from_le_bytes(bytes.try_into().ok()?))
     };
     if !checked.starts_with(MAGIC) {
-        return Err(Damaged("it does not begin as it should"));
+        return Err(Corrupt("wrong magic number"));
     }
-    // Before the checksum: a later release may compute another one.
+    // Check the version before the checksum, because a later release may compute the checksum differently.
     let version = field(8)
         .and_then(|word| u32::try_from(word & 0xffff_ffff).ok())
         .unwrap_or(0);
@@ -268,29 +274,29 @@ fn decode(bytes: &[u8]) -> Result<(u64, proto::Desired, Desired), Undecodable> {
         return Err(Newer(version));
     }
     if checksum(checked, message) != sum {
-        return Err(Damaged("its checksum is wrong"));
+        return Err(Corrupt("checksum mismatch"));
     }
     if field(24) != Some(message.len() as u64) {
-        return Err(Damaged("its length is wrong"));
+        return Err(Corrupt("length mismatch"));
     }
-    let message = proto::Desired::decode(message).map_err(|_| Damaged("its message cannot be read"))?;
+    let message = proto::Desired::decode(message).map_err(|_| Corrupt("the message cannot be decoded"))?;
     let desired =
-        Desired::try_from(retained::merged(&message)).map_err(|_| Damaged("its message makes no sense"))?;
+        Desired::try_from(retained::merged(&message)).map_err(|_| Corrupt("the message is invalid"))?;
     Ok((field(16).unwrap_or(0), message, desired))
 }
 
-fn put_aside(path: &Path) -> Result<PathBuf, StoreError> {
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(".damaged");
-    let aside = PathBuf::from(aside);
-    fs::rename(path, &aside).map_err(|source| StoreError::PutAside {
+fn quarantine(path: &Path) -> Result<PathBuf, StoreError> {
+    let mut target = path.as_os_str().to_owned();
+    target.push(".damaged");
+    let target = PathBuf::from(target);
+    fs::rename(path, &target).map_err(|source| StoreError::Quarantine {
         path: path.to_owned(),
         source,
     })?;
-    Ok(aside)
+    Ok(target)
 }
 
-/// What to act on when a catalogue that is older than `current` speaks: see the head of this file.
+/// Merges the message of a stale catalogue with `current` so that nothing is removed or stopped.
 fn merge_older(current: &proto::Desired, older: proto::Desired) -> proto::Desired {
     let mut merged = older;
     let pools: BTreeSet<_> = merged.pools.iter().map(|pool| pool.name.clone()).collect();
@@ -311,7 +317,8 @@ fn merge_older(current: &proto::Desired, older: proto::Desired) -> proto::Desire
             .replicas
             .iter()
             .filter(|replica| !replicas.contains(&key(replica)))
-            // Neither is made again what was taken away since, nor taken away what is not mentioned.
+            // Do not re-create a replica that was marked for deletion, and do not delete one that is not
+            // mentioned.
             .map(|replica| proto::Replica {
                 delete: false,
                 create: replica.create && !replica.delete,
@@ -319,15 +326,15 @@ fn merge_older(current: &proto::Desired, older: proto::Desired) -> proto::Desire
             }),
     );
 
-    // A key the older catalogue does not know may have signed the right of an engine that runs; one that was retired
-    // stays so.
+    // Keep keys that the stale catalogue does not know: one may have signed a running engine's attach token.
+    // A retired key stays retired.
     let known = |key: &proto::SigningKey| current.keys.iter().find(|known| known.public == key.public);
     for key in &mut merged.keys {
         key.retired |= known(key).is_some_and(|known| known.retired);
     }
     let keys: BTreeSet<_> = merged.keys.iter().map(|key| key.public.clone()).collect();
-    let kept = current.keys.iter().filter(|key| !keys.contains(&key.public));
-    merged.keys.splice(0..0, kept.cloned());
+    let preserved = current.keys.iter().filter(|key| !keys.contains(&key.public));
+    merged.keys.splice(0..0, preserved.cloned());
 
     let rank = |engine: &proto::Engine| {
         let volume = engine.volume.as_ref();
@@ -352,10 +359,10 @@ fn merge_older(current: &proto::Desired, older: proto::Desired) -> proto::Desire
         .filter_map(rank)
         .map(|(volume, ..)| volume)
         .collect();
-    let kept = current
+    let preserved = current
         .engines
         .iter()
         .filter(|engine| rank(engine).is_some_and(|(volume, ..)| !engines.contains(&volume)));
-    merged.engines.extend(kept.cloned());
+    merged.engines.extend(preserved.cloned());
     merged
 }

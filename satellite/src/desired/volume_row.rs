@@ -1,111 +1,112 @@
-//! The catalogue's row of a volume: as it travels ([`proto::Volume`]) and as the protocol core knows it
-//! ([`VolumeRow`]). What comes from outside is checked here and nowhere else.
+//! Conversion of a volume's catalogue row between the wire format ([`proto::Volume`]) and the replication
+//! core's type ([`VolumeRow`]). All validation of incoming rows happens here.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use stor_attach_token::SignedRight;
+use stor_attach_token::AttachToken;
 use stor_proto::satellite as proto;
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::range::{MAX_VOLUME, SECTOR};
 use stor_replication::scrub::{Finding, ScrubReport};
 use stor_replication::volume_row::{
-    Change, EjectReason, MAX_REPLICAS, Member, MemberState, Refusal, VolumeRow, decide,
+    Change, EjectReason, MAX_REPLICAS, Rejection, ReplicaEntry, SyncState, VolumeRow, decide,
 };
 use thiserror::Error;
 use uuid::Uuid;
 
-/// A volume: its row and where its replicas are.
+/// A volume's row and the addresses of its replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Volume {
-    /// Its name.
+    /// The volume's name.
     pub name: String,
-    /// The row.
+    /// The catalogue row.
     pub row: VolumeRow,
-    /// `host:port` of the servers of its replicas, where known.
+    /// `host:port` of each replica's server, where known.
     pub addresses: Vec<(ReplicaId, String)>,
-    /// The right to run the engine of the row's epoch; empty unless this node owns the volume.
-    pub right: SignedRight,
-    /// Nobody has used it yet, so far as was told: it may be used since. What is not blank stays so for the epoch.
+    /// The attach token for the row's epoch. Empty unless the volume is attached on this node.
+    pub attach_token: AttachToken,
+    /// The volume was unformatted when the row was sent, and may have been used since. Once false, it stays
+    /// false for the epoch.
     pub blank: bool,
 }
 
-/// What a controller sent is not what it should be.
+/// An invalid value in a controller's message.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum RowError {
-    /// Not a UUID.
-    #[error("{what} {text:?} is not a UUID")]
+    /// A field is not a valid UUID.
+    #[error("{field} {text:?} is not a UUID")]
     NotAUuid {
-        /// Which field.
-        what: &'static str,
-        /// Its text.
+        /// The name of the field.
+        field: &'static str,
+        /// The invalid value.
         text: String,
     },
-    /// A part is missing.
-    #[error("{what} is missing")]
+    /// A required field is missing.
+    #[error("{field} is missing")]
     Absent {
-        /// Which.
-        what: &'static str,
+        /// The name of the field.
+        field: &'static str,
     },
-    /// More replicas than a volume can have, or the same one twice.
-    #[error("volume {volume} has {count} replicas; at most {MAX_REPLICAS} different ones are possible")]
+    /// The row has too many replicas, or lists a replica twice.
+    #[error("volume {volume} lists {count} replicas; at most {MAX_REPLICAS} are allowed, without duplicates")]
     Replicas {
         /// The volume.
         volume: VolumeId,
-        /// How many were sent.
+        /// The number of replicas in the message.
         count: usize,
     },
-    /// Not a public key.
-    #[error("a controller's signing key has {bytes} bytes; an Ed25519 key has 32")]
+    /// A signing key has the wrong length.
+    #[error("a controller's signing key has {bytes} bytes, but an Ed25519 key must have 32")]
     Key {
-        /// Its length.
+        /// The key's length in bytes.
         bytes: usize,
     },
-    /// A number that does not fit.
-    #[error("{what} is {number}")]
+    /// A number is out of range.
+    #[error("{field} has the invalid value {number}")]
     OutOfRange {
-        /// Which field.
-        what: &'static str,
-        /// Its value.
+        /// The name of the field.
+        field: &'static str,
+        /// The invalid value.
         number: u64,
     },
-    /// A word of a later release.
-    #[error("{what} {text:?} is unknown to this satellite")]
+    /// An unrecognized value, probably from a newer release.
+    #[error("{field} {text:?} is not supported by this satellite")]
     Unknown {
-        /// Which field.
-        what: &'static str,
-        /// Its text.
+        /// The name of the field.
+        field: &'static str,
+        /// The unrecognized value.
         text: String,
     },
 }
 
-/// Reads a volume's id.
+/// Parses a volume ID.
 pub fn volume_id(text: &str) -> Result<VolumeId, RowError> {
     uuid("volume id", text).map(VolumeId)
 }
 
-/// Reads a snapshot's id.
+/// Parses a snapshot ID.
 pub fn snapshot_id(text: &str) -> Result<SnapshotId, RowError> {
     uuid("snapshot id", text).map(SnapshotId)
 }
 
-/// Reads a lineage.
+/// Parses a lineage.
 pub fn lineage(text: &str) -> Result<Lineage, RowError> {
     uuid("lineage", text).map(Lineage)
 }
 
-fn uuid(what: &'static str, text: &str) -> Result<Uuid, RowError> {
+fn uuid(field: &'static str, text: &str) -> Result<Uuid, RowError> {
     Uuid::parse_str(text).map_err(|_| RowError::NotAUuid {
-        what,
+        field,
         text: text.to_owned(),
     })
 }
 
-/// Checks a volume's size.
+/// Validates a volume size.
 pub fn size(bytes: u64) -> Result<u64, RowError> {
     if bytes == 0 || bytes > MAX_VOLUME || !bytes.is_multiple_of(SECTOR) {
         return Err(RowError::OutOfRange {
-            what: "the size of a volume",
+            field: "the volume size",
             number: bytes,
         });
     }
@@ -143,7 +144,7 @@ impl TryFrom<proto::Volume> for Volume {
             clean_before: from.clean_before,
             lineage: lineage(&from.lineage)?,
             min_in_sync: u8::try_from(from.min_in_sync).map_err(|_| RowError::OutOfRange {
-                what: "min_in_sync",
+                field: "min_in_sync",
                 number: from.min_in_sync.into(),
             })?,
             replicas,
@@ -152,38 +153,38 @@ impl TryFrom<proto::Volume> for Volume {
             name: from.name,
             row,
             addresses,
-            right: SignedRight::new(from.right),
+            attach_token: AttachToken::new(from.attach_token),
             blank: from.blank,
         })
     }
 }
 
-fn member(from: proto::Member) -> Result<Member, RowError> {
+fn member(from: proto::VolumeReplica) -> Result<ReplicaEntry, RowError> {
     let state = if from.in_sync {
-        MemberState::InSync
+        SyncState::InSync
     } else {
-        MemberState::Stale {
+        SyncState::Stale {
             since: from.ever_in_sync.then_some(ConfigSeq(from.since_config)),
             reason: eject_reason(&from.reason)?,
         }
     };
-    Ok(Member {
+    Ok(ReplicaEntry {
         node: from.node,
         joined: from.ever_in_sync.then_some(ConfigSeq(from.joined_config)),
         state,
-        leaving: from.leaving,
+        pending_removal: from.leaving,
         milestone: Milestone(from.milestone),
     })
 }
 
 fn eject_reason(text: &str) -> Result<EjectReason, RowError> {
     serde_json::from_value(Value::String(text.to_owned())).map_err(|_| RowError::Unknown {
-        what: "the reason a replica is out of sync",
+        field: "the out-of-sync reason",
         text: text.to_owned(),
     })
 }
 
-/// The message that asks for a change.
+/// Encodes a change as a request message.
 pub fn change_message(volume: VolumeId, change: &Change) -> Result<proto::ChangeView, RowError> {
     use proto::change_view::Change as Message;
     let change = match change {
@@ -236,19 +237,22 @@ pub fn change_message(volume: VolumeId, change: &Change) -> Result<proto::Change
         Change::SnapshotFailed {
             expect,
             snapshot,
-            why,
+            reason: why,
             replica,
         } => Message::SnapshotFailed(proto::SnapshotFailed {
             expect_epoch: expect.0,
             snapshot_id: snapshot.to_string(),
-            why: why.to_string(),
+            reason: why.to_string(),
             replica: replica.map(|replica| replica.0),
         }),
         Change::Scrubbed { expect, report } => Message::Scrubbed(scrubbed(expect.0, report)),
-        Change::Attach { .. } | Change::Place { .. } | Change::Leave { .. } | Change::Grow { .. } => {
+        Change::Attach { .. }
+        | Change::Place { .. }
+        | Change::RequestRemoval { .. }
+        | Change::Grow { .. } => {
             return Err(RowError::Unknown {
-                what: "the change",
-                text: "one that only controllers make".to_owned(),
+                field: "the change",
+                text: "controller-only change".to_owned(),
             });
         }
     };
@@ -263,11 +267,11 @@ fn scrubbed(expect_epoch: u64, report: &ScrubReport) -> proto::Scrubbed {
     let finding = |one: &Finding| proto::ScrubFinding {
         offset: one.offset,
         length: one.length,
-        wrong: numbers(&one.wrong),
+        wrong: numbers(&one.mismatched),
         unreadable: numbers(&one.unreadable),
-        right: one.right.map(|replica| replica.0),
-        agree: u32::from(one.agree),
-        of: u32::from(one.of),
+        authoritative: one.authoritative.map(|replica| replica.0),
+        agree: u32::from(one.agreeing),
+        compared: u32::from(one.readable),
     };
     proto::Scrubbed {
         expect_epoch,
@@ -275,24 +279,24 @@ fn scrubbed(expect_epoch: u64, report: &ScrubReport) -> proto::Scrubbed {
         reports: report.reports,
         cursor: report.cursor,
         findings: report.findings.iter().map(finding).collect(),
-        mended: report.mended,
-        left: report.left,
+        repaired: report.repaired,
+        unrepaired: report.unrepaired,
         end: match report.end {
             None => "",
-            Some(end) => end.word(),
+            Some(end) => end.as_str(),
         }
         .to_owned(),
     }
 }
 
-/// Why a change was refused, given the row it was refused on. The message carries the code only; the rule
-/// itself is the same code here as in the controller, so that asking it again gives the same answer with
-/// all its fields.
-pub fn refusal(row: &VolumeRow, change: &Change) -> Refusal {
+/// Reconstructs why a change was rejected from the row in the response. The response carries only a code. The
+/// controller runs the same decision function, so running it again yields the same rejection with all its
+/// fields.
+pub fn rejection(row: &VolumeRow, change: &Change) -> Rejection {
     match decide(row, change) {
-        Err(refusal) => refusal,
-        // The row in the answer is later than the one that was judged.
-        Ok(_) => Refusal::ViewChanged {
+        Err(reason) => reason,
+        // The row in the response is newer than the row on which the change was rejected.
+        Ok(_) => Rejection::ViewChanged {
             expected: expected_view(row, change),
             current: row.view,
         },
@@ -312,6 +316,6 @@ fn expected_view(row: &VolumeRow, change: &Change) -> View {
             epoch: *expect,
             config: row.view.config,
         },
-        Change::Place { .. } | Change::Leave { .. } | Change::Grow { .. } => row.view,
+        Change::Place { .. } | Change::RequestRemoval { .. } | Change::Grow { .. } => row.view,
     }
 }

@@ -1,4 +1,4 @@
-//! The engine's clients: NBD connections, the kernel's FUSE, a ublk device.
+//! Handling of the engine's clients: NBD connections, the FUSE connection and the ublk device.
 
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use stor_replication::extents::{Extent, MAX_RANGE};
 use stor_replication::range::ByteRange;
 use stor_transport::nbd;
 
-use super::event_loop::{ACCEPT, CLIENT_RECV, CLIENT_SEND, MAX_CLIENTS, Shell, now};
+use super::event_loop::{ACCEPT, CLIENT_RECV, CLIENT_SEND, EventLoop, MAX_CLIENTS, now};
 use super::nbd::Client;
-use super::request::{Answer, Asker};
+use super::request::{ReplyKind, Requester};
 use super::{fuse, inherited_client, ublk};
 use crate::engine_control::Transport;
 use crate::payload::Data;
 
-/// Pause after a client could not be accepted.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// Delay before retrying a failed accept.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Shell {
+impl EventLoop {
     pub(super) fn accepted(&mut self, completion: Completion) {
         match completion.result {
             Ok(Outcome::Accepted(fd)) if self.clients.len() < MAX_CLIENTS => {
@@ -32,28 +32,29 @@ impl Shell {
                         self.clients.insert(id, client);
                     }
                     Err(error) => {
-                        tracing::error!(%error, "the volume can't be exported");
+                        tracing::error!(%error, "cannot export the volume over NBD");
                         self.reactor.close(fd);
                     }
                 }
             }
             Ok(Outcome::Accepted(fd)) => {
-                if let Some(times) = self.quiet.admit(now().0, "a client is refused") {
+                if let Some(times) = self.log_limiter.admit(now().0, "client rejected") {
                     tracing::warn!(
                         limit = MAX_CLIENTS,
                         times,
-                        "a client is refused: there are too many"
+                        "rejected a client: too many connections"
                     );
                 }
                 self.reactor.close(fd);
             }
             Ok(_) => {}
             Err(error) => {
-                if let Some(times) = self.quiet.admit(now().0, &error.to_string()) {
-                    tracing::warn!(%error, times, "a client could not be accepted");
+                if let Some(times) = self.log_limiter.admit(now().0, &error.to_string()) {
+                    tracing::warn!(%error, times, "cannot accept a client");
                 }
-                // Out of descriptors, mostly: at once it would fail again, and keep the thread from I/O.
-                self.accept_at = Some(now() + ACCEPT_AGAIN);
+                // Usually the process is out of descriptors. An immediate retry would fail again and starve
+                // I/O.
+                self.accept_at = Some(now() + ACCEPT_RETRY_INTERVAL);
                 return;
             }
         }
@@ -66,40 +67,40 @@ impl Shell {
         let Some(client) = self.clients.get_mut(&id) else {
             return;
         };
-        let pause = self.requests.is_full() || client.is_stuffed();
+        let pause = self.requests.is_full() || client.is_backlogged();
         self.paused |= pause;
-        let mut came = Vec::new();
+        let mut requests = Vec::new();
         let received = client.received(
             completion,
             pause,
             &mut self.reactor,
             &self.pool,
-            &mut came,
+            &mut requests,
             &self.export,
         );
-        if !self.answered.contains(&id) {
-            self.answered.push(id);
+        if !self.clients_to_flush.contains(&id) {
+            self.clients_to_flush.push(id);
         }
-        if !came.is_empty() && self.has_given_up(id) {
+        if !requests.is_empty() && self.is_abandoned(id) {
             tracing::debug!(
                 client = id,
-                "requests of a connection that the kernel has given up are not begun"
+                "discarding requests from a connection that the kernel has abandoned"
             );
             self.drop_client(id);
             return;
         }
-        if !came.is_empty() && !std::mem::replace(&mut self.guest_noted, true) {
-            inherited_client::note(&self.control);
+        if !requests.is_empty() && !std::mem::replace(&mut self.client_recorded, true) {
+            inherited_client::record(&self.control);
         }
-        for (request, payload) in came {
+        for (request, payload) in requests {
             let range = ByteRange::new(request.offset, u64::from(request.length));
             let fua = request.fua;
-            let (what, asked) = match (request.command, payload) {
+            let (reply_kind, io_request) = match (request.command, payload) {
                 (nbd::Command::Read { .. }, _) => {
-                    (Answer::Read { offset: range.offset }, Request::Read(range))
+                    (ReplyKind::Read { offset: range.offset }, Request::Read(range))
                 }
                 (nbd::Command::Write, Some(payload)) => (
-                    Answer::Done,
+                    ReplyKind::Done,
                     Request::Write {
                         range,
                         data: Data::whole(payload.into()),
@@ -107,7 +108,7 @@ impl Shell {
                     },
                 ),
                 (nbd::Command::Trim, _) => (
-                    Answer::Done,
+                    ReplyKind::Done,
                     Request::Zero {
                         range,
                         discard: true,
@@ -115,7 +116,7 @@ impl Shell {
                     },
                 ),
                 (nbd::Command::WriteZeroes { no_hole, .. }, _) => (
-                    Answer::Done,
+                    ReplyKind::Done,
                     Request::Zero {
                         range,
                         discard: !no_hole,
@@ -123,20 +124,20 @@ impl Shell {
                     },
                 ),
                 (nbd::Command::BlockStatus { .. }, _) => {
-                    // The reply may be of less than was asked for.
+                    // NBD allows the reply to cover less than the requested range.
                     let len = range.len.min(u64::from(MAX_RANGE));
                     let range = ByteRange::new(range.offset, len);
-                    (Answer::Extents(request), Request::Extents(range))
+                    (ReplyKind::Extents(request), Request::Extents(range))
                 }
-                _ => (Answer::Done, Request::Flush),
+                _ => (ReplyKind::Done, Request::Flush),
             };
             self.submit(
-                Asker::Nbd {
+                Requester::Nbd {
                     client: id,
                     cookie: request.cookie,
-                    what,
+                    reply_kind,
                 },
-                asked,
+                io_request,
             );
         }
         if let Err(error) = received {
@@ -145,10 +146,11 @@ impl Shell {
         }
     }
 
-    /// Whether the kernel has given a connection up. It sends what was unanswered on another one then, before
-    /// anything new: a request that is begun now could come after one that was sent later. What was begun
-    /// before cannot, because overlapping requests are done in the order in which they were begun.
-    fn has_given_up(&mut self, id: u64) -> bool {
+    /// Whether the kernel has abandoned a connection. It then resends the unanswered requests on another
+    /// connection, before any new request. A request from the old connection that starts now could overwrite
+    /// one that was sent later. Requests that have already started are safe, because overlapping requests
+    /// execute in the order in which they started.
+    fn is_abandoned(&mut self, id: u64) -> bool {
         if !matches!(self.config.transport, Transport::Nbd { .. }) {
             return false;
         }
@@ -157,27 +159,27 @@ impl Shell {
             .is_none_or(is_hung_up)
     }
 
-    /// Only NBD clients ask for these, here or on other nodes.
-    pub(super) fn tell_extents(&mut self, asker: Asker, extents: &[Extent]) {
-        if let Asker::Guest {
+    /// Replies to an extents request. Only NBD clients send these, locally or through a secondary.
+    pub(super) fn reply_extents(&mut self, requester: Requester, extents: &[Extent]) {
+        if let Requester::Secondary {
             attachment,
             session,
             header,
             ..
-        } = asker
+        } = requester
         {
-            return self.tell_guest_extents((attachment, session), &header, extents);
+            return self.reply_extents_to_secondary((attachment, session), &header, extents);
         }
-        if let Asker::Nbd {
+        if let Requester::Nbd {
             client,
-            what: Answer::Extents(request),
+            reply_kind: ReplyKind::Extents(request),
             ..
-        } = asker
+        } = requester
             && let Some(to) = self.clients.get_mut(&client)
         {
             to.extents(&request, extents);
-            if !self.answered.contains(&client) {
-                self.answered.push(client);
+            if !self.clients_to_flush.contains(&client) {
+                self.clients_to_flush.push(client);
             }
         }
     }
@@ -194,8 +196,8 @@ impl Shell {
         self.paused |= pause;
         let Some(fuse) = &mut self.fuse else { return };
         match fuse.read(completion, pause, &mut self.reactor, &self.pool) {
-            fuse::Came::Request(asker, request) => self.submit(asker, request),
-            fuse::Came::Nothing => {}
+            fuse::Incoming::Request(requester, request) => self.submit(requester, request),
+            fuse::Incoming::Nothing => {}
         }
     }
 
@@ -203,11 +205,11 @@ impl Shell {
         let full = self.requests.is_full();
         self.paused |= full;
         let Some(ublk) = &mut self.ublk else { return };
-        let came = ublk.completed(completion, full, now(), &mut self.reactor, &self.pool);
-        self.ublk_came(came);
+        let incoming = ublk.completed(completion, full, now(), &mut self.reactor, &self.pool);
+        self.submit_ublk(incoming);
     }
 
-    /// Takes in what had to wait, as far as there is room.
+    /// Submits waiting ublk requests until the request limits are reached.
     pub(super) fn resume_ublk(&mut self) {
         loop {
             let Some(ublk) = &mut self.ublk else { return };
@@ -216,23 +218,23 @@ impl Shell {
                 return;
             }
             match ublk.next(&mut self.reactor, &self.pool) {
-                Some(came) => self.ublk_came(came),
+                Some(came) => self.submit_ublk(came),
                 None => return,
             }
         }
     }
 
-    fn ublk_came(&mut self, came: ublk::Came) {
-        if let ublk::Came::Request(asker, request) = came {
-            if !std::mem::replace(&mut self.guest_noted, true) {
-                inherited_client::note(&self.control);
+    fn submit_ublk(&mut self, incoming: ublk::Incoming) {
+        if let ublk::Incoming::Request(requester, request) = incoming {
+            if !std::mem::replace(&mut self.client_recorded, true) {
+                inherited_client::record(&self.control);
             }
-            self.submit(asker, request);
+            self.submit(requester, request);
         }
     }
 
-    pub(super) fn submit(&mut self, asker: Asker, request: Request<Data>) {
-        for (io, request) in self.requests.add(asker, request) {
+    pub(super) fn submit(&mut self, requester: Requester, request: Request<Data>) {
+        for (io, request) in self.requests.add(requester, request) {
             self.step(Event::Submit { io, request });
         }
     }
@@ -240,9 +242,9 @@ impl Shell {
 
 /// Whether both directions of a unix socket are shut down.
 fn is_hung_up(socket: BorrowedFd<'_>) -> bool {
-    let mut asked = [PollFd::from_borrowed_fd(socket, PollFlags::empty())];
-    // What cannot be asked is taken for dead: the kernel sends again what is not answered.
-    let gone = PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL;
-    poll(&mut asked, Some(&Timespec::default())).is_err()
-        || asked.iter().any(|asked| asked.revents().intersects(gone))
+    let mut fds = [PollFd::from_borrowed_fd(socket, PollFlags::empty())];
+    // Treat a socket that cannot be polled as closed. This is safe: the kernel resends unanswered requests.
+    let closed = PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL;
+    poll(&mut fds, Some(&Timespec::default())).is_err()
+        || fds.iter().any(|fds| fds.revents().intersects(closed))
 }

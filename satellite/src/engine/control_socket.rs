@@ -1,7 +1,7 @@
-//! The engine's end of the control socket, on a thread of its own.
+//! The engine's end of the control socket, served by a dedicated thread.
 //!
-//! One agent at a time; a new connection takes the place of the old one and is told everything that is
-//! still open: who this is, the last report, every proposal without an outcome, the end.
+//! One agent is connected at a time. A new connection replaces the old one and receives all pending state:
+//! the hello, the last report, every proposal without an outcome, and the stop notification.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -24,21 +24,21 @@ use super::event_loop::now;
 use crate::engine_control::{Config, Features, FromEngine, MAX_MESSAGE, Report, ToEngine};
 use crate::peer_tls::{IdentityFile, Peers};
 
-/// Messages of the agent not yet taken by the engine; more stay in the socket.
-const INBOX: usize = 64;
+/// Maximum number of agent messages queued for the engine. Further messages stay in the socket.
+const MAX_QUEUED_MESSAGES: usize = 64;
 
-/// Why there is no control socket.
+/// An error while setting up the control socket.
 #[derive(Debug, Error)]
 pub enum AgentError {
-    /// Can't be made.
+    /// The socket could not be created.
     #[error("cannot listen on the control socket {path}: {source}")]
     Listen {
-        /// Where.
+        /// The socket path.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// Its thread.
+    /// The control thread could not be started.
     #[error("cannot start the control thread: {0}")]
     Thread(#[source] io::Error),
 }
@@ -46,24 +46,24 @@ pub enum AgentError {
 #[derive(Debug, Default)]
 struct State {
     epoch: Option<Epoch>,
-    /// It forwards, by this attachment.
+    /// The attachment number, if this is a secondary engine.
     forwards: Option<u64>,
-    /// Who it is has changed since the agent was told.
+    /// The engine's role has changed since its last hello.
     hello_due: bool,
-    /// From the agent, for the engine.
+    /// Messages from the agent that the engine has not processed yet.
     inbox: VecDeque<ToEngine>,
     report: Option<Report>,
     /// The report changed since it was sent.
     report_due: bool,
     /// Proposals without an outcome.
     open: BTreeMap<u64, FromEngine>,
-    /// Those of them not yet sent on the present connection.
+    /// IDs of the pending proposals not yet sent on the current connection.
     unsent: Vec<u64>,
     stopped: Option<FromEngine>,
     stopped_sent: bool,
 }
 
-/// Handle on the thread.
+/// The data thread's handle to the control thread.
 #[derive(Debug)]
 pub(super) struct AgentLink {
     state: Arc<Mutex<State>>,
@@ -72,7 +72,7 @@ pub(super) struct AgentLink {
 }
 
 impl AgentLink {
-    /// Listens and starts the thread.
+    /// Binds the control socket and starts the control thread.
     pub(super) fn start(args: &Args, fuse: Option<OwnedFd>, waker: Waker) -> Result<Self, AgentError> {
         let listen_error = |source| AgentError::Listen {
             path: args.control.clone(),
@@ -91,7 +91,7 @@ impl AgentLink {
             volume: args.volume,
             peers: peers.clone(),
             identity: IdentityFile::default(),
-            quiet: LogLimiter::default(),
+            log_limiter: LogLimiter::default(),
             listener,
             fuse,
             state: Arc::clone(&state),
@@ -107,14 +107,14 @@ impl AgentLink {
         Ok(Self { state, event, peers })
     }
 
-    /// Who the node is to replicas, as its papers say now.
+    /// The node's current TLS credentials for connections to replicas.
     pub(super) fn peers(&self) -> &Peers {
         &self.peers
     }
 
     /// Waits for the first configuration.
-    pub(super) fn configured(&self, reactor: &mut Reactor, within: Duration) -> Option<Config> {
-        let until = Instant::now() + within;
+    pub(super) fn wait_for_config(&self, reactor: &mut Reactor, timeout: Duration) -> Option<Config> {
+        let until = Instant::now() + timeout;
         let mut none = Vec::new();
         loop {
             match self.take() {
@@ -128,8 +128,8 @@ impl AgentLink {
                 Some(ToEngine::Stop) => return None,
                 Some(ToEngine::Outcome { .. }) => {}
                 None => {
-                    let left = until.checked_duration_since(Instant::now())?;
-                    if let Err(error) = reactor.wait(Some(left), &mut none) {
+                    let remaining = until.checked_duration_since(Instant::now())?;
+                    if let Err(error) = reactor.wait(Some(remaining), &mut none) {
                         tracing::error!(%error, "cannot wait for the configuration");
                         return None;
                     }
@@ -138,7 +138,7 @@ impl AgentLink {
         }
     }
 
-    /// It is the volume's engine from now on.
+    /// Records the promotion to primary at `epoch` and sends a new hello.
     pub(super) fn promoted(&self, epoch: Epoch) {
         let mut state = self.lock();
         (state.epoch, state.forwards, state.hello_due) = (Some(epoch), None, true);
@@ -146,12 +146,12 @@ impl AgentLink {
         self.wake();
     }
 
-    /// The agent's next message.
+    /// Returns the next message from the agent, if any.
     pub(super) fn take(&self) -> Option<ToEngine> {
         self.lock().inbox.pop_front()
     }
 
-    /// Tells the agent how it goes.
+    /// Queues a status report for the agent, if it differs from the last one.
     pub(super) fn report(&self, report: Report) {
         let mut state = self.lock();
         if state.report.as_ref() != Some(&report) {
@@ -162,14 +162,14 @@ impl AgentLink {
         }
     }
 
-    /// Asks for something until [`AgentLink::settled`], or until it is taken back by another.
-    pub(super) fn ask(&self, id: u64, message: FromEngine) {
+    /// Sends a proposal. It is resent on each new connection until [`AgentLink::complete_proposal`] is called
+    /// or a later proposal withdraws it.
+    pub(super) fn propose(&self, id: u64, message: FromEngine) {
         let mut state = self.lock();
         let withdraws = matches!(&message, FromEngine::Propose { change, .. } if change.withdraws());
         if withdraws {
-            let removes =
-                |asked: &FromEngine| matches!(asked, FromEngine::Propose { change, .. } if change.removes());
-            state.open.retain(|_, asked| !removes(asked));
+            let removes = |pending: &FromEngine| matches!(pending, FromEngine::Propose { change, .. } if change.removes());
+            state.open.retain(|_, pending| !removes(pending));
         }
         state.open.insert(id, message);
         state.unsent.push(id);
@@ -177,12 +177,12 @@ impl AgentLink {
         self.wake();
     }
 
-    /// The outcome of `id` came.
-    pub(super) fn settled(&self, id: u64) {
+    /// Marks proposal `id` as complete because its outcome has arrived.
+    pub(super) fn complete_proposal(&self, id: u64) {
         self.lock().open.remove(&id);
     }
 
-    /// Says the last word, and waits a moment for an agent to hear it.
+    /// Queues the stop notification and waits up to two seconds for it to be sent to an agent.
     pub(super) fn stopped(&self, clean: bool, milestone: Milestone) {
         self.lock().stopped = Some(FromEngine::Stopped { clean, milestone });
         self.wake();
@@ -197,9 +197,9 @@ impl AgentLink {
     }
 
     fn wake(&self) {
-        // The counter can't be full: the thread empties it before every look at the state.
+        // The eventfd counter cannot overflow: the thread resets it each time before it reads the state.
         if let Err(error) = rustix::io::write(&*self.event, &1_u64.to_ne_bytes()) {
-            tracing::debug!(%error, "the control thread is awake already");
+            tracing::debug!(%error, "the control thread is already awake");
         }
     }
 }
@@ -208,8 +208,8 @@ struct Thread {
     volume: VolumeId,
     peers: Peers,
     identity: IdentityFile,
-    /// Trouble with it: it is looked at every second.
-    quiet: LogLimiter,
+    /// Rate-limits errors about the identity file, which is checked every second.
+    log_limiter: LogLimiter,
     listener: UnixListener,
     fuse: Option<OwnedFd>,
     state: Arc<Mutex<State>>,
@@ -222,10 +222,10 @@ struct Thread {
 impl Thread {
     fn run(mut self) {
         loop {
-            match self.turn() {
+            match self.poll_once() {
                 Ok(()) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "the agent is gone");
+                    tracing::debug!(%error, "the agent disconnected");
                     self.agent = None;
                     self.received.clear();
                 }
@@ -233,8 +233,8 @@ impl Thread {
         }
     }
 
-    fn turn(&mut self) -> io::Result<()> {
-        let full = self.state().inbox.len() >= INBOX;
+    fn poll_once(&mut self) -> io::Result<()> {
+        let full = self.state().inbox.len() >= MAX_QUEUED_MESSAGES;
         let mut fds = vec![
             PollFd::new(&self.listener, PollFlags::IN),
             PollFd::from_borrowed_fd(self.event.as_fd(), PollFlags::IN),
@@ -242,31 +242,31 @@ impl Thread {
         if let Some(agent) = self.agent.as_ref().filter(|_| !full) {
             fds.push(PollFd::new(agent, PollFlags::IN));
         }
-        let nap = rustix::event::Timespec {
+        let timeout = rustix::event::Timespec {
             tv_sec: 1,
             tv_nsec: 0,
         };
-        poll(&mut fds, Some(&nap))?;
+        poll(&mut fds, Some(&timeout))?;
         let ready: Vec<bool> = fds.iter().map(|fd| !fd.revents().is_empty()).collect();
         if ready.get(1) == Some(&true) {
             let mut count = [0; 8];
             if let Err(error) = rustix::io::read(&*self.event, &mut count) {
-                tracing::debug!(%error, "a wake-up was taken already");
+                tracing::debug!(%error, "the wake-up event was already consumed");
             }
         }
-        self.show(None);
+        self.reload_credentials(None);
         if ready.first() == Some(&true) {
-            self.greet()?;
+            self.accept_agent()?;
         } else if ready.get(2) == Some(&true) {
             self.read()?;
         }
-        self.tell()
+        self.send_pending()
     }
 
-    /// A new agent: it takes the place of any other and is told everything again.
-    fn greet(&mut self) -> io::Result<()> {
+    /// Accepts a new agent connection. It replaces the previous one and receives all pending state again.
+    fn accept_agent(&mut self) -> io::Result<()> {
         let (agent, _) = self.listener.accept()?;
-        // An agent that does not read for this long is as good as gone; it will come back.
+        // Disconnect an agent that does not read for this long. It will reconnect.
         agent.set_write_timeout(Some(Duration::from_secs(5)))?;
         self.received.clear();
         let (epoch, forwards) = {
@@ -289,24 +289,24 @@ impl Thread {
         Ok(())
     }
 
-    /// Has replicas shown what is in the node's file now: that of a new configuration, or the one that was told last. Here,
-    /// where a sick disk holds up no I/O.
-    fn show(&mut self, config: Option<&Config>) {
+    /// Reloads the node's credentials if the identity file has changed. The path comes from `config`, or else
+    /// from the last configuration. Runs on this thread so that a failing disk cannot block I/O.
+    fn reload_credentials(&mut self, config: Option<&Config>) {
         if let Some(config) = config {
             self.peers.set_plain(config.plain);
         }
         match self
             .identity
-            .follow(config.map(|config| &*config.identity), &self.peers)
+            .reload(config.map(|config| &*config.identity), &self.peers)
         {
             Ok(false) => {}
-            Ok(true) => tracing::info!("new connections show the certificate that the node has now"),
+            Ok(true) => tracing::info!("loaded the node's certificate for new connections"),
             Err(error) => {
-                if let Some(times) = self.quiet.admit(now().0, &error.to_string()) {
+                if let Some(times) = self.log_limiter.admit(now().0, &error.to_string()) {
                     tracing::error!(
                         %error, times,
-                        "the node's certificate can't be used: connections to replicas can't be made anew before it can, or there \
-                         is another; make a token with `storctl node token` and restart its satellite with it"
+                        "cannot load the node's certificate: new connections to replicas need a valid one; \
+                         create a join token with `storctl node token` and restart the satellite with it"
                     );
                 }
             }
@@ -324,12 +324,12 @@ impl Thread {
         }
         self.received
             .extend_from_slice(chunk.get(..count).unwrap_or_default());
-        let mut came = false;
-        while let Some(head) = self.received.first_chunk::<4>() {
-            let length = usize::try_from(u32::from_le_bytes(*head)).unwrap_or(usize::MAX);
+        let mut queued = false;
+        while let Some(prefix) = self.received.first_chunk::<4>() {
+            let length = usize::try_from(u32::from_le_bytes(*prefix)).unwrap_or(usize::MAX);
             if length > MAX_MESSAGE {
                 return Err(io::Error::other(format!(
-                    "a message of {length} bytes, above the limit"
+                    "control message of {length} bytes exceeds the size limit"
                 )));
             }
             let Some(text) = self.received.get(4..4 + length) else {
@@ -338,20 +338,20 @@ impl Thread {
             let mut message = serde_json::from_slice(text).map_err(io::Error::other)?;
             if let ToEngine::Configure(config) = &mut message {
                 resolve(config);
-                self.show(Some(config));
+                self.reload_credentials(Some(config));
             }
             self.received.drain(..4 + length);
             self.state().inbox.push_back(message);
-            came = true;
+            queued = true;
         }
-        if came {
+        if queued {
             self.waker.wake();
         }
         Ok(())
     }
 
-    /// Sends what is due.
-    fn tell(&mut self) -> io::Result<()> {
+    /// Sends all pending messages to the agent.
+    fn send_pending(&mut self) -> io::Result<()> {
         if self.agent.is_none() {
             return Ok(());
         }
@@ -392,8 +392,9 @@ impl Thread {
     }
 }
 
-/// Turns host names into addresses here, where waiting for a name server holds up no I/O. A name that is
-/// not known stays as it is: the engine can't reach that replica until the next configuration.
+/// Resolves the replicas' host names. Runs on the control thread so that a slow DNS server cannot block I/O.
+/// A name that does not resolve is left unchanged, and that replica is unreachable until the next
+/// configuration.
 fn resolve(config: &mut Config) {
     for (replica, address) in &mut config.addresses {
         if address.parse::<SocketAddr>().is_ok() {
@@ -401,8 +402,8 @@ fn resolve(config: &mut Config) {
         }
         match address.to_socket_addrs().map(|mut found| found.next()) {
             Ok(Some(found)) => *address = found.to_string(),
-            Ok(None) => tracing::warn!(%replica, address, "the name has no address"),
-            Err(error) => tracing::warn!(%replica, address, %error, "the name can't be resolved"),
+            Ok(None) => tracing::warn!(%replica, address, "the replica's host name resolves to no address"),
+            Err(error) => tracing::warn!(%replica, address, %error, "cannot resolve the replica's host name"),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The engine's loop: completions to events, commands to operations.
+//! The engine's event loop. It turns I/O completions into state machine events, and state machine commands
+//! into I/O operations.
 
 use std::collections::HashMap;
 use std::fs;
@@ -18,30 +19,31 @@ use stor_replication::wire::Kind;
 use stor_transport::nbd::Export;
 
 use super::control_socket::AgentLink;
-use super::forward::primary::Host;
+use super::forward::primary::ForwardingServer;
 use super::forward::promotion::Promotion;
 use super::forward::secondary::Forwarder;
 use super::fuse::{self, Fuse};
 use super::inherited_client;
 use super::nbd::Client;
 use super::replica_links::Link;
-use super::request::{Asker, Requests};
-use super::role::Core;
+use super::request::{Requester, Requests};
+use super::role::Role;
 use super::ublk::Ublk;
 use super::{Args, EngineError};
 use crate::engine_control::{Config, FromEngine, ToEngine, Transport};
 use crate::payload::Data;
 
-/// Unused buffers kept. An idle engine is to stay below 8 MiB in all.
-const KEEP: usize = 1 << 20;
-/// NBD clients at once.
+/// Maximum bytes of unused buffers kept in the pool. An idle engine should use less than 8 MiB in total.
+const MAX_IDLE_BUFFER_BYTES: usize = 1 << 20;
+/// Maximum number of concurrent NBD clients.
 pub(super) const MAX_CLIENTS: usize = 64;
-/// Counters are told this often.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// An engine whose ublk device was stopped, and that is not told to end in this time, was not meant to lose it.
-const DEVICE_MISSED: Duration = Duration::from_mins(1);
+/// Interval between counter reports.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// If the ublk device was stopped and no stop request arrives within this time, the removal was unintended
+/// and the engine exits with an error.
+const DEVICE_LOST_TIMEOUT: Duration = Duration::from_mins(1);
 
-pub(super) const KIND: u64 = 0xff << 56;
+pub(super) const KIND_MASK: u64 = 0xff << 56;
 pub(super) const CONNECT: u64 = 1 << 56;
 pub(super) const LINK_RECV: u64 = 2 << 56;
 pub(super) const LINK_SEND: u64 = 3 << 56;
@@ -51,69 +53,70 @@ pub(super) const CLIENT_SEND: u64 = 6 << 56;
 const FUSE_READ: u64 = 7 << 56;
 const FUSE_WRITE: u64 = 8 << 56;
 const UBLK: u64 = 9 << 56;
-pub(super) const HOST_CONNECT: u64 = 10 << 56;
-pub(super) const HOST_RECV: u64 = 11 << 56;
-pub(super) const HOST_SEND: u64 = 12 << 56;
+pub(super) const RELAY_CONNECT: u64 = 10 << 56;
+pub(super) const RELAY_RECV: u64 = 11 << 56;
+pub(super) const RELAY_SEND: u64 = 12 << 56;
 
-/// See the module.
-pub(super) struct Shell {
+/// The I/O driver around the engine's state machine. It owns the reactor, the clients and the replica
+/// connections.
+pub(super) struct EventLoop {
     pub(super) reactor: Reactor,
     pub(super) pool: BufPool,
     pub(super) agent: AgentLink,
     pub(super) config: Config,
-    pub(super) engine: Core,
-    /// It is to become the volume's engine.
+    pub(super) engine: Role,
+    /// A pending promotion to primary.
     pub(super) promotion: Option<Promotion>,
-    /// Other nodes that send their I/O here.
-    pub(super) host: Host,
-    /// Connections they come by with something to send.
-    pub(super) host_stirred: Vec<u64>,
+    /// Serves the I/O that secondary attachments forward to this engine.
+    pub(super) forwarding: ForwardingServer,
+    /// Relay connections with data to send.
+    pub(super) relays_to_flush: Vec<u64>,
     pub(super) commands: Vec<Command<Data>>,
     pub(super) links: HashMap<u64, Link>,
     /// Why the last connection to each replica failed.
     pub(super) link_errors: HashMap<ReplicaId, String>,
-    /// Links with something to send.
-    pub(super) stirred: Vec<u64>,
+    /// Replica connections with data to send.
+    pub(super) links_to_flush: Vec<u64>,
     pub(super) export: Export,
     pub(super) listener: Option<Fd>,
     pub(super) clients: HashMap<u64, Client>,
     pub(super) next_client: u64,
-    /// Clients with something to send.
-    pub(super) answered: Vec<u64>,
+    /// Clients with replies to send.
+    pub(super) clients_to_flush: Vec<u64>,
     pub(super) fuse: Option<Fuse>,
     pub(super) ublk: Option<Ublk>,
     pub(super) requests: Requests,
-    /// For notes beside it.
+    /// Path of the control socket. The engine's state files are in the same directory.
     pub(super) control: PathBuf,
-    /// That there is a client is noted.
-    pub(super) guest_noted: bool,
-    /// Somebody may be waiting for [`Requests::is_full`] to end.
+    /// The client marker file has been written.
+    pub(super) client_recorded: bool,
+    /// Some clients may be paused until [`Requests::is_full`] becomes false.
     pub(super) paused: bool,
     pub(super) report_at: Time,
     pub(super) report_due: bool,
-    /// Who refused the right, as it was told last.
-    pub(super) barred: String,
-    /// Clients turned away and connections lost, said with a pause in between.
-    pub(super) quiet: LogLimiter,
-    /// When to accept again after that failed.
+    /// The last seen description of the replicas that reject the attach token.
+    pub(super) token_rejections: String,
+    /// Rate-limits log messages about rejected clients and lost connections.
+    pub(super) log_limiter: LogLimiter,
+    /// When to retry after a failed accept.
     pub(super) accept_at: Option<Time>,
 }
 
-impl Shell {
-    /// Opens the place clients come to and makes the state machine.
+impl EventLoop {
+    /// Opens the client transport and creates the state machine.
     pub(super) fn new(
         mut reactor: Reactor,
         agent: AgentLink,
         config: Config,
         args: Args,
     ) -> Result<Self, EngineError> {
-        let pool = BufPool::keeping(KEEP);
+        let pool = BufPool::with_limit(MAX_IDLE_BUFFER_BYTES);
         let row = config.row.clone();
-        let guest_alive = !config.guests.is_empty()
+        let inherited_client_alive = !config.secondaries.is_empty()
             || match config.transport {
                 Transport::Fuse => fuse::earlier_session(&args.control).is_some(),
                 Transport::Socket { .. } | Transport::Nbd { .. } | Transport::Ublk { .. } => {
-                    inherited_client::may_live(&args.control)
+                    inherited_client::may_be_alive(&args.control)
                 }
                 Transport::None => false,
             };
@@ -131,7 +134,7 @@ impl Shell {
             }
             (Transport::Fuse, Some(fd)) => {
                 let size = (row.size, config.read_only);
-                let made = Fuse::new(
+                let created = Fuse::new(
                     fd,
                     &args.control,
                     size,
@@ -139,7 +142,7 @@ impl Shell {
                     &mut reactor,
                     &pool,
                 );
-                mount = Some(made.map_err(EngineError::Wait)?);
+                mount = Some(created.map_err(EngineError::Wait)?);
             }
             (Transport::Fuse, None) => return Err(EngineError::NoFuse),
             (Transport::Ublk { device, mark }, _) => {
@@ -148,18 +151,18 @@ impl Shell {
             (Transport::None, _) => {}
         }
         let engine = if config.forwards {
-            Core::Forwarder(Box::new(Forwarder::new(now(), row, config.session)))
+            Role::Secondary(Box::new(Forwarder::new(now(), row, config.session)))
         } else {
-            let local = local(&row);
+            let local = local_replica(&row);
             let start = Start {
                 row,
-                guest_alive,
+                inherited_client: inherited_client_alive,
                 local,
             };
-            Core::Engine(Box::new(Engine::new(now(), start)))
+            Role::Primary(Box::new(Engine::new(now(), start)))
         };
         let mut requests = Requests::default();
-        requests.pace.set(config.limits);
+        requests.rate_limiter.set(config.limits);
         Ok(Self {
             reactor,
             pool,
@@ -167,32 +170,32 @@ impl Shell {
             config,
             engine,
             promotion: None,
-            host: Host::default(),
-            host_stirred: Vec::new(),
+            forwarding: ForwardingServer::default(),
+            relays_to_flush: Vec::new(),
             commands: Vec::new(),
             links: HashMap::new(),
             link_errors: HashMap::new(),
-            stirred: Vec::new(),
+            links_to_flush: Vec::new(),
             export,
             listener,
             clients: HashMap::new(),
             next_client: 1,
-            answered: Vec::new(),
+            clients_to_flush: Vec::new(),
             fuse: mount,
             ublk,
             requests,
             control: args.control,
-            guest_noted: false,
+            client_recorded: false,
             paused: false,
             report_at: Time::default(),
             report_due: true,
-            barred: String::new(),
-            quiet: LogLimiter::default(),
+            token_rejections: String::new(),
+            log_limiter: LogLimiter::default(),
             accept_at: None,
         })
     }
 
-    /// Runs until the engine ends.
+    /// Runs until the engine stops or is fenced.
     pub(super) fn serve(mut self) -> Result<(), EngineError> {
         if let Some(listener) = self.listener {
             self.reactor.accept(listener, ACCEPT);
@@ -201,21 +204,24 @@ impl Shell {
         self.step(Event::Tick);
         self.step(Event::Snapshot(self.config.snapshot));
         self.step(Event::Scrub(self.config.scrub));
-        self.take_guests();
+        self.update_secondaries();
         loop {
-            self.settle();
+            self.finish_batch();
             match self.engine.state(now()) {
                 State::Stopped { clean } => {
-                    self.last_answers();
-                    self.last_words();
+                    self.wait_for_confirmations();
+                    self.flush_before_exit();
                     inherited_client::forget(&self.control);
-                    self.agent.stopped(clean, self.engine.least_milestone());
-                    tracing::info!(clean, "engine ends");
+                    self.agent.stopped(clean, self.engine.min_milestone());
+                    tracing::info!(clean, "engine stopped");
                     return Ok(());
                 }
                 State::Fenced => {
-                    tracing::info!("a newer engine has the volume, or the right to it was withdrawn: ends");
-                    self.last_words();
+                    tracing::info!(
+                        "engine fenced, exiting: a newer engine serves the volume, or the attachment was \
+                         revoked"
+                    );
+                    self.flush_before_exit();
                     std::thread::sleep(Duration::from_millis(100));
                     return Ok(());
                 }
@@ -225,10 +231,10 @@ impl Shell {
                 | State::Failed(_)
                 | State::Stopping => {}
             }
-            let next = self.engine.deadline().min(self.report_at + REPORT_EVERY);
+            let next = self.engine.deadline().min(self.report_at + REPORT_INTERVAL);
             let next = self.accept_at.map_or(next, |at| at.min(next));
-            let opens = self.requests.opens().filter(|_| self.paused);
-            let next = opens.map_or(next, |at| at.min(next));
+            let resume_at = self.requests.throttled_until().filter(|_| self.paused);
+            let next = resume_at.map_or(next, |at| at.min(next));
             self.reactor
                 .wait(Some(next.since(now())), &mut completions)
                 .map_err(EngineError::Wait)?;
@@ -236,31 +242,34 @@ impl Shell {
                 self.complete(completion);
             }
             while let Some(message) = self.agent.take() {
-                self.told(message);
+                self.on_agent_message(message);
             }
             if self.accept_at.take_if(|at| *at <= now()).is_some()
                 && let Some(listener) = self.listener
             {
                 self.reactor.accept(listener, ACCEPT);
             }
-            self.tend_guests();
-            self.tend_promotion();
+            self.maintain_relays();
+            self.poll_promotion();
             if now() >= self.engine.deadline() {
                 self.step(Event::Tick);
             }
-            let gone = self.ublk.as_ref().and_then(Ublk::gone);
-            if gone.is_some_and(|since| now().since(since) >= DEVICE_MISSED) {
-                return Err(EngineError::DeviceGone);
+            let lost_at = self.ublk.as_ref().and_then(Ublk::stopped_at);
+            if lost_at.is_some_and(|since| now().since(since) >= DEVICE_LOST_TIMEOUT) {
+                return Err(EngineError::DeviceRemoved);
             }
         }
     }
 
-    /// After a batch: sends what it left to be sent, lets waiting clients go on, reports.
-    pub(super) fn settle(&mut self) {
+    /// Runs after each batch of completions: resumes paused clients, sends queued data, and reports to the
+    /// agent.
+    pub(super) fn finish_batch(&mut self) {
         if self.paused && !self.requests.is_full() {
-            let (stuffed, free): (Vec<_>, Vec<_>) =
-                self.clients.values_mut().partition(|client| client.is_stuffed());
-            self.paused = !stuffed.is_empty();
+            let (backlogged, free): (Vec<_>, Vec<_>) = self
+                .clients
+                .values_mut()
+                .partition(|client| client.is_backlogged());
+            self.paused = !backlogged.is_empty();
             for client in free {
                 client.resume(&mut self.reactor);
             }
@@ -272,7 +281,7 @@ impl Shell {
         while let Some((io, request)) = self.requests.zeroing.next() {
             self.step(Event::Submit { io, request });
         }
-        for id in std::mem::take(&mut self.answered) {
+        for id in std::mem::take(&mut self.clients_to_flush) {
             if self
                 .clients
                 .get_mut(&id)
@@ -281,8 +290,8 @@ impl Shell {
                 self.drop_client(id);
             }
         }
-        while !self.stirred.is_empty() {
-            for id in std::mem::take(&mut self.stirred) {
+        while !self.links_to_flush.is_empty() {
+            for id in std::mem::take(&mut self.links_to_flush) {
                 let channel = self.links.get_mut(&id).and_then(|link| link.channel.as_mut());
                 if let Some(Err(error)) = channel.map(|channel| channel.flush(&mut self.reactor, &self.pool))
                 {
@@ -290,20 +299,20 @@ impl Shell {
                 }
             }
         }
-        self.flush_ways();
-        self.tell_size();
+        self.flush_relays();
+        self.publish_size();
         let now = now();
-        if self.report_due || now.since(self.report_at) >= REPORT_EVERY {
+        if self.report_due || now.since(self.report_at) >= REPORT_INTERVAL {
             self.report_due = false;
             self.report_at = now;
             self.agent.report(self.report(now));
         }
     }
 
-    /// The volume has grown: new NBD clients see it, the kernel asks again. Those that are connected don't: the
-    /// protocol has no word for it.
+    /// Publishes a larger volume size. New NBD clients see it, and the kernel rereads it for FUSE. Connected
+    /// NBD clients do not see it, because the protocol has no resize notification.
     //= docs/replication.md#G3
-    fn tell_size(&mut self) {
+    fn publish_size(&mut self) {
         let size = self.engine.row().size;
         if size <= self.export.size {
             return;
@@ -316,8 +325,8 @@ impl Shell {
     }
 
     pub(super) fn complete(&mut self, completion: Completion) {
-        let id = completion.token & !KIND;
-        match completion.token & KIND {
+        let id = completion.token & !KIND_MASK;
+        match completion.token & KIND_MASK {
             CONNECT => self.connected(id, completion),
             LINK_RECV => self.link_received(id, completion),
             LINK_SEND => {
@@ -334,19 +343,19 @@ impl Shell {
                     tracing::debug!(client = id, %error, "client dropped");
                     self.drop_client(id);
                 } else {
-                    self.answered.push(id);
+                    self.clients_to_flush.push(id);
                 }
             }
             FUSE_READ => self.fuse_read(completion),
             UBLK => self.ublk_completed(&completion),
             FUSE_WRITE => {
                 if let Err(error) = completion.result {
-                    tracing::debug!(%error, "a reply the kernel no longer waits for");
+                    tracing::debug!(%error, "the kernel no longer expects this FUSE reply");
                 }
             }
-            HOST_CONNECT => self.way_connected(id, &completion),
-            HOST_RECV => self.way_received(id, completion),
-            HOST_SEND => self.way_sent(id, completion),
+            RELAY_CONNECT => self.relay_connected(id, &completion),
+            RELAY_RECV => self.relay_received(id, completion),
+            RELAY_SEND => self.relay_sent(id, completion),
             _ => {}
         }
     }
@@ -369,123 +378,127 @@ impl Shell {
                 if let Some(channel) = self.links.get_mut(&link.0).and_then(|link| link.channel.as_mut()) {
                     //= docs/replication.md#R14
                     let body = match header.kind {
-                        Kind::Open | Kind::Guest => Body::Bytes(self.config.right.bytes().to_vec()),
+                        Kind::Open | Kind::Secondary => {
+                            Body::Bytes(self.config.attach_token.bytes().to_vec())
+                        }
                         _ => body,
                     };
                     channel.push(&header, body);
-                    if !self.stirred.contains(&link.0) {
-                        self.stirred.push(link.0);
+                    if !self.links_to_flush.contains(&link.0) {
+                        self.links_to_flush.push(link.0);
                     }
                 }
             }
             Command::Complete { io, result } => {
                 if matches!(result, Err(IoError::Media))
-                    && let Some(times) = self
-                        .quiet
-                        .admit(now().0, "no replica can read what a client asks for")
+                    && let Some(times) = self.log_limiter.admit(now().0, "read failed on all replicas")
                 {
-                    tracing::error!(times, "a read fails: no replica can read these bytes");
+                    tracing::error!(times, "read failed: no replica can read the requested range");
                 }
-                if let Some((asker, outcome)) = self.requests.complete(io, result) {
-                    self.reply(asker, outcome);
+                if let Some((requester, outcome)) = self.requests.complete(io, result) {
+                    self.reply(requester, outcome);
                 }
             }
             Command::CompleteExtents { io, extents } => {
-                if let Some((asker, _)) = self.requests.complete(io, Ok(None)) {
-                    self.tell_extents(asker, &extents);
+                if let Some((requester, _)) = self.requests.complete(io, Ok(None)) {
+                    self.reply_extents(requester, &extents);
                 }
             }
             Command::Connect { replica, link } => self.connect(replica, link),
             Command::Disconnect { link, .. } => self.disconnect(link),
             Command::Propose { proposal, change } => {
-                tracing::info!(proposal, ?change, "asks the catalogue");
+                tracing::info!(proposal, ?change, "proposing a change to the catalogue");
                 self.agent
-                    .ask(proposal, FromEngine::Propose { id: proposal, change });
+                    .propose(proposal, FromEngine::Propose { id: proposal, change });
             }
             Command::StateChanged => {
-                tracing::info!(state = ?self.engine.state(now()), "state");
+                tracing::info!(state = ?self.engine.state(now()), "engine state changed");
                 self.report_due = true;
-                let barred = self.engine.barred();
-                if barred != self.barred && !barred.is_empty() {
-                    tracing::warn!(reason = barred, "not let in");
+                let rejections = self.engine.token_rejections();
+                if rejections != self.token_rejections && !rejections.is_empty() {
+                    tracing::warn!(reason = rejections, "replicas rejected the attach token");
                 }
-                self.barred = barred;
+                self.token_rejections = rejections;
             }
         }
     }
 
-    fn reply(&mut self, asker: Asker, outcome: super::request::Outcome) {
-        match asker {
-            Asker::Nbd { client, cookie, what } => {
+    fn reply(&mut self, requester: Requester, outcome: super::request::Outcome) {
+        match requester {
+            Requester::Nbd {
+                client,
+                cookie,
+                reply_kind,
+            } => {
                 if let Some(to) = self.clients.get_mut(&client) {
-                    to.reply(cookie, what, outcome);
-                    if !self.answered.contains(&client) {
-                        self.answered.push(client);
+                    to.reply(cookie, reply_kind, outcome);
+                    if !self.clients_to_flush.contains(&client) {
+                        self.clients_to_flush.push(client);
                     }
                 }
             }
-            Asker::Fuse { unique, what } => {
+            Requester::Fuse { unique, reply_kind } => {
                 if let Some(fuse) = &mut self.fuse {
-                    fuse.reply(unique, what, outcome, &mut self.reactor);
+                    fuse.reply(unique, reply_kind, outcome, &mut self.reactor);
                 }
             }
-            Asker::Ublk { tag, what } => {
+            Requester::Ublk { tag, reply_kind } => {
                 if let Some(ublk) = &mut self.ublk {
-                    ublk.reply(tag, what, outcome, &mut self.reactor);
+                    ublk.reply(tag, reply_kind, outcome, &mut self.reactor);
                 }
             }
-            Asker::Guest {
+            Requester::Secondary {
                 attachment,
                 session,
                 header,
                 ..
-            } => self.answer_guest((attachment, session), &header, outcome),
+            } => self.reply_to_secondary((attachment, session), &header, outcome),
         }
     }
 
-    fn told(&mut self, message: ToEngine) {
+    fn on_agent_message(&mut self, message: ToEngine) {
         match message {
             ToEngine::Configure(config) if self.config.forwards && !config.forwards => {
                 self.begin_promotion(*config);
             }
             ToEngine::Configure(config) if config.epoch != self.config.epoch => {
-                tracing::warn!(epoch = %config.epoch, "a configuration of another epoch is not for this engine");
+                tracing::warn!(epoch = %config.epoch, "ignoring a configuration for a different epoch");
             }
             ToEngine::Configure(config) => {
                 let row = config.row.clone();
-                self.requests.pace.set(config.limits);
+                self.requests.rate_limiter.set(config.limits);
                 self.config = *config;
                 self.step(Event::Row(row));
                 self.step(Event::Snapshot(self.config.snapshot));
                 self.step(Event::Scrub(self.config.scrub));
-                self.take_guests();
+                self.update_secondaries();
                 self.report_due = true;
             }
-            ToEngine::Outcome { id, row, refusal } => {
-                self.agent.settled(id);
-                tracing::info!(proposal = id, view = %row.view, ?refusal, "the catalogue answered");
+            ToEngine::Outcome { id, row, rejection } => {
+                self.agent.complete_proposal(id);
+                tracing::info!(proposal = id, view = %row.view, ?rejection, "received the outcome of a proposal");
                 self.step(Event::Outcome {
                     proposal: id,
                     row,
-                    refusal,
+                    rejection,
                 });
             }
             ToEngine::Stop => {
-                self.host.close();
+                self.forwarding.close();
                 self.step(Event::Stop);
             }
         }
     }
 }
 
-/// The replica on the engine's own node.
-pub(super) fn local(row: &VolumeRow) -> Option<ReplicaId> {
+/// Returns the replica on the engine's own node, if there is one.
+pub(super) fn local_replica(row: &VolumeRow) -> Option<ReplicaId> {
     let mut replicas = row.replicas.iter();
     let own = replicas.find(|(_, member)| Some(&member.node) == row.owner.as_ref());
     own.map(|(replica, _)| *replica)
 }
 
-/// Listens where clients will look, in place of whatever an earlier engine left there.
+/// Listens on the client socket, replacing any socket file left by an earlier engine.
 fn listen(path: &Path, reactor: &mut Reactor) -> io::Result<Fd> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -1,30 +1,30 @@
-//! The kernel's requests on a FUSE connection.
+//! The engine's FUSE transport: reads the kernel's requests and writes the replies.
 //!
-//! The connection outlives this process: the agent keeps its descriptor, and what the kernel and an
-//! earlier process agreed on is in a file beside the control socket. A new engine has the kernel give
-//! every unanswered request again.
+//! The connection outlives this process. The agent keeps its descriptor open, and the session parameters
+//! negotiated with the kernel are stored in a file next to the control socket. A new engine asks the kernel
+//! to resend all unanswered requests.
 
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Piece, Reactor, Shared};
+use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Reactor, Segment, Shared};
 use stor_replication::engine::{IoError, Request};
 use stor_replication::range::ByteRange;
 use stor_transport::fuse::{
-    self as proto, Answer as Decision, Connection, Errno, READ_BUFFER, Session, Unique,
+    self as proto, Action as Decision, Connection, Errno, READ_BUFFER, Session, Unique,
 };
 
-use super::request::{Answer, Asker, Outcome as Done};
+use super::request::{Outcome as Done, ReplyKind, Requester};
 use crate::payload::Data;
 
-/// A write below this is copied out of the read buffer, which is over 1 MiB.
-const COPY_BELOW: usize = 512 << 10;
-/// Where what was agreed with the kernel is kept.
+/// A write smaller than this is copied out of the read buffer, which is larger than 1 MiB.
+const COPY_THRESHOLD: usize = 512 << 10;
+/// Name of the file that stores the negotiated FUSE session.
 const SESSION_FILE: &str = "fuse-session.json";
 
-/// See the module.
+/// The state of the FUSE connection.
 #[derive(Debug)]
 pub(super) struct Fuse {
     fd: Fd,
@@ -32,34 +32,35 @@ pub(super) struct Fuse {
     session_file: PathBuf,
     read_token: u64,
     write_token: u64,
-    /// Not reading: there is enough to do, or the end was reached.
+    /// The read buffer, while reading is paused by the request limits or because the mount has closed.
     paused: Option<Buf>,
-    over: bool,
+    closed: bool,
 }
 
-/// What a read brought.
-pub(super) enum Came {
-    /// A request for the volume.
-    Request(Asker, Request<Data>),
+/// The result of a read from the FUSE connection.
+pub(super) enum Incoming {
+    /// An I/O request for the volume.
+    Request(Requester, Request<Data>),
     /// Nothing to do.
     Nothing,
 }
 
-/// What an earlier process agreed on with the kernel, if one did: then its guest lives.
+/// Returns the session that an earlier engine negotiated with the kernel, if any. If it exists, that engine's
+/// client is still alive.
 pub(super) fn earlier_session(control: &Path) -> Option<Session> {
     let path = control.with_file_name(SESSION_FILE);
     let text = fs::read(&path).ok()?;
     match serde_json::from_slice(&text) {
         Ok(session) => Some(session),
         Err(error) => {
-            tracing::error!(path = %path.display(), %error, "what was agreed with the kernel is not readable");
+            tracing::error!(path = %path.display(), %error, "cannot parse the saved FUSE session");
             None
         }
     }
 }
 
-/// A mount is about to be made anew: nothing agreed before holds for it, and no client of an earlier one
-/// lives. Failing to say so would make a later engine wait for requests that never were.
+/// Removes the saved session before a mount is re-created. The session does not apply to the new mount, and
+/// no client of the old mount is alive. Otherwise a later engine would wait for requests that do not exist.
 pub fn forget_session(control: &Path) -> io::Result<()> {
     match fs::remove_file(control.with_file_name(SESSION_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -68,7 +69,7 @@ pub fn forget_session(control: &Path) -> io::Result<()> {
 }
 
 impl Fuse {
-    /// Takes the connection over.
+    /// Takes ownership of the connection and resumes the saved session, if there is one.
     pub(super) fn new(
         fd: OwnedFd,
         control: &Path,
@@ -81,10 +82,11 @@ impl Fuse {
         let connection = match earlier_session(control) {
             Some(session) => {
                 if session.can_resend() {
-                    reactor.write_stream(fd, vec![Piece::copy(&proto::notify_resend())], write_token);
+                    reactor.write_stream(fd, vec![Segment::copy(&proto::notify_resend())], write_token);
                 } else {
                     tracing::error!(
-                        "this kernel can't give requests again (Linux 6.9 can): those under way hang"
+                        "this kernel cannot resend FUSE requests (needs Linux 6.9 or later): in-flight \
+                         requests will hang"
                     );
                 }
                 Connection::resumed(size, read_only, session)
@@ -100,76 +102,87 @@ impl Fuse {
             read_token,
             write_token,
             paused: None,
-            over: false,
+            closed: false,
         })
     }
 
-    /// A read completed.
+    /// Handles a completed read.
     pub(super) fn read(
         &mut self,
         completion: Completion,
         pause: bool,
         reactor: &mut Reactor,
         pool: &BufPool,
-    ) -> Came {
+    ) -> Incoming {
         let buf = completion.buf.unwrap_or_else(|| pool.take(READ_BUFFER));
         let count = match completion.result {
             Ok(Outcome::Count(count)) => count,
             Ok(_) => 0,
             Err(error) => {
                 self.failed(&error, buf, reactor);
-                return Came::Nothing;
+                return Incoming::Nothing;
             }
         };
-        let (came, buf) = self.request(buf, count, reactor, pool);
+        let (incoming, buf) = self.request(buf, count, reactor, pool);
         if pause {
             self.paused = Some(buf);
         } else {
             reactor.read_stream(self.fd, buf, self.read_token);
         }
-        came
+        incoming
     }
 
-    /// ENODEV is the end of the mount; the others concern one request that the kernel took back.
+    /// Handles a read error. ENODEV and similar errors mean that the mount has closed. Other errors concern a
+    /// single request that the kernel cancelled.
     fn failed(&mut self, error: &io::Error, buf: Buf, reactor: &mut Reactor) {
-        let gone = [19, 9, 103, 107, 125];
-        if error.raw_os_error().is_some_and(|code| gone.contains(&code)) {
-            tracing::info!(%error, "the mount is gone");
-            self.over = true;
+        let closed_errors = [19, 9, 103, 107, 125];
+        if error
+            .raw_os_error()
+            .is_some_and(|code| closed_errors.contains(&code))
+        {
+            tracing::info!(%error, "the FUSE mount was closed");
+            self.closed = true;
         } else {
-            tracing::debug!(%error, "a request was taken back");
+            tracing::debug!(%error, "the kernel cancelled a FUSE request");
             reactor.read_stream(self.fd, buf, self.read_token);
         }
     }
 
-    fn request(&mut self, buf: Buf, count: usize, reactor: &mut Reactor, pool: &BufPool) -> (Came, Buf) {
+    fn request(&mut self, buf: Buf, count: usize, reactor: &mut Reactor, pool: &BufPool) -> (Incoming, Buf) {
         let parsed = buf.get(..count).map(proto::parse);
         let decision = match parsed {
-            Some(Ok(request)) => self.connection.answer(&request),
+            Some(Ok(request)) => self.connection.handle(&request),
             Some(Err(error)) => {
-                tracing::error!(%error, "the kernel sent what can't be read");
-                return (Came::Nothing, buf);
+                tracing::error!(%error, "cannot parse a FUSE request");
+                return (Incoming::Nothing, buf);
             }
-            None => return (Came::Nothing, buf),
+            None => return (Incoming::Nothing, buf),
         };
         match decision {
-            Decision::Reply(bytes) => self.write(vec![Piece::Bytes(bytes.into())], reactor),
+            Decision::Reply(bytes) => self.write(vec![Segment::Bytes(bytes.into())], reactor),
             Decision::Started(bytes, session) => {
-                self.keep(session);
-                self.write(vec![Piece::Bytes(bytes.into())], reactor);
+                self.save_session(session);
+                self.write(vec![Segment::Bytes(bytes.into())], reactor);
             }
-            Decision::Refused(bytes, refused) => {
-                tracing::error!(error = %refused, "the kernel can't be served");
-                self.write(vec![Piece::Bytes(bytes.into())], reactor);
+            Decision::Rejected(bytes, rejection) => {
+                tracing::error!(error = %rejection, "cannot negotiate a FUSE session with the kernel");
+                self.write(vec![Segment::Bytes(bytes.into())], reactor);
             }
-            Decision::Nothing => {}
+            Decision::NoReply => {}
             Decision::Data(data) => return self.data(data, buf, reactor, pool),
         }
-        (Came::Nothing, buf)
+        (Incoming::Nothing, buf)
     }
 
-    /// A request for the volume. The loop device keeps to 4096 bytes; anyone else is refused here.
-    fn data(&mut self, data: proto::Data, buf: Buf, reactor: &mut Reactor, pool: &BufPool) -> (Came, Buf) {
+    /// Converts a FUSE data request into a volume request. The loop device aligns its I/O to 4096 bytes.
+    /// Unaligned requests from other users are rejected here.
+    fn data(
+        &mut self,
+        data: proto::Data,
+        buf: Buf,
+        reactor: &mut Reactor,
+        pool: &BufPool,
+    ) -> (Incoming, Buf) {
         let (unique, offset, len) = match &data {
             proto::Data::Read { unique, offset, len } => (*unique, *offset, u64::from(*len)),
             proto::Data::Write {
@@ -185,10 +198,10 @@ impl Fuse {
         let range = ByteRange::new(offset, len);
         let sector = stor_replication::range::SECTOR;
         if !offset.is_multiple_of(sector) || !len.is_multiple_of(sector) {
-            self.write(vec![Piece::copy(&proto::error(unique, Errno::INVAL))], reactor);
-            return (Came::Nothing, buf);
+            self.write(vec![Segment::copy(&proto::error(unique, Errno::INVAL))], reactor);
+            return (Incoming::Nothing, buf);
         }
-        let asker = |what| Asker::Fuse { unique, what };
+        let requester = |reply_kind| Requester::Fuse { unique, reply_kind };
         let zero = |discard| Request::Zero {
             range,
             discard,
@@ -196,20 +209,20 @@ impl Fuse {
         };
         match data {
             proto::Data::Read { .. } => (
-                Came::Request(asker(Answer::Read { offset }), Request::Read(range)),
+                Incoming::Request(requester(ReplyKind::Read { offset }), Request::Read(range)),
                 buf,
             ),
-            proto::Data::Flush { .. } => (Came::Request(asker(Answer::Done), Request::Flush), buf),
-            proto::Data::Discard { .. } => (Came::Request(asker(Answer::Done), zero(true)), buf),
-            proto::Data::Zero { .. } => (Came::Request(asker(Answer::Done), zero(false)), buf),
+            proto::Data::Flush { .. } => (Incoming::Request(requester(ReplyKind::Done), Request::Flush), buf),
+            proto::Data::Discard { .. } => (Incoming::Request(requester(ReplyKind::Done), zero(true)), buf),
+            proto::Data::Zero { .. } => (Incoming::Request(requester(ReplyKind::Done), zero(false)), buf),
             proto::Data::Write { payload, .. } => {
-                let what = Answer::Written {
+                let reply_kind = ReplyKind::Written {
                     len: u32::try_from(payload.len()).unwrap_or(u32::MAX),
                 };
                 let (data, buf) = take_payload(buf, payload, pool);
                 (
-                    Came::Request(
-                        asker(what),
+                    Incoming::Request(
+                        requester(reply_kind),
                         Request::Write {
                             range,
                             data,
@@ -222,60 +235,66 @@ impl Fuse {
         }
     }
 
-    /// What was agreed is needed by the next process: kept before the kernel can go on.
-    fn keep(&self, session: Session) {
-        let kept = serde_json::to_vec(&session)
+    /// Saves the session for the next engine. Must run before the kernel receives the reply and continues.
+    fn save_session(&self, session: Session) {
+        let saved = serde_json::to_vec(&session)
             .map_err(io::Error::other)
             .and_then(|text| {
                 let path = self.session_file.with_added_extension("new");
                 fs::write(&path, text)?;
                 fs::rename(&path, &self.session_file)
             });
-        if let Err(error) = kept {
-            tracing::error!(path = %self.session_file.display(), %error, "a crash of this engine will break the mount");
+        if let Err(error) = saved {
+            tracing::error!(path = %self.session_file.display(), %error, "cannot save the FUSE session; a crash of this engine will break the mount");
         }
     }
 
-    /// The volume has grown.
+    /// Sets the new volume size and notifies the kernel.
     pub(super) fn set_size(&mut self, size: u64, reactor: &mut Reactor) {
         self.connection.set_size(size);
-        self.write(vec![Piece::copy(&proto::notify_attributes())], reactor);
+        self.write(vec![Segment::copy(&proto::notify_attributes())], reactor);
     }
 
-    /// Goes on reading.
+    /// Resumes reading.
     pub(super) fn resume(&mut self, reactor: &mut Reactor) {
-        if let Some(buf) = self.paused.take().filter(|_| !self.over) {
+        if let Some(buf) = self.paused.take().filter(|_| !self.closed) {
             reactor.read_stream(self.fd, buf, self.read_token);
         }
     }
 
-    /// Answers a request.
-    pub(super) fn reply(&mut self, unique: Unique, what: Answer, outcome: Done, reactor: &mut Reactor) {
-        let pieces = match (outcome, what) {
-            (Ok(Some(data)), Answer::Read { .. }) => {
+    /// Sends the reply to a request.
+    pub(super) fn reply(
+        &mut self,
+        unique: Unique,
+        reply_kind: ReplyKind,
+        outcome: Done,
+        reactor: &mut Reactor,
+    ) {
+        let pieces = match (outcome, reply_kind) {
+            (Ok(Some(data)), ReplyKind::Read { .. }) => {
                 let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
                 vec![
-                    Piece::copy(&proto::read_header(unique, len)),
-                    Piece::Shared(data.buffer, data.range),
+                    Segment::copy(&proto::read_header(unique, len)),
+                    Segment::Shared(data.buffer, data.range),
                 ]
             }
-            (Ok(_), Answer::Written { len }) => vec![Piece::copy(&proto::written(unique, len))],
-            (Ok(_), _) => vec![Piece::copy(&proto::done(unique))],
+            (Ok(_), ReplyKind::Written { len }) => vec![Segment::copy(&proto::written(unique, len))],
+            (Ok(_), _) => vec![Segment::copy(&proto::done(unique))],
             (Err(IoError::Fenced | IoError::Media | IoError::Failed), _) => {
-                vec![Piece::copy(&proto::error(unique, Errno::IO))]
+                vec![Segment::copy(&proto::error(unique, Errno::IO))]
             }
         };
         self.write(pieces, reactor);
     }
 
-    fn write(&mut self, pieces: Vec<Piece>, reactor: &mut Reactor) {
+    fn write(&mut self, pieces: Vec<Segment>, reactor: &mut Reactor) {
         reactor.write_stream(self.fd, pieces, self.write_token);
     }
 }
 
-/// The payload of a write, and a buffer for the next read.
+/// Returns the payload of a write and a buffer for the next read.
 fn take_payload(buf: Buf, payload: std::ops::Range<usize>, pool: &BufPool) -> (Data, Buf) {
-    if payload.len() < COPY_BELOW {
+    if payload.len() < COPY_THRESHOLD {
         let mut copy = pool.take(payload.len());
         let bytes = buf.get(payload).unwrap_or_default();
         copy.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);

@@ -1,9 +1,9 @@
-//! Whether a client of an earlier engine of this attachment may still live.
+//! Detection of inherited clients: clients of an earlier engine of this attachment that may still be alive.
 //!
-//! A client that reconnects takes a later flush for its own earlier writes. If every in-sync replica has
-//! lost acknowledged writes meanwhile, such a client must be told (R8), while after the client's own reboot
-//! there is nobody to tell. A FUSE mount answers this by the session that was agreed on it; for a socket the
-//! engine leaves a note with the boot in which it first had a client.
+//! A client that reconnects assumes that a later flush covers its earlier writes. If every in-sync replica
+//! has lost acknowledged writes in the meantime, such a client must get an error (R8). After the client's own
+//! reboot, that is unnecessary. For FUSE, the saved session shows whether a client is alive. For the other
+//! transports, the engine writes a marker file with the current boot ID when it first has a client.
 
 use std::fs;
 use std::io;
@@ -11,37 +11,39 @@ use std::path::{Path, PathBuf};
 
 use stor_device::clock;
 
-fn note_path(control: &Path) -> PathBuf {
+fn marker_path(control: &Path) -> PathBuf {
     control.with_file_name("guest")
 }
 
-/// A client has come to the socket.
-pub(super) fn note(control: &Path) {
-    let noted = clock::boot_id().and_then(|boot| fs::write(note_path(control), boot));
-    if let Err(error) = noted {
-        tracing::error!(%error, "a crash of this engine will not know of its client");
+/// Records that the engine has a client.
+pub(super) fn record(control: &Path) {
+    let written = clock::boot_id().and_then(|boot| fs::write(marker_path(control), boot));
+    if let Err(error) = written {
+        tracing::error!(%error, "cannot write the client marker; if this engine crashes, the next one will not know about its \
+             client");
     }
 }
 
-/// Whether an earlier engine had a client in this boot, and did not end in order since.
-pub(super) fn may_live(control: &Path) -> bool {
-    match fs::read_to_string(note_path(control)) {
+/// Whether an earlier engine had a client during this boot and has not stopped gracefully since.
+pub(super) fn may_be_alive(control: &Path) -> bool {
+    match fs::read_to_string(marker_path(control)) {
         Ok(boot) => clock::boot_id().is_ok_and(|now| now == boot),
         Err(error) => {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::error!(%error, "whether a client lives can't be read; taken for yes");
+                tracing::error!(%error, "cannot read the client marker; assuming that a client is alive");
             }
             error.kind() != io::ErrorKind::NotFound
         }
     }
 }
 
-/// No client lives, or everything its clients wrote is flushed: the engine ends in order.
+/// Removes the marker. Call it when no client is alive, or when the engine stops gracefully with all writes
+/// flushed.
 pub fn forget(control: &Path) {
-    if let Err(error) = fs::remove_file(note_path(control))
+    if let Err(error) = fs::remove_file(marker_path(control))
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, "the note of a client stays");
+        tracing::warn!(%error, "cannot remove the client marker");
     }
 }
 
@@ -50,16 +52,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_of_this_boot_counts_until_the_engine_ends_in_order() {
+    fn client_marker_lasts_until_graceful_stop_or_reboot() {
         let dir = tempfile::tempdir().unwrap();
         let control = dir.path().join("control.sock");
-        assert!(!may_live(&control));
-        note(&control);
-        assert!(may_live(&control));
-        fs::write(note_path(&control), "another boot").unwrap();
-        assert!(!may_live(&control));
-        note(&control);
+        assert!(!may_be_alive(&control));
+        record(&control);
+        assert!(may_be_alive(&control));
+        fs::write(marker_path(&control), "another boot").unwrap();
+        assert!(!may_be_alive(&control));
+        record(&control);
         forget(&control);
-        assert!(!may_live(&control));
+        assert!(!may_be_alive(&control));
     }
 }

@@ -1,11 +1,14 @@
 //! The process that serves one attached volume: `stor-satellite engine`.
 //!
-//! Started by the node's agent in a session of its own, configured through its control socket
-//! ([`crate::engine_control`]), it runs the replication core's [`stor_replication::engine::Engine`] on one thread:
-//! `completions → step → commands → submit`. A second thread talks to the agent, which may come and go.
-//! On a node that has the volume beside the one that serves it, the process is a guest of that one's engine
-//! ([`crate::multi_attach`]) and may become the engine itself.
-//! It ends when it was stopped, when a newer epoch has the volume, or when nobody configures it.
+//! The node's agent starts it in its own session and configures it through its control socket
+//! ([`crate::engine_control`]). It runs the replication core's [`stor_replication::engine::Engine`] on one
+//! thread: `completions → step → commands → submit`. A second thread communicates with the agent, which may
+//! restart at any time.
+//!
+//! For a secondary attachment, the process forwards its I/O to the primary ([`crate::multi_attach`]) and may
+//! later be promoted.
+//!
+//! The process exits when it is stopped, when it is fenced by a newer epoch, or when no agent configures it.
 
 mod clients;
 mod control_socket;
@@ -28,64 +31,64 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use stor_device::ublk::UblkError;
-use stor_device::{Choice, Reactor, ReactorError};
+use stor_device::{BackendChoice, Reactor, ReactorError};
 use stor_replication::ids::VolumeId;
 use thiserror::Error;
 
 use control_socket::AgentError;
-use event_loop::Shell;
+use event_loop::EventLoop;
 pub use fuse::forget_session;
-pub use inherited_client::forget as forget_guest;
+pub use inherited_client::forget as forget_inherited_client;
 
-/// An engine that nobody configures in this time ends: its agent died right after starting it.
-const CONFIGURE_WITHIN: Duration = Duration::from_secs(30);
+/// An engine that is not configured within this time exits: its agent crashed right after starting it.
+const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the process was started with.
+/// The startup arguments of an engine process.
 #[derive(Debug)]
 pub struct Args {
-    /// Volume it is for.
+    /// The volume to serve.
     pub volume: VolumeId,
-    /// Its control socket.
+    /// Path of the control socket.
     pub control: PathBuf,
     /// The FUSE connection of the volume's mount.
     pub fuse: Option<OwnedFd>,
 }
 
-/// Why an engine ended other than in order.
+/// An error that makes the engine exit.
 #[derive(Debug, Error)]
 pub enum EngineError {
-    /// The control socket.
+    /// The control socket could not be set up.
     #[error(transparent)]
     Control(#[from] AgentError),
-    /// The reactor.
+    /// The reactor could not be created.
     #[error(transparent)]
     Reactor(#[from] ReactorError),
-    /// See [`CONFIGURE_WITHIN`].
-    #[error("no agent configured this engine within {} s", CONFIGURE_WITHIN.as_secs())]
+    /// No configuration arrived within [`CONFIGURE_TIMEOUT`].
+    #[error("no agent configured this engine within {} s", CONFIGURE_TIMEOUT.as_secs())]
     NotConfigured,
-    /// The place clients connect to.
-    #[error("cannot serve clients on {path}: {source}")]
+    /// The client socket could not be created.
+    #[error("cannot listen for clients on {path}: {source}")]
     Listen {
-        /// The socket.
+        /// The socket path.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: std::io::Error,
     },
-    /// The transport asked for needs what was not handed over.
-    #[error("transport fuse without a FUSE connection (--fuse-fd)")]
+    /// The FUSE transport was configured, but no FUSE descriptor was passed.
+    #[error("the fuse transport requires a FUSE connection (--fuse-fd)")]
     NoFuse,
-    /// The ublk device.
+    /// The ublk device could not be opened.
     #[error(transparent)]
     Ublk(#[from] UblkError),
-    /// It was there.
-    #[error("the ublk device was taken away by somebody else")]
-    DeviceGone,
-    /// The reactor can't go on.
-    #[error("cannot wait for work: {0}")]
+    /// The ublk device was removed while the engine was serving it.
+    #[error("the ublk device was removed by another process")]
+    DeviceRemoved,
+    /// The reactor failed.
+    #[error("cannot wait for I/O events: {0}")]
     Wait(#[source] std::io::Error),
 }
 
-/// Runs an engine to its end.
+/// Runs an engine until it exits.
 pub fn run(args: Args) -> Result<(), EngineError> {
     stor_device::process::become_io_flusher();
     let fuse = args
@@ -94,11 +97,11 @@ pub fn run(args: Args) -> Result<(), EngineError> {
         .map(OwnedFd::try_clone)
         .transpose()
         .map_err(EngineError::Wait)?;
-    let mut reactor = Reactor::new(Choice::Auto)?;
+    let mut reactor = Reactor::new(BackendChoice::Auto)?;
     let link = control_socket::AgentLink::start(&args, fuse, reactor.waker())?;
     let config = link
-        .configured(&mut reactor, CONFIGURE_WITHIN)
+        .wait_for_config(&mut reactor, CONFIGURE_TIMEOUT)
         .ok_or(EngineError::NotConfigured)?;
-    tracing::info!(volume = %config.name, epoch = %config.epoch, backend = reactor.backend(), "engine begins");
-    Shell::new(reactor, link, config, args)?.serve()
+    tracing::info!(volume = %config.name, epoch = %config.epoch, backend = reactor.backend(), "engine starting");
+    EventLoop::new(reactor, link, config, args)?.serve()
 }

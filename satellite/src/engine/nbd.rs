@@ -1,11 +1,11 @@
-//! One NBD client on the engine's socket: bytes in, requests out, replies back.
+//! One NBD client connection on the engine's socket: parses requests and sends replies.
 //!
-//! Receiving pauses while the engine has enough to do ([`Client::pause`]); what a client sends then stays
-//! in its socket.
+//! Receiving pauses while the engine is at its request limits (see [`Client::received`]). Further requests
+//! then stay in the client's socket.
 
 use std::io;
 
-use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Piece, Reactor};
+use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Reactor, Segment};
 use stor_replication::engine::IoError;
 use stor_transport::nbd::{
     self, Command, Cookie, ErrorCode, Export, Handshake, NbdError, Negotiated, Progress, REQUEST_BYTES,
@@ -13,31 +13,31 @@ use stor_transport::nbd::{
 };
 use thiserror::Error;
 
-use super::request::{Answer, Outcome as Done};
+use super::request::{Outcome as Done, ReplyKind};
 
-/// Bytes received at once, outside of large payloads. Above what a handshake needs (its longest option
-/// and header) and room for a few small writes.
-const INBOX: usize = 32 << 10;
+/// Size of one receive, except for large payloads. Larger than the longest handshake option with its header,
+/// and enough for a few small writes.
+const INBOX_SIZE: usize = 32 << 10;
 
-/// Replies, bytes, that may wait for a client to take the ones before; then no more requests are taken from it.
-const MAX_REPLIES: usize = 32 << 20;
+/// Maximum bytes of replies queued for a client. Above this limit, no more requests are read from it.
+const MAX_QUEUED_REPLY_BYTES: usize = 32 << 20;
 
-/// Why a client is let go.
+/// An error that closes a client connection.
 #[derive(Debug, Error)]
 pub(super) enum ClientError {
-    /// It left, in whatever way.
-    #[error("the client left")]
-    Left,
-    /// The system said no.
+    /// The client closed the connection.
+    #[error("the client disconnected")]
+    Disconnected,
+    /// A system call failed.
     #[error("{0}")]
     System(#[from] io::Error),
-    /// It does not speak the protocol.
+    /// The client violated the NBD protocol.
     #[error("{0}")]
     Protocol(#[from] NbdError),
 }
 
-/// A request, with the payload of a write.
-pub(super) type Came = (Request, Option<Buf>);
+/// A received request, with its payload if it is a write.
+pub(super) type Incoming = (Request, Option<Buf>);
 
 #[derive(Debug)]
 enum Stage {
@@ -45,10 +45,10 @@ enum Stage {
     Transmission(Negotiated),
 }
 
-/// A refused request. Its reply waits until the payload has been read, because clients such as libnbd treat a
-/// reply to a request that they are still sending as a protocol error.
+/// A rejected request. Its reply waits until the payload has been read, because clients such as libnbd treat
+/// a reply to a request that they are still sending as a protocol error.
 #[derive(Debug)]
-struct Refused {
+struct Rejected {
     /// Bytes of the payload that have not arrived yet.
     unread: u32,
     reply: Vec<u8>,
@@ -61,25 +61,25 @@ pub(super) struct Client {
     recv_token: u64,
     send_token: u64,
     stage: Stage,
-    have: usize,
-    /// The inbox, while a payload is received into its own buffer, or while paused.
-    kept: Option<Buf>,
+    buffered: usize,
+    /// The inbox, while a payload is being received into its own buffer or receiving is paused.
+    idle_inbox: Option<Buf>,
     payload: Option<(Request, usize)>,
-    /// A refused request whose payload is still being skipped.
-    refused: Option<Refused>,
+    /// A rejected request whose payload is still being skipped.
+    rejected: Option<Rejected>,
     paused: bool,
-    out: Vec<Piece>,
+    out: Vec<Segment>,
     /// Bytes queued and not yet handed to a send.
     out_bytes: usize,
     sending: bool,
-    /// Disconnects once everything is answered.
-    leaving: bool,
-    /// Requests not yet answered.
+    /// The client has requested a disconnect. The connection closes once all requests are answered.
+    disconnecting: bool,
+    /// Number of unanswered requests.
     waiting: usize,
 }
 
 impl Client {
-    /// Takes a connection over and greets.
+    /// Takes ownership of a connection and sends the NBD greeting.
     pub(super) fn new(
         fd: Fd,
         export: &Export,
@@ -90,26 +90,26 @@ impl Client {
         let mut handshake = Handshake::new(export)?;
         let mut greeting = Vec::new();
         if let Err(error) = handshake.feed(&[], &mut greeting) {
-            tracing::error!(%error, "a greeting without any input fails");
+            tracing::error!(%error, "cannot create the NBD greeting");
         }
         let mut client = Self {
             fd,
             recv_token: tokens.0,
             send_token: tokens.1,
             stage: Stage::Handshake(Box::new(handshake)),
-            have: 0,
-            kept: None,
+            buffered: 0,
+            idle_inbox: None,
             payload: None,
-            refused: None,
+            rejected: None,
             paused: false,
-            out: vec![Piece::Bytes(greeting.into())],
+            out: vec![Segment::Bytes(greeting.into())],
             out_bytes: 0,
             sending: false,
-            leaving: false,
+            disconnecting: false,
             waiting: 0,
         };
         client.flush(reactor);
-        reactor.recv(fd, pool.take(INBOX), 0, tokens.0);
+        reactor.recv(fd, pool.take(INBOX_SIZE), 0, tokens.0);
         Ok(client)
     }
 
@@ -117,21 +117,21 @@ impl Client {
         self.fd
     }
 
-    /// A receive completed. `pause`: take no more for now.
+    /// Handles a completed receive. With `pause`, no further receive is submitted until [`Client::resume`].
     pub(super) fn received(
         &mut self,
         completion: Completion,
         pause: bool,
         reactor: &mut Reactor,
         pool: &BufPool,
-        came: &mut Vec<Came>,
+        incoming: &mut Vec<Incoming>,
         export: &Export,
     ) -> Result<(), ClientError> {
         let (Outcome::Count(count), Some(buf)) = (completion.result?, completion.buf) else {
-            return Err(ClientError::Left);
+            return Err(ClientError::Disconnected);
         };
         if count == 0 {
-            return Err(ClientError::Left);
+            return Err(ClientError::Disconnected);
         }
         let mut inbox = match self.payload.take() {
             Some((request, filled)) if filled + count < buf.len() => {
@@ -140,68 +140,68 @@ impl Client {
                 return Ok(());
             }
             Some((request, _)) => {
-                self.arrived(request, Some(buf), came);
-                self.kept.take().unwrap_or_else(|| pool.take(INBOX))
+                self.arrived(request, Some(buf), incoming);
+                self.idle_inbox.take().unwrap_or_else(|| pool.take(INBOX_SIZE))
             }
             None => {
-                self.have += count;
+                self.buffered += count;
                 buf
             }
         };
-        let start = self.parse(&inbox, pool, came, export)?;
-        inbox.copy_within(start.at..self.have, 0);
-        self.have -= start.at;
+        let start = self.parse(&inbox, pool, incoming, export)?;
+        inbox.copy_within(start.at..self.buffered, 0);
+        self.buffered -= start.at;
         if let Some((request, payload, filled)) = start.partial {
-            self.have = 0;
+            self.buffered = 0;
             self.payload = Some((request, filled));
-            self.kept = Some(inbox);
+            self.idle_inbox = Some(inbox);
             reactor.recv(self.fd, payload, filled, self.recv_token);
         } else if pause {
-            self.kept = Some(inbox);
+            self.idle_inbox = Some(inbox);
             self.paused = true;
         } else {
-            let have = self.have;
-            reactor.recv(self.fd, inbox, have, self.recv_token);
+            let buffered = self.buffered;
+            reactor.recv(self.fd, inbox, buffered, self.recv_token);
         }
         Ok(())
     }
 
-    /// It asks for more than it takes.
-    pub(super) fn is_stuffed(&self) -> bool {
-        self.out_bytes > MAX_REPLIES
+    /// Whether the client sends requests faster than it reads their replies.
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.out_bytes > MAX_QUEUED_REPLY_BYTES
     }
 
-    /// Goes on receiving.
+    /// Resumes receiving.
     pub(super) fn resume(&mut self, reactor: &mut Reactor) {
         if std::mem::take(&mut self.paused)
-            && let Some(inbox) = self.kept.take()
+            && let Some(inbox) = self.idle_inbox.take()
         {
-            let have = self.have;
-            reactor.recv(self.fd, inbox, have, self.recv_token);
+            let buffered = self.buffered;
+            reactor.recv(self.fd, inbox, buffered, self.recv_token);
         }
     }
 
-    /// Takes everything whole out of the inbox.
+    /// Parses all complete requests in the inbox.
     fn parse(
         &mut self,
         inbox: &Buf,
         pool: &BufPool,
-        came: &mut Vec<Came>,
+        incoming: &mut Vec<Incoming>,
         export: &Export,
     ) -> Result<Parsed, ClientError> {
         let mut at = 0;
         loop {
-            let rest = inbox.get(at..self.have).unwrap_or_default();
-            if let Some(mut refused) = self.refused.take() {
-                let skipped = refused.unread.min(u32::try_from(rest.len()).unwrap_or(u32::MAX));
-                refused.unread -= skipped;
+            let rest = inbox.get(at..self.buffered).unwrap_or_default();
+            if let Some(mut rejected) = self.rejected.take() {
+                let skipped = rejected.unread.min(u32::try_from(rest.len()).unwrap_or(u32::MAX));
+                rejected.unread -= skipped;
                 at += skipped as usize;
-                if refused.unread > 0 {
-                    self.refused = Some(refused);
+                if rejected.unread > 0 {
+                    self.rejected = Some(rejected);
                     return Ok(Parsed { at, partial: None });
                 }
-                self.out_bytes += refused.reply.len();
-                self.out.push(Piece::Bytes(refused.reply.into()));
+                self.out_bytes += rejected.reply.len();
+                self.out.push(Segment::Bytes(rejected.reply.into()));
                 continue;
             }
             let negotiated = match &mut self.stage {
@@ -210,16 +210,16 @@ impl Client {
                     let (consumed, progress) = handshake.feed(rest, &mut reply)?;
                     at += consumed;
                     if !reply.is_empty() {
-                        self.out.push(Piece::Bytes(reply.into()));
+                        self.out.push(Segment::Bytes(reply.into()));
                     }
                     match progress {
                         Progress::NeedMore => return Ok(Parsed { at, partial: None }),
                         Progress::Ready(negotiated) => self.stage = Stage::Transmission(negotiated),
-                        Progress::Closed(_) => self.leaving = true,
+                        Progress::Closed(_) => self.disconnecting = true,
                     }
-                    if self.leaving {
+                    if self.disconnecting {
                         return Ok(Parsed {
-                            at: self.have,
+                            at: self.buffered,
                             partial: None,
                         });
                     }
@@ -227,29 +227,29 @@ impl Client {
                 }
                 Stage::Transmission(negotiated) => *negotiated,
             };
-            let Some(head) = rest.first_chunk::<REQUEST_BYTES>() else {
+            let Some(header) = rest.first_chunk::<REQUEST_BYTES>() else {
                 return Ok(Parsed { at, partial: None });
             };
-            let request = nbd::parse_request(head)?;
+            let request = nbd::parse_request(header)?;
             at += REQUEST_BYTES;
             let len = request.payload_len() as usize;
-            if let Err(refusal) = request.check(export, &negotiated) {
+            if let Err(rejection) = request.check(export, &negotiated) {
                 let mut reply = Vec::new();
-                nbd::refusal(&negotiated, request.cookie, refusal, &mut reply);
+                nbd::rejection(&negotiated, request.cookie, rejection, &mut reply);
                 let unread = request.payload_len();
-                self.refused = Some(Refused { unread, reply });
+                self.rejected = Some(Rejected { unread, reply });
                 continue;
             }
             if len == 0 {
-                self.arrived(request, None, came);
+                self.arrived(request, None, incoming);
                 continue;
             }
-            let here = inbox.get(at..self.have).unwrap_or_default();
+            let available = inbox.get(at..self.buffered).unwrap_or_default();
             let mut payload = pool.take(len);
-            let filled = here.len().min(len);
+            let filled = available.len().min(len);
             payload
                 .iter_mut()
-                .zip(here.iter().take(filled))
+                .zip(available.iter().take(filled))
                 .for_each(|(to, from)| *to = *from);
             at += filled;
             if filled < len {
@@ -258,55 +258,56 @@ impl Client {
                     partial: Some((request, payload, filled)),
                 });
             }
-            self.arrived(request, Some(payload), came);
+            self.arrived(request, Some(payload), incoming);
         }
     }
 
-    /// A whole request came.
-    fn arrived(&mut self, request: Request, payload: Option<Buf>, came: &mut Vec<Came>) {
+    /// Handles a completely received request.
+    fn arrived(&mut self, request: Request, payload: Option<Buf>, incoming: &mut Vec<Incoming>) {
         if request.command == Command::Disconnect {
-            self.leaving = true;
+            self.disconnecting = true;
         } else {
             self.waiting += 1;
-            came.push((request, payload));
+            incoming.push((request, payload));
         }
     }
 
     /// Queues the reply to a request.
-    pub(super) fn reply(&mut self, cookie: Cookie, what: Answer, outcome: Done) {
+    pub(super) fn reply(&mut self, cookie: Cookie, reply_kind: ReplyKind, outcome: Done) {
         self.waiting = self.waiting.saturating_sub(1);
         let Stage::Transmission(negotiated) = &self.stage else {
             return;
         };
-        match (outcome, what) {
-            (Ok(Some(data)), Answer::Read { offset }) => {
+        match (outcome, reply_kind) {
+            (Ok(Some(data)), ReplyKind::Read { offset }) => {
                 let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
                 self.out.push(if negotiated.structured {
-                    Piece::copy(&nbd::read_data(cookie, true, offset, len))
+                    Segment::copy(&nbd::read_data(cookie, true, offset, len))
                 } else {
-                    Piece::copy(&nbd::simple(cookie, None))
+                    Segment::copy(&nbd::simple(cookie, None))
                 });
                 self.out_bytes += data.len();
-                self.out.push(Piece::Shared(data.buffer, data.range));
+                self.out.push(Segment::Shared(data.buffer, data.range));
             }
-            (Ok(_), _) => self.out.push(Piece::copy(&nbd::success(cookie))),
+            (Ok(_), _) => self.out.push(Segment::copy(&nbd::success(cookie))),
             (Err(error), _) => {
-                let (code, why) = match error {
+                let (code, message) = match error {
                     IoError::Fenced => (ErrorCode::Shutdown, "the volume was taken over by another node"),
-                    IoError::Media => (ErrorCode::Io, "no replica can read these bytes"),
+                    IoError::Media => (ErrorCode::Io, "no replica can read the requested range"),
                     IoError::Failed => (
                         ErrorCode::Io,
-                        "acknowledged writes were lost; attach the volume anew",
+                        "acknowledged writes were lost; detach the volume and attach it again",
                     ),
                 };
                 let mut reply = Vec::new();
-                nbd::failure(negotiated, cookie, code, why, &mut reply);
-                self.out.push(Piece::Bytes(reply.into()));
+                nbd::failure(negotiated, cookie, code, message, &mut reply);
+                self.out.push(Segment::Bytes(reply.into()));
             }
         }
     }
 
-    /// Queues the reply to a `BLOCK_STATUS`. Without a metadata context it was refused when it came.
+    /// Queues the reply to a `BLOCK_STATUS` request. Without a metadata context, the request was already
+    /// rejected on arrival.
     pub(super) fn extents(&mut self, request: &Request, found: &[stor_replication::extents::Extent]) {
         self.waiting = self.waiting.saturating_sub(1);
         let Stage::Transmission(negotiated) = &self.stage else {
@@ -326,21 +327,22 @@ impl Client {
         let mut reply = Vec::new();
         nbd::block_status(context, request, extents, &mut reply);
         self.out_bytes += reply.len();
-        self.out.push(Piece::Bytes(reply.into()));
+        self.out.push(Segment::Bytes(reply.into()));
     }
 
-    /// Sends what is queued. `true`: everything is said and the client wants to go.
+    /// Sends the queued replies. Returns `true` if the client has requested a disconnect and all replies have
+    /// been sent.
     pub(super) fn flush(&mut self, reactor: &mut Reactor) -> bool {
         if !self.sending && !self.out.is_empty() {
             self.sending = true;
             self.out_bytes = 0;
-            let spare = reactor.pieces();
+            let spare = reactor.segment_vec();
             reactor.send(self.fd, std::mem::replace(&mut self.out, spare), self.send_token);
         }
-        self.leaving && self.waiting == 0 && !self.sending
+        self.disconnecting && self.waiting == 0 && !self.sending
     }
 
-    /// A send completed.
+    /// Handles a completed send.
     pub(super) fn sent(&mut self, completion: Completion) -> Result<(), ClientError> {
         completion.result?;
         self.sending = false;
@@ -348,7 +350,7 @@ impl Client {
     }
 }
 
-/// How far the inbox was taken, and a payload that has not all arrived.
+/// The number of inbox bytes consumed, and the write whose payload is incomplete, if any.
 struct Parsed {
     at: usize,
     partial: Option<(Request, Buf, usize)>,

@@ -1,8 +1,8 @@
-//! The most that an engine does for its node's clients in a second.
+//! IOPS and bandwidth limit for an engine's local clients.
 //!
-//! What is let in is never held: it moves the moment at which the next may come, and until then clients' further requests stay
-//! where they are, in their sockets or in the kernel. So a limit costs no memory, and flushes of what was written are as
-//! fast as ever.
+//! An admitted request is never delayed. It only postpones the time at which the next request is admitted.
+//! Until then, further requests stay in the clients' sockets or in the kernel. A limit therefore costs no
+//! memory and does not slow the flushing of admitted writes.
 
 use std::time::Duration;
 
@@ -10,20 +10,21 @@ use stor_replication::time::Time;
 
 use crate::engine_control::Limits;
 
-/// So much of a second may be had at once: a client that rests does not lose its share, and one that doesn't is held in small
-/// steps.
-const AHEAD: Duration = Duration::from_millis(50);
+/// Burst allowance: how far clients may run ahead of the rate. A client that pauses briefly does not lose its
+/// share, and a busy client is throttled in small steps.
+const BURST_WINDOW: Duration = Duration::from_millis(50);
 
-/// See the module.
+/// Computes when the next client request may be admitted.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct RateLimiter {
     limits: Limits,
-    /// When all that was let in would be over at that pace: by requests, by bytes.
+    /// The time at which all admitted requests would finish at the configured rate: for the IOPS limit and
+    /// for the bandwidth limit.
     due: [Time; 2],
 }
 
-impl Pace {
-    /// From now on.
+impl RateLimiter {
+    /// Sets the limits. A change resets the accumulated delay.
     pub(super) fn set(&mut self, limits: Limits) {
         if limits != self.limits {
             *self = Self {
@@ -33,26 +34,26 @@ impl Pace {
         }
     }
 
-    /// Whether there is any limit.
+    /// Whether any limit is set.
     pub(super) fn is_set(&self) -> bool {
         self.limits != Limits::default()
     }
 
-    /// A request with so much data was let in.
-    pub(super) fn note(&mut self, bytes: usize, now: Time) {
+    /// Accounts for an admitted request of `bytes` bytes.
+    pub(super) fn record(&mut self, bytes: usize, now: Time) {
         let amounts = [(self.limits.requests, 1), (self.limits.bytes, bytes as u64)];
-        for (due, (most, amount)) in self.due.iter_mut().zip(amounts) {
-            if let Some(most) = most.filter(|most| *most > 0) {
-                let takes = u128::from(amount) * Duration::from_secs(1).as_nanos() / u128::from(most);
-                *due = (*due).max(now) + Duration::from_nanos(u64::try_from(takes).unwrap_or(u64::MAX));
+        for (due, (limit, amount)) in self.due.iter_mut().zip(amounts) {
+            if let Some(limit) = limit.filter(|limit| *limit > 0) {
+                let cost_ns = u128::from(amount) * Duration::from_secs(1).as_nanos() / u128::from(limit);
+                *due = (*due).max(now) + Duration::from_nanos(u64::try_from(cost_ns).unwrap_or(u64::MAX));
             }
         }
     }
 
-    /// When the next may come in; `None`: at once.
-    pub(super) fn opens(&self, now: Time) -> Option<Time> {
+    /// Returns when the next request may be admitted, or `None` if it may be admitted now.
+    pub(super) fn throttled_until(&self, now: Time) -> Option<Time> {
         let last = self.due.iter().max().copied().unwrap_or_default();
-        (last > now + AHEAD).then(|| Time(last.0.saturating_sub(AHEAD)))
+        (last > now + BURST_WINDOW).then(|| Time(last.0.saturating_sub(BURST_WINDOW)))
     }
 }
 
@@ -60,17 +61,17 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// Requests let in during so many seconds, by a client that always has one.
+    /// Returns the number of requests admitted in `seconds` for a client that always has a request ready.
     fn served(limits: Limits, bytes: usize, seconds: u64) -> u64 {
-        let mut pace = Pace::default();
-        pace.set(limits);
+        let mut limiter = RateLimiter::default();
+        limiter.set(limits);
         let (mut now, mut count) = (Time(Duration::from_secs(1000)), 0);
         let end = now + Duration::from_secs(seconds);
         while now < end {
-            if let Some(at) = pace.opens(now) {
+            if let Some(at) = limiter.throttled_until(now) {
                 now = at.max(now + Duration::from_nanos(1));
             } else {
-                pace.note(bytes, now);
+                limiter.record(bytes, now);
                 count += 1;
             }
         }
@@ -78,27 +79,31 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_served_than_was_said_and_hardly_less() {
+    fn admitted_rate_matches_the_limit() {
         let limits = |requests, bytes| Limits { requests, bytes };
         let by_requests = served(limits(Some(500), None), 1 << 20, 10);
         assert!((5000..=5050).contains(&by_requests), "{by_requests}");
         let by_bytes = served(limits(Some(500), Some(10 << 20)), 1 << 20, 10);
         assert!((100..=102).contains(&by_bytes), "{by_bytes}");
-        // One that is larger than what there is for a second comes in, and is paid for.
+        // A request larger than one second's budget is admitted, and delays the following requests
+        // accordingly.
         assert_eq!(served(limits(None, Some(1 << 20)), 4 << 20, 7), 2);
     }
 
     #[test]
-    fn a_limit_that_is_taken_away_holds_nobody() {
-        let mut pace = Pace::default();
+    fn removing_a_limit_releases_waiting_requests() {
+        let mut limiter = RateLimiter::default();
         let now = Time(Duration::from_secs(5));
-        pace.set(Limits {
+        limiter.set(Limits {
             requests: Some(1),
             bytes: None,
         });
-        pace.note(0, now);
-        assert_eq!(pace.opens(now), Some(now + Duration::from_millis(950)));
-        pace.set(Limits::default());
-        assert!(pace.opens(now).is_none() && !pace.is_set());
+        limiter.record(0, now);
+        assert_eq!(
+            limiter.throttled_until(now),
+            Some(now + Duration::from_millis(950))
+        );
+        limiter.set(Limits::default());
+        assert!(limiter.throttled_until(now).is_none() && !limiter.is_set());
     }
 }

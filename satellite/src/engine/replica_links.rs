@@ -6,25 +6,25 @@ use stor_device::{Completion, Fd};
 use stor_replication::engine::{Event, LinkId};
 use stor_replication::ids::ReplicaId;
 
-use super::event_loop::{CONNECT, LINK_RECV, LINK_SEND, Shell, now};
+use super::event_loop::{CONNECT, EventLoop, LINK_RECV, LINK_SEND, now};
 use crate::channel::Channel;
 
-/// A connection, or the attempt at one.
+/// An established or pending connection to a replica.
 pub(super) struct Link {
     pub(super) replica: ReplicaId,
     pub(super) fd: Fd,
     pub(super) channel: Option<Channel>,
 }
 
-impl Shell {
+impl EventLoop {
     pub(super) fn connect(&mut self, replica: ReplicaId, link: LinkId) {
         let address = self.address_of(replica);
-        // Names were resolved when the configuration came.
+        // Host names were resolved when the configuration arrived.
         let Some(address) = address.and_then(|address| address.parse::<SocketAddr>().ok()) else {
-            // The engine finds the attempt silent and tries again.
+            // The state machine times out the attempt and retries.
             self.link_errors
                 .insert(replica, "the address is unknown or cannot be resolved".to_owned());
-            return tracing::debug!(%replica, link = link.0, "its node's address is not known");
+            return tracing::debug!(%replica, link = link.0, "the address of the replica's node is unknown");
         };
         let fd = self.reactor.connect(address, CONNECT | link.0);
         self.links.insert(
@@ -43,21 +43,21 @@ impl Shell {
         };
         let replica = link.replica;
         match completion.result {
-            // The state machine counts from here how long whoever took the connection may consider it: the handshake is part
-            // of that. What it says waits in the channel until the node at the other end has shown that it is the right one.
+            // The state machine's response timeout starts here and includes the TLS handshake. Its messages
+            // stay queued in the channel until the peer is authenticated as the expected node.
             Ok(_) => {
                 let fd = link.fd;
-                let greeted = self.greet(replica, fd, id);
+                let started = self.start_handshake(replica, fd, id);
                 self.step(Event::Connected {
                     replica,
                     link: LinkId(id),
                 });
-                if let Err(why) = greeted {
-                    self.link_lost(id, &why);
+                if let Err(reason) = started {
+                    self.link_lost(id, &reason);
                 }
             }
             Err(error) => {
-                self.note_link_error(replica, &error.to_string());
+                self.record_link_error(replica, &error.to_string());
                 self.links.remove(&id);
                 self.step(Event::Lost {
                     replica,
@@ -67,10 +67,13 @@ impl Shell {
         }
     }
 
-    /// Begins to shake hands with the node of a replica.
-    fn greet(&mut self, replica: ReplicaId, fd: Fd, id: u64) -> Result<(), String> {
+    /// Starts the TLS handshake with a replica's node.
+    fn start_handshake(&mut self, replica: ReplicaId, fd: Fd, id: u64) -> Result<(), String> {
         let row = self.engine.row();
-        let member = row.replicas.get(&replica).ok_or("it is no replica any more")?;
+        let member = row
+            .replicas
+            .get(&replica)
+            .ok_or("the replica no longer belongs to the volume")?;
         let tls = self.agent.peers().dial(&member.node);
         let tls = tls.map_err(|error| error.to_string())?;
         let tokens = (LINK_RECV | id, LINK_SEND | id);
@@ -94,11 +97,11 @@ impl Shell {
         if let Some(features) = channel.features().filter(|_| first) {
             tracing::debug!(%replica, ?features, "features shared with a replica");
         }
-        if channel.has_more() && !self.stirred.contains(&id) {
-            self.stirred.push(id);
+        if channel.has_more() && !self.links_to_flush.contains(&id) {
+            self.links_to_flush.push(id);
         }
         for (header, body) in messages {
-            self.step(Event::Answer {
+            self.step(Event::Response {
                 replica,
                 link: LinkId(id),
                 header,
@@ -110,17 +113,17 @@ impl Shell {
         }
     }
 
-    /// Closes a connection that the state machine has given up.
+    /// Closes a connection that the state machine has abandoned.
     pub(super) fn disconnect(&mut self, id: LinkId) {
         let Some(link) = self.links.remove(&id.0) else {
             return;
         };
         match link.channel.as_ref().map(Channel::peer) {
-            None => self.note_link_error(link.replica, "connection timed out"),
-            Some(None) => self.note_link_error(link.replica, "TLS handshake timed out"),
+            None => self.record_link_error(link.replica, "connection timed out"),
+            Some(None) => self.record_link_error(link.replica, "TLS handshake timed out"),
             Some(Some(_)) => {
-                let why = "connected, but the replica was not opened";
-                self.link_errors.insert(link.replica, why.to_owned());
+                let reason = "connected, but the replica was not opened";
+                self.link_errors.insert(link.replica, reason.to_owned());
             }
         }
         self.reactor.close(link.fd);
@@ -133,20 +136,20 @@ impl Shell {
             .map(|(_, address)| address.as_str())
     }
 
-    fn note_link_error(&mut self, replica: ReplicaId, why: &str) {
+    fn record_link_error(&mut self, replica: ReplicaId, reason: &str) {
         // A replica is dialled for as long as the volume is attached, so the log is rate limited.
-        if let Some(times) = self.quiet.admit(now().0, &format!("{replica} {why}")) {
+        if let Some(times) = self.log_limiter.admit(now().0, &format!("{replica} {reason}")) {
             let address = self.address_of(replica).unwrap_or_default();
-            tracing::info!(%replica, address, why, times, "connection to a replica lost");
+            tracing::info!(%replica, address, reason, times, "connection to a replica lost");
         }
         self.link_errors
             .retain(|id, _| self.engine.row().replicas.contains_key(id));
-        self.link_errors.insert(replica, why.to_owned());
+        self.link_errors.insert(replica, reason.to_owned());
     }
 
-    pub(super) fn link_lost(&mut self, id: u64, why: &str) {
+    pub(super) fn link_lost(&mut self, id: u64, reason: &str) {
         if let Some(link) = self.links.remove(&id) {
-            self.note_link_error(link.replica, why);
+            self.record_link_error(link.replica, reason);
             self.reactor.close(link.fd);
             self.step(Event::Lost {
                 replica: link.replica,

@@ -1,20 +1,20 @@
-//! What an engine tells its agent of itself.
+//! The status report that an engine sends to its agent.
 
 use stor_replication::engine::{ReplicaFault, State};
 use stor_replication::time::Time;
 
-use super::event_loop::Shell;
-use super::role::Core;
+use super::event_loop::EventLoop;
+use super::role::Role;
 use crate::engine_control::{
-    Counters, Fault, Features, HEARTBEAT, Progress, Report, Scrub, State as ToldState,
+    Counters, Fault, Features, HEARTBEAT, Progress, Report, Scrub, State as ReportedState,
 };
 
-impl Shell {
-    /// Since which revision of the catalogue nobody's I/O is done but that of the guests it names: nothing of others is under way
-    /// here, nor can an engine before this one do any. 0: that can't be said.
+impl EventLoop {
+    /// Returns the catalogue revision whose list of secondaries is enforced: no request of a removed
+    /// secondary is in flight here, and earlier engines are fenced. Returns 0 if that is not yet guaranteed.
     //= docs/replication.md#H7
-    fn guests_of(&self, now: Time) -> u64 {
-        let fenced = matches!(self.engine, Core::Engine(_))
+    fn secondaries_revision(&self, now: Time) -> u64 {
+        let fenced = matches!(self.engine, Role::Primary(_))
             && matches!(
                 self.engine.state(now),
                 State::Serving | State::Suspended(_) | State::Stopping
@@ -22,9 +22,9 @@ impl Shell {
         if fenced
             && !self
                 .requests
-                .any_of_others(|attachment| self.host.knows(attachment))
+                .any_from_removed_secondary(|attachment| self.forwarding.has_secondary(attachment))
         {
-            self.config.guests_of
+            self.config.secondaries_revision
         } else {
             0
         }
@@ -49,18 +49,25 @@ impl Shell {
     pub(super) fn report(&self, now: Time) -> Report {
         let (state, reason) = match self.engine.state(now) {
             State::Starting => {
-                let barred = self.engine.barred();
-                let waits = || self.engine.waits_for(now).unwrap_or_default();
+                let rejections = self.engine.token_rejections();
+                let wait_reason = || self.engine.wait_reason(now).unwrap_or_default();
                 (
-                    ToldState::Starting,
-                    if barred.is_empty() { waits() } else { barred },
+                    ReportedState::Starting,
+                    if rejections.is_empty() {
+                        wait_reason()
+                    } else {
+                        rejections
+                    },
                 )
             }
-            State::Serving => (ToldState::Serving, String::new()),
-            State::Suspended(reason) => (ToldState::Suspended, reason),
-            State::Fenced => (ToldState::Fenced, "a newer engine has the volume".to_owned()),
-            State::Failed(reason) => (ToldState::Failed, reason.to_string()),
-            State::Stopping | State::Stopped { .. } => (ToldState::Stopping, String::new()),
+            State::Serving => (ReportedState::Serving, String::new()),
+            State::Suspended(reason) => (ReportedState::Suspended, reason),
+            State::Fenced => (
+                ReportedState::Fenced,
+                "a newer engine serves the volume".to_owned(),
+            ),
+            State::Failed(reason) => (ReportedState::Failed, reason.to_string()),
+            State::Stopping | State::Stopped { .. } => (ReportedState::Stopping, String::new()),
         };
         let progress = |p: stor_replication::engine::Progress| Progress {
             replica: p.replica,
@@ -72,7 +79,7 @@ impl Shell {
             state,
             reason,
             size: self.export.size,
-            guests_of: self.guests_of(now),
+            secondaries_revision: self.secondaries_revision(now),
             syncing: self.engine.progress().into_iter().map(progress).collect(),
             counters: Counters {
                 reads: c.reads,
@@ -91,7 +98,7 @@ impl Shell {
             scrub: self.engine.scrub().map(|scrub| Scrub {
                 run: scrub.run,
                 cursor: scrub.cursor,
-                waits: scrub.waits.unwrap_or_default(),
+                wait_reason: scrub.wait_reason.unwrap_or_default(),
             }),
             faults: self.faults(now),
             io_wait_seconds: u32::try_from(self.engine.longest_wait(now).as_secs()).unwrap_or(u32::MAX),

@@ -1,4 +1,4 @@
-//! A client's request between its transport and the engine: who asked, what for.
+//! Tracking of client requests between their transport and the engine's state machine.
 
 use std::collections::HashMap;
 
@@ -11,130 +11,135 @@ use stor_transport::fuse::Unique;
 use stor_transport::nbd::{Cookie, Request as BlockStatus};
 
 use super::event_loop::now;
-use super::rate_limit::Pace;
+use super::rate_limit::RateLimiter;
 use super::write_zeroes::Zeroing;
 use crate::payload::Data;
 
-/// Client requests under way at once; clients' further ones stay in their sockets. Four times the usual
-/// deepest queue (128 of a loop device), and with [`MAX_BYTES`] the bound of this process's memory.
+/// Maximum number of client requests in flight. Further requests stay in the clients' sockets. This is four
+/// times the deepest common queue (128 for a loop device). Together with [`MAX_BYTES`], it bounds the memory
+/// of this process.
 pub(super) const MAX_REQUESTS: usize = 512;
-/// Bytes of writes under way at once. One request more than this is always let in.
+/// Maximum bytes of reads and writes in flight. The request that crosses the limit is still admitted.
 pub(super) const MAX_BYTES: usize = 32 << 20;
 
-/// Who is to be answered.
+/// The sender of a request, to which the reply goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Asker {
+pub(super) enum Requester {
     /// An NBD client.
     Nbd {
         client: u64,
         cookie: Cookie,
-        what: Answer,
+        reply_kind: ReplyKind,
     },
-    /// The kernel's FUSE.
-    Fuse { unique: Unique, what: Answer },
-    /// The kernel, on a ublk device.
-    Ublk { tag: u16, what: Answer },
-    /// Another node, by its attachment and process.
-    Guest {
+    /// The kernel, through FUSE.
+    Fuse { unique: Unique, reply_kind: ReplyKind },
+    /// The kernel, through a ublk device.
+    Ublk { tag: u16, reply_kind: ReplyKind },
+    /// A secondary on another node, identified by its attachment and session.
+    Secondary {
         attachment: u64,
         session: u64,
         header: Header,
-        what: Answer,
+        reply_kind: ReplyKind,
     },
 }
 
-impl Asker {
-    fn is_guest(self) -> bool {
-        matches!(self, Self::Guest { .. })
+impl Requester {
+    fn is_secondary(self) -> bool {
+        matches!(self, Self::Secondary { .. })
     }
 }
 
-/// What the answer looks like.
+/// The kind of reply that a request needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Answer {
-    /// Data from this offset.
+pub(super) enum ReplyKind {
+    /// The data read at this offset.
     Read { offset: u64 },
-    /// That this many bytes are written.
+    /// The number of bytes written.
     Written { len: u32 },
-    /// That it is done.
+    /// A status without data.
     Done,
-    /// What is a hole, in answer to this.
+    /// The allocation extents for this block status request.
     Extents(BlockStatus),
 }
 
-/// How a request went.
+/// The result of a request, with the data for a read.
 pub(super) type Outcome = Result<Option<Data>, IoError>;
 
 #[derive(Debug)]
-struct Asked {
-    asker: Asker,
-    /// Parts still under way: a large discard is cut up.
+struct PendingRequest {
+    requester: Requester,
+    /// Number of parts still in flight. A large discard is split into several parts.
     parts: u32,
     bytes: usize,
     failed: Option<IoError>,
 }
 
-/// Requests under way.
+/// The requests in flight.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     next: u64,
     parts: HashMap<IoId, u64>,
-    asked: HashMap<u64, Asked>,
-    next_asked: u64,
+    pending: HashMap<u64, PendingRequest>,
+    next_request: u64,
     bytes: usize,
-    /// Of the parts, those of guests.
-    guests: usize,
-    /// What clients here get in a second.
-    pub(super) pace: Pace,
-    /// Parts of clients here that wait for their turn. Those of guests have had theirs on their own node.
+    /// Number of parts that belong to secondaries.
+    secondary_parts: usize,
+    /// The rate limit for local clients.
+    pub(super) rate_limiter: RateLimiter,
+    /// Queue that paces the discards and zeroing of local clients. Requests of secondaries were already paced
+    /// on their own node.
     pub(super) zeroing: Zeroing,
 }
 
 impl Requests {
-    /// No more may come in now. Guests' requests don't count: they have bounds of their own, and would keep clients here out.
+    /// Whether local clients must wait. Requests of secondaries are not counted: they have their own limits
+    /// and would otherwise starve local clients.
     pub(super) fn is_full(&self) -> bool {
-        self.parts.len() - self.guests >= MAX_REQUESTS || self.bytes >= MAX_BYTES || self.opens().is_some()
+        self.parts.len() - self.secondary_parts >= MAX_REQUESTS
+            || self.bytes >= MAX_BYTES
+            || self.throttled_until().is_some()
     }
 
-    /// Until when clients have had what they get.
-    pub(super) fn opens(&self) -> Option<Time> {
-        if self.pace.is_set() {
-            self.pace.opens(now())
+    /// Returns the time until which the rate limit blocks local clients, if it does.
+    pub(super) fn throttled_until(&self) -> Option<Time> {
+        if self.rate_limiter.is_set() {
+            self.rate_limiter.throttled_until(now())
         } else {
             None
         }
     }
 
-    /// Whether something is under way for another node that is no guest.
-    pub(super) fn any_of_others(&self, is_guest: impl Fn(u64) -> bool) -> bool {
-        let of_others = |asked: &Asked| match asked.asker {
-            Asker::Guest { attachment, .. } => !is_guest(attachment),
-            Asker::Nbd { .. } | Asker::Fuse { .. } | Asker::Ublk { .. } => false,
+    /// Whether a request is in flight for an attachment that is no longer a secondary.
+    pub(super) fn any_from_removed_secondary(&self, is_secondary: impl Fn(u64) -> bool) -> bool {
+        let is_from_removed = |pending: &PendingRequest| match pending.requester {
+            Requester::Secondary { attachment, .. } => !is_secondary(attachment),
+            Requester::Nbd { .. } | Requester::Fuse { .. } | Requester::Ublk { .. } => false,
         };
-        self.guests > 0 && self.asked.values().any(of_others)
+        self.secondary_parts > 0 && self.pending.values().any(is_from_removed)
     }
 
-    /// Takes a request in, under one number, or several when it is longer than the engine takes at once. Returns those that are
-    /// to be begun now.
-    pub(super) fn add(&mut self, asker: Asker, request: Request<Data>) -> Vec<(IoId, Request<Data>)> {
-        let parts = cut(request);
-        let bytes = if asker.is_guest() {
-            self.guests += parts.len();
+    /// Registers a request, split into several parts if it exceeds the engine's size limit. Returns the parts
+    /// to start now.
+    pub(super) fn add(&mut self, requester: Requester, request: Request<Data>) -> Vec<(IoId, Request<Data>)> {
+        let parts = split(request);
+        let bytes = if requester.is_secondary() {
+            self.secondary_parts += parts.len();
             0
         } else {
             let bytes = parts.iter().map(size).sum();
-            if self.pace.is_set() {
-                self.pace.note(bytes, now());
+            if self.rate_limiter.is_set() {
+                self.rate_limiter.record(bytes, now());
             }
             bytes
         };
-        let number = self.next_asked;
-        self.next_asked += 1;
+        let number = self.next_request;
+        self.next_request += 1;
         let count = u32::try_from(parts.len()).unwrap_or(u32::MAX);
-        self.asked.insert(
+        self.pending.insert(
             number,
-            Asked {
-                asker,
+            PendingRequest {
+                requester,
                 parts: count,
                 bytes,
                 failed: None,
@@ -147,7 +152,7 @@ impl Requests {
                 let io = IoId(self.next);
                 self.next += 1;
                 self.parts.insert(io, number);
-                if asker.is_guest() {
+                if requester.is_secondary() {
                     Some((io, part))
                 } else {
                     self.zeroing.admit((io, part))
@@ -158,10 +163,10 @@ impl Requests {
 
     /// Drops the parts of a disconnected NBD client that have not started. The kernel sends unanswered requests
     /// again after a timeout, and each round would otherwise queue behind the one before.
-    pub(super) fn forget_client(&mut self, gone: u64) {
+    pub(super) fn forget_client(&mut self, disconnected: u64) {
         let withdrawn = self.zeroing.withdraw(|io| {
-            let asked = self.parts.get(&io).and_then(|number| self.asked.get(number));
-            asked.is_some_and(|asked| matches!(asked.asker, Asker::Nbd { client, .. } if client == gone))
+            let pending = self.parts.get(&io).and_then(|number| self.pending.get(number));
+            pending.is_some_and(|pending| matches!(pending.requester, Requester::Nbd { client, .. } if client == disconnected))
         });
         for io in withdrawn {
             // There is no client to answer.
@@ -169,23 +174,23 @@ impl Requests {
         }
     }
 
-    /// A part ended; when it was the last, who is to be told what.
-    pub(super) fn complete(&mut self, io: IoId, outcome: Outcome) -> Option<(Asker, Outcome)> {
+    /// Completes one part. After the last part, returns the requester and the outcome of the whole request.
+    pub(super) fn complete(&mut self, io: IoId, outcome: Outcome) -> Option<(Requester, Outcome)> {
         let number = self.parts.remove(&io)?;
-        self.zeroing.ended(io);
-        let asked = self.asked.get_mut(&number)?;
-        asked.parts -= 1;
-        self.guests -= usize::from(asked.asker.is_guest());
+        self.zeroing.complete(io);
+        let pending = self.pending.get_mut(&number)?;
+        pending.parts -= 1;
+        self.secondary_parts -= usize::from(pending.requester.is_secondary());
         let data = outcome.unwrap_or_else(|error| {
-            asked.failed = Some(error);
+            pending.failed = Some(error);
             None
         });
-        if asked.parts > 0 {
+        if pending.parts > 0 {
             return None;
         }
-        let asked = self.asked.remove(&number)?;
-        self.bytes -= asked.bytes;
-        Some((asked.asker, asked.failed.map_or(Ok(data), Err)))
+        let pending = self.pending.remove(&number)?;
+        self.bytes -= pending.bytes;
+        Some((pending.requester, pending.failed.map_or(Ok(data), Err)))
     }
 }
 
@@ -197,15 +202,19 @@ fn size(request: &Request<Data>) -> usize {
     }
 }
 
-/// Zeroing has no payload and may be asked for 4 GiB at once; the replicas take 32 MiB. Cut where chunks of a thin pool end, as far as
-/// they are no larger: a chunk that is discarded in two parts is not given back.
-fn cut(request: Request<Data>) -> Vec<Request<Data>> {
-    const STEP: u64 = 32 << 20;
+/// Splits a large zeroing request. It has no payload and may cover 4 GiB, but replicas accept at most 32 MiB.
+/// The splits are aligned, so they fall on the boundaries of thin pool chunks up to that size: a chunk that
+/// is discarded in two parts is not freed.
+fn split(request: Request<Data>) -> Vec<Request<Data>> {
+    const MAX_PART_SIZE: u64 = 32 << 20;
     match request {
-        Request::Zero { range, discard, fua } if range.len > STEP => range
-            .units(STEP)
+        Request::Zero { range, discard, fua } if range.len > MAX_PART_SIZE => range
+            .units(MAX_PART_SIZE)
             .map(|unit| {
-                let (from, to) = (range.offset.max(unit * STEP), range.end().min((unit + 1) * STEP));
+                let (from, to) = (
+                    range.offset.max(unit * MAX_PART_SIZE),
+                    range.end().min((unit + 1) * MAX_PART_SIZE),
+                );
                 let range = ByteRange::new(from, to - from);
                 Request::Zero { range, discard, fua }
             })
@@ -219,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_discard_is_cut_between_chunks() {
+    fn large_discard_is_split_at_chunk_boundaries() {
         const MIB: u64 = 1 << 20;
         let parts = |offset, len| -> Vec<(u64, u64)> {
             let discard = Request::Zero {
@@ -227,7 +236,7 @@ mod tests {
                 discard: true,
                 fua: false,
             };
-            let parts = cut(discard).into_iter().map(|part| match part {
+            let parts = split(discard).into_iter().map(|part| match part {
                 Request::Zero { range, .. } => (range.offset / MIB, range.len / MIB),
                 other => panic!("{other:?}"),
             });
@@ -242,16 +251,16 @@ mod tests {
     fn waiting_discards_of_a_disconnected_client_are_dropped() {
         let mut requests = Requests::default();
         let mut discard = |client, offset, len| {
-            let asker = Asker::Nbd {
+            let requester = Requester::Nbd {
                 client,
                 cookie: Cookie(offset),
-                what: Answer::Done,
+                reply_kind: ReplyKind::Done,
             };
             let range = ByteRange::new(offset, len);
             assert!(
                 requests
                     .add(
-                        asker,
+                        requester,
                         Request::Zero {
                             range,
                             discard: true,
@@ -272,8 +281,11 @@ mod tests {
             requests.complete(io, Ok(None));
         }
         let (io, _) = requests.zeroing.next().unwrap();
-        let answered = requests.complete(io, Ok(None));
-        assert!(matches!(answered, Some((Asker::Nbd { client: 2, .. }, Ok(None)))));
-        assert!(requests.zeroing.next().is_none() && requests.asked.is_empty());
+        let completed = requests.complete(io, Ok(None));
+        assert!(matches!(
+            completed,
+            Some((Requester::Nbd { client: 2, .. }, Ok(None)))
+        ));
+        assert!(requests.zeroing.next().is_none() && requests.pending.is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! What does a client's requests: the volume's engine, or on a guest's node the way to it.
+//! The engine's role: the primary executes client requests, and a secondary forwards them.
 
 use std::time::Duration;
 
@@ -12,104 +12,104 @@ use stor_replication::volume_row::VolumeRow;
 use super::forward::secondary::Forwarder;
 use crate::payload::Data;
 
-/// See the module.
+/// The state machine of the current role, behind one interface.
 #[derive(Debug)]
-pub(super) enum Core {
-    Engine(Box<Engine<Data>>),
-    Forwarder(Box<Forwarder>),
+pub(super) enum Role {
+    Primary(Box<Engine<Data>>),
+    Secondary(Box<Forwarder>),
 }
 
-impl Core {
+impl Role {
     pub(super) fn step(&mut self, now: Time, event: Event<Data>, out: &mut Vec<Command<Data>>) {
         match self {
-            Self::Engine(engine) => engine.step(now, event, out),
-            Self::Forwarder(forwarder) => forwarder.step(now, event, out),
+            Self::Primary(engine) => engine.step(now, event, out),
+            Self::Secondary(forwarder) => forwarder.step(now, event, out),
         }
     }
 
     pub(super) fn state(&self, now: Time) -> State {
         match self {
-            Self::Engine(engine) => engine.state(now),
-            Self::Forwarder(forwarder) => forwarder.state(),
+            Self::Primary(engine) => engine.state(now),
+            Self::Secondary(forwarder) => forwarder.state(),
         }
     }
 
     pub(super) fn row(&self) -> &VolumeRow {
         match self {
-            Self::Engine(engine) => engine.row(),
-            Self::Forwarder(forwarder) => forwarder.row(),
+            Self::Primary(engine) => engine.row(),
+            Self::Secondary(forwarder) => forwarder.row(),
         }
     }
 
     pub(super) fn deadline(&self) -> Time {
         match self {
-            Self::Engine(engine) => engine.deadline(),
-            Self::Forwarder(forwarder) => forwarder.deadline(),
+            Self::Primary(engine) => engine.deadline(),
+            Self::Secondary(forwarder) => forwarder.deadline(),
         }
     }
 
     pub(super) fn counters(&self) -> Counters {
         match self {
-            Self::Engine(engine) => engine.counters(),
-            Self::Forwarder(forwarder) => forwarder.counters(),
+            Self::Primary(engine) => engine.counters(),
+            Self::Secondary(forwarder) => forwarder.counters(),
         }
     }
 
     pub(super) fn progress(&self) -> Vec<Progress> {
         match self {
-            Self::Engine(engine) => engine.progress(),
-            Self::Forwarder(_) => Vec::new(),
+            Self::Primary(engine) => engine.progress(),
+            Self::Secondary(_) => Vec::new(),
         }
     }
 
     pub(super) fn snapshot(&self) -> Option<(SnapshotId, SnapshotStage)> {
         match self {
-            Self::Engine(engine) => engine.snapshot(),
-            Self::Forwarder(_) => None,
+            Self::Primary(engine) => engine.snapshot(),
+            Self::Secondary(_) => None,
         }
     }
 
     pub(super) fn scrub(&self) -> Option<ScrubStatus> {
         match self {
-            Self::Engine(engine) => engine.scrub(),
-            Self::Forwarder(_) => None,
+            Self::Primary(engine) => engine.scrub(),
+            Self::Secondary(_) => None,
         }
     }
 
-    pub(super) fn least_milestone(&self) -> Milestone {
+    pub(super) fn min_milestone(&self) -> Milestone {
         match self {
-            Self::Engine(engine) => engine.least_milestone(),
-            Self::Forwarder(_) => Milestone(0),
+            Self::Primary(engine) => engine.min_milestone(),
+            Self::Secondary(_) => Milestone(0),
         }
     }
 
     pub(super) fn replica_faults(&self, now: Time) -> Vec<(ReplicaId, ReplicaFault)> {
         match self {
-            Self::Engine(engine) => engine.replica_faults(now),
-            Self::Forwarder(_) => Vec::new(),
+            Self::Primary(engine) => engine.replica_faults(now),
+            Self::Secondary(_) => Vec::new(),
         }
     }
 
     /// A forwarder's requests are timed by the engine that serves them, or it reports itself suspended.
     pub(super) fn longest_wait(&self, now: Time) -> Duration {
         match self {
-            Self::Engine(engine) => engine.longest_wait(now),
-            Self::Forwarder(_) => Duration::ZERO,
+            Self::Primary(engine) => engine.longest_wait(now),
+            Self::Secondary(_) => Duration::ZERO,
         }
     }
 
-    /// Who refused the right, in words.
-    pub(super) fn barred(&self) -> String {
+    /// Describes the replicas that reject the attach token. Empty if none does.
+    pub(super) fn token_rejections(&self) -> String {
         match self {
-            Self::Engine(engine) => engine.barred(),
-            Self::Forwarder(_) => String::new(),
+            Self::Primary(engine) => engine.token_rejections(),
+            Self::Secondary(_) => String::new(),
         }
     }
 
-    pub(super) fn waits_for(&self, now: Time) -> Option<String> {
+    pub(super) fn wait_reason(&self, now: Time) -> Option<String> {
         match self {
-            Self::Engine(engine) => engine.waits_for(now),
-            Self::Forwarder(forwarder) => Some(forwarder.waits_for()),
+            Self::Primary(engine) => engine.wait_reason(now),
+            Self::Secondary(forwarder) => Some(forwarder.wait_reason()),
         }
     }
 }

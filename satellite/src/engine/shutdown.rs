@@ -1,69 +1,72 @@
-//! The end of an engine: nobody is left without an answer that was made.
+//! Engine shutdown: delivers the replies to all completed requests before the process exits.
 
 use std::time::Duration;
 
 use stor_replication::time::Time;
 
-use super::event_loop::{HOST_CONNECT, HOST_RECV, HOST_SEND, KIND, LINK_SEND, Shell, now};
+use super::event_loop::{EventLoop, KIND_MASK, LINK_SEND, RELAY_CONNECT, RELAY_RECV, RELAY_SEND, now};
 use crate::channel::Channel;
 
-/// How long the end waits for the last messages to leave.
-const LAST_WORDS: Duration = Duration::from_secs(1);
-/// And for guests to say that they know what was done: one that lost its way here has the time to find another.
-const LAST_ANSWERS: Duration = Duration::from_secs(5);
-/// Between questions whether they do.
-const ASK_OWED: Duration = Duration::from_millis(50);
+/// Maximum wait for queued messages to be sent.
+const FINAL_SEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum wait for secondaries to confirm their replies. Long enough for a secondary to reconnect through
+/// another relay.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between confirmation requests.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Shell {
-    /// Waits until every guest knows what was done for it: it would ask the next engine again, and that one do it over what
-    /// others have written since.
+impl EventLoop {
+    /// Waits until every secondary has confirmed its replies. Otherwise it would resend the requests to the
+    /// next primary, which would execute them again and overwrite newer data.
     //= docs/replication.md#H2
-    pub(super) fn last_answers(&mut self) {
-        let until = now() + LAST_ANSWERS;
-        while self.host.owes() && now() < until {
-            self.tend_guests();
-            self.ask_owed();
-            self.flush_ways();
-            let again = now() + ASK_OWED;
-            while self.host.owes() && now() < again {
-                if !self.wait_for_last(again) {
+    pub(super) fn wait_for_confirmations(&mut self) {
+        let until = now() + CONFIRMATION_TIMEOUT;
+        while self.forwarding.has_unconfirmed_replies() && now() < until {
+            self.maintain_relays();
+            self.request_confirmations();
+            self.flush_relays();
+            let retry_at = now() + CONFIRMATION_INTERVAL;
+            while self.forwarding.has_unconfirmed_replies() && now() < retry_at {
+                if !self.poll_during_shutdown(retry_at) {
                     return;
                 }
-                self.flush_ways();
+                self.flush_relays();
             }
         }
-        if self.host.owes() {
+        if self.forwarding.has_unconfirmed_replies() {
             tracing::warn!(
-                "a guest can't be told what was done for it: it may ask the next engine to do it again"
+                "a secondary attachment did not confirm all replies: it may resend completed requests to \
+                 the next engine"
             );
         }
     }
 
-    /// Lets what is queued leave before the process does.
-    pub(super) fn last_words(&mut self) {
-        let until = now() + LAST_WORDS;
+    /// Sends the queued messages before the process exits.
+    pub(super) fn flush_before_exit(&mut self) {
+        let until = now() + FINAL_SEND_TIMEOUT;
         self.report_due = true;
-        self.settle();
+        self.finish_batch();
         while (self
             .links
             .values()
             .filter_map(|link| link.channel.as_ref())
             .any(Channel::is_sending)
-            || self.host.is_sending())
+            || self.forwarding.is_sending())
             && now() < until
-            && self.wait_for_last(until)
+            && self.poll_during_shutdown(until)
         {}
     }
 
-    /// Takes in what is sent and what guests say, if anything comes until then; clients are not heard any more. `false`: it can't wait.
-    fn wait_for_last(&mut self, until: Time) -> bool {
+    /// Waits at most until `until`, then handles send completions and messages from secondaries. Local
+    /// clients are ignored. Returns `false` if the wait fails.
+    fn poll_during_shutdown(&mut self, until: Time) -> bool {
         let mut completions = Vec::new();
         if let Err(error) = self.reactor.wait(Some(until.since(now())), &mut completions) {
-            tracing::debug!(%error, "the end comes early");
+            tracing::debug!(%error, "cannot wait for I/O during shutdown; exiting early");
             return false;
         }
         for completion in completions {
-            if let LINK_SEND | HOST_CONNECT | HOST_RECV | HOST_SEND = completion.token & KIND {
+            if let LINK_SEND | RELAY_CONNECT | RELAY_RECV | RELAY_SEND = completion.token & KIND_MASK {
                 self.complete(completion);
             }
         }

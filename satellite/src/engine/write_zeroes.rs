@@ -3,8 +3,8 @@
 //! Such a request costs a client a few bytes and may keep a pool busy for seconds. Passed on as they arrive,
 //! gigabytes of them would be in flight, and healthy replicas would be ejected for answering late.
 //!
-//! So they wait here in order. Other requests pass them unless they overlap: overlapping requests start in the
-//! order of their arrival. The engine refuses what still waits when it stops, like every other request.
+//! They therefore wait in a FIFO queue. Other requests overtake them unless they overlap: overlapping
+//! requests start in arrival order. When the engine stops, it rejects the queued requests like any others.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,7 +14,7 @@ use stor_replication::ids::IoId;
 use super::request::MAX_BYTES;
 use crate::payload::Data;
 
-/// A request as the engine takes it.
+/// A request part with its ID, as submitted to the engine.
 type Part = (IoId, Request<Data>);
 
 /// Bytes of zeroes in flight that a pool has to write. One more part starts while the sum is below it.
@@ -28,12 +28,12 @@ const MAX_DISCARDS: u64 = 64;
 #[derive(Debug, Default)]
 pub(super) struct Zeroing {
     /// The [`cost`] of each part that was started.
-    begun: BTreeMap<IoId, u64>,
+    started: BTreeMap<IoId, u64>,
     waiting: VecDeque<Part>,
 }
 
 impl Zeroing {
-    /// Gives the part back if it is to be begun now; otherwise it comes of [`Zeroing::next`].
+    /// Returns the part if it may start now. Otherwise queues it, and [`Zeroing::next`] returns it later.
     pub(super) fn admit(&mut self, part: Part) -> Option<Part> {
         let overlaps = |(_, earlier): &Part| {
             let both = earlier.range().zip(part.1.range());
@@ -46,14 +46,14 @@ impl Zeroing {
         None
     }
 
-    /// What is to be begun now.
+    /// Returns the next queued part that may start now.
     pub(super) fn next(&mut self) -> Option<Part> {
         let first = self.waiting.front()?;
         if let Some(bytes) = cost(first) {
-            if self.begun.values().sum::<u64>() >= BUDGET {
+            if self.started.values().sum::<u64>() >= BUDGET {
                 return None;
             }
-            self.begun.insert(first.0, bytes);
+            self.started.insert(first.0, bytes);
         }
         self.waiting.pop_front()
     }
@@ -62,16 +62,16 @@ impl Zeroing {
     pub(super) fn withdraw(&mut self, matches: impl Fn(IoId) -> bool) -> Vec<IoId> {
         let mut withdrawn = Vec::new();
         self.waiting.retain(|(io, _)| {
-            let goes = matches(*io);
-            withdrawn.extend(goes.then_some(*io));
-            !goes
+            let remove = matches(*io);
+            withdrawn.extend(remove.then_some(*io));
+            !remove
         });
         withdrawn
     }
 
-    /// A part has ended, of whatever kind.
-    pub(super) fn ended(&mut self, io: IoId) {
-        self.begun.remove(&io);
+    /// Records the completion of a part, whether or not it was paced.
+    pub(super) fn complete(&mut self, io: IoId) {
+        self.started.remove(&io);
     }
 }
 
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_take_turns_and_are_passed_by_what_does_not_overlap() {
+    fn zeroing_is_paced_and_overtaken_only_by_disjoint_requests() {
         let mut zeroing = Zeroing::default();
         for nth in 0..4 {
             assert!(zeroing.admit((IoId(nth), zero(nth, false))).is_none());
@@ -122,11 +122,11 @@ mod tests {
             assert!(zeroing.admit((IoId(8), other)).is_some());
         }
         assert!(zeroing.admit((IoId(9), Request::Read(half(3)))).is_none());
-        zeroing.ended(IoId(8));
+        zeroing.complete(IoId(8));
         assert!(due(&mut zeroing).is_empty());
-        zeroing.ended(IoId(1));
+        zeroing.complete(IoId(1));
         assert_eq!(due(&mut zeroing), [2]);
-        zeroing.ended(IoId(0));
+        zeroing.complete(IoId(0));
         assert_eq!(due(&mut zeroing), [3, 9]);
     }
 
@@ -143,7 +143,7 @@ mod tests {
                 assert!(zeroing.admit((IoId(nth), discard)).is_none());
             }
             assert_eq!(due(&mut zeroing), (0..at_once).collect::<Vec<_>>());
-            zeroing.ended(IoId(3));
+            zeroing.complete(IoId(3));
             assert_eq!(due(&mut zeroing), [at_once]);
         }
     }

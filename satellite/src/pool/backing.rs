@@ -1,4 +1,4 @@
-//! What every kind of pool can do: the interface between the agent and the places of replicas.
+//! The interface between the agent and the storage behind a pool, common to all pool kinds.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,119 +11,131 @@ use uuid::Uuid;
 use super::file::Pool;
 use super::file::replica_files::{self, ReplicaFiles, finish_deletions};
 use super::lvm::command::Lvm;
-use super::lvm::thin_volumes::{Part, ThinRoom};
+use super::lvm::thin_volumes::{Part, ThinStore};
 use super::lvm::{self, ThinPool};
 use super::marker;
-use super::probe::Snapshots;
-use super::write_cache_id::Cache;
-use super::{Kind, Opener, PoolError, PoolSpec, Usage};
+use super::probe::SnapshotMethod;
+use super::write_cache_id::WriteCache;
+use super::{Kind, OpenContext, PoolError, PoolSpec, Usage};
 
-/// Volume and replica.
+/// Identifies a replica by volume id and replica id.
 pub type Key = (VolumeId, ReplicaId);
 
-/// Where the replicas of a pool are, for whoever makes and opens them.
+/// The location of a pool's replicas, used to create and open them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Room {
+pub enum ReplicaStore {
     /// Files in a directory.
     Directory(PathBuf),
-    /// Thin volumes.
-    Thin(ThinRoom),
+    /// Thin volumes in an LVM thin pool.
+    Thin(ThinStore),
 }
 
-impl Room {
-    /// What names the pool: no two of a node share it.
-    pub fn place(&self) -> PathBuf {
+impl ReplicaStore {
+    /// The path that identifies the pool. It is unique among the pools of a node.
+    pub fn location(&self) -> PathBuf {
         match self {
             Self::Directory(path) => path.clone(),
-            Self::Thin(room) => room.path(),
+            Self::Thin(store) => store.path(),
         }
     }
 
-    /// Where a replica's data and metadata are.
-    pub fn replica(&self, (volume, replica): Key) -> (PathBuf, PathBuf) {
+    /// The paths of a replica's data and metadata.
+    pub fn replica_paths(&self, (volume, replica): Key) -> (PathBuf, PathBuf) {
         match self {
             Self::Directory(path) => {
                 let files = ReplicaFiles::of(path, volume, replica);
                 (files.data, files.meta)
             }
-            Self::Thin(room) => (
-                room.device(volume, replica, Part::Data),
-                room.device(volume, replica, Part::Meta),
+            Self::Thin(store) => (
+                store.device(volume, replica, Part::Data),
+                store.device(volume, replica, Part::Meta),
             ),
         }
     }
 
-    /// Where the copy of a replica's data for a snapshot is.
-    pub fn copy(&self, (volume, snapshot, replica): (VolumeId, SnapshotId, ReplicaId)) -> PathBuf {
+    /// The path of a snapshot replica.
+    pub fn snapshot_path(&self, (volume, snapshot, replica): (VolumeId, SnapshotId, ReplicaId)) -> PathBuf {
         match self {
             Self::Directory(path) => {
                 let data = ReplicaFiles::of(path, volume, replica).data;
                 replica_files::snapshot_path(&data, snapshot, replica)
             }
-            Self::Thin(room) => room.copy(volume, snapshot, replica),
+            Self::Thin(store) => store.snapshot_device(volume, snapshot, replica),
         }
     }
 }
 
-/// A pool that was found good. Blocks on the disk: for threads made for that. Every call may be repeated.
+/// An open, validated pool. Methods block on the disk, so call them from dedicated threads. Every method is
+/// idempotent.
 pub trait Backing: fmt::Debug + Send {
-    /// Where it is, as the catalogue says it.
+    /// The pool's path as recorded in the catalogue.
     fn path(&self) -> &Path;
-    /// Its identity.
+    /// The pool's unique id.
     fn id(&self) -> Uuid;
-    /// Where its replicas are.
-    fn room(&self) -> Room;
-    /// How snapshots are made.
-    fn snapshots(&self) -> Snapshots;
-    /// Identity of the volatile state under it: the same as long as the kernel runs and no drive was away. `before`: what this said
-    /// of it last; what it says has to be on record before anybody is told of the identity.
-    fn cache(&self, boot: &str, before: Option<&Cache>) -> (CacheId, Option<Cache>);
-    /// Whether the path still leads to what was opened.
+    /// The location of the pool's replicas.
+    fn store(&self) -> ReplicaStore;
+    /// The snapshot method that the pool supports.
+    fn snapshots(&self) -> SnapshotMethod;
+    /// The pool's write cache id. It stays the same until the node reboots or a drive is disconnected.
+    ///
+    /// `before` is the record returned by the previous call. The caller must persist the new record before it
+    /// reports the id.
+    fn write_cache(&self, boot: &str, before: Option<&WriteCache>) -> (CacheId, Option<WriteCache>);
+    /// Whether the path still refers to the storage that was opened.
     fn is_in_place(&self) -> bool;
-    /// Looks at its space now; what the others tell is as of then.
+    /// Refreshes and returns the space usage. The other methods report the state as of the last call to this
+    /// method.
     fn usage(&mut self) -> Result<Usage, PoolError>;
-    /// Why nothing new can be put into it now, if so.
+    /// The condition, if any, that currently prevents new replicas in the pool.
     fn obstacle(&self, usage: Usage) -> Option<PoolError>;
-    /// A volume of others' that keeps the disks it was made of from being given back.
-    fn occupant(&self) -> Option<String> {
+    /// A foreign logical volume, if any, that prevents releasing the pool's disks.
+    fn foreign_volume(&self) -> Option<String> {
         None
     }
-    /// Goes on with removals that a crash cut short; how many there were.
+    /// Completes deletions that a crash interrupted, and returns their number.
     fn finish_deletions(&mut self) -> Result<usize, PoolError>;
-    /// Makes replicas that are there usable, all at once where that is cheaper.
+    /// Activates existing replicas, in one batch where that is cheaper.
     fn activate(&mut self, wanted: &BTreeSet<Key>) -> Result<(), PoolError>;
-    /// Whether a replica is there.
-    fn is_made(&self, key: Key) -> bool;
-    /// Makes what the replica server needs to make or open a replica; the bytes it has.
+    /// Whether the replica exists.
+    fn has_replica(&self, key: Key) -> bool;
+    /// Prepares the pool so that the replica server can create or open a replica. Returns the replica's
+    /// allocated bytes.
     fn prepare(&mut self, key: Key) -> Result<u64, PoolError>;
-    /// Removes a replica that nobody has open.
+    /// Deletes a replica. The replica must not be open.
     fn delete(&mut self, key: Key) -> Result<(), PoolError>;
-    /// Every replica there is.
+    /// Lists all replicas in the pool.
     fn list(&self) -> Result<Vec<Key>, PoolError>;
-    /// What a replica that is not served says of itself, or why it can't be read.
+    /// Reads the superblock of a replica that is not being served.
     fn superblock(&self, key: Key) -> Result<Superblock, String>;
-    /// Gives up what is empty, so that it can become another pool. A directory that is not stays as it is: then `false`.
-    fn retire(self: Box<Self>) -> Result<bool, PoolError>;
+    /// Releases an empty pool so that its storage can be reused. Returns `false` and changes nothing if a
+    /// file pool is not empty.
+    fn release(self: Box<Self>) -> Result<bool, PoolError>;
 }
 
-/// Checks a pool and takes it.
-pub fn open(spec: &PoolSpec, lvm: &Lvm, opener: &Opener) -> Result<Box<dyn Backing>, PoolError> {
+/// Validates and opens a pool.
+pub fn open(spec: &PoolSpec, lvm: &Lvm, opener: &OpenContext) -> Result<Box<dyn Backing>, PoolError> {
     Ok(match &spec.kind {
         Kind::File => Box::new(Pool::open(spec, opener)?),
         Kind::Thin(thin) => Box::new(ThinPool::open(spec, thin, lvm, opener)?),
     })
 }
 
-/// Gives up what is left of a pool that can't be opened: it was refused, or giving it up was cut short. `error` is why.
-pub fn give_up_rest(spec: &PoolSpec, lvm: &Lvm, opener: &Opener, error: PoolError) -> Result<(), PoolError> {
+/// Cleans up the remains of a pool that cannot be opened, because it was rejected or its removal was
+/// interrupted. `error` is the error from opening it.
+pub fn release_remains(
+    spec: &PoolSpec,
+    lvm: &Lvm,
+    opener: &OpenContext,
+    error: PoolError,
+) -> Result<(), PoolError> {
     match (&spec.kind, error) {
-        (Kind::Thin(thin), _) => Ok(lvm::give_up_rest(spec, thin, lvm, opener)?),
-        // There is none, or another pool.
+        (Kind::Thin(thin), _) => Ok(lvm::release_remains(spec, thin, lvm, opener)?),
+        // The directory does not exist, or belongs to another pool.
         (
             Kind::File,
             PoolError::Missing { .. } | PoolError::NotADirectory { .. } | PoolError::Used { .. },
         ) => Ok(()),
-        // A pool's marker is the first thing that comes and the last that goes.
+        // The marker is written first and removed last, so without a marker there is nothing to clean up.
         (Kind::File, error) => match marker::read(&spec.path) {
             Ok(None) => Ok(()),
             Ok(Some(_)) | Err(_) => Err(error),
@@ -140,17 +152,17 @@ impl Backing for Pool {
         Pool::id(self)
     }
 
-    fn room(&self) -> Room {
-        Room::Directory(Pool::path(self).to_owned())
+    fn store(&self) -> ReplicaStore {
+        ReplicaStore::Directory(Pool::path(self).to_owned())
     }
 
-    fn snapshots(&self) -> Snapshots {
+    fn snapshots(&self) -> SnapshotMethod {
         Pool::snapshots(self)
     }
 
-    fn cache(&self, boot: &str, _: Option<&Cache>) -> (CacheId, Option<Cache>) {
-        // Its drive is the file system's own device.
-        (Pool::cache(self, boot), None)
+    fn write_cache(&self, boot: &str, _: Option<&WriteCache>) -> (CacheId, Option<WriteCache>) {
+        // The only drive of a file pool is the file system's own device.
+        (Pool::write_cache_id(self, boot), None)
     }
 
     fn is_in_place(&self) -> bool {
@@ -173,7 +185,7 @@ impl Backing for Pool {
         Ok(())
     }
 
-    fn is_made(&self, (volume, replica): Key) -> bool {
+    fn has_replica(&self, (volume, replica): Key) -> bool {
         ReplicaFiles::of(Pool::path(self), volume, replica).meta.exists()
     }
 
@@ -195,7 +207,7 @@ impl Backing for Pool {
         replica_files::superblock(Pool::path(self), volume, replica)
     }
 
-    fn retire(self: Box<Self>) -> Result<bool, PoolError> {
-        Pool::retire(*self)
+    fn release(self: Box<Self>) -> Result<bool, PoolError> {
+        Pool::release(*self)
     }
 }

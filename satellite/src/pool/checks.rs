@@ -14,8 +14,8 @@ use super::marker::MARKER;
 /// Volume sizes are multiples of this.
 const SECTOR: u64 = 4096;
 
-/// Writes and flushes one block. A dead disk can hide behind the page cache from every check that only reads.
-/// A full file system, or one without unnamed files, passes.
+/// Writes and flushes one block. Read-only checks can miss a failed disk, because the page cache serves them.
+/// The test passes if the file system is full or does not support unnamed files.
 pub fn write_test(directory: &Path) -> Result<(), PoolError> {
     let written = temporary(directory).and_then(|mut file| {
         file.write_all(&[0; 4096])?;
@@ -24,7 +24,7 @@ pub fn write_test(directory: &Path) -> Result<(), PoolError> {
     match written {
         Err(source) if rustix::io::Errno::from_io_error(&source) == Some(rustix::io::Errno::IO) => {
             Err(PoolError::System {
-                doing: "write a file in",
+                operation: "write a file in",
                 path: directory.to_owned(),
                 source,
             })
@@ -33,8 +33,8 @@ pub fn write_test(directory: &Path) -> Result<(), PoolError> {
     }
 }
 
-/// The largest volume that fits in one file, at most [`MAX_VOLUME`]; `None` if that cannot be found out now.
-/// It writes nothing: the kernel refuses to seek beyond the file system's largest file.
+/// The largest volume that fits in one file, at most [`MAX_VOLUME`], or `None` if the limit cannot be
+/// determined now. Writes nothing: the kernel rejects a seek beyond the file system's maximum file size.
 pub fn max_volume(directory: &Path) -> Option<u64> {
     // A new file is preferred, because ext4 applies a lower limit to a small file with inline data.
     let file = temporary(directory).or_else(|_| File::open(directory.join(MARKER)));
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_is_exactly_that_of_the_file_system() {
+    fn max_volume_equals_file_system_limit() {
         let directory = tempfile::tempdir().unwrap();
         let file = File::create(directory.path().join(MARKER)).unwrap();
         let limit = max_volume(directory.path()).unwrap();
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_working_disk_passes_the_write_test_and_keeps_no_file() {
+    fn write_test_passes_and_leaves_no_file() {
         let directory = tempfile::tempdir().unwrap();
         write_test(directory.path()).unwrap();
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);

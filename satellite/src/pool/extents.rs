@@ -1,8 +1,8 @@
-//! Where a replica's data file has holes, as its file system says. Not for the data thread: a file system may
-//! have to read for it, and waits for a disk that hangs.
+//! Hole detection in a replica's data file. Do not call it on the data thread: the file system may have to
+//! read from a disk that hangs.
 //!
-//! A hole reads as zeroes; space that is reserved and was never written counts as one. Whatever is not known
-//! (a file system without holes, an error, a file that is too short) is data.
+//! A hole reads as zeroes. Preallocated space that was never written counts as a hole. Any range whose state
+//! is unknown (no hole support, an error, a file that is too short) is treated as data.
 
 use std::os::fd::AsFd;
 
@@ -11,12 +11,12 @@ use rustix::io::Errno;
 use stor_replication::extents::{Extent, MAX_EXTENTS};
 use stor_replication::range::{ByteRange, SECTOR};
 
-/// The extents of a range from its beginning on: at most [`MAX_EXTENTS`], ended early where the file system
-/// gives no answer. Lengths are whole sectors: a part of one that holds data makes it data.
+/// The extents of `range`, in order from its start. Returns at most [`MAX_EXTENTS`], and stops early if the
+/// file system returns an error. Lengths are whole sectors, and a sector that holds any data counts as data.
 pub(crate) fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
     let end = range.end();
-    // Beyond the end of a file everything would look like a hole.
-    // A file that can't be asked has no holes.
+    // Beyond the end of the file, everything would appear to be a hole. If `fstat` fails, no holes are
+    // reported.
     let size = fstat(&file)
         .ok()
         .and_then(|stat| u64::try_from(stat.st_size).ok());
@@ -30,7 +30,7 @@ pub(crate) fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
             Ok(data) => data.clamp(at, end),
             Err(Errno::NXIO) => end,
             Err(error) => {
-                tracing::debug!(%error, "the file system does not tell what is a hole");
+                tracing::debug!(%error, "cannot query the file system for holes");
                 break;
             }
         };
@@ -38,13 +38,13 @@ pub(crate) fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
         let next = if hole > at {
             hole
         } else {
-            // From the data found: before it, in the same sector, may be the end of a hole.
-            // Without an answer it is data to the end.
+            // Seek from the data offset, because a hole may end earlier in the same sector. If the seek
+            // fails, treat the rest of the range as data.
             let hole = seek(&file, SeekFrom::Hole(data)).unwrap_or(end);
             hole.max(data + 1).next_multiple_of(SECTOR).min(end)
         };
         extents.push(Extent {
-            // At most the range's length, which fits.
+            // Bounded by the length of the range, so it fits.
             length: u32::try_from(next - at).unwrap_or(u32::MAX),
             hole: hole > at,
         });
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_are_found_and_data_is() {
+    fn finds_holes_and_data() {
         let file = file();
         file.write_all_at(&[1; 8192], 4096).unwrap();
         file.write_all_at(&[1; 4096], 1 << 20).unwrap();
@@ -94,12 +94,12 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_files_end_nothing_is_a_hole() {
+    fn range_beyond_end_of_file_reports_no_holes() {
         assert_eq!(found(&file(), 8 << 20, 9 << 20), []);
     }
 
     #[test]
-    fn an_answer_has_a_largest_size() {
+    fn extent_count_is_limited() {
         let file = file();
         for page in (0..4096).step_by(2) {
             file.write_all_at(&[1; 4096], page * 4096).unwrap();

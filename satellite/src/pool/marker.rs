@@ -1,9 +1,9 @@
-//! `stor-pool.json` in a pool's directory: whose pool it is.
+//! The marker file `stor-pool.json`, which records the owner of a pool's directory.
 //!
-//! Written at the pool's first use and checked at every start. It keeps two nodes, or two pools, from
-//! putting their replicas into one directory, and it tells a pool from the empty mount point under it:
-//! without it, a disk that was not mounted at boot would look like a new pool, and replicas would be made
-//! empty in it.
+//! The marker is written on first use and checked at every start. It keeps two nodes, or two pools, from
+//! storing replicas in the same directory. It also distinguishes a pool from the empty mount point under it.
+//! Without the marker, a disk that was not mounted at boot would look like a new pool, and empty replicas
+//! would be created there.
 
 use std::fs;
 use std::io;
@@ -16,27 +16,27 @@ use uuid::Uuid;
 
 use crate::state_file::{self, ReplaceError};
 
-/// Its name in the pool's directory.
+/// The marker's file name in the pool's directory.
 pub const MARKER: &str = "stor-pool.json";
 
-/// The newest version this program reads.
+/// The newest format version that this binary can read.
 const VERSION: u32 = 1;
 
-/// What the marker says.
+/// The contents of the marker file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Marker {
-    /// Of this layout.
+    /// Format version.
     pub version: u32,
-    /// Identity of the pool: made with the marker, never changed.
+    /// The pool id. It is generated with the marker and never changes.
     pub id: Uuid,
-    /// The node that uses it.
+    /// The node that uses the pool.
     pub node: String,
-    /// The pool's name there.
+    /// The pool's name on that node.
     pub pool: String,
 }
 
 impl Marker {
-    /// A marker for a directory that has none.
+    /// Creates a marker with a new pool id.
     pub fn new(node: &str, pool: &str) -> Self {
         Self {
             version: VERSION,
@@ -47,41 +47,41 @@ impl Marker {
     }
 }
 
-/// Why a marker could not be read or written.
+/// An error while reading or writing a marker.
 #[derive(Debug, Error)]
 pub enum MarkerError {
-    /// The system refused.
+    /// The file cannot be read.
     #[error("cannot read {}: {source}", path.display())]
     Read {
-        /// The marker.
+        /// The marker's path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// It is not what a satellite wrote.
-    #[error("{} is damaged ({source}); if the directory is this pool's, restore the file from a backup, or \
-             delete it when the directory holds no volumes", path.display())]
-    Damaged {
-        /// The marker.
+    /// The file is not a valid marker.
+    #[error("{} is corrupt ({source}); if the directory belongs to this pool, restore the file from a backup, \
+         or delete it if the directory holds no volumes", path.display())]
+    Corrupt {
+        /// The marker's path.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The JSON error.
         source: serde_json::Error,
     },
-    /// Written by a later release.
-    #[error("{} has version {version}, this satellite reads up to {VERSION}: install a newer \
-             stor-satellite", path.display())]
+    /// The marker was written by a newer release.
+    #[error("{} has format version {version}, but this satellite supports only versions up to {VERSION}; \
+         install a newer stor-satellite", path.display())]
     Newer {
-        /// The marker.
+        /// The marker's path.
         path: PathBuf,
-        /// What it says.
+        /// The format version in the file.
         version: u32,
     },
-    /// It could not be made.
+    /// The file cannot be written.
     #[error(transparent)]
     Write(#[from] ReplaceError),
 }
 
-/// Reads the marker of a directory; `None` where there is none.
+/// Reads the marker of a directory; `None` if it has no marker.
 pub fn read(directory: &Path) -> Result<Option<Marker>, MarkerError> {
     #[derive(Deserialize)]
     struct Version {
@@ -93,29 +93,29 @@ pub fn read(directory: &Path) -> Result<Option<Marker>, MarkerError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(MarkerError::Read { path, source }),
     };
-    let damaged = |source| MarkerError::Damaged {
+    let corrupt = |source| MarkerError::Corrupt {
         path: path.clone(),
         source,
     };
-    let Version { version } = serde_json::from_slice(&text).map_err(damaged)?;
+    let Version { version } = serde_json::from_slice(&text).map_err(corrupt)?;
     if version > VERSION {
         return Err(MarkerError::Newer { path, version });
     }
-    serde_json::from_slice(&text).map(Some).map_err(damaged)
+    serde_json::from_slice(&text).map(Some).map_err(corrupt)
 }
 
 /// Writes the marker of a directory.
 pub fn write(directory: &Path, marker: &Marker) -> Result<(), MarkerError> {
-    // A struct of strings and numbers always serialises; an error here would be ours, and is still told.
+    // Serializing strings and numbers cannot fail. An error here would be a bug, but is still reported.
     let path = directory.join(MARKER);
-    let text = serde_json::to_vec_pretty(marker).map_err(|source| MarkerError::Damaged {
+    let text = serde_json::to_vec_pretty(marker).map_err(|source| MarkerError::Corrupt {
         path: path.clone(),
         source,
     })?;
     Ok(state_file::replace(&path, &text)?)
 }
 
-/// Takes the marker away: the directory is nobody's pool any more.
+/// Removes the marker, so that the directory no longer belongs to a pool.
 pub fn remove(directory: &Path) -> io::Result<()> {
     match fs::remove_file(directory.join(MARKER)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,8 +1,8 @@
-//! Pools: where the replicas of volumes are. [`backing`] is what all kinds have in common, [`mod@file`] the kind
-//! `file` and [`lvm`] the kind `lvm-thin`.
+//! Storage pools, which hold the replicas of volumes. [`backing`] is the common interface, [`mod@file`]
+//! implements the kind `file`, and [`lvm`] implements the kind `lvm-thin`.
 //!
-//! Everything here blocks on the disk; the agent calls it from threads made for that, so that one sick
-//! disk holds up its own pool only.
+//! All code in this module blocks on the disk. The agent calls it from dedicated threads, so that a failing
+//! disk stalls only its own pool.
 
 pub mod backing;
 pub mod checks;
@@ -25,107 +25,111 @@ use thiserror::Error;
 use uuid::Uuid;
 
 use self::file::replica_files::FilesError;
-use self::lvm::{Thin, ThinError};
+use self::lvm::{ThinError, ThinSpec};
 use self::marker::{MARKER, MarkerError};
-use self::write_cache_id::Cache;
+use self::write_cache_id::WriteCache;
 
-pub use stor_proto::FULL_BELOW;
+pub use stor_proto::MIN_POOL_FREE_BYTES;
 
-/// Why a directory is no pool, or cannot be used as one now.
+/// The reason why a pool cannot be opened or cannot be used at the moment.
 #[derive(Debug, Error)]
 pub enum PoolError {
-    /// Nothing is at the path.
-    #[error("{} does not exist; make the directory, or mount the disk that holds it", path.display())]
+    /// The path does not exist.
+    #[error("{} does not exist; create the directory, or mount the disk that contains it", path.display())]
     Missing {
         /// The directory.
         path: PathBuf,
     },
-    /// A file, a device.
+    /// The path is not a directory, for example a file or a device.
     #[error("{} is not a directory", path.display())]
     NotADirectory {
-        /// What it is.
+        /// The path.
         path: PathBuf,
     },
-    /// The path depends on where the satellite was started.
+    /// The path is relative, so it would depend on the satellite's working directory.
     #[error("{} is not an absolute path", path.display())]
     Relative {
         /// The path.
         path: PathBuf,
     },
-    /// Nothing can be written.
-    #[error("{} is read-only; mount its file system writable, and check the kernel's log for disk errors", path.display())]
+    /// The file system is read-only.
+    #[error("{} is read-only; mount its file system read-write, and check the kernel log for disk errors", path.display())]
     ReadOnly {
         /// The directory.
         path: PathBuf,
     },
-    /// No `O_DIRECT`: acknowledged writes would be in the page cache only.
-    #[error("the file system of {} has no direct I/O (O_DIRECT), which a pool needs; use ext4, XFS or btrfs", path.display())]
+    /// `O_DIRECT` is not supported, so acknowledged writes would be only in the page cache.
+    #[error("the file system of {} does not support direct I/O (O_DIRECT), which a pool requires; use ext4, \
+         XFS or btrfs", path.display())]
     NoDirectIo {
         /// The directory.
         path: PathBuf,
     },
     /// The marker names another pool or node.
-    #[error("{} is already pool {pool} of node {node}; use another directory, or, when that pool is no \
-             more, delete {}/{MARKER}", path.display(), path.display())]
+    #[error("{} is already used as pool {pool} of node {node}; use another directory, or delete {}/{MARKER} if \
+         that pool no longer exists", path.display(), path.display())]
     Used {
         /// The directory.
         path: PathBuf,
-        /// The pool.
+        /// The pool named in the marker.
         pool: String,
-        /// Its node.
+        /// The node named in the marker.
         node: String,
     },
-    /// A pool around it: each would count the other's replicas as its own space, and look for its own in them.
-    #[error("{} is inside {}, which is pool {pool} of node {node}; use a directory beside it", path.display(), outer.display())]
+    /// The directory is inside another pool. Each pool would count the other's replicas as its own usage and
+    /// would search them for its own replicas.
+    #[error("{} is inside {}, which is pool {pool} of node {node}; use a directory outside that pool", path.display(), outer.display())]
     Nested {
         /// The directory.
         path: PathBuf,
-        /// The pool's directory around it.
+        /// The directory of the enclosing pool.
         outer: PathBuf,
-        /// The pool.
+        /// The name of the enclosing pool.
         pool: String,
-        /// Its node.
+        /// The node of the enclosing pool.
         node: String,
     },
-    /// Programs and settings live there, or it is cleared now and then.
-    #[error("{} is a directory of the system; make one for the pool, such as /srv/stor, or mount a disk for it", path.display())]
-    OfTheSystem {
+    /// The directory holds system programs or configuration, or is cleaned periodically.
+    #[error("{} is a system directory; create a dedicated directory for the pool, such as /srv/stor, or mount \
+         a disk for it", path.display())]
+    SystemDirectory {
         /// The directory.
         path: PathBuf,
     },
-    /// Another process holds it.
+    /// Another process has locked the directory.
     #[error("{} is in use by another running satellite", path.display())]
     Locked {
         /// The directory.
         path: PathBuf,
     },
-    /// The node has used this pool before, and now its marker is gone.
-    #[error("{} has no {MARKER} although this node has used it as pool {pool}: is its file system mounted?", path.display())]
-    MarkerGone {
+    /// The node has used this pool before, but the marker is missing.
+    #[error("{} has no {MARKER}, although this node has used it as pool {pool}; check that its file system is \
+         mounted", path.display())]
+    MarkerMissing {
         /// The directory.
         path: PathBuf,
         /// The pool.
         pool: String,
     },
-    /// The marker is that of another directory.
-    #[error("{} is another directory than the one this node has used as pool {pool} (its {MARKER} has id \
-             {found}, expected {expected}): is the right file system mounted?", path.display())]
-    Exchanged {
+    /// The marker's id differs from the recorded id.
+    #[error("{} is not the directory that this node used as pool {pool} (its {MARKER} has id {found}, expected \
+         {expected}); check that the correct file system is mounted", path.display())]
+    IdMismatch {
         /// The directory.
         path: PathBuf,
         /// The pool.
         pool: String,
-        /// What the marker says.
+        /// The id in the marker.
         found: Uuid,
-        /// What was recorded.
+        /// The recorded id.
         expected: Uuid,
     },
-    /// No room.
-    #[error("the file system of {} is full ({free} bytes free); free some space or grow it", path.display())]
+    /// The file system is full.
+    #[error("the file system of {} is full ({free} bytes free); free some space or extend the file system", path.display())]
     Full {
         /// The directory.
         path: PathBuf,
-        /// What is left.
+        /// Free space in bytes.
         free: u64,
     },
     /// See [`MarkerError`].
@@ -137,20 +141,21 @@ pub enum PoolError {
     /// See [`ThinError`].
     #[error(transparent)]
     Thin(#[from] ThinError),
-    /// The system refused something else.
-    #[error("cannot {doing} {}: {source}", path.display())]
+    /// Any other failed system call.
+    #[error("cannot {operation} {}: {source}", path.display())]
     System {
-        /// What was tried.
-        doing: &'static str,
+        /// The operation that failed.
+        operation: &'static str,
         /// The directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
 impl PoolError {
-    /// Whether a pool with this obstacle has lost its storage. The other obstacles only stop new replicas.
+    /// Whether this error means that the pool has lost its storage. The other errors only prevent new
+    /// replicas.
     pub fn is_storage_failure(&self) -> bool {
         !matches!(
             self,
@@ -158,31 +163,31 @@ impl PoolError {
                 | Self::Thin(
                     ThinError::Full { .. }
                         | ThinError::MetadataFull { .. }
-                        | ThinError::OthersMissing { .. }
+                        | ThinError::UnrelatedDisksMissing { .. }
                         | ThinError::Command(_)
                 )
         )
     }
 }
 
-/// What the catalogue says of a pool.
+/// A pool as defined in the catalogue.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PoolSpec {
-    /// Its name, the same on every node.
+    /// The pool's name, which is the same on every node.
     pub name: String,
-    /// The directory; of a thin pool, `/dev/VG/POOL`.
+    /// The directory of a file pool, or `/dev/VG/POOL` for a thin pool.
     pub path: PathBuf,
-    /// What kind it is of.
+    /// The kind of pool.
     pub kind: Kind,
 }
 
 impl PoolSpec {
-    /// As a pool is opened to be given up: for that nothing is made, wiped, or taken that was not Stor's.
+    /// The spec for opening a pool in order to remove it. With it, nothing is created, wiped or adopted.
     #[must_use]
-    pub fn leaving(&self) -> Self {
+    pub fn for_removal(&self) -> Self {
         let mut spec = self.clone();
         if let Kind::Thin(thin) = &mut spec.kind {
-            (thin.make, thin.adopt) = (false, false);
+            (thin.create, thin.adopt) = (false, false);
         }
         spec
     }
@@ -195,35 +200,35 @@ pub enum Kind {
     #[default]
     File,
     /// An LVM thin pool.
-    Thin(Thin),
+    Thin(ThinSpec),
 }
 
-/// Who opens a pool, and what it knows about it.
+/// The identity of the node that opens a pool, and its recorded state for that pool.
 #[derive(Clone, Debug, Default)]
-pub struct Opener {
-    /// This node.
+pub struct OpenContext {
+    /// This node's name.
     pub node: String,
-    /// The cluster it is in; empty while that is not known.
+    /// The cluster id; empty if it is not known yet.
     pub cluster: String,
-    /// Id of the marker, when this node has used the pool at this path before.
-    pub known: Option<Uuid>,
-    /// Of a thin pool: its volatile state at the last look.
-    pub cache: Option<Cache>,
+    /// The pool id, if this node has used the pool at this path before.
+    pub known_id: Option<Uuid>,
+    /// Thin pools only: the write cache record from the last scan.
+    pub cache: Option<WriteCache>,
     /// Names of all pools of this node.
     pub pools: Vec<String>,
 }
 
-/// Space in a pool.
+/// The space usage of a pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Usage {
-    /// Of the file system.
+    /// Total capacity in bytes.
     pub capacity: u64,
-    /// Of the file system, for us.
+    /// Free bytes that are available to Stor.
     pub free: u64,
-    /// The kernel's number of the file system, or of the thin pool.
+    /// The device number of the file system or thin pool.
     pub device: u64,
-    /// Of a thin pool: bytes of its metadata.
+    /// Thin pools only: metadata size in bytes.
     pub metadata_capacity: u64,
-    /// Of a thin pool: bytes of it in use.
+    /// Thin pools only: used metadata in bytes.
     pub metadata_used: u64,
 }

@@ -1,4 +1,4 @@
-//! The file systems that are mounted on the node and could hold pools.
+//! Discovery of mounted file systems that could hold pools.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,32 +6,32 @@ use std::path::PathBuf;
 use rustix::fs::statvfs;
 use stor_host::mountinfo;
 
-/// Told at most; more are no help to anybody.
-const MOST: usize = 256;
+/// Maximum number of mounts reported. A longer list would not be useful.
+const MAX_MOUNTS: usize = 256;
 
-/// Those on which replicas can be kept: on disks, with direct I/O.
-const KINDS: [&str; 8] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "bcachefs", "zfs"];
+/// File systems that can hold replicas: disk-based, with direct I/O.
+const SUPPORTED_FILESYSTEMS: [&str; 8] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "bcachefs", "zfs"];
 
 /// A mounted file system.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Mount {
-    /// Where.
+    /// The mount point.
     pub path: String,
-    /// `xfs`, `ext4`.
+    /// The file system type, such as `xfs` or `ext4`.
     pub filesystem: String,
-    /// Bytes.
+    /// Capacity in bytes.
     pub capacity: u64,
-    /// Bytes for us.
+    /// Free bytes that are available to Stor.
     pub free: u64,
 }
 
-/// Lists them, by path. Blocks where a file system hangs.
+/// Lists the mounts, sorted by path. Blocks if a file system hangs.
 pub fn list() -> io::Result<Vec<Mount>> {
     let table = mountinfo::read()?;
     let mut mounts: Vec<_> = parse(&table)
         .into_iter()
         .filter_map(|(path, filesystem)| {
-            // What can't be looked at is hidden by another mount, or broken.
+            // Skip a mount that cannot be queried. It is broken or hidden by another mount.
             let info = statvfs(&path).ok()?;
             Some(Mount {
                 path: path.into_os_string().into_string().ok()?,
@@ -40,7 +40,7 @@ pub fn list() -> io::Result<Vec<Mount>> {
                 free: info.f_frsize.saturating_mul(info.f_bavail),
             })
         })
-        .take(MOST)
+        .take(MAX_MOUNTS)
         .collect();
     mounts.sort();
     mounts.dedup();
@@ -50,10 +50,10 @@ pub fn list() -> io::Result<Vec<Mount>> {
 fn parse(table: &[u8]) -> Vec<(PathBuf, String)> {
     mountinfo::parse(table)
         .filter_map(|mount| {
-            let kind = KINDS
+            let kind = SUPPORTED_FILESYSTEMS
                 .into_iter()
                 .find(|kind| kind.as_bytes() == mount.filesystem)?;
-            // A file that is mounted on a file has no directory.
+            // Skip bind mounts of single files.
             let path = mount.mount_point.to_path();
             path.is_dir().then(|| (path, kind.to_owned()))
         })
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_systems_on_disks_are_listed() {
+    fn only_disk_file_systems_are_listed() {
         let table = b"22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n\
                      40 22 0:41 / /proc rw - proc proc rw\n41 22 0:42 / /tmp rw - tmpfs tmpfs rw\n\
                      42 22 8:1 / /no\\040where rw - xfs /dev/sdb rw\nnonsense\n";

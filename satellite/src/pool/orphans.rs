@@ -1,7 +1,8 @@
-//! What is in a pool and belongs to nothing: replicas and snapshots that nobody asked for, leftovers of what was cut
-//! short. Only what has a name of ours is looked at; a directory may hold other things.
+//! Detection and removal of orphans: replicas and snapshots that are not in the desired state, and leftovers
+//! of interrupted operations. Only names in Stor's format are considered, because a directory may contain
+//! other files.
 //!
-//! Nothing is removed but by its name, after another look that still finds it to belong to nothing.
+//! An orphan is removed only by name, and only after a new scan confirms that it is still an orphan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirEntry, File};
@@ -14,86 +15,92 @@ use rustix::io::Errno;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use super::backing::{Key, Room};
-use super::lvm::thin_volumes::{OURS, ThinRoom, owner, owner_of_copy};
+use super::backing::{Key, ReplicaStore};
+use super::lvm::thin_volumes::{STOR_TAG, ThinStore, parse_replica_name, parse_snapshot_name};
 
-/// What belongs to something.
+/// The replicas and snapshot replicas that a pool is expected to contain.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Wanted {
-    /// Replicas, also those that are to be removed.
+pub struct Expected {
+    /// Replicas, including those pending removal.
     pub replicas: BTreeSet<Key>,
-    /// Copies of them for snapshots.
-    pub copies: BTreeSet<(VolumeId, SnapshotId, ReplicaId)>,
+    /// Snapshot replicas.
+    pub snapshots: BTreeSet<(VolumeId, SnapshotId, ReplicaId)>,
 }
 
-/// Something that belongs to nothing.
+/// A file, directory or thin volume that has no owner.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Orphan {
-    /// Within the pool.
+    /// The name, relative to the pool.
     pub name: String,
-    /// What it is.
-    pub what: &'static str,
-    /// Bytes it has.
+    /// Human-readable kind of the orphan.
+    pub kind: &'static str,
+    /// Allocated size in bytes.
     pub bytes: u64,
-    /// What came of attempts to remove it.
-    pub refused: Refused,
+    /// Failed attempts to remove the orphan.
+    pub failures: RemovalFailures,
 }
 
-/// Removals that failed.
+/// Failed attempts to remove an orphan.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Refused {
-    /// How many.
-    pub times: u32,
-    /// Why the last one did.
-    pub why: String,
+pub struct RemovalFailures {
+    /// The number of failed attempts.
+    pub count: u32,
+    /// The error of the last attempt.
+    pub last_error: String,
 }
 
-const REPLICA: &str = "replica that nobody asked for";
-const COPY: &str = "snapshot that nobody asked for";
-const CUT_SHORT: &str = "left of something that was cut short";
+const REPLICA: &str = "orphaned replica";
+const SNAPSHOT: &str = "orphaned snapshot";
+const LEFTOVER: &str = "leftover of an interrupted operation";
 
-/// Looks for them.
-pub fn find(room: &Room, wanted: &Wanted) -> Result<Vec<Orphan>, String> {
-    match room {
-        Room::Directory(path) => in_directory(path, wanted)
-            .map_err(|error| format!("cannot look through {}: {error}", path.display())),
-        Room::Thin(room) => in_thin_pool(room, wanted),
+/// Finds the orphans in a pool.
+pub fn find(store: &ReplicaStore, wanted: &Expected) -> Result<Vec<Orphan>, String> {
+    match store {
+        ReplicaStore::Directory(path) => {
+            in_directory(path, wanted).map_err(|error| format!("cannot scan {}: {error}", path.display()))
+        }
+        ReplicaStore::Thin(store) => in_thin_pool(store, wanted),
     }
 }
 
-/// Removes those of these names that still are. Returns which could not be, and why: what is in use is refused.
-pub fn remove(room: &Room, wanted: &Wanted, names: &[String]) -> Result<BTreeMap<String, String>, String> {
-    let mut refused = BTreeMap::new();
+/// Removes the entries in `names` that are still orphans. Returns the failed removals with their errors. An
+/// orphan that is in use is not removed.
+pub fn remove(
+    store: &ReplicaStore,
+    wanted: &Expected,
+    names: &[String],
+) -> Result<BTreeMap<String, String>, String> {
+    let mut failures = BTreeMap::new();
     if names.is_empty() {
-        return Ok(refused);
+        return Ok(failures);
     }
-    if let Room::Thin(room) = room {
-        room.forget();
+    if let ReplicaStore::Thin(store) = store {
+        store.invalidate();
     }
-    let pool = room.place();
+    let pool = store.location();
     for Orphan {
-        name, what, bytes, ..
-    } in find(room, wanted)?
+        name, kind, bytes, ..
+    } in find(store, wanted)?
     {
         if !names.contains(&name) {
             continue;
         }
-        let removed = match room {
-            Room::Directory(path) => remove_file(path, &name).map_err(|error| error.to_string()),
-            Room::Thin(room) => room.discard(&name).map_err(|error| error.to_string()),
+        let removed = match store {
+            ReplicaStore::Directory(path) => remove_file(path, &name).map_err(|error| error.to_string()),
+            ReplicaStore::Thin(store) => store.remove_volume(&name).map_err(|error| error.to_string()),
         };
         match removed {
-            Ok(()) => tracing::warn!(pool = %pool.display(), name, what, bytes, "removed"),
-            Err(why) => {
-                tracing::warn!(pool = %pool.display(), name, why, "not removed");
-                refused.insert(name, why);
+            Ok(()) => tracing::warn!(pool = %pool.display(), name, kind, bytes, "removed orphan"),
+            Err(reason) => {
+                tracing::warn!(pool = %pool.display(), name, reason, "cannot remove orphan");
+                failures.insert(name, reason);
             }
         }
     }
-    Ok(refused)
+    Ok(failures)
 }
 
-fn in_directory(pool: &Path, wanted: &Wanted) -> io::Result<Vec<Orphan>> {
+fn in_directory(pool: &Path, wanted: &Expected) -> io::Result<Vec<Orphan>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(pool)? {
         let entry = entry?;
@@ -101,7 +108,7 @@ fn in_directory(pool: &Path, wanted: &Wanted) -> io::Result<Vec<Orphan>> {
             continue;
         };
         if name.starts_with(".stor-probe") {
-            found.push(orphan(&entry, name, CUT_SHORT)?);
+            found.push(orphan(&entry, name, LEFTOVER)?);
         } else if let Ok(volume) = Uuid::parse_str(&name)
             && entry.file_type()?.is_dir()
         {
@@ -116,7 +123,7 @@ fn in_volume(
     directory: &DirEntry,
     name: &str,
     volume: VolumeId,
-    wanted: &Wanted,
+    wanted: &Expected,
     found: &mut Vec<Orphan>,
 ) -> io::Result<()> {
     let mut is_empty = true;
@@ -126,18 +133,18 @@ fn in_volume(
         let Ok(file) = entry.file_name().into_string() else {
             continue;
         };
-        if let Some(what) = belongs_not(&directory.path(), &file, volume, wanted) {
-            found.push(orphan(&entry, format!("{name}/{file}"), what)?);
+        if let Some(kind) = orphan_kind(&directory.path(), &file, volume, wanted) {
+            found.push(orphan(&entry, format!("{name}/{file}"), kind)?);
         }
     }
     if is_empty && !wanted.replicas.iter().any(|(of, _)| *of == volume) {
-        found.push(orphan(directory, name.to_owned(), CUT_SHORT)?);
+        found.push(orphan(directory, name.to_owned(), LEFTOVER)?);
     }
     Ok(())
 }
 
-/// What a file in a volume's directory is, if it belongs to nothing.
-fn belongs_not(directory: &Path, file: &str, volume: VolumeId, wanted: &Wanted) -> Option<&'static str> {
+/// The orphan kind of a file in a volume's directory, or `None` if the file is not an orphan.
+fn orphan_kind(directory: &Path, file: &str, volume: VolumeId, wanted: &Expected) -> Option<&'static str> {
     let (first, rest) = file.split_once('.')?;
     if let Some(snapshot) = first
         .strip_prefix('s')
@@ -145,30 +152,30 @@ fn belongs_not(directory: &Path, file: &str, volume: VolumeId, wanted: &Wanted) 
     {
         let replica = rest.split('.').next()?.strip_prefix('r')?.parse().ok()?;
         let key = (volume, SnapshotId(snapshot), ReplicaId(replica));
-        return (!wanted.copies.contains(&key)).then_some(COPY);
+        return (!wanted.snapshots.contains(&key)).then_some(SNAPSHOT);
     }
     let replica = ReplicaId(first.strip_prefix('r')?.parse().ok()?);
     if !wanted.replicas.contains(&(volume, replica)) {
         return Some(REPLICA);
     }
-    // Of one that is there, nothing is being made.
-    let is_made = || directory.join(format!("r{replica}.meta")).exists();
+    // If the replica exists, its creation has finished and any unfinished file is a leftover.
+    let is_created = || directory.join(format!("r{replica}.meta")).exists();
     let unfinished = ["data.unfinished", "meta.unfinished"].contains(&rest);
-    (unfinished && is_made()).then_some(CUT_SHORT)
+    (unfinished && is_created()).then_some(LEFTOVER)
 }
 
-fn orphan(entry: &DirEntry, name: String, what: &'static str) -> io::Result<Orphan> {
+fn orphan(entry: &DirEntry, name: String, kind: &'static str) -> io::Result<Orphan> {
     // The unit of st_blocks is 512 bytes on every file system.
     let bytes = entry.metadata()?.blocks().saturating_mul(512);
     Ok(Orphan {
         name,
-        what,
+        kind,
         bytes,
-        refused: Refused::default(),
+        failures: RemovalFailures::default(),
     })
 }
 
-/// Removes a file that nobody has locked, and its directory with the last one.
+/// Removes a file unless it is locked, and removes its directory if that becomes empty.
 fn remove_file(pool: &Path, name: &str) -> io::Result<()> {
     let path = pool.join(name);
     if fs::symlink_metadata(&path)?.is_dir() {
@@ -176,7 +183,7 @@ fn remove_file(pool: &Path, name: &str) -> io::Result<()> {
     }
     let file = File::open(&path)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Err(Errno::WOULDBLOCK) => return Err(io::Error::other("a process has it locked")),
+        Err(Errno::WOULDBLOCK) => return Err(io::Error::other("the file is locked by a process")),
         locked => locked?,
     }
     fs::remove_file(&path)?;
@@ -190,24 +197,27 @@ fn remove_file(pool: &Path, name: &str) -> io::Result<()> {
     Ok(())
 }
 
-fn in_thin_pool(room: &ThinRoom, wanted: &Wanted) -> Result<Vec<Orphan>, String> {
-    let (all, mapped) = room.volumes().map_err(|error| error.to_string())?;
+fn in_thin_pool(store: &ThinStore, wanted: &Expected) -> Result<Vec<Orphan>, String> {
+    let (all, mapped) = store.volumes().map_err(|error| error.to_string())?;
     let mut found = Vec::new();
-    for lv in all.into_iter().filter(|lv| lv.pool == room.pool && lv.has(OURS)) {
-        let what = match (owner(&lv.name), owner_of_copy(&lv.name)) {
+    for lv in all
+        .into_iter()
+        .filter(|lv| lv.pool == store.pool && lv.has(STOR_TAG))
+    {
+        let kind = match (parse_replica_name(&lv.name), parse_snapshot_name(&lv.name)) {
             (Some((volume, replica, _)), _) if wanted.replicas.contains(&(volume, replica)) => continue,
-            (_, Some(copy)) if wanted.copies.contains(&copy) => continue,
+            (_, Some(copy)) if wanted.snapshots.contains(&copy) => continue,
             (Some(_), _) => REPLICA,
-            (None, Some(_)) => COPY,
-            (None, None) => CUT_SHORT,
+            (None, Some(_)) => SNAPSHOT,
+            (None, None) => LEFTOVER,
         };
-        let bytes = mapped.allocated(&room.group, &lv.name).unwrap_or(0);
+        let bytes = mapped.allocated(&store.group, &lv.name).unwrap_or(0);
         let name = lv.name;
         found.push(Orphan {
             name,
-            what,
+            kind,
             bytes,
-            refused: Refused::default(),
+            failures: RemovalFailures::default(),
         });
     }
     found.sort();
@@ -220,24 +230,24 @@ mod tests {
 
     use super::*;
 
-    fn names(pool: &Path, wanted: &Wanted) -> Vec<(String, &'static str)> {
+    fn names(pool: &Path, wanted: &Expected) -> Vec<(String, &'static str)> {
         let found = in_directory(pool, wanted).unwrap();
         found
             .into_iter()
-            .map(|orphan| (orphan.name, orphan.what))
+            .map(|orphan| (orphan.name, orphan.kind))
             .collect()
     }
 
     #[test]
-    fn what_belongs_to_nothing_is_found_and_goes_and_nothing_else() {
+    fn only_orphans_are_found_and_removed() {
         let directory = TempDir::new().unwrap();
         let pool = directory.path();
-        let (kept, gone, snapshot) = (Uuid::from_u128(1), Uuid::from_u128(2), Uuid::from_u128(9));
-        let wanted = Wanted {
+        let (kept, deleted, snapshot) = (Uuid::from_u128(1), Uuid::from_u128(2), Uuid::from_u128(9));
+        let wanted = Expected {
             replicas: BTreeSet::from([(VolumeId(kept), ReplicaId(1))]),
-            copies: BTreeSet::from([(VolumeId(kept), SnapshotId(snapshot), ReplicaId(1))]),
+            snapshots: BTreeSet::from([(VolumeId(kept), SnapshotId(snapshot), ReplicaId(1))]),
         };
-        for volume in [kept, gone, Uuid::from_u128(3)] {
+        for volume in [kept, deleted, Uuid::from_u128(3)] {
             fs::create_dir(pool.join(volume.to_string())).unwrap();
         }
         let own = [
@@ -249,58 +259,58 @@ mod tests {
             "stor-pool.json".to_owned(),
             "somebody's".to_owned(),
         ];
-        let left = [
+        let orphans = [
             format!("{kept}/r1.data.unfinished"),
             format!("{kept}/r2.data"),
             format!("{kept}/s{snapshot}.r2.data"),
-            format!("{gone}/r1.meta"),
+            format!("{deleted}/r1.meta"),
         ];
-        for file in own.iter().chain(&left) {
+        for file in own.iter().chain(&orphans) {
             fs::write(pool.join(file), "x").unwrap();
         }
         let mut expected = vec![
-            (left[0].clone(), CUT_SHORT),
-            (left[1].clone(), REPLICA),
-            (left[2].clone(), COPY),
-            (left[3].clone(), REPLICA),
-            (Uuid::from_u128(3).to_string(), CUT_SHORT),
+            (orphans[0].clone(), LEFTOVER),
+            (orphans[1].clone(), REPLICA),
+            (orphans[2].clone(), SNAPSHOT),
+            (orphans[3].clone(), REPLICA),
+            (Uuid::from_u128(3).to_string(), LEFTOVER),
         ];
         expected.sort();
         assert_eq!(names(pool, &wanted), expected);
-        let room = Room::Directory(pool.to_owned());
-        // By name only, and nothing that belongs to something, whatever it is called.
-        let asked: Vec<_> = left.iter().chain(&own).cloned().collect();
-        let open = File::open(pool.join(&left[1])).unwrap();
+        let store = ReplicaStore::Directory(pool.to_owned());
+        // Only the named orphans are removed. Owned files are kept even if they are named.
+        let requested: Vec<_> = orphans.iter().chain(&own).cloned().collect();
+        let open = File::open(pool.join(&orphans[1])).unwrap();
         flock(&open, FlockOperation::NonBlockingLockExclusive).unwrap();
-        let refused = remove(&room, &wanted, &asked).unwrap();
-        assert_eq!(refused.keys().collect::<Vec<_>>(), [&left[1]]);
-        assert!(!pool.join(&left[2]).exists(), "one that stays keeps no other");
-        drop(open);
-        remove(&room, &wanted, &asked).unwrap();
-        assert_eq!(
-            names(pool, &wanted),
-            [(Uuid::from_u128(3).to_string(), CUT_SHORT)]
+        let failures = remove(&store, &wanted, &requested).unwrap();
+        assert_eq!(failures.keys().collect::<Vec<_>>(), [&orphans[1]]);
+        assert!(
+            !pool.join(&orphans[2]).exists(),
+            "a failed removal must not block the others"
         );
+        drop(open);
+        remove(&store, &wanted, &requested).unwrap();
+        assert_eq!(names(pool, &wanted), [(Uuid::from_u128(3).to_string(), LEFTOVER)]);
         for file in &own {
             assert!(pool.join(file).exists(), "{file}");
         }
-        remove(&room, &wanted, &[Uuid::from_u128(3).to_string()]).unwrap();
+        remove(&store, &wanted, &[Uuid::from_u128(3).to_string()]).unwrap();
         assert_eq!(names(pool, &wanted), []);
     }
 
     #[test]
-    fn what_is_being_made_belongs_to_it() {
+    fn files_of_replica_being_created_are_not_orphans() {
         let directory = TempDir::new().unwrap();
         let volume = Uuid::from_u128(1);
-        let place = directory.path().join(volume.to_string());
-        fs::create_dir(&place).unwrap();
-        let wanted = Wanted {
+        let volume_directory = directory.path().join(volume.to_string());
+        fs::create_dir(&volume_directory).unwrap();
+        let wanted = Expected {
             replicas: BTreeSet::from([(VolumeId(volume), ReplicaId(1))]),
-            ..Wanted::default()
+            ..Expected::default()
         };
         assert_eq!(names(directory.path(), &wanted), []);
-        fs::write(place.join("r1.data.unfinished"), "x").unwrap();
-        fs::write(place.join("r1.data"), "x").unwrap();
+        fs::write(volume_directory.join("r1.data.unfinished"), "x").unwrap();
+        fs::write(volume_directory.join("r1.data"), "x").unwrap();
         assert_eq!(names(directory.path(), &wanted), []);
     }
 }

@@ -1,7 +1,7 @@
-//! What a directory's file system can do, found by trying it.
+//! Probing of a file system's capabilities by test operations.
 //!
-//! Each probe makes a file of its own and removes it again; a file that a crash left behind is removed by
-//! the next probe.
+//! Each probe creates its own file and removes it afterwards. The next probe removes a file that a crash left
+//! behind.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use stor_device::Buf;
 use thiserror::Error;
 
-/// Beginning of the names of probe files.
+/// File name prefix of probe files.
 const PROBE: &str = ".stor-probe";
 
 /// The size of a volume's sector, which is the smallest direct write to a replica.
@@ -22,7 +22,7 @@ const SECTOR: usize = 4096;
 /// File systems that keep their files in memory, by their `statfs` magic number.
 const IN_MEMORY: [(u32, &str); 2] = [(0x0102_1994, "tmpfs"), (0x8584_58f6, "ramfs")];
 
-/// A reason against creating a pool on a file system. A pool that exists there is still served.
+/// A reason not to create a pool on a file system. An existing pool on it is still served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum Unsuitable {
     /// Its files do not survive a reboot.
@@ -34,14 +34,14 @@ pub enum Unsuitable {
     )]
     NoSectorWrites,
     /// Discards would have to read and overwrite the range.
-    #[error("its file system cannot punch holes, which discards need; use ext4, XFS or btrfs")]
+    #[error("its file system cannot punch holes, which discards require; use ext4, XFS or btrfs")]
     NoHolePunching,
 }
 
-/// How a snapshot of a replica is made in a pool.
+/// The method by which a pool snapshots a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Snapshots {
-    /// The file system shares the blocks (XFS, btrfs): at once, without space.
+pub enum SnapshotMethod {
+    /// The file system shares the blocks (XFS, btrfs). Instant, and initially takes no space.
     Reflink,
     /// The file is copied.
     Copy,
@@ -49,8 +49,8 @@ pub enum Snapshots {
     Thin,
 }
 
-impl Snapshots {
-    /// As the catalogue and people call it.
+impl SnapshotMethod {
+    /// The name used in the catalogue and shown to users.
     pub fn name(self) -> &'static str {
         match self {
             Self::Reflink => "reflink",
@@ -60,40 +60,41 @@ impl Snapshots {
     }
 }
 
-/// What was found.
+/// The result of a probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Abilities {
-    /// Files can be opened with `O_DIRECT`.
+pub struct Capabilities {
+    /// Whether files can be opened with `O_DIRECT`.
     pub direct: bool,
-    /// How snapshots are made.
-    pub snapshots: Snapshots,
-    /// The first reason against a new pool, if there is one.
+    /// The snapshot method that the file system supports.
+    pub snapshots: SnapshotMethod,
+    /// The first reason not to create a pool here, if any.
     pub unsuitable: Option<Unsuitable>,
 }
 
-/// Tries a directory. An error says that not even a file could be made in it.
-pub fn probe(directory: &Path) -> io::Result<Abilities> {
-    let source = Probe::make(directory, "source")?;
+/// Probes a directory. An error means that basic file operations fail in it.
+pub fn probe(directory: &Path) -> io::Result<Capabilities> {
+    let source = Probe::create(directory, "source")?;
     let direct = source.open_direct()?;
-    let snapshots = if source.clones(directory)? {
-        Snapshots::Reflink
+    let snapshots = if source.supports_reflink(directory)? {
+        SnapshotMethod::Reflink
     } else {
-        Snapshots::Copy
+        SnapshotMethod::Copy
     };
-    Ok(Abilities {
+    Ok(Capabilities {
         direct: direct.is_some(),
         snapshots,
         unsuitable: unsuitable(&source.file, direct.as_ref())?,
     })
 }
 
-/// Tries what replicas need on a probe file. `direct` is the same file, if it opens with `O_DIRECT`.
+/// Tests the operations that replicas need on a probe file. `direct` is the same file, if it opens with
+/// `O_DIRECT`.
 fn unsuitable(file: &File, direct: Option<&File>) -> io::Result<Option<Unsuitable>> {
     let magic = u32::try_from(rustix::fs::fstatfs(file)?.f_type);
     if let Some((_, name)) = IN_MEMORY.iter().find(|(known, _)| magic == Ok(*known)) {
         return Ok(Some(Unsuitable::InMemory(name)));
     }
-    // At an odd sector, so that a file system with larger blocks rejects it.
+    // Write at an odd sector, so that a file system with larger blocks rejects the write.
     match direct.map(|file| rustix::io::pwrite(file, &Buf::new(SECTOR), SECTOR as u64)) {
         Some(Ok(SECTOR)) => {}
         None | Some(Ok(_) | Err(Errno::INVAL)) => return Ok(Some(Unsuitable::NoSectorWrites)),
@@ -114,7 +115,7 @@ struct Probe {
 }
 
 impl Probe {
-    fn make(directory: &Path, name: &str) -> io::Result<Self> {
+    fn create(directory: &Path, name: &str) -> io::Result<Self> {
         let path = directory.join(format!("{PROBE}-{name}"));
         let file = OpenOptions::new()
             .read(true)
@@ -123,7 +124,7 @@ impl Probe {
             .truncate(true)
             .mode(0o600)
             .open(&path)?;
-        // Removed also when there is no room for that.
+        // Construct the guard first, so that the file is also removed if the write fails.
         let mut probe = Self { path, file };
         probe.file.write_all(&[0; 4096])?;
         Ok(probe)
@@ -142,9 +143,9 @@ impl Probe {
         }
     }
 
-    fn clones(&self, directory: &Path) -> io::Result<bool> {
-        let target = Self::make(directory, "clone")?;
-        // Every refusal means the same here: snapshots will be copies.
+    fn supports_reflink(&self, directory: &Path) -> io::Result<bool> {
+        let target = Self::create(directory, "clone")?;
+        // Any error means that snapshots must copy the data.
         Ok(rustix::fs::ioctl_ficlone(&target.file, &self.file).is_ok())
     }
 }
@@ -152,7 +153,7 @@ impl Probe {
 impl Drop for Probe {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "a probe file could not be removed");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove a probe file");
         }
     }
 }

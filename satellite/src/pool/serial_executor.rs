@@ -1,72 +1,75 @@
-//! What may hang, such as a question about a disk: done on a thread of its own, one at a time, and waited for no longer than a
-//! limit. One that never comes back costs one thread, however often it is asked for again.
+//! Serial executor for calls that may hang, such as a query of a disk.
+//!
+//! Each call runs on its own thread, one call at a time, and the caller waits with a timeout. A call that
+//! never returns costs one thread, no matter how often it is retried.
 
 use std::io;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// See the head of this file.
+/// Runs calls that may hang, one at a time, with a timeout.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Turns(Arc<Shared>);
+pub(super) struct SerialExecutor(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// While somebody has his turn: until when he should be done.
-    taken: Mutex<Option<Instant>>,
+    /// The deadline of the running call, if there is one.
+    deadline: Mutex<Option<Instant>>,
     free: Condvar,
 }
 
-/// Given back when it is dropped: also by a thread that could not be started, or that panicked.
-struct Turn(Arc<Shared>);
+/// The permit to run a call. Released on drop, including when the thread fails to start or panics.
+struct Permit(Arc<Shared>);
 
-impl Drop for Turn {
+impl Drop for Permit {
     fn drop(&mut self) {
-        *lock(&self.0.taken) = None;
+        *lock(&self.0.deadline) = None;
         self.0.free.notify_one();
     }
 }
 
-impl Turns {
-    /// Does it, and waits for its end; [`io::ErrorKind::TimedOut`] when it takes longer than `limit`, or is not begun because
-    /// another one does. Blocks.
+impl SerialExecutor {
+    /// Runs `work` and blocks until it finishes. Returns [`io::ErrorKind::TimedOut`] if it takes longer than
+    /// `timeout`, or if it cannot start because an earlier call is overdue.
     pub(super) fn run<T: Send + 'static>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        let turn = self.take(limit)?;
-        let (tell, told) = sync_channel(1);
+        let permit = self.acquire(timeout)?;
+        let (sender, receiver) = sync_channel(1);
         std::thread::Builder::new()
             .name("may-hang".to_owned())
             .spawn(move || {
-                let done = work();
-                drop(turn);
-                // Nobody may be waiting any more.
-                drop(tell.send(done));
+                let result = work();
+                drop(permit);
+                // The caller may have timed out.
+                drop(sender.send(result));
             })?;
-        told.recv_timeout(limit)
+        receiver
+            .recv_timeout(timeout)
             .map_err(|_| io::ErrorKind::TimedOut.into())
     }
 
-    fn take(&self, limit: Duration) -> io::Result<Turn> {
-        let mut taken = lock(&self.0.taken);
-        while let Some(until) = *taken {
-            // Of one that is late nobody knows when it ends.
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+    fn acquire(&self, timeout: Duration) -> io::Result<Permit> {
+        let mut deadline = lock(&self.0.deadline);
+        while let Some(until) = *deadline {
+            // Do not wait for an overdue call, because it may never finish.
+            let remaining = until.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            let waited = self.0.free.wait_timeout(taken, left);
-            taken = waited.unwrap_or_else(PoisonError::into_inner).0;
+            let waited = self.0.free.wait_timeout(deadline, remaining);
+            deadline = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
-        *taken = Some(Instant::now() + limit);
-        Ok(Turn(Arc::clone(&self.0)))
+        *deadline = Some(Instant::now() + timeout);
+        Ok(Permit(Arc::clone(&self.0)))
     }
 }
 
-fn lock(taken: &Mutex<Option<Instant>>) -> MutexGuard<'_, Option<Instant>> {
-    taken.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(deadline: &Mutex<Option<Instant>>) -> MutexGuard<'_, Option<Instant>> {
+    deadline.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -76,19 +79,19 @@ mod tests {
     const LONG: Duration = Duration::from_mins(1);
 
     #[test]
-    fn what_hangs_keeps_one_thread_and_nobody_waiting() {
-        let turns = Turns::default();
-        assert_eq!(turns.run(LONG, || 1).unwrap(), 1);
+    fn hung_call_costs_one_thread_and_later_calls_time_out() {
+        let executor = SerialExecutor::default();
+        assert_eq!(executor.run(LONG, || 1).unwrap(), 1);
         let (release, hold) = sync_channel::<()>(0);
-        let hung = turns.run(Duration::from_millis(20), move || hold.recv());
+        let hung = executor.run(Duration::from_millis(20), move || hold.recv());
         assert_eq!(hung.unwrap_err().kind(), io::ErrorKind::TimedOut);
         let (begin, begun) = sync_channel(1);
-        let next = turns.clone().run(LONG, move || begin.send(()));
+        let next = executor.clone().run(LONG, move || begin.send(()));
         assert_eq!(next.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert!(begun.recv().is_err(), "it is not begun later either");
+        assert!(begun.recv().is_err(), "the rejected call must never start");
         release.send(()).unwrap();
-        // Its thread may still be at its end.
-        let again = || turns.run(LONG, || 2).ok();
+        // The hung call's thread may still be finishing.
+        let again = || executor.run(LONG, || 2).ok();
         assert_eq!(std::iter::repeat_with(again).find_map(|done| done), Some(2));
     }
 }

@@ -1,7 +1,8 @@
-//! Running the system's programs.
+//! Execution of external commands with a timeout.
 //!
-//! A command gets its answer within a limit or is ended: first asked to (LVM ends at a safe place then), then
-//! killed, with all it started. What it prints for people is passed on, never read. Blocks.
+//! A command that times out first receives SIGTERM, on which LVM exits at a safe point, and then SIGKILL.
+//! Both signals go to its whole process group. Human-readable output is passed on, never parsed. All
+//! functions block.
 
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt as _;
@@ -14,83 +15,86 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process_group};
 use thiserror::Error;
 
-/// How long a command that was asked to end may take for it.
-const END: Duration = Duration::from_secs(5);
-/// How long one that was killed is waited for. One that hangs in the kernel does not end before its disk answers.
-const DIE: Duration = Duration::from_secs(1);
-/// Between looks whether it ended: from the first to the second, doubling.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
-/// Most bytes taken of what it prints; a report of 64 Ki volumes needs 30 MiB.
-const MOST: u64 = 64 << 20;
-/// Most characters of an error passed on.
-const MOST_SAID: usize = 600;
+/// Time allowed for a command to exit after SIGTERM.
+const TERM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time to wait after SIGKILL. A process that is blocked in the kernel does not exit until its disk responds.
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Initial and maximum interval for polling the exit status. The interval doubles each time.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
+/// Maximum output captured from a command. A report of 64 Ki volumes needs 30 MiB.
+const MAX_OUTPUT_BYTES: u64 = 64 << 20;
+/// Maximum number of stderr characters included in an error.
+const MAX_STDERR_CHARS: usize = 600;
 
-/// Why a command gave no answer.
+/// An error from running an external command.
 #[derive(Debug, Error)]
 pub enum CommandError {
-    /// Not installed, not allowed.
+    /// The program cannot be started, for example because it is not installed or not executable.
     #[error("cannot run {program}: {source}; install it where the satellite runs")]
     Start {
         /// The program.
         program: String,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// It hung.
+    /// The command timed out.
     #[error(
-        "`{command}` gave no answer within {seconds} s and was ended: look for a hanging disk, or another LVM command that holds the volume group"
+        "`{command}` timed out after {seconds} s and was terminated; check for a hung disk, or for another \
+         LVM command that has locked the volume group"
     )]
-    Deadline {
+    Timeout {
         /// The command line.
         command: String,
-        /// The limit.
+        /// The timeout in seconds.
         seconds: u64,
     },
-    /// It failed.
-    #[error("`{command}` failed ({status}): {said}")]
+    /// The command exited with an error.
+    #[error("`{command}` failed ({status}): {stderr}")]
     Failed {
         /// The command line.
         command: String,
-        /// How it ended.
+        /// The exit status.
         status: ExitStatus,
-        /// What it said.
-        said: String,
+        /// The error output, joined into one line.
+        stderr: String,
     },
-    /// LVM holds a volume group for as long as it starts something in it.
+    /// LVM has locked the volume group while it activates a thin pool.
     #[error(
-        "LVM starts the thin pool {pool}, and checks its metadata first: with a large one, that takes up to half an hour, and nothing else \
-             can be asked or changed in its volume group before; if it takes much longer, look for a hanging disk"
+        "LVM is activating the thin pool {pool} and checks its metadata first; for a large pool this takes \
+         up to half an hour, and the volume group cannot be queried or changed in the meantime; if it takes \
+         much longer, check for a hung disk"
     )]
-    Starts {
-        /// As `VG/POOL`.
+    Activating {
+        /// The thin pool, as `VG/POOL`.
         pool: String,
     },
-    /// It printed something else.
-    #[error("`{command}` printed what can't be read: {source}")]
+    /// The output cannot be parsed.
+    #[error("cannot parse the output of `{command}`: {source}")]
     Unreadable {
         /// The command line.
         command: String,
-        /// What is wrong.
+        /// The JSON error.
         source: serde_json::Error,
     },
-    /// LVM does nothing with a volume group while another one has its name.
+    /// Several volume groups have the same name, so LVM uses none of them.
     #[error(
-        "there is more than one volume group {name} here, and LVM uses none of them: a disk of another machine may have brought one; \
-             give it another name: {remedy}"
+        "more than one volume group is named {name}, so LVM uses none of them; the duplicate may be on a \
+         disk from another machine; rename it: {remedy}"
     )]
-    SameName {
-        /// The name.
+    DuplicateGroup {
+        /// The duplicate name.
         name: String,
-        /// The commands for it.
+        /// The commands that rename the duplicate.
         remedy: String,
     },
-    /// What came of it for several who had asked the same.
+    /// An error shared by several callers of the same query.
     #[error(transparent)]
     Shared(Arc<CommandError>),
 }
 
-/// Runs a program to its end; what it printed. See the head of this file.
-pub fn run(program: &Path, arguments: &[&str], limit: Duration) -> Result<Vec<u8>, CommandError> {
+/// Runs a program to completion and returns its standard output. Terminates the program if it exceeds
+/// `timeout`.
+pub fn run(program: &Path, arguments: &[&str], timeout: Duration) -> Result<Vec<u8>, CommandError> {
     let start = |source| CommandError::Start {
         program: program.display().to_string(),
         source,
@@ -106,47 +110,47 @@ pub fn run(program: &Path, arguments: &[&str], limit: Duration) -> Result<Vec<u8
         .process_group(0)
         .spawn()
         .map_err(start)?;
-    let printed = take(child.stdout.take()).map_err(start)?;
-    let said = take(child.stderr.take()).map_err(start)?;
-    let Some(status) = wait(&mut child, limit).map_err(start)? else {
-        end(child);
-        return Err(CommandError::Deadline {
-            command: line(program, arguments),
-            seconds: limit.as_secs(),
+    let stdout = spawn_reader(child.stdout.take()).map_err(start)?;
+    let stderr = spawn_reader(child.stderr.take()).map_err(start)?;
+    let Some(status) = wait(&mut child, timeout).map_err(start)? else {
+        terminate(child);
+        return Err(CommandError::Timeout {
+            command: command_line(program, arguments),
+            seconds: timeout.as_secs(),
         });
     };
-    // A child of its own may still hold the pipe.
-    let printed = printed.recv_timeout(END).unwrap_or_default();
+    // A child process of the command may still hold the pipe open.
+    let stdout = stdout.recv_timeout(TERM_TIMEOUT).unwrap_or_default();
     if status.success() {
-        return Ok(printed);
+        return Ok(stdout);
     }
-    let said = said.recv_timeout(END).unwrap_or_default();
+    let stderr = stderr.recv_timeout(TERM_TIMEOUT).unwrap_or_default();
     Err(CommandError::Failed {
-        command: line(program, arguments),
+        command: command_line(program, arguments),
         status,
-        said: one_line(&said),
+        stderr: one_line(&stderr),
     })
 }
 
-/// Reads a pipe to its end on a thread of its own: one that fills up would stop the program.
-fn take(pipe: Option<impl Read + Send + 'static>) -> io::Result<Receiver<Vec<u8>>> {
-    let (tell, told) = sync_channel(1);
+/// Reads a pipe to its end on a separate thread, because a full pipe would block the program.
+fn spawn_reader(pipe: Option<impl Read + Send + 'static>) -> io::Result<Receiver<Vec<u8>>> {
+    let (sender, receiver) = sync_channel(1);
     std::thread::Builder::new()
         .name("lvm-output".to_owned())
         .spawn(move || {
             let mut bytes = Vec::new();
             if let Some(pipe) = pipe {
-                // What could be read is passed on; whether it is whole shows when it is read.
-                drop(pipe.take(MOST).read_to_end(&mut bytes));
+                // Return whatever was read. The parser detects truncated output.
+                drop(pipe.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes));
             }
-            drop(tell.send(bytes));
+            drop(sender.send(bytes));
         })?;
-    Ok(told)
+    Ok(receiver)
 }
 
-fn wait(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStatus>> {
-    let deadline = Instant::now() + limit;
-    let mut pause = PAUSE.0;
+fn wait(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
+    let deadline = Instant::now() + timeout;
+    let mut interval = POLL_INTERVAL.0;
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
@@ -154,35 +158,38 @@ fn wait(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStatus>> {
         if Instant::now() >= deadline {
             return Ok(None);
         }
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(PAUSE.1);
+        std::thread::sleep(interval);
+        interval = (interval * 2).min(POLL_INTERVAL.1);
     }
 }
 
-/// Ends a command and what it started.
-fn end(mut child: Child) {
+/// Terminates a command and its child processes.
+fn terminate(mut child: Child) {
     let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    for (signal, patience) in [(Signal::TERM, END), (Signal::KILL, DIE)] {
+    for (signal, grace_period) in [(Signal::TERM, TERM_TIMEOUT), (Signal::KILL, KILL_TIMEOUT)] {
         if let Some(group) = group
             && let Err(error) = kill_process_group(group, signal)
         {
-            tracing::debug!(%error, "a command that hung is gone already");
+            tracing::debug!(%error, "the timed-out command has already exited");
         }
-        if matches!(wait(&mut child, patience), Ok(Some(_))) {
+        if matches!(wait(&mut child, grace_period), Ok(Some(_))) {
             return;
         }
     }
-    tracing::warn!(pid = child.id(), "a command can't be killed: it waits for a disk");
+    tracing::warn!(
+        pid = child.id(),
+        "cannot kill a timed-out command: it is blocked on disk I/O"
+    );
     let reaper = std::thread::Builder::new()
         .name("lvm-reaper".to_owned())
         .spawn(move || drop(child.wait()));
     if let Err(error) = reaper {
-        tracing::warn!(%error, "no thread to wait for it");
+        tracing::warn!(%error, "cannot start a thread to reap the timed-out command");
     }
 }
 
-/// The command line as it is told; a configuration given with it is left out.
-pub fn line(program: &Path, arguments: &[&str]) -> String {
+/// Formats a command line for messages, without the `--config` option.
+pub fn command_line(program: &Path, arguments: &[&str]) -> String {
     let mut text = program.display().to_string();
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
@@ -196,68 +203,75 @@ pub fn line(program: &Path, arguments: &[&str]) -> String {
     text
 }
 
-fn one_line(said: &[u8]) -> String {
-    let text = String::from_utf8_lossy(said);
+fn one_line(stderr: &[u8]) -> String {
+    let text = String::from_utf8_lossy(stderr);
     let lines: Vec<_> = text
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty())
         .collect();
-    lines.join("; ").chars().take(MOST_SAID).collect()
+    lines.join("; ").chars().take(MAX_STDERR_CHARS).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const ASK: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
-    fn shell(script: &str, limit: Duration) -> Result<Vec<u8>, CommandError> {
-        run(Path::new("/bin/sh"), &["-c", script], limit)
+    fn shell(script: &str, timeout: Duration) -> Result<Vec<u8>, CommandError> {
+        run(Path::new("/bin/sh"), &["-c", script], timeout)
     }
 
     #[test]
-    fn what_is_printed_is_answered_and_a_failure_says_what_was_said() {
-        assert_eq!(shell("echo yes; echo no >&2", ASK).unwrap(), b"yes\n");
-        let error = shell("echo '  one'; echo two >&2; echo three >&2; exit 5", ASK).unwrap_err();
+    fn stdout_is_returned_and_errors_include_stderr() {
+        assert_eq!(shell("echo yes; echo no >&2", TIMEOUT).unwrap(), b"yes\n");
+        let error = shell("echo '  one'; echo two >&2; echo three >&2; exit 5", TIMEOUT).unwrap_err();
         let text = error.to_string();
         assert!(text.ends_with("(exit status: 5): two; three"), "{text}");
-        let error = run(Path::new("/nowhere/lvm"), &[], ASK).unwrap_err();
+        let error = run(Path::new("/nowhere/lvm"), &[], TIMEOUT).unwrap_err();
         assert!(error.to_string().contains("install it"), "{error}");
     }
 
     #[test]
-    fn more_than_a_pipe_holds_is_no_hindrance() {
-        let printed = shell("head -c 3000000 /dev/zero; head -c 3000000 /dev/zero >&2", ASK).unwrap();
-        assert_eq!(printed.len(), 3_000_000);
+    fn output_larger_than_pipe_buffer_does_not_block() {
+        let stdout = shell(
+            "head -c 3000000 /dev/zero; head -c 3000000 /dev/zero >&2",
+            TIMEOUT,
+        )
+        .unwrap();
+        assert_eq!(stdout.len(), 3_000_000);
     }
 
     #[test]
-    fn what_hangs_is_ended_with_what_it_started() {
+    fn timeout_terminates_command_and_its_children() {
         let directory = tempfile::TempDir::new().unwrap();
         let pid = directory.path().join("pid");
         let script = format!("sleep 1000 & echo $! > {}; wait", pid.display());
         let error = shell(&script, Duration::from_millis(300)).unwrap_err();
-        assert!(matches!(error, CommandError::Deadline { .. }), "{error}");
+        assert!(matches!(error, CommandError::Timeout { .. }), "{error}");
         let pid: u32 = std::fs::read_to_string(pid).unwrap().trim().parse().unwrap();
-        let gone = || {
+        let has_exited = || {
             // A zombie has no command line.
             let line = std::fs::read(format!("/proc/{pid}/cmdline"));
             line.map_or(true, |line| line.is_empty())
         };
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !gone() {
-            assert!(Instant::now() < deadline, "the child of what hung lives on");
+        while !has_exited() {
+            assert!(
+                Instant::now() < deadline,
+                "the child of the timed-out command is still running"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
     #[test]
-    fn what_does_not_listen_is_killed() {
+    fn command_that_ignores_sigterm_is_killed() {
         let error = shell(
             "trap '' TERM; sleep 1000 & wait; wait; sleep 1000",
             Duration::from_millis(200),
         );
-        assert!(matches!(error, Err(CommandError::Deadline { .. })));
+        assert!(matches!(error, Err(CommandError::Timeout { .. })));
     }
 }

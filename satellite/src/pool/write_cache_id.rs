@@ -1,14 +1,20 @@
-//! The identity of what is volatile under a pool: it names the drives' caches in which acknowledged writes may still be.
+//! The write cache id of a pool. It identifies the volatile drive caches that may still hold acknowledged
+//! writes.
 //!
-//! It has to change whenever one of these writes may be lost, and only then: an engine takes all that it has not had
-//! flushed for lost, and fails if no other replica has it. A thin pool may get further drives, and give some up, while it is
-//! used. So what it was on is remembered from look to look, beyond this process, as long as the kernel runs:
+//! The id must change whenever such a write may have been lost, and only then. On a change, an engine treats
+//! all of its unflushed writes as lost, and fails if no other replica has them.
 //!
-//! * A drive that was below it is there without a break: whatever became of it in LVM, its cache was not lost.
-//! * A drive that is below it now has been there since the last look: what was written to it in between is not lost either. One that
-//!   appeared later may have been below it before, and away.
+//! A thin pool can gain and lose drives while it is in use. Its drives are therefore recorded at each scan,
+//! and the record survives process restarts until the next reboot. The id stays the same if both conditions
+//! hold:
 //!
-//! A RAID (md) or a drive with several paths is one drive, as long as one of the paths stays. Earlier versions took its disks or paths for drives: see [`Cache::in_drives`].
+//! * Every drive that was under the pool has been present without interruption. Its cache was not lost,
+//!   whatever LVM did with the drive.
+//! * Every drive that is under the pool now has been present since the last scan, so writes to it since then
+//!   were not lost. A drive that appeared later may have been in the pool and disconnected in between.
+//!
+//! An md RAID counts as one drive. So does a multipath device, as long as one of its paths remains. Records
+//! from earlier versions list their disks or paths as drives: see [`WriteCache::upgraded`].
 
 use serde::{Deserialize, Serialize};
 use stor_replication::ids::CacheId;
@@ -16,30 +22,32 @@ use uuid::Uuid;
 
 use super::disk::diskseq::Drive;
 
-/// For tests: makes every pool's volatile state look like another one, as after a power cut.
+/// Test variable that changes the write cache id of every pool, as a power failure would.
 const TEST_CACHE_ID: &str = "STOR_TEST_CACHE_ID";
 
-/// What is remembered of a thin pool, see above.
+/// The write cache id of a thin pool, with the drive state from which the next id is derived.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Cache {
-    /// What engines are told.
+pub struct WriteCache {
+    /// The id reported to engines.
     pub id: CacheId,
-    /// The kernel's boot.
+    /// The kernel's boot id.
     boot: String,
-    /// What the pool was on.
+    /// The drives under the pool.
     drives: Vec<Drive>,
-    /// Of all drives that were there just before that was looked at, the number of the latest.
+    /// The highest `diskseq` on the host just before `drives` was read.
     latest: u64,
-    /// Of each of the drives that several paths lead to, these: one of them has to stay, or the drive may have been without power.
+    /// The paths of each multipath drive. At least one path must remain, or the drive may have lost power.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     paths: Vec<Vec<Drive>>,
 }
 
-impl Cache {
-    /// The record as it would be written now, of a pool that is on `drives` and on no other disks and paths than `disks`: nothing is
-    /// missing, so that nothing is lost. One of a pool that lacks any is left as it is, and tells of a loss for the last time.
+impl WriteCache {
+    /// Converts a record that lists individual disks and paths to the current format, which lists `drives`.
+    /// The conversion happens only if the record lists exactly `disks`, because then nothing is missing and
+    /// no write was lost. Any other record is left unchanged, and reports a loss one last time if a disk is
+    /// missing.
     #[must_use]
-    pub(super) fn in_drives(&self, drives: &[Drive], disks: &[Drive]) -> Self {
+    pub(super) fn upgraded(&self, drives: &[Drive], disks: &[Drive]) -> Self {
         let mut record = self.clone();
         if record.drives == disks {
             record.drives = drives.to_vec();
@@ -47,28 +55,29 @@ impl Cache {
         record
     }
 
-    /// Of a pool on these drives. `before`: what the last look found.
+    /// Computes the record for a pool on the given drives. `before` is the record from the last scan.
     pub(super) fn next(
         before: Option<&Self>,
         boot: &str,
         pool: Uuid,
         (latest, drives, paths): (u64, Vec<Drive>, Vec<Vec<Drive>>),
-        is_there: impl Fn(Drive) -> bool,
+        is_present: impl Fn(Drive) -> bool,
     ) -> Self {
-        let boot = kernel(boot);
+        let boot = effective_boot_id(boot);
         let before = before.filter(|before| before.boot == boot);
         let id = before.map_or_else(
             || identity(&boot, &drives, pool),
             |before| {
-                let stayed = |drive: &Drive| drives.contains(drive) || is_there(*drive);
-                let was_there =
+                let stayed = |drive: &Drive| drives.contains(drive) || is_present(*drive);
+                let was_present =
                     |drive: &Drive| before.drives.contains(drive) || drive.appearance <= before.latest;
-                let reached = |paths: &Vec<Drive>| paths.iter().any(|path| is_there(*path));
+                let reached = |paths: &Vec<Drive>| paths.iter().any(|path| is_present(*path));
                 let stayed = before.drives.iter().all(stayed) && before.paths.iter().all(reached);
-                if stayed && drives.iter().all(was_there) {
+                if stayed && drives.iter().all(was_present) {
                     before.id
                 } else {
-                    // Never one that it had before, whatever the pool is on.
+                    // Derive the new id from the old one, so that an earlier id never recurs, even with the
+                    // same drives.
                     identity(&boot, &drives, before.id.0)
                 }
             },
@@ -83,12 +92,12 @@ impl Cache {
     }
 }
 
-/// The boot, or what stands for it in tests.
-pub(super) fn kernel(boot: &str) -> String {
+/// The boot id, or its override in tests.
+pub(super) fn effective_boot_id(boot: &str) -> String {
     std::env::var(TEST_CACHE_ID).unwrap_or_else(|_| boot.to_owned())
 }
 
-/// Of the volatile state of a pool on these drives.
+/// Derives a write cache id from the boot id, the drives and the pool id.
 pub(super) fn identity(boot: &str, drives: &[Drive], pool: Uuid) -> CacheId {
     let mut hash = blake3::Hasher::new();
     hash.update(boot.as_bytes());
@@ -106,21 +115,21 @@ pub(super) fn identity(boot: &str, drives: &[Drive], pool: Uuid) -> CacheId {
 mod tests {
     use super::*;
 
-    /// Device and appearance.
+    /// Builds drives from pairs of device number and `diskseq`.
     fn drives(all: &[(u64, u64)]) -> Vec<Drive> {
         let drive = |&(device, appearance): &(u64, u64)| Drive { device, appearance };
         all.iter().map(drive).collect()
     }
 
-    /// The latest drive there is, what a pool is on, and what else is there.
-    type Look<'a> = (u64, &'a [(u64, u64)], &'a [(u64, u64)]);
+    /// One scan: the highest `diskseq`, the drives under the pool, and the other present drives.
+    type Scan<'a> = (u64, &'a [(u64, u64)], &'a [(u64, u64)]);
 
-    /// Looks at a pool one time after the other. Whether the identity is the same after each look but the first.
-    fn stays(looks: &[Look<'_>]) -> Vec<bool> {
-        let (mut before, mut seen, mut same) = (None::<Cache>, Vec::new(), Vec::new());
-        for (latest, on, others) in looks {
+    /// Runs the scans in order. For each scan after the first, returns whether the id stayed the same.
+    fn id_unchanged(scans: &[Scan<'_>]) -> Vec<bool> {
+        let (mut before, mut used_ids, mut same) = (None::<WriteCache>, Vec::new(), Vec::new());
+        for (latest, on, others) in scans {
             let (pool, others) = (Uuid::from_u128(7), drives(others));
-            let now = Cache::next(
+            let now = WriteCache::next(
                 before.as_ref(),
                 "boot",
                 pool,
@@ -131,8 +140,8 @@ mod tests {
                 same.push(before.id == now.id);
             }
             if before.is_none_or(|before| before.id != now.id) {
-                assert!(!seen.contains(&now.id), "an identity comes again");
-                seen.push(now.id);
+                assert!(!used_ids.contains(&now.id), "an earlier id was reused");
+                used_ids.push(now.id);
             }
             before = Some(now);
         }
@@ -140,85 +149,95 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_may_get_further_drives_and_give_some_up() {
+    fn adding_and_removing_drives_keeps_the_id() {
         let (a, b, c) = ((1, 1), (2, 2), (3, 9));
-        let looks: [Look<'_>; 5] = [
+        let scans: [Scan<'_>; 5] = [
             (2, &[a], &[b]),
             (2, &[a, b], &[]),
-            // Plugged in, and used later.
+            // A drive is plugged in and joins the pool later.
             (9, &[a, b], &[c]),
             (9, &[b, c], &[a]),
             (9, &[b, c], &[]),
         ];
-        assert_eq!(stays(&looks), [true; 4]);
+        assert_eq!(id_unchanged(&scans), [true; 4]);
     }
 
     #[test]
-    fn a_drive_that_may_have_been_away_is_another_cache() {
+    fn possibly_disconnected_drive_changes_the_id() {
         let (a, b) = ((1, 1), (2, 2));
-        assert_eq!(stays(&[(2, &[a, b], &[]), (3, &[a, (2, 3)], &[])]), [false]);
-        assert_eq!(stays(&[(2, &[a, b], &[]), (2, &[a], &[])]), [false], "it is gone");
         assert_eq!(
-            stays(&[(2, &[a, b], &[]), (3, &[a], &[(2, 3)])]),
-            [false],
-            "and back beside the pool"
+            id_unchanged(&[(2, &[a, b], &[]), (3, &[a, (2, 3)], &[])]),
+            [false]
         );
-        // Between two looks the pool may have got it, written to it and lost it.
-        assert_eq!(stays(&[(2, &[a], &[b]), (3, &[a, (2, 3)], &[])]), [false]);
-        // Then it is as it was at first, and what it had in between is lost all the same.
-        let looks: [Look<'_>; 3] = [(2, &[a], &[b]), (2, &[a, b], &[]), (2, &[a], &[])];
-        assert_eq!(stays(&looks), [true, false]);
+        assert_eq!(
+            id_unchanged(&[(2, &[a, b], &[]), (2, &[a], &[])]),
+            [false],
+            "the drive was disconnected"
+        );
+        assert_eq!(
+            id_unchanged(&[(2, &[a, b], &[]), (3, &[a], &[(2, 3)])]),
+            [false],
+            "the drive reconnected outside the pool"
+        );
+        // Between two scans, the pool may have gained the drive, written to it and lost it.
+        assert_eq!(id_unchanged(&[(2, &[a], &[b]), (3, &[a, (2, 3)], &[])]), [false]);
+        // The pool ends up on its original drive, but the writes to the other drive are still lost.
+        let scans: [Scan<'_>; 3] = [(2, &[a], &[b]), (2, &[a, b], &[]), (2, &[a], &[])];
+        assert_eq!(id_unchanged(&scans), [true, false]);
     }
 
-    /// A pool on a RAID, after an upgrade.
+    /// Covers a pool on a RAID after an upgrade.
     #[test]
-    fn a_record_that_names_the_disks_of_a_raid_tells_of_no_loss_unless_one_is_away() {
+    fn old_raid_record_keeps_id_unless_disk_is_missing() {
         let (pool, raid, disks) = (Uuid::from_u128(7), drives(&[(9, 4)]), drives(&[(1, 1), (2, 2)]));
-        // What is below RAID was not known to be there by itself.
-        let next = |before: Option<&Cache>, drives: &[Drive]| {
-            Cache::next(before, "boot", pool, (2, drives.to_vec(), Vec::new()), |_| false)
+        // RAID member disks are not reported as individually present.
+        let next = |before: Option<&WriteCache>, drives: &[Drive]| {
+            WriteCache::next(before, "boot", pool, (2, drives.to_vec(), Vec::new()), |_| false)
         };
         let before = next(None, &disks);
-        let after = next(Some(&before.in_drives(&raid, &disks)), &raid);
+        let after = next(Some(&before.upgraded(&raid, &disks)), &raid);
         assert_eq!((after.id, &after.drives), (before.id, &raid));
         assert_eq!(
-            next(Some(&after.in_drives(&raid, &disks[..1])), &raid).id,
+            next(Some(&after.upgraded(&raid, &disks[..1])), &raid).id,
             before.id
         );
-        let lacking = before.in_drives(&raid, &disks[..1]);
-        assert_ne!(next(Some(&lacking), &raid).id, before.id);
+        let degraded = before.upgraded(&raid, &disks[..1]);
+        assert_ne!(next(Some(&degraded), &raid).id, before.id);
     }
 
     #[test]
-    fn a_drive_that_no_path_led_to_was_perhaps_without_power() {
+    fn losing_all_paths_of_a_drive_changes_the_id() {
         let (pool, mapped) = (Uuid::from_u128(7), drives(&[(9, 4)]));
-        let look = |before: Option<&Cache>, paths: &[(u64, u64)]| {
-            let there = drives(paths);
-            let now = (9, mapped.clone(), vec![there.clone()]);
-            Cache::next(before, "boot", pool, now, |drive| there.contains(&drive))
+        let scan = |before: Option<&WriteCache>, paths: &[(u64, u64)]| {
+            let present = drives(paths);
+            let now = (9, mapped.clone(), vec![present.clone()]);
+            WriteCache::next(before, "boot", pool, now, |drive| present.contains(&drive))
         };
-        let first = look(None, &[(1, 1), (2, 2)]);
-        let one_left = look(Some(&first), &[(2, 2)]);
+        let first = scan(None, &[(1, 1), (2, 2)]);
+        let one_left = scan(Some(&first), &[(2, 2)]);
         assert_eq!(one_left.id, first.id);
-        let other = look(Some(&one_left), &[(2, 2), (1, 5)]);
-        assert_eq!(other.id, first.id, "and a new one beside it");
-        assert_ne!(look(Some(&other), &[(1, 6), (2, 7)]).id, first.id);
-        assert_ne!(look(Some(&other), &[]).id, first.id);
+        let other = scan(Some(&one_left), &[(2, 2), (1, 5)]);
+        assert_eq!(
+            other.id, first.id,
+            "a new path next to a remaining one keeps the id"
+        );
+        assert_ne!(scan(Some(&other), &[(1, 6), (2, 7)]).id, first.id);
+        assert_ne!(scan(Some(&other), &[]).id, first.id);
     }
 
     #[test]
-    fn another_boot_is_another_cache_and_an_older_record_says_nothing() {
+    fn reboot_changes_the_id_and_ignores_old_record() {
         let pool = Uuid::from_u128(7);
-        let look = |before: Option<&Cache>, boot: &str| {
-            Cache::next(before, boot, pool, (1, drives(&[(1, 1)]), Vec::new()), |_| true)
+        let scan = |before: Option<&WriteCache>, boot: &str| {
+            WriteCache::next(before, boot, pool, (1, drives(&[(1, 1)]), Vec::new()), |_| true)
         };
-        let first = look(None, "a");
+        let first = scan(None, "a");
         assert_eq!(
             first.id,
             identity("a", &drives(&[(1, 1)]), pool),
-            "as it always was"
+            "the first id is derived from boot id, drives and pool id"
         );
-        assert_eq!(look(Some(&first), "a"), first);
-        assert_ne!(look(Some(&first), "b").id, first.id);
+        assert_eq!(scan(Some(&first), "a"), first);
+        assert_ne!(scan(Some(&first), "b").id, first.id);
     }
 }

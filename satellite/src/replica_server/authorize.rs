@@ -1,117 +1,122 @@
-//! Who may open a replica (R14): the check of an engine's right, and the word about those who have none.
+//! Authorization of replica opens (R14): verification of attach tokens, and logging of rejections.
 //!
-//! The state machine sees an Open only after this. What is told is limited: anybody who can reach the port can
-//! cause it.
+//! The state machine sees an Open only after this check. The log is rate-limited, because any client that can
+//! reach the port can trigger it.
 
 use std::time::Duration;
 
-use stor_attach_token::{Asked, Granted, Keyring, Seconds, Statement};
-use stor_replication::authorization::RightRefusal;
+use stor_attach_token::{Claims, Keyring, OpenRequest, Seconds, VerifiedToken};
+use stor_replication::authorization::AttachTokenRejection;
 use stor_replication::ids::{Epoch, SnapshotId, VolumeId};
 use stor_replication::time::Time;
 use stor_replication::wire::Header;
 
-/// Between two warnings of refused Opens, whoever they were for.
-const WARN_EVERY: Duration = Duration::from_secs(10);
+/// Minimum interval between warnings about rejected Opens, across all clients.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// For tests: seconds by which the clock that rights are checked by is ahead of the machine's.
+/// Test variable: the number of seconds by which the clock for token verification runs ahead of the system
+/// clock.
 pub(super) const TEST_CLOCK_AHEAD: &str = "STOR_TEST_CLOCK_AHEAD";
 
-/// See the module.
+/// Verifies attach tokens and logs rejections.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct Authorizer {
     keys: Keyring,
     /// See [`TEST_CLOCK_AHEAD`].
-    ahead: Duration,
-    /// Not warned again before.
+    clock_offset: Duration,
+    /// No warning is logged before this time.
     quiet_until: Time,
-    /// Refused since the last warning.
-    untold: u64,
+    /// The number of rejections since the last warning.
+    unlogged: u64,
 }
 
-impl Gate {
-    /// Lets nobody in: it has no keys yet.
+impl Authorizer {
+    /// Creates an authorizer without keys, which rejects every token.
     pub(super) fn new() -> Self {
-        // Only tests set it; without a number the clock is right.
+        // Only tests set this variable. Without a valid number, the clock is not offset.
         let ahead = std::env::var(TEST_CLOCK_AHEAD).ok();
         let ahead = ahead.and_then(|seconds| seconds.parse().ok());
         Self {
             keys: Keyring::default(),
-            ahead: ahead.map_or(Duration::ZERO, Duration::from_secs),
+            clock_offset: ahead.map_or(Duration::ZERO, Duration::from_secs),
             quiet_until: Time::default(),
-            untold: 0,
+            unlogged: 0,
         }
     }
 
-    /// Takes over the keys a controller named.
+    /// Replaces the token signing keys with those sent by a controller.
     pub(super) fn trust(&mut self, keys: Keyring) {
         self.keys = keys;
     }
 
-    /// Checks the right that came with an Open from `node`, of a replica whose highest epoch so far is `fenced`.
+    /// Verifies the attach token of an Open from `node`. `fenced` is the highest epoch that the replica has
+    /// seen.
     //= docs/replication.md#R14
     pub(super) fn check(
         &self,
         node: &str,
         header: &Header,
-        right: &[u8],
+        token: &[u8],
         fenced: Epoch,
-    ) -> Result<Granted, RightRefusal> {
-        let asked = Asked {
+    ) -> Result<VerifiedToken, AttachTokenRejection> {
+        let request = OpenRequest {
             node,
             volume: header.volume,
             epoch: header.view.epoch,
             fenced,
         };
-        self.keys.verify(right, asked, Seconds::now().after(self.ahead))
+        self.keys
+            .verify(token, request, Seconds::now().after(self.clock_offset))
     }
 
-    /// Checks a right to read copies of a snapshot: it names the snapshot where a right to a volume names that, so that
-    /// it opens no replica, and no engine's right opens a copy.
-    pub(super) fn check_copy(
+    /// Verifies a token for reading the replicas of a snapshot. The token has the snapshot id in place of the
+    /// volume id, so it cannot open a replica, and an engine's attach token cannot open a snapshot.
+    pub(super) fn check_snapshot(
         &self,
         node: &str,
         snapshot: SnapshotId,
-        right: &[u8],
-    ) -> Result<(), RightRefusal> {
-        let asked = Asked {
+        token: &[u8],
+    ) -> Result<(), AttachTokenRejection> {
+        let request = OpenRequest {
             node,
             volume: VolumeId(snapshot.0),
             epoch: Epoch(1),
-            // There are no epochs here, and age counts always.
+            // Snapshots have no epochs, so the token's age is always checked.
             fenced: Epoch(0),
         };
-        let granted = self.keys.verify(right, asked, Seconds::now().after(self.ahead));
+        let granted = self
+            .keys
+            .verify(token, request, Seconds::now().after(self.clock_offset));
         granted.map(drop)
     }
 
-    /// Checks the right of a guest to have its requests passed on.
-    pub(super) fn check_guest(
+    /// Verifies the token that allows a secondary to have its requests forwarded.
+    pub(super) fn check_secondary(
         &self,
         node: &str,
         volume: VolumeId,
-        right: &[u8],
-    ) -> Result<Statement, RightRefusal> {
-        self.keys.verify_guest(right, node, volume)
+        token: &[u8],
+    ) -> Result<Claims, AttachTokenRejection> {
+        self.keys.verify_secondary(token, node, volume)
     }
 
-    /// Says that an Open was refused, unless something like it was said just before.
-    pub(super) fn refused(
+    /// Logs a rejected Open, at most once per [`WARN_INTERVAL`].
+    pub(super) fn log_rejection(
         &mut self,
         now: Time,
         header: &Header,
-        why: RightRefusal,
+        reason: AttachTokenRejection,
         (node, peer): (&str, Option<String>),
     ) {
-        self.untold += 1;
+        self.unlogged += 1;
         if now < self.quiet_until {
             return;
         }
-        self.quiet_until = now + WARN_EVERY;
-        let refused = std::mem::take(&mut self.untold);
+        self.quiet_until = now + WARN_INTERVAL;
+        let rejected = std::mem::take(&mut self.unlogged);
         tracing::warn!(
-            volume = %header.volume, replica = %header.replica, epoch = %header.view.epoch, node, peer, %why, refused,
-            "an engine without a right to this replica was refused"
+            volume = %header.volume, replica = %header.replica, epoch = %header.view.epoch, node, peer, %reason, rejected,
+            "rejected an engine without a valid attach token for this replica"
         );
     }
 }

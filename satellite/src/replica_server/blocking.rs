@@ -1,6 +1,8 @@
-//! What the data thread has done by others, because a disk may have to be waited for: looking for holes, keeping
-//! what a replica held before it is brought up to date. A thread for each errand, one errand of a kind for each
-//! replica: a sick disk holds up its own.
+//! Blocking disk operations that run outside the data thread, such as scanning for holes and cloning a
+//! replica's data before a resync.
+//!
+//! Each task has its own thread, and a replica runs at most one task of each kind, so a failing disk stalls
+//! only its own replicas.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,143 +11,145 @@ use stor_replication::authorization::Authorised;
 use stor_replication::digest::Digests;
 use stor_replication::extents::Extent;
 use stor_replication::ids::{ConnId, SnapshotId};
-use stor_replication::replica::{Copied, DiskError, Event, SnapshotError};
+use stor_replication::replica::{DiskError, Event, SnapshotError, SnapshotProgress};
 use stor_replication::wire::Header;
 
 use super::digests;
 use super::event_loop::{Key, Loop, Slot, pool_of};
 use super::grow;
 use super::pre_resync_clone::{self, Next};
-use super::replica::{Copying, Question};
+use super::replica::{RangeQuery, SnapshotAction};
 use super::thin;
 use super::zero_detect;
 use crate::payload::Data;
-use crate::pool::backing::Room;
+use crate::pool::backing::ReplicaStore;
 use crate::pool::file::replica_files;
-use crate::snapshot::copy_on_write::Surveyed;
-use crate::snapshot::create::{self, Taken};
+use crate::snapshot::copy_on_write::HoleScan;
+use crate::snapshot::create::{self, SnapshotOutcome};
 
-/// Stack of a thread on an errand: it does little.
-const STACK: usize = 128 << 10;
-/// Engines that wait to open one replica. There is one; others are on their way out.
-const MAX_HELD: usize = 16;
+/// Stack size of a task thread. Tasks need little stack.
+const STACK_SIZE: usize = 128 << 10;
+/// Maximum number of engines that wait to open one replica. Only one engine is current; any others are
+/// shutting down.
+const MAX_WAITING_OPENS: usize = 16;
 
-/// How an errand went.
+/// The result of a blocking task.
 #[derive(Debug)]
-pub(super) enum Done {
-    /// Extents of an operation's range.
-    Found(u64, Vec<Extent>),
-    /// What an operation's range holds, in short, or that it could not be told.
+pub(super) enum TaskResult {
+    /// The extents of an operation's range.
+    Extents(u64, Vec<Extent>),
+    /// The digests of an operation's range, or `None` if they could not be computed.
     Digested(u64, Option<Digests>),
-    /// A copy for a snapshot could be made, was made or begun, or not.
-    Snapshot(SnapshotId, Result<Taken, SnapshotError>),
-    /// A part of what a copy for a snapshot lacks was looked at.
-    Surveyed(u64, io::Result<Surveyed>),
-    /// Such a copy is whole and has its name, or not.
-    Named(u64, io::Result<()>),
-    /// The file of one that was given up takes no space any more.
-    Emptied,
-    /// The present state was kept, or not.
-    Kept(io::Result<pre_resync_clone::Taken>),
-    /// What was kept is gone.
-    Dropped(io::Result<()>),
-    /// The files have room for so many bytes, or why not.
+    /// The result of checking, creating or starting a snapshot.
+    Snapshot(SnapshotId, Result<SnapshotOutcome, SnapshotError>),
+    /// The result of scanning part of a replica for holes, for a copy-on-write snapshot.
+    HolesScanned(u64, io::Result<HoleScan>),
+    /// The result of flushing and renaming a complete copy-on-write snapshot.
+    Finalized(u64, io::Result<()>),
+    /// The file of an aborted snapshot was truncated.
+    Truncated,
+    /// The result of creating the pre-resync clone.
+    CloneCreated(io::Result<pre_resync_clone::CloneOutcome>),
+    /// The result of removing the pre-resync clone.
+    CloneRemoved(io::Result<()>),
+    /// The result of growing the files to the given size in bytes.
     Grown(u64, io::Result<()>),
-    /// A disk that failed may take writes again, or why not.
-    Looked(Result<(), String>),
-    /// Bytes that are free in a pool that was full.
-    Free(PathBuf, io::Result<u64>),
+    /// The result of checking whether a failed disk may accept writes again.
+    DiskChecked(Result<(), String>),
+    /// The free bytes of a pool that was full.
+    FreeSpace(PathBuf, io::Result<u64>),
 }
 
-/// An errand of a replica that is over.
-pub(super) type Errand = (Key, Done);
+/// A finished blocking task and the replica that it belongs to.
+pub(super) type FinishedTask = (Key, TaskResult);
 
 impl Loop<'_> {
-    /// Has something done. Without a thread for it, it ends as `failed` says, at the next turn.
-    pub(super) fn send_out(
+    /// Runs `work` on a new thread. If the thread cannot be started, the task completes with the result of
+    /// `failed` in the next loop iteration.
+    pub(super) fn spawn_task(
         &mut self,
         key: Key,
-        work: impl FnOnce() -> Done + Send + 'static,
-        failed: impl FnOnce(io::Error) -> Done,
+        work: impl FnOnce() -> TaskResult + Send + 'static,
+        failed: impl FnOnce(io::Error) -> TaskResult,
     ) {
-        let (tell, waker) = (self.errands.0.clone(), self.reactor.waker());
+        let (sender, waker) = (self.task_results.0.clone(), self.reactor.waker());
         let thread = std::thread::Builder::new()
-            .name("errand".to_owned())
-            .stack_size(STACK)
+            .name("blocking-task".to_owned())
+            .stack_size(STACK_SIZE)
             .spawn(move || {
-                // The server never goes away before its process.
-                drop(tell.send((key, work())));
+                // The receiver lives as long as the process.
+                drop(sender.send((key, work())));
                 waker.wake();
             });
         if let Err(error) = thread {
-            tracing::warn!(%error, "no thread for an errand");
-            self.errands_failed.push((key, failed(error)));
+            tracing::warn!(%error, "cannot start a thread for a blocking task");
+            self.unstarted_tasks.push((key, failed(error)));
             self.reactor.waker().wake();
         }
     }
 
-    /// Takes in what is done.
-    pub(super) fn take_errands(&mut self) {
-        for (key, done) in std::mem::take(&mut self.errands_failed) {
-            self.errand_done(key, done);
+    /// Processes the results of finished tasks.
+    pub(super) fn process_finished_tasks(&mut self) {
+        for (key, done) in std::mem::take(&mut self.unstarted_tasks) {
+            self.task_finished(key, done);
         }
-        while let Ok((key, done)) = self.errands.1.try_recv() {
-            self.errand_done(key, done);
+        while let Ok((key, done)) = self.task_results.1.try_recv() {
+            self.task_finished(key, done);
         }
     }
 
-    fn errand_done(&mut self, key: Key, done: Done) {
-        // Not closed, let alone replaced, while something is under way for it.
+    fn task_finished(&mut self, key: Key, done: TaskResult) {
+        // A replica is never closed or replaced while one of its tasks is running.
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
         let (volume, replica) = key;
         match done {
-            Done::Found(op, extents) => {
-                served.looked();
+            TaskResult::Extents(op, extents) => {
+                served.range_query_finished();
                 self.step(key, Event::ExtentsFound { op, extents });
             }
-            Done::Digested(op, digests) => {
-                served.looked();
+            TaskResult::Digested(op, digests) => {
+                served.range_query_finished();
                 self.step(key, Event::Digested { op, digests });
             }
-            Done::Snapshot(snapshot, result) => {
-                let over = served.snapshot_over();
-                self.stir();
+            TaskResult::Snapshot(snapshot, result) => {
+                let operations = served.snapshot_finished();
+                self.mark_changed();
                 let result = result.and_then(|taken| match taken {
-                    Taken::Whole => Ok(Copied::Whole),
-                    Taken::Begun(new) => self.begin_filling(key, snapshot, new),
+                    SnapshotOutcome::Complete => Ok(SnapshotProgress::Complete),
+                    SnapshotOutcome::Started(new) => self.begin_cow(key, snapshot, new),
                 });
-                for op in over {
+                for op in operations {
                     self.step(key, Event::SnapshotDone { op, result });
                 }
             }
-            Done::Surveyed(number, found) => self.surveyed(key, number, found),
-            Done::Named(number, outcome) => self.named(key, number, outcome),
-            Done::Emptied => {
+            TaskResult::HolesScanned(number, found) => self.holes_scanned(key, number, found),
+            TaskResult::Finalized(number, outcome) => self.cow_finalized(key, number, outcome),
+            TaskResult::Truncated => {
                 served.pending -= 1;
-                served.fillings.emptied();
+                served.cow.truncate_finished();
             }
-            Done::Kept(outcome) => {
-                // Of an attempt that failed something may be left.
-                let there = matches!(outcome, Ok(pre_resync_clone::Taken::Yes) | Err(_));
+            TaskResult::CloneCreated(outcome) => {
+                // A failed attempt may have left a file behind.
+                let may_exist = matches!(outcome, Ok(pre_resync_clone::CloneOutcome::Created) | Err(_));
                 match outcome {
-                    Ok(how) => {
-                        tracing::info!(%volume, %replica, ?how, "its state before the resync, to be kept");
+                    Ok(clone_outcome) => {
+                        tracing::info!(%volume, %replica, ?clone_outcome, "finished the attempt to clone the replica before its resync");
                     }
                     Err(error) => {
-                        tracing::warn!(%volume, %replica, %error, "its state before the resync can't be kept");
+                        tracing::warn!(%volume, %replica, %error, "cannot clone the replica before its resync");
                     }
                 }
-                served.pre_sync_taken(there);
+                served.pre_sync_created(may_exist);
             }
-            Done::Dropped(outcome) => {
+            TaskResult::CloneRemoved(outcome) => {
                 if let Err(error) = outcome {
-                    tracing::warn!(%volume, %replica, %error, "its state before the resync can't be removed");
+                    tracing::warn!(%volume, %replica, %error, "cannot remove the replica's pre-resync clone");
                 }
-                served.pre_sync_dropped();
+                served.pre_sync_removed();
             }
-            Done::Grown(size, outcome) => {
+            TaskResult::Grown(size, outcome) => {
                 served.growing = false;
                 served.grow_error = outcome
                     .as_ref()
@@ -155,109 +159,115 @@ impl Loop<'_> {
                 self.changed = true;
                 match outcome {
                     Ok(()) => self.step(key, Event::Grown { size }),
-                    // Tried again with the next list of what is wanted, or when the pool is looked at.
-                    Err(error) => tracing::warn!(%volume, %replica, size, %error, "the replica can't grow"),
+                    // Retried with the next desired state, or after the next pool scan.
+                    Err(error) => tracing::warn!(%volume, %replica, size, %error, "cannot grow the replica"),
                 }
             }
-            Done::Looked(found) => {
+            TaskResult::DiskChecked(found) => {
                 served.pending -= 1;
-                self.looked_at_disk(key, found);
+                self.disk_checked(key, found);
             }
-            Done::Free(pool, free) => {
+            TaskResult::FreeSpace(pool, free) => {
                 served.pending -= 1;
-                self.looked_for_room(pool, free);
+                self.free_space_checked(pool, free);
             }
         }
-        self.fill(key);
-        self.tend_pre_sync(key);
+        self.advance_cow(key);
+        self.advance_pre_sync(key);
         self.close_when_idle(key);
     }
 
-    /// Has a replica's next question about a range looked into.
-    pub(super) fn look(&mut self, key: Key) {
+    /// Starts a replica's next queued query for extents or digests.
+    pub(super) fn start_range_query(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
-        let Some((op, range, question, fd)) = served.next_look() else {
+        let Some((op, range, query, fd)) = served.next_range_query() else {
             return;
         };
-        // A descriptor of its own: the reactor's may be closed only when this is done, and then it is.
+        // Give the task its own descriptor. The reactor's descriptor stays open until the task finishes and
+        // may be closed right after.
         let file = self.reactor.descriptor(fd).map(|file| file.try_clone_to_owned());
-        let nothing = move || match question {
-            Question::Extents => Done::Found(op, Vec::new()),
-            Question::Digests => Done::Digested(op, None),
+        let empty_result = move || match query {
+            RangeQuery::Extents => TaskResult::Extents(op, Vec::new()),
+            RangeQuery::Digests => TaskResult::Digested(op, None),
         };
-        self.send_out(
+        self.spawn_task(
             key,
             move || match file {
-                Some(Ok(file)) => match question {
-                    Question::Extents => Done::Found(op, zero_detect::look(&file, range)),
-                    Question::Digests => Done::Digested(op, digests::find(&file, range)),
+                Some(Ok(file)) => match query {
+                    RangeQuery::Extents => TaskResult::Extents(op, zero_detect::find_extents(&file, range)),
+                    RangeQuery::Digests => TaskResult::Digested(op, digests::find(&file, range)),
                 },
-                Some(Err(_)) | None => nothing(),
+                Some(Err(_)) | None => empty_result(),
             },
-            move |_| nothing(),
+            move |_| empty_result(),
         );
     }
 
-    /// Has a replica's next copy for a snapshot made. Only of one that the agent has told of: it may be about to
-    /// remove the files of any other.
-    pub(super) fn copy(&mut self, key: Key) {
+    /// Starts a replica's next queued snapshot task. Only snapshots announced by the agent are accepted,
+    /// because the agent may be about to remove the files of any other.
+    pub(super) fn start_snapshot_task(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
-        let Some((snapshot, what)) = served.next_snapshot() else {
+        let Some((snapshot, action)) = served.next_snapshot() else {
             return;
         };
         let known = served.spec.snapshots.contains(&snapshot);
         let data = served.spec.data.clone();
-        let copy = replica_files::snapshot_path(&data, snapshot, key.1);
-        let (room, size) = (served.spec.room.clone(), served.core().size());
-        let is_filled = served.fillings.progress().contains_key(&snapshot);
-        if what == Copying::Make {
-            // Of an earlier attempt.
-            self.give_up_fillings(key, "it is made again", Some(snapshot));
+        let snapshot_path = replica_files::snapshot_path(&data, snapshot, key.1);
+        let (store, size) = (served.spec.store.clone(), served.core().size());
+        let in_progress = served.cow.progress().contains_key(&snapshot);
+        if action == SnapshotAction::Create {
+            // Abort any earlier attempt.
+            self.abort_cow(key, "the snapshot is being retried", Some(snapshot));
         }
-        let promised = self.promised_beside(key);
-        self.stir();
-        self.send_out(
+        let reserved = self.reserved_in_pool(key);
+        self.mark_changed();
+        self.spawn_task(
             key,
             move || {
-                let result = match (room, what) {
+                let result = match (store, action) {
                     _ if !known => Err(SnapshotError::Unknown),
-                    (Room::Directory(_), Copying::May) => {
-                        create::may(&data, &copy, is_filled, promised).map(|()| Taken::Whole)
+                    (ReplicaStore::Directory(_), SnapshotAction::Check) => {
+                        create::check(&data, &snapshot_path, in_progress, reserved)
+                            .map(|()| SnapshotOutcome::Complete)
                     }
-                    (Room::Directory(_), Copying::Make) => create::take(&data, &copy, size, promised),
-                    (Room::Thin(room), Copying::May) => {
-                        thin::may_copy(&room, key.0, snapshot, key.1).map(|()| Taken::Whole)
+                    (ReplicaStore::Directory(_), SnapshotAction::Create) => {
+                        create::take(&data, &snapshot_path, size, reserved)
                     }
-                    (Room::Thin(room), Copying::Make) => {
-                        thin::copy(&room, key.0, snapshot, key.1).map(|()| Taken::Whole)
+                    (ReplicaStore::Thin(store), SnapshotAction::Check) => {
+                        thin::check_snapshot(&store, key.0, snapshot, key.1)
+                            .map(|()| SnapshotOutcome::Complete)
+                    }
+                    (ReplicaStore::Thin(store), SnapshotAction::Create) => {
+                        thin::create_snapshot(&store, key.0, snapshot, key.1)
+                            .map(|()| SnapshotOutcome::Complete)
                     }
                 };
-                Done::Snapshot(snapshot, result)
+                TaskResult::Snapshot(snapshot, result)
             },
-            move |_| Done::Snapshot(snapshot, Err(SnapshotError::Failed)),
+            move |_| TaskResult::Snapshot(snapshot, Err(SnapshotError::Failed)),
         );
     }
 
-    /// An engine opens a replica as one that has to catch up: what it held is kept first, if it was in sync.
+    /// Handles an Open for a resync. If the replica was in sync, its data is cloned first.
     //= docs/replication.md#R13
-    pub(super) fn open_to_catch_up(&mut self, conn: ConnId, header: Header, authorised: Authorised) {
+    pub(super) fn open_for_resync(&mut self, conn: ConnId, header: Header, authorised: Authorised) {
         let key = (header.volume, header.replica);
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
-        if served.held.len() >= MAX_HELD {
-            return self.drop_conn(conn, "too many engines open the replica");
+        if served.waiting_opens.len() >= MAX_WAITING_OPENS {
+            return self.drop_conn(conn, "too many engines are waiting to open the replica");
         }
-        served.held.push((conn, header, authorised));
-        self.tend_pre_sync(key);
+        served.waiting_opens.push((conn, header, authorised));
+        self.advance_pre_sync(key);
     }
 
-    /// Does what is due about what a replica held before.
-    pub(super) fn tend_pre_sync(&mut self, key: Key) {
+    /// Performs the next step for a replica's pre-resync clone.
+    pub(super) fn advance_pre_sync(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
@@ -265,18 +275,18 @@ impl Loop<'_> {
         let data = served.spec.data.clone();
         match next {
             Next::Wait => {}
-            Next::Take => self.send_out(
+            Next::Create => self.spawn_task(
                 key,
-                move || Done::Kept(pre_resync_clone::take(&data)),
-                |error| Done::Kept(Err(error)),
+                move || TaskResult::CloneCreated(pre_resync_clone::create(&data)),
+                |error| TaskResult::CloneCreated(Err(error)),
             ),
-            Next::Drop => self.send_out(
+            Next::Remove => self.spawn_task(
                 key,
-                move || Done::Dropped(pre_resync_clone::drop_all(&data)),
-                |error| Done::Dropped(Err(error)),
+                move || TaskResult::CloneRemoved(pre_resync_clone::remove_all(&data)),
+                |error| TaskResult::CloneRemoved(Err(error)),
             ),
-            Next::GoOn => {
-                for (conn, header, authorised) in std::mem::take(&mut served.held) {
+            Next::Proceed => {
+                for (conn, header, authorised) in std::mem::take(&mut served.waiting_opens) {
                     let open = Event::Open {
                         conn,
                         header,
@@ -288,7 +298,7 @@ impl Loop<'_> {
         }
     }
 
-    /// Has the files of a replica grow that is to be larger.
+    /// Starts growing a replica's files if the desired size is larger than the current size.
     //= docs/replication.md#G3
     pub(super) fn grow_if_wanted(&mut self, key: Key) {
         let (Some(spec), Some(Slot::Served(served))) = (self.wanted.get(&key), self.slots.get_mut(&key))
@@ -301,28 +311,29 @@ impl Loop<'_> {
         }
         served.growing = true;
         let (spec, size) = (spec.clone(), spec.size);
-        self.send_out(
+        self.spawn_task(
             key,
-            move || Done::Grown(size, grow::grow(&spec, from)),
-            move |error| Done::Grown(size, Err(error)),
+            move || TaskResult::Grown(size, grow::grow(&spec, from)),
+            move |error| TaskResult::Grown(size, Err(error)),
         );
     }
 
-    /// A pool is full: what its replicas held before is given up, so that what they hold now finds room.
-    pub(super) fn make_room(&mut self, of: Key) {
-        let Some(Slot::Served(served)) = self.slots.get(&of) else {
+    /// Frees space in a full pool for its replicas, by removing pre-resync clones and aborting copy-on-write
+    /// snapshots.
+    pub(super) fn reclaim_space(&mut self, replica_key: Key) {
+        let Some(Slot::Served(served)) = self.slots.get(&replica_key) else {
             return;
         };
         for key in self.served_in(&pool_of(&served.spec)) {
             if let Some(Slot::Served(served)) = self.slots.get_mut(&key) {
-                served.make_room();
+                served.reclaim_space();
             }
-            self.give_up_fillings(key, "the pool is full", None);
-            self.tend_pre_sync(key);
+            self.abort_cow(key, "the pool is full", None);
+            self.advance_pre_sync(key);
         }
     }
 
-    /// The replicas that are served of a pool.
+    /// The replicas of a pool that are being served.
     pub(super) fn served_in(&self, pool: &Path) -> Vec<Key> {
         let is_in = |slot: &Slot| matches!(slot, Slot::Served(served) if pool_of(&served.spec) == pool);
         let slots = self.slots.iter();
@@ -333,8 +344,8 @@ impl Loop<'_> {
     }
 }
 
-/// What came of an operation for which there will be room: its engine sends it again.
-pub(super) fn to_be_repeated(event: Event<Data>) -> Event<Data> {
+/// Turns a no-space error into a transient error, so that the engine retries after space is reclaimed.
+pub(super) fn into_retryable(event: Event<Data>) -> Event<Data> {
     match event {
         Event::DiskDone {
             op,
@@ -352,20 +363,20 @@ pub(super) fn to_be_repeated(event: Event<Data>) -> Event<Data> {
     }
 }
 
-/// The event says that a pool is full.
-pub(super) fn says_full(event: &Event<Data>) -> bool {
+/// Whether the event reports that the pool is full.
+pub(super) fn is_no_space(event: &Event<Data>) -> bool {
     let error = match event {
         Event::DiskDone { result, .. } => result.as_ref().err(),
         Event::PagesStored { result } => result.as_ref().err(),
         Event::Request { .. }
         | Event::Open { .. }
-        | Event::Gone { .. }
+        | Event::Disconnected { .. }
         | Event::ExtentsFound { .. }
         | Event::Digested { .. }
         | Event::SnapshotDone { .. }
         | Event::Grown { .. }
-        | Event::Answers
-        | Event::Room
+        | Event::DiskResponsive
+        | Event::SpaceAvailable
         | Event::Tick => None,
     };
     error == Some(&DiskError::NoSpace)

@@ -1,7 +1,7 @@
-//! What a range of a replica's data holds, in short. Not for the data thread: it reads, and computes.
+//! Digests of a range of a replica's data. Do not call this on the data thread: it reads and hashes.
 //!
-//! Holes are not read. A part that can't be read is told as that; only that nothing at all can be said of the range,
-//! for want of memory mostly, is no answer.
+//! Holes are not read. An unreadable part is reported as unreadable. There is no result only if nothing can
+//! be determined about the range, usually for lack of memory.
 
 use std::os::fd::AsFd;
 
@@ -12,12 +12,13 @@ use stor_replication::range::ByteRange;
 
 use crate::pool::extents;
 
-/// The digests of a range from its beginning on, ended early when much was read.
+/// The digests of `range`, in order from its start. Stops early after reading [`digest::MAX_READ`] bytes.
 pub(super) fn find(file: impl AsFd, range: ByteRange) -> Option<Digests> {
     let unit = digest::unit(range);
     let holes = holes(&file, range);
     let mut digests = Digests::default();
-    // As the data are read for clients: past the page cache, which would tell what was written and not what is there.
+    // Bypass the page cache, as client reads do. The cache would return what was written instead of what is
+    // on the disk.
     let mut buf = Buf::new(usize::try_from(unit).ok()?);
     let mut at = range.offset;
     while at < range.end() && u64::from(digests.read) < digest::MAX_READ {
@@ -31,18 +32,18 @@ pub(super) fn find(file: impl AsFd, range: ByteRange) -> Option<Digests> {
             continue;
         }
         let bytes = buf.get_mut(..usize::try_from(part.len).ok()?)?;
-        let told = match read(&file, bytes, part.offset) {
+        let result = match read(&file, bytes, part.offset) {
             Ok(()) => Unit::of(bytes),
             Err(Errno::NOMEM | Errno::AGAIN) => return None,
             Err(error) => {
-                tracing::warn!(%error, offset = part.offset, length = part.len, "a part of a replica can't be read");
+                tracing::warn!(%error, offset = part.offset, length = part.len, "cannot read part of a replica");
                 Unit::Unreadable
             }
         };
         digests.read = digests
             .read
             .saturating_add(u32::try_from(part.len).unwrap_or(u32::MAX));
-        digests.units.push(told);
+        digests.units.push(result);
     }
     Some(digests)
 }
@@ -61,7 +62,7 @@ fn holes(file: impl AsFd, range: ByteRange) -> Vec<ByteRange> {
     holes
 }
 
-/// Fills `bytes` from there on, or fails.
+/// Fills `bytes` completely from `offset`, or fails.
 pub(super) fn read(file: impl AsFd, mut bytes: &mut [u8], mut offset: u64) -> Result<(), Errno> {
     while !bytes.is_empty() {
         match pread(&file, &mut *bytes, offset) {
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_are_zeroes_and_cost_nothing() {
+    fn holes_are_reported_as_zeroes_without_reading() {
         let file = file();
         file.write_all_at(&[7; 4096], 1 << 20).unwrap();
         file.write_all_at(&[0; 4096], 2 << 20).unwrap();
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn much_data_is_told_in_parts() {
+    fn digests_stop_at_the_read_limit() {
         let file = file();
         file.write_all_at(&vec![7; 4 << 20], 0).unwrap();
         let some = find(&file, ByteRange::new(0, 16 << 20)).unwrap();
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_beyond_the_end_of_the_file_can_not_be_read() {
+    fn range_beyond_end_of_file_is_unreadable() {
         let file = file();
         let some = find(&file, ByteRange::new((16 << 20) - 4096, 8192)).unwrap();
         assert_eq!(some.units, [Unit::Zeroes, Unit::Unreadable]);

@@ -1,7 +1,8 @@
-//! The thread that serves the node's replicas: one reactor, every connection, every file.
+//! The event loop of the data thread, which serves all replicas of the node. One reactor handles every
+//! connection and file.
 //!
-//! `completions → state machines → operations and answers → submit`, in batches. Files are made, opened and
-//! first read on threads of their own: a sick disk holds up its own replicas and nothing else.
+//! The loop works in batches: `completions → state machines → operations and responses → submit`. Files are
+//! created, opened and first read on separate threads, so a failing disk stalls only its own replicas.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::TcpListener;
@@ -10,47 +11,47 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use stor_attach_token::Granted;
-use stor_device::{BufPool, Choice, Completion, Fd, Outcome, Reactor, ReactorError, Waker, clock};
+use stor_attach_token::VerifiedToken;
+use stor_device::{BackendChoice, BufPool, Completion, Fd, Outcome, Reactor, ReactorError, Waker, clock};
 use stor_host::log_limit::LogLimiter;
-use stor_replication::authorization::RightRefusal;
+use stor_replication::authorization::AttachTokenRejection;
 use stor_replication::body::Body;
 use stor_replication::ids::{ConnId, ReplicaId, VolumeId};
 use stor_replication::replica::Event;
 use stor_replication::time::Time;
 use stor_replication::wire::{Header, Kind, Status, flags};
 
-use super::authorize::Gate;
-use super::blocking::{Errand, says_full, to_be_repeated};
-use super::free_space::Looks;
-use super::handshake::Greeter;
+use super::authorize::Authorizer;
+use super::blocking::{FinishedTask, into_retryable, is_no_space};
+use super::free_space::SpaceChecks;
+use super::handshake::Handshakes;
 use super::open::{Files, OpenError};
 use super::relay::Relay;
-use super::reopen::Pauses;
-use super::replica::{Asked, Served, Tokens, Work};
-use super::report::stored;
-use super::snapshot_reads::{ReadDone, Reader, is_for_copy};
+use super::reopen::Backoff;
+use super::replica::{Effects, Served, Tokens, Work};
+use super::report::change_key;
+use super::snapshot_reads::{ReadDone, Reader, is_snapshot_read};
 use super::{ReplicaSpec, ReplicaState, Shared};
 use crate::channel::Channel;
-use crate::desired::snapshots::CopyKey;
+use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::payload::Data;
 use crate::peer_tls::Peers;
-use crate::snapshot::create::Restored;
+use crate::snapshot::create::RestoreProgress;
 
-/// Unused buffers kept: enough for a busy replica, little for an idle node.
-const KEEP: usize = 4 << 20;
-/// Outcomes waiting to be taken; a thread with one more waits for its place.
-const MADE: usize = 64;
-/// Connections at once. An engine needs one per replica it uses.
+/// Bytes of unused buffers to keep: enough for a busy replica, and little overhead for an idle node.
+const MAX_IDLE_BUFFER_BYTES: usize = 4 << 20;
+/// Capacity of each result channel. A worker thread blocks while its channel is full.
+const RESULT_QUEUE_CAPACITY: usize = 64;
+/// Maximum number of concurrent connections. An engine needs one per replica that it uses.
 const MAX_CONNECTIONS: usize = 8192;
-/// Pause after a connection could not be accepted.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-/// How long the thread sleeps at most.
-const NAP: Duration = Duration::from_secs(10);
+/// Delay before accepting again after an accept failed.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time that the thread waits for events.
+const MAX_WAIT: Duration = Duration::from_secs(10);
 
 pub(super) type Key = (VolumeId, ReplicaId);
-/// How the making or opening of a replica's files went.
-pub(super) type Made = (Key, (PathBuf, bool), Result<Files, OpenError>);
+/// The result of creating or opening a replica's files.
+pub(super) type OpenResult = (Key, (PathBuf, bool), Result<Files, OpenError>);
 
 const ACCEPT: u64 = 1 << 56;
 pub(super) const RECV: u64 = 2 << 56;
@@ -61,8 +62,8 @@ const KIND: u64 = 0xff << 56;
 pub(super) struct Conn {
     pub(super) channel: Channel,
     key: Option<Key>,
-    /// It was refused once; the next time ends it.
-    refused: bool,
+    /// Whether a token was already rejected on this connection. A second rejection closes it.
+    rejected: bool,
 }
 
 impl Conn {
@@ -70,22 +71,22 @@ impl Conn {
         Self {
             channel,
             key: None,
-            refused: false,
+            rejected: false,
         }
     }
 }
 
-/// A replica as far as it has come.
+/// The lifecycle state of a replica.
 pub(super) enum Slot {
-    /// Its files are being made: how far, if of a snapshot.
-    Making(Arc<Restored>),
+    /// The files are being created or opened. Holds the progress of a restore from a snapshot.
+    Opening(Arc<RestoreProgress>),
     /// Served, or being closed.
     Served(Box<Served>),
-    /// Not usable; tried again later.
-    Failed { state: ReplicaState, again: Time },
+    /// Not usable; retried later.
+    Failed { state: ReplicaState, retry_at: Time },
 }
 
-/// Work under way, by token.
+/// In-flight reactor operations, indexed by token.
 #[derive(Default)]
 pub(super) struct Pending {
     next: u64,
@@ -113,65 +114,66 @@ pub(super) struct Loop<'a> {
     pub(super) wanted: HashMap<Key, ReplicaSpec>,
     pub(super) slots: HashMap<Key, Slot>,
     pub(super) pending: Pending,
-    pub(super) gate: Gate,
-    pub(super) greeter: Greeter,
-    /// Deadlines of state machines; entries may be outdated, a tick too many does no harm.
+    pub(super) authorizer: Authorizer,
+    pub(super) handshakes: Handshakes,
+    /// Deadlines of the state machines. Entries may be stale, because an extra tick is harmless.
     pub(super) due: BTreeSet<(Time, Key)>,
-    pub(super) made: (SyncSender<Made>, Receiver<Made>),
-    /// What others do for this thread.
-    pub(super) errands: (SyncSender<Errand>, Receiver<Errand>),
-    /// Copies of snapshots that may be read, who reads some, and what was read.
-    pub(super) copies: BTreeMap<CopyKey, PathBuf>,
+    pub(super) open_results: (SyncSender<OpenResult>, Receiver<OpenResult>),
+    /// Channel for the results of blocking tasks.
+    pub(super) task_results: (SyncSender<FinishedTask>, Receiver<FinishedTask>),
+    /// The snapshot replicas that other nodes may read. The next two fields hold their readers and the read
+    /// results.
+    pub(super) readable_snapshots: BTreeMap<SnapshotReplicaKey, PathBuf>,
     pub(super) readers: HashMap<ConnId, Reader>,
     pub(super) reads: (SyncSender<ReadDone>, Receiver<ReadDone>),
-    /// Guests of volumes, and engines that serve them.
+    /// Forwards requests between secondaries and their primary engines.
     pub(super) relay: Relay,
-    /// Threads that read for connections that are gone.
+    /// The number of read threads whose connections have closed.
     pub(super) reads_abandoned: usize,
-    /// Errands that could not begin.
-    pub(super) errands_failed: Vec<Errand>,
-    /// By pool; those that are made of snapshots for themselves.
-    pub(super) making: HashMap<(PathBuf, bool), usize>,
-    /// Connections with something to send.
-    stirred: Vec<ConnId>,
-    /// Why replicas can't be served, by what was tried last.
-    pub(super) troubles: HashMap<Key, ReplicaState>,
-    /// Between tries of replicas whose disks failed.
-    pub(super) pauses: Pauses,
-    pub(super) room_looks: Looks,
-    /// Connections bound to a replica.
+    /// Blocking tasks whose threads could not be started.
+    pub(super) unstarted_tasks: Vec<FinishedTask>,
+    /// The number of replicas being opened in each pool. Restores from snapshots are counted separately.
+    pub(super) opening: HashMap<(PathBuf, bool), usize>,
+    /// Connections with pending output.
+    to_flush: Vec<ConnId>,
+    /// The result of the last failed attempt for each replica that cannot be served.
+    pub(super) last_errors: HashMap<Key, ReplicaState>,
+    /// Retry backoff for replicas whose disks failed.
+    pub(super) backoff: Backoff,
+    pub(super) space_checks: SpaceChecks,
+    /// The number of connections that are bound to a replica.
     pub(super) sessions: usize,
-    /// Connections that could not be taken, or did not show who they are.
-    pub(super) turned_away: LogLimiter,
-    /// When to accept again after that failed.
+    /// Rate limit for log messages about connections that could not be accepted or did not authenticate.
+    pub(super) rejection_log: LogLimiter,
+    /// When to retry after a failed accept.
     accept_at: Option<Time>,
     pub(super) changed: bool,
 }
 
-/// The thread's whole life.
+/// The main function of the data thread.
 pub(super) fn run(
     listener: TcpListener,
     shared: &Mutex<Shared>,
     peers: Peers,
-    tell: &SyncSender<Result<(Waker, &'static str), ReactorError>>,
+    ready: &SyncSender<Result<(Waker, &'static str), ReactorError>>,
 ) {
     stor_device::process::become_io_flusher();
-    let mut reactor = match Reactor::new(Choice::Auto) {
+    let mut reactor = match Reactor::new(BackendChoice::Auto) {
         Ok(reactor) => reactor,
-        // Whoever started this thread waits for the word; when it is gone, so is the satellite.
-        Err(error) => return drop(tell.send(Err(error))),
+        // The thread's creator waits for this result. If the receiver was dropped, the satellite is exiting.
+        Err(error) => return drop(ready.send(Err(error))),
     };
     let listener = match reactor.register(listener.into()) {
         Ok(listener) => listener,
-        Err(error) => return drop(tell.send(Err(ReactorError::SetUpEpoll(error)))),
+        Err(error) => return drop(ready.send(Err(ReactorError::SetUpEpoll(error)))),
     };
-    if tell.send(Ok((reactor.waker(), reactor.backend()))).is_err() {
+    if ready.send(Ok((reactor.waker(), reactor.backend()))).is_err() {
         return;
     }
     let mut server = Loop::new(reactor, listener, shared, peers);
     let mut completions = Vec::new();
     loop {
-        server.turn(&mut completions);
+        server.run_once(&mut completions);
     }
 }
 
@@ -180,7 +182,7 @@ impl<'a> Loop<'a> {
         reactor.accept(listener, ACCEPT);
         Self {
             reactor,
-            pool: BufPool::keeping(KEEP),
+            pool: BufPool::with_limit(MAX_IDLE_BUFFER_BYTES),
             shared,
             listener,
             conns: HashMap::new(),
@@ -188,24 +190,24 @@ impl<'a> Loop<'a> {
             wanted: HashMap::new(),
             slots: HashMap::new(),
             pending: Pending::default(),
-            gate: Gate::new(),
-            greeter: Greeter::new(peers),
+            authorizer: Authorizer::new(),
+            handshakes: Handshakes::new(peers),
             due: BTreeSet::new(),
-            made: sync_channel(MADE),
-            errands: sync_channel(MADE),
-            copies: BTreeMap::new(),
+            open_results: sync_channel(RESULT_QUEUE_CAPACITY),
+            task_results: sync_channel(RESULT_QUEUE_CAPACITY),
+            readable_snapshots: BTreeMap::new(),
             readers: HashMap::new(),
-            reads: sync_channel(MADE),
+            reads: sync_channel(RESULT_QUEUE_CAPACITY),
             relay: Relay::default(),
             reads_abandoned: 0,
-            errands_failed: Vec::new(),
-            making: HashMap::new(),
-            stirred: Vec::new(),
-            troubles: HashMap::new(),
-            pauses: Pauses::default(),
-            room_looks: Looks::default(),
+            unstarted_tasks: Vec::new(),
+            opening: HashMap::new(),
+            to_flush: Vec::new(),
+            last_errors: HashMap::new(),
+            backoff: Backoff::default(),
+            space_checks: SpaceChecks::default(),
             sessions: 0,
-            turned_away: LogLimiter::default(),
+            rejection_log: LogLimiter::default(),
             accept_at: None,
             changed: false,
         }
@@ -213,34 +215,34 @@ impl<'a> Loop<'a> {
 }
 
 impl Loop<'_> {
-    /// Waits for something to do and does it. `completions`: room for them.
-    pub(super) fn turn(&mut self, completions: &mut Vec<Completion>) {
+    /// Runs one iteration: waits for events and processes them. `completions` is a reusable buffer.
+    pub(super) fn run_once(&mut self, completions: &mut Vec<Completion>) {
         let next = self
             .due
             .first()
             .map(|(due, _)| *due)
             .into_iter()
             .chain(self.accept_at)
-            .chain(self.greeter.due())
+            .chain(self.handshakes.due())
             .min();
-        let timeout = next.map_or(NAP, |due| due.since(now())).min(NAP);
+        let timeout = next.map_or(MAX_WAIT, |due| due.since(now())).min(MAX_WAIT);
         if let Err(error) = self.reactor.wait(Some(timeout), completions) {
-            tracing::error!(%error, "the data thread cannot wait for its work");
+            tracing::error!(%error, "the data thread cannot wait for I/O events");
             std::thread::sleep(Duration::from_millis(100));
         }
         for completion in completions.drain(..) {
             self.complete(completion);
         }
-        for (conn, completion) in self.greeter.turn(!self.pending.work.is_empty()) {
+        for (conn, completion) in self.handshakes.next_batch(!self.pending.work.is_empty()) {
             self.received(conn, completion);
         }
         self.tick();
-        self.take_wanted();
-        self.take_made();
-        self.begin_making();
-        self.take_errands();
-        self.take_reads();
-        for conn in std::mem::take(&mut self.stirred) {
+        self.apply_desired_state();
+        self.process_open_results();
+        self.start_opens();
+        self.process_finished_tasks();
+        self.process_snapshot_reads();
+        for conn in std::mem::take(&mut self.to_flush) {
             let flushed = self
                 .conns
                 .get_mut(&conn)
@@ -256,7 +258,7 @@ impl Loop<'_> {
         let id = completion.token & !KIND;
         match completion.token & KIND {
             ACCEPT => self.accepted(completion),
-            RECV if self.greeter.is_waiting(ConnId(id)) => self.greeter.hear(ConnId(id), completion),
+            RECV if self.handshakes.is_waiting(ConnId(id)) => self.handshakes.enqueue(ConnId(id), completion),
             RECV => self.received(ConnId(id), completion),
             SEND => {
                 let Some(conn) = self.conns.get_mut(&ConnId(id)) else {
@@ -264,8 +266,8 @@ impl Loop<'_> {
                 };
                 if let Err(error) = conn.channel.sent(completion, &mut self.reactor, &self.pool) {
                     self.drop_conn(ConnId(id), &error.to_string());
-                } else if self.relay.is_leaving(ConnId(id)) {
-                    self.leave(ConnId(id));
+                } else if self.relay.is_closing(ConnId(id)) {
+                    self.close_if_flushed(ConnId(id));
                 }
             }
             WORK => {
@@ -278,20 +280,20 @@ impl Loop<'_> {
                 let mut tokens = ForReplica(&mut self.pending, key);
                 let (reactor, pool) = (&mut self.reactor, &self.pool);
                 if let Some(event) = served.completed(now(), work, completion, reactor, pool, &mut tokens) {
-                    let full = says_full(&event);
+                    let full = is_no_space(&event);
                     let flush = matches!(work, Work::Sync { flush: true, .. });
-                    if full && !flush && self.can_make_room(key) {
-                        // The snapshot goes, not the member.
-                        self.make_room(key);
-                        self.step(key, to_be_repeated(event));
+                    if full && !flush && self.can_reclaim_space(key) {
+                        // Sacrifice the snapshot, so that the replica stays in the in-sync set.
+                        self.reclaim_space(key);
+                        self.step(key, into_retryable(event));
                     } else {
                         self.step(key, event);
                         if full {
-                            self.make_room(key);
+                            self.reclaim_space(key);
                         }
                     }
                 }
-                self.fill(key);
+                self.advance_cow(key);
                 self.close_when_idle(key);
             }
             _ => {}
@@ -303,36 +305,36 @@ impl Loop<'_> {
             Ok(Outcome::Accepted(fd)) if self.conns.len() < MAX_CONNECTIONS => {
                 let id = ConnId(self.next_conn);
                 self.next_conn += 1;
-                if let Err(error) = self.watch_peer(fd) {
-                    tracing::warn!(%error, "a peer that loses power will not be noticed");
+                if let Err(error) = self.enable_keepalive(fd) {
+                    tracing::warn!(%error, "cannot enable TCP keepalive: a peer that loses power will not be detected");
                 }
-                self.greet(id, fd);
+                self.start_handshake(id, fd);
             }
             Ok(Outcome::Accepted(fd)) => {
-                if let Some(times) = self.turned_away.admit(now().0, "too many") {
+                if let Some(times) = self.rejection_log.admit(now().0, "too many") {
                     tracing::warn!(
                         limit = MAX_CONNECTIONS,
                         times,
-                        "a connection is refused: there are too many"
+                        "connection rejected: too many connections"
                     );
                 }
                 self.reactor.close(fd);
             }
             Ok(_) => {}
             Err(error) => {
-                // Out of descriptors, mostly: tried again when some may be free, without holding I/O up.
-                if let Some(times) = self.turned_away.admit(now().0, &error.to_string()) {
-                    tracing::warn!(%error, times, "a connection could not be accepted");
+                // Usually the process is out of file descriptors. Retry later, without blocking I/O.
+                if let Some(times) = self.rejection_log.admit(now().0, &error.to_string()) {
+                    tracing::warn!(%error, times, "cannot accept a connection");
                 }
-                self.accept_at = Some(now() + ACCEPT_AGAIN);
+                self.accept_at = Some(now() + ACCEPT_RETRY_INTERVAL);
                 return;
             }
         }
         self.reactor.accept(self.listener, ACCEPT);
     }
 
-    /// A peer whose machine is gone without a word is noticed in about twenty seconds.
-    fn watch_peer(&mut self, fd: Fd) -> std::io::Result<()> {
+    /// Enables TCP keepalive, so that a dead peer is detected in about twenty seconds.
+    fn enable_keepalive(&mut self, fd: Fd) -> std::io::Result<()> {
         use rustix::net::sockopt;
         let Some(socket) = self.reactor.descriptor(fd) else {
             return Ok(());
@@ -354,45 +356,45 @@ impl Loop<'_> {
             .channel
             .received(completion, &mut self.reactor, &self.pool, &mut messages);
         if conn.channel.has_more() {
-            self.stirred.push(id);
+            self.to_flush.push(id);
         }
         if conn.channel.peer().is_some() {
-            self.greeter.forget(id);
+            self.handshakes.forget(id);
         }
         for (header, body) in messages {
             self.request(id, header, body);
         }
         if let Err(error) = received {
-            self.tell_stranger(id, &error);
+            self.log_auth_failure(id, &error);
             self.drop_conn(id, &error.to_string());
         }
     }
 
-    /// The node at the other end of a connection.
+    /// The name of the peer node of a connection.
     pub(super) fn node_of(&self, id: ConnId) -> &str {
         let conn = self.conns.get(&id);
         conn.and_then(|conn| conn.channel.peer()).unwrap_or_default()
     }
 
-    /// A request: to the replica it names, which its connection is then bound to.
+    /// Routes a request to the replica that it names. An Open binds the connection to that replica.
     fn request(&mut self, id: ConnId, header: Header, body: Body<Data>) {
-        if is_for_copy(header.kind) {
-            return self.copy_request(id, header, &body);
+        if is_snapshot_read(header.kind) {
+            return self.snapshot_request(id, header, &body);
         }
         if self.readers.contains_key(&id) {
-            return self.drop_conn(id, "it is for a copy");
+            return self.drop_conn(id, "unexpected request on a snapshot connection");
         }
-        if self.relay.is_for(id, header.kind) {
-            return self.pass_on(id, header, body);
+        if self.relay.handles(id, header.kind) {
+            return self.relay_message(id, header, body);
         }
         let key = (header.volume, header.replica);
         let Some(conn) = self.conns.get_mut(&id) else {
             return;
         };
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
-            // Not here, or not yet: its files may be about to be opened. To the engine this is a replica it
-            // can't reach, which costs nothing for as long as a restart takes.
-            return self.drop_conn(id, "the replica is not served here");
+            // The replica is not on this node, or is not open yet. The engine sees an unreachable replica,
+            // which has no consequences for the duration of a restart.
+            return self.drop_conn(id, "the replica is not served on this node");
         };
         if served.closing {
             return self.drop_conn(id, "the replica is being closed");
@@ -400,14 +402,14 @@ impl Loop<'_> {
         let other = conn.key.is_some_and(|bound| bound != key);
         if other || (conn.key.is_none() && header.kind != Kind::Open) {
             conn.channel.push(&header.reply(Status::NotOpen), Body::None);
-            return self.stirred.push(id);
+            return self.to_flush.push(id);
         }
         if header.kind == Kind::Open {
             let fenced = served.core().superblock().fence;
             let node = conn.channel.peer().unwrap_or_default();
-            return match self.gate.check(node, &header, body.bytes(), fenced) {
+            return match self.authorizer.check(node, &header, body.bytes(), fenced) {
                 Ok(granted) => self.open(id, key, header, &granted),
-                Err(why) => self.refuse(id, &header, why),
+                Err(reason) => self.reject(id, &header, reason),
             };
         }
         self.step(
@@ -420,8 +422,8 @@ impl Loop<'_> {
         );
     }
 
-    /// An Open whose right was checked. The connection is bound to the replica from here on.
-    fn open(&mut self, id: ConnId, key: Key, header: Header, granted: &Granted) {
+    /// Handles an Open whose attach token was verified, and binds the connection to the replica.
+    fn open(&mut self, id: ConnId, key: Key, header: Header, granted: &VerifiedToken) {
         let (Some(conn), Some(Slot::Served(served))) = (self.conns.get_mut(&id), self.slots.get_mut(&key))
         else {
             return;
@@ -431,12 +433,12 @@ impl Loop<'_> {
             self.changed = true;
         }
         served.conns.insert(id);
-        let node = granted.statement.node.as_str();
-        tracing::debug!(volume = %key.0, replica = %key.1, epoch = %header.view.epoch, node, "an engine opens");
+        let node = granted.claims.node.as_str();
+        tracing::debug!(volume = %key.0, replica = %key.1, epoch = %header.view.epoch, node, "an engine is opening the replica");
         let authorised = granted.authorised;
-        // One without room refuses: what it holds is kept when it is opened at last.
-        if header.flags & flags::MEMBER == 0 && !served.core().is_full() {
-            return self.open_to_catch_up(id, header, authorised);
+        // A full replica rejects the Open. Its pre-resync clone is created when a later Open succeeds.
+        if header.flags & flags::IN_SYNC == 0 && !served.core().is_full() {
+            return self.open_for_resync(id, header, authorised);
         }
         self.step(
             key,
@@ -448,7 +450,7 @@ impl Loop<'_> {
         );
     }
 
-    /// Whether it is for a replica.
+    /// Whether the connection is bound to a replica.
     pub(super) fn is_bound(&self, id: ConnId) -> bool {
         self.conns.get(&id).is_none_or(|conn| conn.key.is_some())
     }
@@ -457,31 +459,32 @@ impl Loop<'_> {
     pub(super) fn push(&mut self, id: ConnId, header: &Header, body: Body<Data>) {
         if let Some(conn) = self.conns.get_mut(&id) {
             conn.channel.push(header, body);
-            self.stirred.push(id);
+            self.to_flush.push(id);
         }
     }
 
-    /// An Open without a right to it: nothing is changed, and whoever has the replica goes on.
-    pub(super) fn refuse(&mut self, id: ConnId, header: &Header, why: RightRefusal) {
+    /// Rejects an Open without a valid attach token. No state changes, and the replica's current engine is
+    /// not affected.
+    pub(super) fn reject(&mut self, id: ConnId, header: &Header, reason: AttachTokenRejection) {
         let peer = self.peer_address(id);
         let Some(conn) = self.conns.get_mut(&id) else {
             return;
         };
         let node = conn.channel.peer().unwrap_or_default();
-        self.gate.refused(now(), header, why, (node, peer));
-        if std::mem::replace(&mut conn.refused, true) {
-            return self.drop_conn(id, "it has no right to the replica");
+        self.authorizer.log_rejection(now(), header, reason, (node, peer));
+        if std::mem::replace(&mut conn.rejected, true) {
+            return self.drop_conn(id, "no valid attach token for the replica");
         }
-        conn.channel.push(&header.refuse_right(why), Body::None);
-        self.stirred.push(id);
+        conn.channel.push(&header.reject_token(reason), Body::None);
+        self.to_flush.push(id);
     }
 
     pub(super) fn step(&mut self, key: Key, event: Event<Data>) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
-        let before = stored(served);
-        let mut asked = Asked::default();
+        let before = change_key(served);
+        let mut effects = Effects::default();
         let mut tokens = ForReplica(&mut self.pending, key);
         served.step(
             now(),
@@ -489,58 +492,57 @@ impl Loop<'_> {
             &mut self.reactor,
             &self.pool,
             &mut tokens,
-            &mut asked,
+            &mut effects,
         );
-        self.changed |= before != stored(served);
+        self.changed |= before != change_key(served);
         let deadline = served.core().deadline();
         if deadline.is_some() && deadline != served.due {
             served.due = deadline;
             self.due.extend(deadline.map(|due| (due, key)));
         }
-        self.due
-            .extend(served.fillings.patience_ends().map(|due| (due, key)));
-        for (conn, header, body) in asked.answers {
+        self.due.extend(served.cow.write_deadline().map(|due| (due, key)));
+        for (conn, header, body) in effects.responses {
             if let Some(to) = self.conns.get_mut(&conn) {
                 to.channel.push(&header, body);
-                if self.stirred.last() != Some(&conn) {
-                    self.stirred.push(conn);
+                if self.to_flush.last() != Some(&conn) {
+                    self.to_flush.push(conn);
                 }
             }
         }
-        for conn in asked.drop {
-            self.drop_conn(conn, "another connection took its place");
+        for conn in effects.drop {
+            self.drop_conn(conn, "replaced by another connection");
         }
-        if asked.look_for_room {
-            self.look_for_room(key);
+        if effects.check_free_space {
+            self.check_free_space(key);
         }
-        self.look(key);
-        self.copy(key);
-        self.tend_pre_sync(key);
-        self.tend_failed(key);
+        self.start_range_query(key);
+        self.start_snapshot_task(key);
+        self.advance_pre_sync(key);
+        self.retry_failed_disk(key);
     }
 
-    /// There is something new to report.
-    pub(super) fn stir(&mut self) {
+    /// Marks the replica report as changed.
+    pub(super) fn mark_changed(&mut self) {
         self.changed = true;
     }
 
-    pub(super) fn drop_conn(&mut self, id: ConnId, why: &str) {
+    pub(super) fn drop_conn(&mut self, id: ConnId, reason: &str) {
         let Some(conn) = self.conns.remove(&id) else {
             return;
         };
-        tracing::debug!(conn = %id, why, "connection ends");
-        self.greeter.forget(id);
+        tracing::debug!(conn = %id, reason, "closing connection");
+        self.handshakes.forget(id);
         self.forget_reader(id);
         self.reactor.close(conn.channel.fd());
-        self.forget_end(id);
+        self.remove_endpoint(id);
         if let Some(key) = conn.key {
             self.sessions = self.sessions.saturating_sub(1);
             self.changed = true;
             if let Some(Slot::Served(served)) = self.slots.get_mut(&key) {
                 served.conns.remove(&id);
-                served.held.retain(|(conn, ..)| *conn != id);
+                served.waiting_opens.retain(|(conn, ..)| *conn != id);
             }
-            self.step(key, Event::Gone { conn: id });
+            self.step(key, Event::Disconnected { conn: id });
         }
     }
 
@@ -549,10 +551,11 @@ impl Loop<'_> {
         if self.accept_at.take_if(|at| *at <= now).is_some() {
             self.reactor.accept(self.listener, ACCEPT);
         }
-        for conn in self.greeter.late(now) {
-            self.drop_conn(conn, "it does not show who it is");
+        for conn in self.handshakes.timed_out(now) {
+            self.drop_conn(conn, "the TLS handshake timed out");
         }
-        // A deadline that a step leaves in the past is for the next turn: I/O comes in between.
+        // A deadline that a step sets in the past is handled in the next iteration, so that I/O runs in
+        // between.
         let later = self
             .due
             .split_off(&(now + Duration::from_nanos(1), Key::default()));
@@ -560,10 +563,10 @@ impl Loop<'_> {
             match self.slots.get_mut(&key) {
                 Some(Slot::Served(served)) => {
                     served.due = None;
-                    self.end_patience(key);
+                    self.abort_slow_cow(key);
                     self.step(key, Event::Tick);
                 }
-                Some(Slot::Failed { again, .. }) if *again <= now => {
+                Some(Slot::Failed { retry_at: again, .. }) if *again <= now => {
                     self.slots.remove(&key);
                 }
                 _ => {}
@@ -574,11 +577,11 @@ impl Loop<'_> {
     pub(super) fn serve_files(&mut self, key: Key, spec: ReplicaSpec, files: Files) -> Result<(), OpenError> {
         let core = files.load(&spec, now())?;
         let register = |source| OpenError::File {
-            what: "use",
+            operation: "use",
             path: spec.data.clone(),
             source,
         };
-        let (pre_sync, chunk, mended) = (files.pre_sync, files.chunk, files.mended);
+        let (pre_sync, chunk, metadata_damage) = (files.pre_sync, files.chunk, files.repair);
         let pool = pool_of(&spec);
         let data = self
             .reactor
@@ -589,17 +592,17 @@ impl Loop<'_> {
             .register_in_pool(files.meta, &pool)
             .map_err(register)?;
         let mut served = Served::new(spec, core, (data, meta), chunk, pre_sync);
-        served.mended = mended;
+        served.repair = metadata_damage;
         self.slots.insert(key, Slot::Served(Box::new(served)));
-        self.troubles.remove(&key);
+        self.last_errors.remove(&key);
         self.grow_if_wanted(key);
         Ok(())
     }
 }
 
-/// What names the pool.
+/// The path that identifies the replica's pool.
 pub(super) fn pool_of(spec: &ReplicaSpec) -> PathBuf {
-    spec.room.place()
+    spec.store.location()
 }
 
 pub(super) fn now() -> Time {

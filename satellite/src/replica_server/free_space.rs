@@ -1,4 +1,5 @@
-//! Replicas that found no room in their pool ask whether there is some by now, before they are brought up to date.
+//! Free space checks for full pools. A replica that ran out of space is resynced only after its pool has free
+//! space again.
 
 use std::collections::HashMap;
 use std::io;
@@ -9,20 +10,21 @@ use stor_device::file;
 use stor_replication::replica::Event;
 use stor_replication::time::Time;
 
-use super::blocking::Done;
+use super::blocking::TaskResult;
 use super::event_loop::{Key, Loop, Slot, now, pool_of};
-use crate::pool::FULL_BELOW;
-use crate::pool::backing::Room;
+use crate::pool::MIN_POOL_FREE_BYTES;
+use crate::pool::backing::ReplicaStore;
 
-/// Between two looks at a pool. Its replicas run out of room together, hundreds of them, and each is asked once a second.
-const PAUSE: Duration = Duration::from_millis(500);
+/// Minimum interval between checks of one pool. Hundreds of its replicas may run out of space together, and
+/// each is polled once per second.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Of each pool that is waited for: when it may be looked at again; `None` while it is.
+/// The earliest time of the next check for each full pool; `None` while a check is running.
 #[derive(Debug, Default)]
-pub(super) struct Looks(HashMap<PathBuf, Option<Time>>);
+pub(super) struct SpaceChecks(HashMap<PathBuf, Option<Time>>);
 
-impl Looks {
-    /// Whether a look is due; it is under way then.
+impl SpaceChecks {
+    /// Returns whether a check is due, and if so marks it as running.
     fn begin(&mut self, pool: PathBuf, now: Time) -> bool {
         let next = self.0.entry(pool).or_insert(Some(now));
         next.take_if(|next| *next <= now).is_some()
@@ -30,54 +32,56 @@ impl Looks {
 
     fn end(&mut self, pool: PathBuf, now: Time) {
         self.0.retain(|_, next| next.is_none_or(|next| now < next));
-        self.0.insert(pool, Some(now + PAUSE));
+        self.0.insert(pool, Some(now + CHECK_INTERVAL));
     }
 }
 
 impl Loop<'_> {
-    /// Has a replica's pool looked at, unless that is being done or just was.
+    /// Starts a free space check of a replica's pool, unless one is running or has just finished.
     //= docs/replication.md#R15
-    pub(super) fn look_for_room(&mut self, key: Key) {
+    pub(super) fn check_free_space(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
-        let (room, pool) = (served.spec.room.clone(), pool_of(&served.spec));
-        if !self.room_looks.begin(pool.clone(), now()) {
+        let (store, pool) = (served.spec.store.clone(), pool_of(&served.spec));
+        if !self.space_checks.begin(pool.clone(), now()) {
             return;
         }
         served.pending += 1;
         let same = pool.clone();
-        self.send_out(
+        self.spawn_task(
             key,
-            move || Done::Free(pool, free(&room)),
-            |error| Done::Free(same, Err(error)),
+            move || TaskResult::FreeSpace(pool, free(&store)),
+            |error| TaskResult::FreeSpace(same, Err(error)),
         );
     }
 
-    /// So many bytes are free in a pool.
-    pub(super) fn looked_for_room(&mut self, pool: PathBuf, free: io::Result<u64>) {
+    /// Handles the result of a free space check.
+    pub(super) fn free_space_checked(&mut self, pool: PathBuf, free: io::Result<u64>) {
         match free {
-            Ok(free) if free >= FULL_BELOW => {
-                tracing::info!(pool = %pool.display(), free, "the pool has room again");
+            Ok(free) if free >= MIN_POOL_FREE_BYTES => {
+                tracing::info!(pool = %pool.display(), free, "the pool has free space again");
                 for key in self.served_in(&pool) {
-                    self.step(key, Event::Room);
+                    self.step(key, Event::SpaceAvailable);
                 }
             }
             Ok(_) => {}
-            // What is wrong with a pool is told by the agent, which looks at it too.
-            Err(error) => tracing::debug!(pool = %pool.display(), %error, "no look for room"),
+            // The agent also monitors the pool and reports its errors.
+            Err(error) => {
+                tracing::debug!(pool = %pool.display(), %error, "cannot check the pool's free space")
+            }
         }
-        self.room_looks.end(pool, now());
+        self.space_checks.end(pool, now());
     }
 }
 
-/// Bytes, as the kernel tells them.
-fn free(room: &Room) -> io::Result<u64> {
-    match room {
-        Room::Directory(path) => Ok(file::space(path)?.available),
-        Room::Thin(room) => {
-            let (_, fill) = room.mapped().map_err(io::Error::other)?;
-            Ok(fill.free_bytes())
+/// The pool's free bytes, as reported by the kernel.
+fn free(store: &ReplicaStore) -> io::Result<u64> {
+    match store {
+        ReplicaStore::Directory(path) => Ok(file::space(path)?.available),
+        ReplicaStore::Thin(store) => {
+            let (_, status) = store.mapped().map_err(io::Error::other)?;
+            Ok(status.free_bytes())
         }
     }
 }
@@ -87,13 +91,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_is_looked_at_once_for_all_who_ask() {
-        let (mut looks, start) = (Looks::default(), Time::default());
-        assert!(looks.begin("a".into(), start));
-        assert!(!looks.begin("a".into(), start + 9 * PAUSE), "one is under way");
-        assert!(looks.begin("b".into(), start));
-        looks.end("a".into(), start);
-        assert!(!looks.begin("a".into(), start + PAUSE / 2));
-        assert!(looks.begin("a".into(), start + PAUSE));
+    fn concurrent_requests_share_one_space_check() {
+        let (mut checks, start) = (SpaceChecks::default(), Time::default());
+        assert!(checks.begin("a".into(), start));
+        assert!(
+            !checks.begin("a".into(), start + 9 * CHECK_INTERVAL),
+            "a check is running"
+        );
+        assert!(checks.begin("b".into(), start));
+        checks.end("a".into(), start);
+        assert!(!checks.begin("a".into(), start + CHECK_INTERVAL / 2));
+        assert!(checks.begin("a".into(), start + CHECK_INTERVAL));
     }
 }

@@ -1,5 +1,5 @@
-//! A replica's files made larger. Every step can be repeated: the superblock tells the size, and it is raised last, by
-//! the state machine.
+//! Growth of a replica's files. Every step is idempotent: the size in the superblock is authoritative, and
+//! the state machine updates it last.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Seek as _, SeekFrom, Write as _};
@@ -10,18 +10,19 @@ use stor_replication::range::REGION;
 
 use super::{ReplicaSpec, thin};
 use crate::failpoint;
-use crate::pool::backing::Room;
+use crate::pool::backing::ReplicaStore;
 
-/// Makes room for `spec.size` bytes in a replica that has `from`, durably. May take a while: not for the data thread.
+/// Durably grows a replica's files from the size `from` to `spec.size` bytes. May block, so do not call it on
+/// the data thread.
 //= docs/replication.md#G3
 pub(super) fn grow(spec: &ReplicaSpec, from: u64) -> io::Result<()> {
-    if let Room::Thin(room) = &spec.room {
-        thin::grow(spec, room).map_err(io::Error::other)?;
+    if let ReplicaStore::Thin(store) = &spec.store {
+        thin::grow(spec, store).map_err(io::Error::other)?;
     }
     grow_data(spec)?;
     failpoint::point("grown-data");
-    // Zeroes where the dirty map goes on: a bit that is set for the first time must not have to find space. Nobody
-    // has written there before the superblock has the new size.
+    // Write zeroes to the new pages of the dirty map, so that setting a bit for the first time never has to
+    // allocate space. These pages are not used until the superblock has the new size.
     let pages = |size: u64| size.div_ceil(REGION).div_ceil(BITS);
     let (first, end) = (pages(from), pages(spec.size));
     if first == end {
@@ -41,11 +42,11 @@ fn grow_data(spec: &ReplicaSpec) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(&spec.data)?;
     let kind = fs::metadata(&spec.data)?.file_type();
     if kind.is_block_device() {
-        // LVM has made it larger; here it is seen whether the kernel knows.
-        let has = (&file).seek(SeekFrom::End(0))?;
-        if has < spec.size {
-            let what = format!("{} has {has} bytes yet", spec.data.display());
-            return Err(io::Error::other(what));
+        // LVM has extended the volume. Verify that the kernel reports the new size.
+        let actual = (&file).seek(SeekFrom::End(0))?;
+        if actual < spec.size {
+            let message = format!("{} still has a size of only {actual} bytes", spec.data.display());
+            return Err(io::Error::other(message));
         }
         return Ok(());
     }

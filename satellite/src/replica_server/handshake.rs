@@ -1,9 +1,11 @@
-//! Connections whose other end has not shown yet who it is.
+//! Limits for connections that have not completed their TLS handshake.
 //!
-//! Anybody who reaches the port can open one, and have this node do the sums of a handshake. So there are only so many,
-//! each for a short time, and of their sums only so many are done between two looks at what replicas have to do: one step
-//! while disks work for them. When another one comes, one gives way that is from where most are from: whoever fills the
-//! place is in his own way.
+//! Any client that can reach the port can make this node compute a handshake. The number and duration of
+//! pending handshakes are therefore limited, and so is the number of handshake steps per loop iteration: one
+//! step while replica I/O is in flight.
+//!
+//! At the limit, a new connection evicts one from the source network that holds the most, so a flooding
+//! client displaces only its own connections.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -20,141 +22,151 @@ use crate::channel::tls::Tls;
 use crate::channel::{Channel, ChannelError};
 use crate::peer_tls::{Peers, PeersError};
 
-/// For a handshake. An engine gives up after three seconds.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Handshakes under way.
-const MOST: usize = 256;
-/// Steps of handshakes between two looks at what replicas have to do: each takes up to a third of a millisecond.
-const STEPS: usize = 4;
+/// Timeout for a handshake. An engine abandons its attempt after three seconds.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of pending handshakes.
+const MAX_HANDSHAKES: usize = 256;
+/// Maximum number of handshake steps per loop iteration. Each step takes up to a third of a millisecond.
+const MAX_STEPS_PER_ITERATION: usize = 4;
 
-/// See the module.
+/// Tracks pending TLS handshakes and schedules their processing.
 #[derive(Debug)]
-pub(super) struct Greeter {
+pub(super) struct Handshakes {
     peers: Peers,
-    /// Their numbers rise: the first is the oldest.
-    waiting: BTreeMap<ConnId, Guest>,
-    /// What came from them: first words, and answers to ours, which go before those.
+    /// Pending handshakes. Connection ids increase, so the first entry is the oldest.
+    waiting: BTreeMap<ConnId, PendingHandshake>,
+    /// Received first messages. Replies to this node's messages are in `replies` and have priority.
     first: VecDeque<(ConnId, Completion)>,
-    answers: VecDeque<(ConnId, Completion)>,
+    replies: VecDeque<(ConnId, Completion)>,
 }
 
 #[derive(Debug)]
-struct Guest {
-    until: Time,
+struct PendingHandshake {
+    deadline: Time,
     /// See [`stor_pki::network`].
     from: Option<IpAddr>,
-    /// It was answered once: the rest of the handshake is short.
-    answered: bool,
+    /// Whether this node has already responded once. The rest of the handshake is then short.
+    responded: bool,
 }
 
-impl Greeter {
+impl Handshakes {
     pub(super) fn new(peers: Peers) -> Self {
         Self {
             peers,
             waiting: BTreeMap::new(),
             first: VecDeque::new(),
-            answers: VecDeque::new(),
+            replies: VecDeque::new(),
         }
     }
 
-    /// A connection came in. With it, one that has to give way for it.
-    pub(super) fn greet(
+    /// Registers a new connection. Returns its TLS state and the connection to evict, if any.
+    pub(super) fn register(
         &mut self,
         conn: ConnId,
         from: Option<IpAddr>,
         now: Time,
     ) -> Result<(Tls, Option<ConnId>), PeersError> {
         let tls = self.peers.accept()?;
-        let gives_way = (self.waiting.len() >= MOST).then(|| self.least_welcome());
-        let guest = Guest {
-            until: now + PATIENCE,
+        let evicted = (self.waiting.len() >= MAX_HANDSHAKES).then(|| self.eviction_candidate());
+        let handshake = PendingHandshake {
+            deadline: now + HANDSHAKE_TIMEOUT,
             from: from.map(network),
-            answered: false,
+            responded: false,
         };
-        self.waiting.insert(conn, guest);
-        Ok((tls, gives_way.flatten()))
+        self.waiting.insert(conn, handshake);
+        Ok((tls, evicted.flatten()))
     }
 
-    /// The oldest of those from where most are from, before those that were answered.
-    fn least_welcome(&self) -> Option<ConnId> {
-        let mut crowds: HashMap<Option<IpAddr>, usize> = HashMap::new();
-        for guest in self.waiting.values() {
-            *crowds.entry(guest.from).or_default() += 1;
+    /// Selects the oldest connection from the source network that holds the most. Prefers connections that
+    /// have not received a response.
+    fn eviction_candidate(&self) -> Option<ConnId> {
+        let mut counts: HashMap<Option<IpAddr>, usize> = HashMap::new();
+        for handshake in self.waiting.values() {
+            *counts.entry(handshake.from).or_default() += 1;
         }
-        let crowd = |guest: &Guest| crowds.get(&guest.from).copied();
-        let guests = self.waiting.iter();
-        let least = guests.max_by_key(|(conn, guest)| (crowd(guest), !guest.answered, Reverse(**conn)));
-        least.map(|(conn, _)| *conn)
+        let source_count = |handshake: &PendingHandshake| counts.get(&handshake.from).copied();
+        let pending = self.waiting.iter();
+        let victim = pending
+            .max_by_key(|(conn, handshake)| (source_count(handshake), !handshake.responded, Reverse(**conn)));
+        victim.map(|(conn, _)| *conn)
     }
 
-    /// Whether it has not shown yet who it is.
+    /// Whether the connection's handshake is still pending.
     pub(super) fn is_waiting(&self, conn: ConnId) -> bool {
         self.waiting.contains_key(&conn)
     }
 
-    /// It has, or is gone.
+    /// Removes a connection that has authenticated or closed.
     pub(super) fn forget(&mut self, conn: ConnId) {
         self.waiting.remove(&conn);
     }
 
-    /// When to look at them next.
+    /// The next time at which a handshake needs attention.
     pub(super) fn due(&self) -> Option<Time> {
-        if self.first.is_empty() && self.answers.is_empty() {
-            self.waiting.first_key_value().map(|(_, guest)| guest.until)
+        if self.first.is_empty() && self.replies.is_empty() {
+            self.waiting
+                .first_key_value()
+                .map(|(_, handshake)| handshake.deadline)
         } else {
             Some(Time::default())
         }
     }
 
-    /// Those whose time is over.
-    pub(super) fn late(&self, now: Time) -> Vec<ConnId> {
-        let late = self.waiting.iter().take_while(|(_, guest)| guest.until <= now);
-        late.map(|(conn, _)| *conn).collect()
+    /// The connections whose handshakes have timed out.
+    pub(super) fn timed_out(&self, now: Time) -> Vec<ConnId> {
+        let expired = self
+            .waiting
+            .iter()
+            .take_while(|(_, handshake)| handshake.deadline <= now);
+        expired.map(|(conn, _)| *conn).collect()
     }
 
-    /// Something came from one of them; it waits its turn.
-    pub(super) fn hear(&mut self, conn: ConnId, completion: Completion) {
-        let answered = self.waiting.get(&conn).is_some_and(|guest| guest.answered);
-        let queue = if answered {
-            &mut self.answers
+    /// Queues data received on a pending connection.
+    pub(super) fn enqueue(&mut self, conn: ConnId, completion: Completion) {
+        let responded = self
+            .waiting
+            .get(&conn)
+            .is_some_and(|handshake| handshake.responded);
+        let queue = if responded {
+            &mut self.replies
         } else {
             &mut self.first
         };
         queue.push_back((conn, completion));
     }
 
-    /// What may be answered in this turn; `busy`: replicas have something under way.
-    pub(super) fn turn(&mut self, busy: bool) -> Vec<(ConnId, Completion)> {
-        let most = if busy { 1 } else { STEPS };
-        let mut turn = Vec::new();
-        while turn.len() < most
-            && let Some((conn, completion)) = self.answers.pop_front().or_else(|| self.first.pop_front())
+    /// The queued messages to process in this loop iteration. `busy` means that replica I/O is in flight.
+    pub(super) fn next_batch(&mut self, busy: bool) -> Vec<(ConnId, Completion)> {
+        let limit = if busy { 1 } else { MAX_STEPS_PER_ITERATION };
+        let mut batch = Vec::new();
+        while batch.len() < limit
+            && let Some((conn, completion)) = self.replies.pop_front().or_else(|| self.first.pop_front())
         {
-            // Others gave way meanwhile.
-            if let Some(guest) = self.waiting.get_mut(&conn) {
-                guest.answered = true;
-                turn.push((conn, completion));
+            // Skip connections that were evicted in the meantime.
+            if let Some(handshake) = self.waiting.get_mut(&conn) {
+                handshake.responded = true;
+                batch.push((conn, completion));
             }
         }
-        turn
+        batch
     }
 }
 
 impl Loop<'_> {
-    /// Begins to shake hands: nothing is done for anybody who has not shown who he is.
-    pub(super) fn greet(&mut self, id: ConnId, fd: Fd) {
+    /// Starts the TLS handshake. No request is processed before the peer has authenticated.
+    pub(super) fn start_handshake(&mut self, id: ConnId, fd: Fd) {
         let from = self.address_of(fd).map(|address| address.ip());
-        let (tls, gives_way) = match self.greeter.greet(id, from, now()) {
-            Ok(greeted) => greeted,
+        let (tls, evicted) = match self.handshakes.register(id, from, now()) {
+            Ok(result) => result,
             Err(error) => {
-                if let Some(times) = self.turned_away.admit(now().0, "no certificate") {
-                    tracing::warn!(%error, times, "a data connection is refused");
+                if let Some(times) = self.rejection_log.admit(now().0, "no certificate") {
+                    tracing::warn!(%error, times, "data connection rejected: cannot start the TLS handshake");
                 }
                 return self.reactor.close(fd);
             }
         };
-        if let Some(other) = gives_way {
-            self.drop_conn(other, "others want to shake hands");
+        if let Some(other) = evicted {
+            self.drop_conn(other, "evicted: too many pending handshakes");
         }
         let tokens = (RECV | id.0, SEND | id.0);
         match Channel::new(fd, tls, tokens, &mut self.reactor, &self.pool) {
@@ -162,24 +174,24 @@ impl Loop<'_> {
                 self.conns.insert(id, Conn::new(channel));
             }
             Err(error) => {
-                tracing::debug!(%error, "a data connection ends as it begins");
-                self.greeter.forget(id);
+                tracing::debug!(%error, "cannot set up a data connection");
+                self.handshakes.forget(id);
                 self.reactor.close(fd);
             }
         }
     }
 
-    /// Says that somebody did not show who he is, or was nobody: with what he says himself once for all such reasons, since
-    /// anybody can cause it.
-    pub(super) fn tell_stranger(&mut self, id: ConnId, error: &ChannelError) {
+    /// Logs a failed TLS authentication. All causes share one log rate limit, because any client can trigger
+    /// them.
+    pub(super) fn log_auth_failure(&mut self, id: ConnId, error: &ChannelError) {
         if let ChannelError::Tls(_) = error
-            && self.greeter.is_waiting(id)
-            && let Some(times) = self.turned_away.admit(now().0, "stranger")
+            && self.handshakes.is_waiting(id)
+            && let Some(times) = self.rejection_log.admit(now().0, "stranger")
         {
             let peer = self.peer_address(id);
             tracing::warn!(
                 peer, %error, times,
-                "a data connection is refused: its other end does not show a certificate of a node of this cluster"
+                "data connection rejected: the peer did not present a valid node certificate of this cluster"
             );
         }
     }
@@ -199,11 +211,11 @@ impl Loop<'_> {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use stor_device::Outcome;
-    use stor_pki::Authority;
+    use stor_pki::CertificateAuthority;
 
     use super::*;
 
-    fn said() -> Completion {
+    fn received() -> Completion {
         Completion {
             token: 0,
             result: Ok(Outcome::Count(1)),
@@ -211,52 +223,57 @@ mod tests {
         }
     }
 
-    fn greeter() -> Greeter {
-        Greeter::new(Peers::known_as("s1", &Authority::generate().unwrap()))
+    fn new_handshakes() -> Handshakes {
+        Handshakes::new(Peers::for_node("s1", &CertificateAuthority::generate().unwrap()))
     }
 
     #[test]
-    fn who_comes_in_numbers_is_in_his_own_way() {
-        let mut greeter = greeter();
-        let mut greet = |conn, from: &str| {
-            let greeted = greeter.greet(ConnId(conn), Some(from.parse().unwrap()), Time::default());
-            let (_, gives_way) = greeted.unwrap();
-            gives_way.inspect(|other| greeter.forget(*other))
+    fn flooding_source_evicts_only_its_own_connections() {
+        let mut handshakes = new_handshakes();
+        let mut connect = |conn, from: &str| {
+            let result = handshakes.register(ConnId(conn), Some(from.parse().unwrap()), Time::default());
+            let (_, evicted) = result.unwrap();
+            evicted.inspect(|other| handshakes.forget(*other))
         };
-        // One network of an attacker's, mapped addresses, and two engines.
-        assert_eq!(greet(1, "::ffff:10.0.0.1"), None);
-        assert_eq!(greet(2, "10.0.0.1"), None);
-        let most = MOST as u64;
-        for conn in 3..=most {
-            assert_eq!(greet(conn, &format!("2001:db8::{conn:x}")), None);
+        // Two engines, one with an IPv4-mapped address, and a flood from a single network.
+        assert_eq!(connect(1, "::ffff:10.0.0.1"), None);
+        assert_eq!(connect(2, "10.0.0.1"), None);
+        let max = MAX_HANDSHAKES as u64;
+        for conn in 3..=max {
+            assert_eq!(connect(conn, &format!("2001:db8::{conn:x}")), None);
         }
-        for conn in 1..=2 * most {
-            assert_eq!(greet(most + conn, "2001:db8::1"), Some(ConnId(2 + conn)));
+        for conn in 1..=2 * max {
+            assert_eq!(connect(max + conn, "2001:db8::1"), Some(ConnId(2 + conn)));
         }
-        assert!(greeter.is_waiting(ConnId(1)) && greeter.is_waiting(ConnId(2)));
+        assert!(handshakes.is_waiting(ConnId(1)) && handshakes.is_waiting(ConnId(2)));
     }
 
     #[test]
-    fn who_was_answered_goes_first_and_stays_longer() {
-        let mut greeter = greeter();
-        let turn = |greeter: &mut Greeter, busy| -> Vec<u64> {
-            greeter.turn(busy).iter().map(|(conn, _)| conn.0).collect()
+    fn started_handshakes_have_priority_and_are_evicted_last() {
+        let mut handshakes = new_handshakes();
+        let next_batch = |handshakes: &mut Handshakes, busy| -> Vec<u64> {
+            handshakes
+                .next_batch(busy)
+                .iter()
+                .map(|(conn, _)| conn.0)
+                .collect()
         };
-        for conn in 1..=MOST as u64 {
-            greeter.greet(ConnId(conn), None, Time::default()).unwrap();
+        for conn in 1..=MAX_HANDSHAKES as u64 {
+            handshakes.register(ConnId(conn), None, Time::default()).unwrap();
         }
-        greeter.hear(ConnId(1), said());
-        assert_eq!(turn(&mut greeter, true), [1]);
+        handshakes.enqueue(ConnId(1), received());
+        assert_eq!(next_batch(&mut handshakes, true), [1]);
         for conn in [7, 8, 9, 1] {
-            greeter.hear(ConnId(conn), said());
+            handshakes.enqueue(ConnId(conn), received());
         }
-        greeter.forget(ConnId(7));
-        assert_eq!(turn(&mut greeter, true), [1]);
-        assert_eq!(turn(&mut greeter, false), [8, 9]);
-        // One is gone, the next has its place; the oldest was answered.
+        handshakes.forget(ConnId(7));
+        assert_eq!(next_batch(&mut handshakes, true), [1]);
+        assert_eq!(next_batch(&mut handshakes, false), [8, 9]);
+        // One slot is free for the next connection. After that, the oldest connection is spared because it
+        // has received a response.
         for (conn, other) in [(1000, None), (1001, Some(ConnId(2)))] {
-            let (_, gives_way) = greeter.greet(ConnId(conn), None, Time::default()).unwrap();
-            assert_eq!(gives_way, other);
+            let (_, evicted) = handshakes.register(ConnId(conn), None, Time::default()).unwrap();
+            assert_eq!(evicted, other);
         }
     }
 }

@@ -1,6 +1,8 @@
-//! From what the agent wants served to replicas that are served: files are made, opened and first read on threads of
-//! their own, a few at once for each pool, and tried again when that failed. And back: what is not wanted any more is
-//! closed once nothing is under way in it.
+//! The lifecycle of served replicas.
+//!
+//! Replicas in the agent's desired state are created, opened and first read on separate threads, a few at a
+//! time per pool, with retries after a failure. A replica that leaves the desired state is closed once it has
+//! no operations in flight.
 
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
@@ -10,68 +12,69 @@ use super::event_loop::{Key, Loop, Slot, now, pool_of};
 use super::open::{self, OpenError};
 use super::replica::Served;
 use super::{ReplicaSpec, ReplicaState};
-use crate::snapshot::create::Restored;
+use crate::snapshot::create::RestoreProgress;
 
-/// Replicas of one pool being made or opened at once; more wait their turn. A pool whose disk hangs holds up
-/// its own.
-const MAKING: usize = 2;
-/// Pause before files that could not be opened are tried again.
-const RETRY: Duration = Duration::from_secs(5);
-/// The same while the last I/O of a process that was killed is still under way.
-const RETRY_IN_USE: Duration = Duration::from_millis(50);
+/// Maximum number of replicas of one pool that are created or opened concurrently. A pool with a hung disk
+/// blocks only its own replicas.
+const MAX_OPENS_PER_POOL: usize = 2;
+/// Delay before retrying files that could not be opened.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Retry delay while the last I/O of a killed process is still in flight.
+const IN_USE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// It begins as what a snapshot holds.
+/// Whether the replica is created from a snapshot.
 fn is_restored(spec: &ReplicaSpec) -> bool {
     spec.create.is_some() && spec.source.is_some()
 }
 
 impl Loop<'_> {
-    /// Takes over what the agent wants served.
-    pub(super) fn take_wanted(&mut self) {
-        let (keys, wanted, copies, unwanted) = {
+    /// Applies the desired state that the agent has set.
+    pub(super) fn apply_desired_state(&mut self) {
+        let (keys, wanted, readable_snapshots, unwanted) = {
             let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
             let shared = &mut *shared;
             (
                 shared.keys.take(),
                 shared.wanted.take(),
-                shared.copies.take(),
+                shared.readable_snapshots.take(),
                 std::mem::take(&mut shared.unwanted),
             )
         };
         for (volume, snapshot, replica) in unwanted {
             let key = (volume, replica);
-            self.give_up_fillings(key, "the snapshot is not wanted any more", Some(snapshot));
+            self.abort_cow(key, "the snapshot is no longer needed", Some(snapshot));
             self.close_when_idle(key);
         }
-        if let Some(copies) = copies {
-            self.take_copies(copies);
+        if let Some(readable_snapshots) = readable_snapshots {
+            self.set_readable_snapshots(readable_snapshots);
         }
         if let Some(keys) = keys {
-            self.gate.trust(keys);
+            self.authorizer.trust(keys);
         }
         let Some(wanted) = wanted else { return };
         let wanted = wanted.into_iter().map(|spec| ((spec.volume, spec.replica), spec));
         let before = std::mem::replace(&mut self.wanted, wanted.collect());
-        self.troubles.retain(|key, _| self.wanted.contains_key(key));
-        self.pauses.keep(|key| self.wanted.contains_key(key));
-        let gone: Vec<Key> = self
+        self.last_errors.retain(|key, _| self.wanted.contains_key(key));
+        self.backoff.retain(|key| self.wanted.contains_key(key));
+        let removed: Vec<Key> = self
             .slots
             .keys()
             .filter(|key| !self.wanted.contains_key(key))
             .copied()
             .collect();
-        for key in gone {
+        for key in removed {
             match self.slots.get_mut(&key) {
                 Some(Slot::Served(_)) => {
-                    self.end_service(key, "the replica is closed");
-                    // Its copies for snapshots may be the last: they are filled first.
-                    self.fill(key);
+                    self.stop_serving(key, "the replica is being closed");
+                    // Complete its snapshots before closing, because they may be the only remaining snapshot
+                    // replicas.
+                    self.advance_cow(key);
                     self.close_when_idle(key);
                 }
                 Some(Slot::Failed { .. }) => {
                     self.slots.remove(&key);
                 }
-                Some(Slot::Making(_)) | None => {}
+                Some(Slot::Opening(_)) | None => {}
             }
         }
         let mut wanted_again = Vec::new();
@@ -82,49 +85,55 @@ impl Loop<'_> {
             }
         }
         for key in wanted_again {
-            // It is opened anew, and its volume does not wait for a snapshot.
-            self.give_up_fillings(key, "the replica is wanted again", None);
+            // The replica must be reopened, and its volume must not wait for a snapshot.
+            self.abort_cow(key, "the replica is being reopened", None);
             self.close_when_idle(key);
         }
         for key in self.wanted.keys().copied().collect::<Vec<_>>() {
             self.grow_if_wanted(key);
         }
-        // One whose spec changed (an unmade replica that is to be made now) is tried again at once. Not the others: the
-        // list comes again whenever anything was looked at, and trying is something to look at.
+        // Retry a failed replica immediately only if its spec changed, for example if it must now be created.
+        // The desired state is resent after every scan and each retry triggers a scan, so retrying all of
+        // them would loop.
         let same = |key: &Key| before.get(key) == self.wanted.get(key);
         self.slots
             .retain(|key, slot| !matches!(slot, Slot::Failed { .. }) || same(key));
         self.changed = true;
     }
 
-    /// Takes no more requests for a replica.
-    pub(super) fn end_service(&mut self, key: Key, why: &str) {
+    /// Stops accepting requests for a replica and closes its connections.
+    pub(super) fn stop_serving(&mut self, key: Key, reason: &str) {
         if let Some(Slot::Served(served)) = self.slots.get_mut(&key) {
             served.closing = true;
             for conn in served.conns.clone() {
-                self.drop_conn(conn, why);
+                self.drop_conn(conn, reason);
             }
         }
     }
 
     pub(super) fn close_when_idle(&mut self, key: Key) {
-        let is_over = |served: &Served| served.closing && served.is_idle() && served.fillings.is_over();
-        let over = matches!(self.slots.get(&key), Some(Slot::Served(served)) if is_over(served));
-        if over && let Some(Slot::Served(served)) = self.slots.remove(&key) {
+        let can_close = |served: &Served| served.closing && served.is_idle() && served.cow.is_idle();
+        let closable = matches!(self.slots.get(&key), Some(Slot::Served(served)) if can_close(served));
+        if closable && let Some(Slot::Served(served)) = self.slots.remove(&key) {
             served.close(&mut self.reactor);
             self.changed = true;
-            // It may be wanted: the next turn opens it anew, and does not wait for anything to happen.
+            // The replica may still be in the desired state. Wake the loop, so that the next iteration
+            // reopens it without waiting for an event.
             self.due.insert((now(), key));
         }
     }
 
-    /// Starts making or opening what is wanted and not there.
-    pub(super) fn begin_making(&mut self) {
+    /// Starts creating or opening the desired replicas that are not open.
+    pub(super) fn start_opens(&mut self) {
         let mut missing = Vec::new();
         for (key, spec) in &self.wanted {
-            // A replica that is made of a snapshot may be copied for an hour: it keeps nobody's files from being opened.
-            let busy = self.making.entry((pool_of(spec), is_restored(spec))).or_default();
-            if *busy < MAKING && !self.slots.contains_key(key) {
+            // Restores have their own limit. Copying a snapshot can take an hour and must not block other
+            // opens.
+            let busy = self
+                .opening
+                .entry((pool_of(spec), is_restored(spec)))
+                .or_default();
+            if *busy < MAX_OPENS_PER_POOL && !self.slots.contains_key(key) {
                 *busy += 1;
                 missing.push(spec.clone());
             }
@@ -132,28 +141,28 @@ impl Loop<'_> {
         for spec in missing {
             let key = (spec.volume, spec.replica);
             let pool = (pool_of(&spec), is_restored(&spec));
-            let place = pool.clone();
-            let restored = Arc::new(Restored::default());
-            let theirs = Arc::clone(&restored);
-            let (tell, waker) = (self.made.0.clone(), self.reactor.waker());
+            let limit_key = pool.clone();
+            let restored = Arc::new(RestoreProgress::default());
+            let progress = Arc::clone(&restored);
+            let (sender, waker) = (self.open_results.0.clone(), self.reactor.waker());
             let thread = std::thread::Builder::new()
                 .name("make-replica".to_owned())
                 .spawn(move || {
-                    let made = open::make_if_asked(&spec, &theirs).and_then(|()| open::open(&spec));
-                    // The server never goes away before its process.
-                    drop(tell.send((key, place, made)));
+                    let result = open::create_if_requested(&spec, &progress).and_then(|()| open::open(&spec));
+                    // The receiver lives as long as the process.
+                    drop(sender.send((key, limit_key, result)));
                     waker.wake();
                 });
             match thread {
                 Ok(_) => {
-                    self.slots.insert(key, Slot::Making(restored));
+                    self.slots.insert(key, Slot::Opening(restored));
                 }
                 Err(error) => {
-                    self.made_one(&pool);
-                    self.try_later(
+                    self.release_open_permit(&pool);
+                    self.retry_later(
                         key,
-                        ReplicaState::Failed(format!("no thread to open it on: {error}")),
-                        RETRY,
+                        ReplicaState::Failed(format!("cannot start a thread to open the replica: {error}")),
+                        RETRY_INTERVAL,
                     );
                 }
             }
@@ -161,25 +170,25 @@ impl Loop<'_> {
         }
     }
 
-    fn made_one(&mut self, pool: &(PathBuf, bool)) {
-        if let Some(busy) = self.making.get_mut(pool) {
+    fn release_open_permit(&mut self, pool: &(PathBuf, bool)) {
+        if let Some(busy) = self.opening.get_mut(pool) {
             *busy = busy.saturating_sub(1);
         }
     }
 
-    pub(super) fn take_made(&mut self) {
-        while let Ok((key, pool, made)) = self.made.1.try_recv() {
-            self.made_one(&pool);
+    pub(super) fn process_open_results(&mut self) {
+        while let Ok((key, pool, result)) = self.open_results.1.try_recv() {
+            self.release_open_permit(&pool);
             self.changed = true;
             self.slots.remove(&key);
             let Some(spec) = self.wanted.get(&key).cloned() else {
                 continue;
             };
-            match made.and_then(|files| self.serve_files(key, spec, files)) {
+            match result.and_then(|files| self.serve_files(key, spec, files)) {
                 Ok(()) => {}
                 Err(error @ OpenError::InUse { .. }) => {
-                    tracing::debug!(volume = %key.0, replica = %key.1, %error, "replica is not free yet");
-                    self.try_later(key, ReplicaState::Opening, RETRY_IN_USE);
+                    tracing::debug!(volume = %key.0, replica = %key.1, %error, "the replica is still in use");
+                    self.retry_later(key, ReplicaState::Opening, IN_USE_RETRY_INTERVAL);
                 }
                 Err(error) => {
                     let state = match &error {
@@ -187,19 +196,19 @@ impl Loop<'_> {
                         damaged if damaged.is_damage() => ReplicaState::Damaged(error.to_string()),
                         _ => ReplicaState::Failed(error.to_string()),
                     };
-                    if self.note_trouble(key, &state) {
-                        tracing::warn!(volume = %key.0, replica = %key.1, %error, "replica can't be served");
+                    if self.record_error(key, &state) {
+                        tracing::warn!(volume = %key.0, replica = %key.1, %error, "cannot serve the replica");
                     }
-                    self.try_later(key, state, RETRY);
+                    self.retry_later(key, state, RETRY_INTERVAL);
                 }
             }
         }
     }
 
-    fn try_later(&mut self, key: Key, state: ReplicaState, pause: Duration) {
-        let again = now() + pause;
-        self.due.insert((again, key));
-        self.slots.insert(key, Slot::Failed { state, again });
+    fn retry_later(&mut self, key: Key, state: ReplicaState, delay: Duration) {
+        let retry_at = now() + delay;
+        self.due.insert((retry_at, key));
+        self.slots.insert(key, Slot::Failed { state, retry_at });
         self.changed = true;
     }
 }

@@ -1,76 +1,76 @@
-//! Metadata that is found damaged when a replica is opened, and is done without: what of it is told.
+//! Reporting of recoverable metadata corruption that is found when a replica is opened.
 //!
-//! One copy of a page is damaged by a power cut in the middle of its write, or by a disk that goes bad. The state machine
-//! does what is safe by itself ([`stor_replication::metadata_format`]): the superblock's other copy counts, a map page is all
-//! ones. Nothing is lost by it, but whoever looks after the disk has to know.
+//! One copy of a page can be corrupted by a power failure during its write, or by a failing disk. The state
+//! machine recovers automatically ([`stor_replication::metadata_format`]): it uses the other copy of the
+//! superblock, and treats a map page as all ones. No data is lost, but the administrator must be informed.
 
 use std::collections::HashMap;
 
-use stor_replication::metadata_format::{BITS, Copy, PAGE, PageId, Superblock, decode_copy};
+use stor_replication::metadata_format::{BITS, PAGE, PageCopy, PageId, Superblock, decode_copy};
 use stor_replication::range::{BLOCK, REGION};
 
 use super::ReplicaSpec;
 
-/// Damaged pages named one by one.
-const MOST: usize = 8;
+/// Maximum number of corrupt pages that are logged individually.
+const MAX_LOGGED_PAGES: usize = 8;
 
-/// A page of which a copy can't be used.
+/// A metadata page with at least one corrupt copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Damaged {
+struct CorruptPage {
     page: PageId,
     first: bool,
     second: bool,
 }
 
-/// Looks through the pages that a replica was loaded from, two copies at each offset. Logs what is damaged; says it in one
-/// sentence, empty when nothing is.
-pub(super) fn tell(spec: &ReplicaSpec, superblock: &Superblock, pages: &HashMap<u64, Vec<u8>>) -> String {
-    let damaged = find(spec, superblock, pages);
-    for one in damaged.iter().take(MOST) {
+/// Checks the pages from which a replica was loaded; each entry holds both copies. Logs the corrupt pages and
+/// returns a one-sentence summary, or an empty string if all pages are intact.
+pub(super) fn report(spec: &ReplicaSpec, superblock: &Superblock, pages: &HashMap<u64, Vec<u8>>) -> String {
+    let corrupt = find(spec, superblock, pages);
+    for one in corrupt.iter().take(MAX_LOGGED_PAGES) {
         tracing::warn!(
             volume = %spec.volume, replica = %spec.replica, path = %spec.meta.display(), offset = one.offset(),
-            what = one.what(), done = one.done(), "a page of the replica's metadata is damaged"
+            description = one.description(), done = one.recovery(), "a page of the replica's metadata is corrupt"
         );
     }
-    let Some(first) = damaged.first() else {
+    let Some(first) = corrupt.first() else {
         return String::new();
     };
-    let more = match damaged.len() - 1 {
+    let more = match corrupt.len() - 1 {
         0 => String::new(),
         more => format!("; and {more} more"),
     };
-    let (what, offset, path) = (first.what(), first.offset(), spec.meta.display());
+    let (description, offset, path) = (first.description(), first.offset(), spec.meta.display());
     format!(
-        "{what} damaged at byte {offset} of {path}: {}{more}",
-        first.done()
+        "corruption in {description} at byte {offset} of {path}: {}{more}",
+        first.recovery()
     )
 }
 
-fn find(spec: &ReplicaSpec, superblock: &Superblock, pages: &HashMap<u64, Vec<u8>>) -> Vec<Damaged> {
+fn find(spec: &ReplicaSpec, superblock: &Superblock, pages: &HashMap<u64, Vec<u8>>) -> Vec<CorruptPage> {
     let count = |unit: u64| superblock.size.div_ceil(unit).div_ceil(BITS);
     let used = (0_u8..).zip(&superblock.maps).filter(|(_, map)| map.is_some());
-    let absent =
+    let out_of_sync =
         used.flat_map(|(slot, _)| (0..count(BLOCK)).map(move |index| PageId::OutOfSync(slot, index)));
     let all = [PageId::Superblock]
         .into_iter()
         .chain((0..count(REGION)).map(PageId::Dirty))
-        .chain(absent);
-    let look = |page: PageId| {
+        .chain(out_of_sync);
+    let check = |page: PageId| {
         let bytes = pages.get(&page.offset(false))?;
         let (first, second) = bytes.split_at_checked(PAGE).unwrap_or((bytes, &[]));
-        let is_bad = |copy: &[u8]| decode_copy(copy, page, spec.volume, spec.replica) == Copy::Bad;
+        let is_bad = |copy: &[u8]| decode_copy(copy, page, spec.volume, spec.replica) == PageCopy::Corrupt;
         let (first, second) = (is_bad(first), is_bad(second));
-        (first || second).then_some(Damaged { page, first, second })
+        (first || second).then_some(CorruptPage { page, first, second })
     };
-    all.filter_map(look).collect()
+    all.filter_map(check).collect()
 }
 
-impl Damaged {
+impl CorruptPage {
     fn offset(&self) -> u64 {
         self.page.offset(!self.first)
     }
 
-    fn what(&self) -> String {
+    fn description(&self) -> String {
         let copies = match (self.first, self.second) {
             (true, true) => "both copies",
             (true, false) => "copy A",
@@ -78,19 +78,19 @@ impl Damaged {
         };
         match self.page {
             PageId::Superblock => format!("{copies} of the superblock"),
-            PageId::Dirty(index) => format!("{copies} of page {index} of the map of unequal regions"),
+            PageId::Dirty(index) => format!("{copies} of page {index} of the dirty map"),
             PageId::OutOfSync(slot, index) => {
-                format!("{copies} of page {index} of the map of what an absent replica missed (slot {slot})")
+                format!("{copies} of page {index} of the out-of-sync map (slot {slot})")
             }
         }
     }
 
-    fn done(&self) -> &'static str {
+    fn recovery(&self) -> &'static str {
         match self.page {
-            PageId::Superblock => "the other copy is used, and both are written anew with the next change",
-            PageId::Dirty(_) => "all that the page stands for is made equal to the other replicas",
+            PageId::Superblock => "the other copy is used, and both copies are rewritten at the next change",
+            PageId::Dirty(_) => "all regions that the page covers are resynced with the other replicas",
             PageId::OutOfSync(..) => {
-                "all that the page stands for is copied to the absent replica when it is back"
+                "all blocks that the page covers are resynced to the offline replica when it reconnects"
             }
         }
     }
@@ -106,13 +106,13 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::pool::backing::Room;
+    use crate::pool::backing::ReplicaStore;
 
     fn spec() -> ReplicaSpec {
         ReplicaSpec {
             volume: VolumeId(Uuid::from_u128(1)),
             replica: ReplicaId(2),
-            room: Room::Directory(PathBuf::from("/p")),
+            store: ReplicaStore::Directory(PathBuf::from("/p")),
             data: PathBuf::from("/p/r2.data"),
             meta: PathBuf::from("/p/r2.meta"),
             size: 1 << 30,
@@ -124,8 +124,8 @@ mod tests {
         }
     }
 
-    /// Every page of such a replica, good in both copies, with `damage` done to them.
-    fn told(damage: impl FnOnce(&mut HashMap<u64, Vec<u8>>)) -> String {
+    /// Builds intact pages for a replica, applies `damage` to them and returns the summary.
+    fn summary(damage: impl FnOnce(&mut HashMap<u64, Vec<u8>>)) -> String {
         let spec = spec();
         let mut superblock = Superblock::fresh(spec.size, spec.lineage, spec.cache, None);
         superblock.maps[1] = Some((ReplicaId(0), ConfigSeq(4)));
@@ -139,21 +139,21 @@ mod tests {
             })
             .collect();
         damage(&mut pages);
-        tell(&spec, &superblock, &pages)
+        report(&spec, &superblock, &pages)
     }
 
     #[test]
-    fn what_is_damaged_is_told_with_its_place_and_what_was_done() {
-        assert_eq!(told(|_| {}), "");
-        // Never written is not damaged, and neither is a file that ends there.
-        assert_eq!(told(|pages| pages.get_mut(&0).unwrap()[PAGE..].fill(0)), "");
-        assert_eq!(told(|pages| pages.get_mut(&0).unwrap().truncate(PAGE)), "");
+    fn corruption_is_reported_with_location_and_recovery() {
+        assert_eq!(summary(|_| {}), "");
+        // A copy that was never written, or that lies beyond the end of the file, is not corrupt.
+        assert_eq!(summary(|pages| pages.get_mut(&0).unwrap()[PAGE..].fill(0)), "");
+        assert_eq!(summary(|pages| pages.get_mut(&0).unwrap().truncate(PAGE)), "");
         assert_eq!(
-            told(|pages| pages.get_mut(&0).unwrap()[PAGE + 99] ^= 1),
-            "copy B of the superblock damaged at byte 4096 of /p/r2.meta: the other copy is used, and both are written \
-             anew with the next change"
+            summary(|pages| pages.get_mut(&0).unwrap()[PAGE + 99] ^= 1),
+            "corruption in copy B of the superblock at byte 4096 of /p/r2.meta: the other copy is used, \
+             and both copies are rewritten at the next change"
         );
-        let both = told(|pages| {
+        let both = summary(|pages| {
             for page in [PageId::Dirty(0), PageId::OutOfSync(1, 0)] {
                 let bytes = pages.get_mut(&page.offset(false)).unwrap();
                 bytes[99] ^= 1;
@@ -161,7 +161,7 @@ mod tests {
             }
         });
         assert!(
-            both.starts_with("both copies of page 0 of the map of unequal regions damaged at byte 8192")
+            both.starts_with("corruption in both copies of page 0 of the dirty map at byte 8192")
                 && both.ends_with("; and 1 more"),
             "{both}"
         );

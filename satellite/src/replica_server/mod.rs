@@ -1,4 +1,4 @@
-//! The replica server: serves the node's replicas to engines, on a thread of its own.
+//! The replica server, which serves the node's replicas to engines on a dedicated thread.
 
 mod authorize;
 mod blocking;
@@ -35,36 +35,37 @@ use stor_attach_token::Keyring;
 use stor_replication::ids::{CacheId, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::metadata_format::Superblock;
 
-use crate::desired::snapshots::CopyKey;
+use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::peer_tls::Peers;
-use crate::pool::backing::Room;
-use crate::snapshot::create::Restored;
+use crate::pool::backing::ReplicaStore;
+use crate::snapshot::create::RestoreProgress;
 
 /// A replica to serve.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaSpec {
-    /// Volume.
+    /// Volume id.
     pub volume: VolumeId,
-    /// Replica.
+    /// Replica id.
     pub replica: ReplicaId,
-    /// Where the pool has it.
-    pub room: Room,
+    /// The storage of the replica's pool.
+    pub store: ReplicaStore,
     /// File or device with the data.
     pub data: PathBuf,
     /// File or device with superblock and maps.
     pub meta: PathBuf,
-    /// Bytes.
+    /// Volume size in bytes.
     pub size: u64,
-    /// History the replica must belong to.
+    /// The lineage that the replica must belong to.
     pub lineage: Lineage,
-    /// Make it if its files are not there. `Some(true)`: as an (empty) member of the in-sync set;
-    /// `Some(false)`: as one that needs everything. `None`: absence is [`ReplicaState::Missing`].
+    /// Whether to create the replica if its files do not exist. `Some(true)` creates an empty in-sync
+    /// replica. `Some(false)` creates one that needs a full resync. With `None`, absent files are reported as
+    /// [`ReplicaState::Missing`].
     pub create: Option<bool>,
-    /// What its data begin as, if it is to be made: a copy of a snapshot in the same pool.
+    /// The snapshot replica in the same pool from which a new replica's data is initialized.
     pub source: Option<PathBuf>,
-    /// Identity of the volatile state under its pool.
+    /// The write cache id of the pool.
     pub cache: CacheId,
-    /// Snapshots of which a copy may be made now.
+    /// The snapshots that may currently be created from this replica.
     pub snapshots: BTreeSet<SnapshotId>,
 }
 
@@ -73,76 +74,80 @@ pub struct ReplicaSpec {
 pub enum ReplicaState {
     /// Being opened.
     Opening,
-    /// Served.
+    /// Being served.
     Ready,
-    /// Its files are not there.
+    /// The replica's files do not exist.
     Missing,
-    /// It can't be used: a disk error, something in the way.
+    /// The replica cannot be used, for example because of a disk error.
     Failed(String),
-    /// It will never be of use again: nothing helps but another one in its place.
+    /// The replica is permanently unusable and must be replaced.
     Damaged(String),
 }
 
-/// What the server knows of a replica.
+/// The state of a replica as reported by the server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaReport {
-    /// Volume.
+    /// Volume id.
     pub volume: VolumeId,
-    /// Replica.
+    /// Replica id.
     pub replica: ReplicaId,
-    /// Usable or not.
+    /// Whether the replica can be used.
     pub state: ReplicaState,
-    /// View stored in its superblock.
+    /// The view stored in the superblock.
     pub stored: View,
-    /// What else it says of itself, while it is served.
-    pub about: Option<About>,
-    /// Snapshots of which a copy may be made or is being made: nobody else may touch those files.
+    /// Other superblock fields, while the replica is being served.
+    pub superblock: Option<SuperblockInfo>,
+    /// The snapshots that may be created or are being created. Only the server may modify their files.
     pub snapshots: BTreeSet<SnapshotId>,
-    /// Of these, those that are filled behind the writes: bytes that are copied, and all.
-    pub filling: BTreeMap<SnapshotId, (u64, u64)>,
-    /// While its first data are copied from a snapshot: bytes that are, and all.
-    pub restored: Option<(u64, u64)>,
-    /// What of its metadata was found damaged when it was opened, and what was done; empty: nothing.
-    pub mended: String,
-    /// When, seconds since 1970.
-    pub mended_at: u64,
-    /// Why the last attempt to enlarge it failed; empty if it did not.
+    /// Progress of the copy-on-write snapshots among them: copied bytes and total bytes.
+    pub cow_progress: BTreeMap<SnapshotId, (u64, u64)>,
+    /// Progress while the replica is restored from a snapshot: copied bytes and total bytes.
+    pub restore_progress: Option<(u64, u64)>,
+    /// A description of the metadata corruption found at open and of its recovery; empty if there was none.
+    pub repair: String,
+    /// The time of that repair, in seconds since the Unix epoch.
+    pub repaired_at: u64,
+    /// The error of the last attempt to grow the replica; empty if it did not fail.
     pub grow_error: String,
 }
 
 impl ReplicaReport {
-    /// The same without how far anything is.
+    /// This report with the progress counters cleared.
     #[must_use]
     pub fn without_progress(&self) -> Self {
         Self {
-            restored: None,
-            filling: self.filling.keys().map(|snapshot| (*snapshot, (0, 0))).collect(),
+            restore_progress: None,
+            cow_progress: self
+                .cow_progress
+                .keys()
+                .map(|snapshot| (*snapshot, (0, 0)))
+                .collect(),
             ..self.clone()
         }
     }
 
-    /// The same replica is in the same state.
-    pub fn is_same_trouble(&self, other: &Self) -> bool {
+    /// Whether both reports are for the same replica and show the same state.
+    pub fn has_same_state(&self, other: &Self) -> bool {
         (self.volume, self.replica, &self.state) == (other.volume, other.replica, &other.state)
     }
 }
 
-/// What a replica's superblock says of it, beside the view.
+/// The reported fields of a replica's superblock, other than the view.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct About {
-    /// Engines of older epochs are refused.
+pub struct SuperblockInfo {
+    /// The fence epoch. Engines with older epochs are rejected.
     pub fence: Epoch,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// History of its data.
+    /// The lineage of the data.
     pub lineage: Lineage,
-    /// In-sync set of the view; empty: it is no member of any.
+    /// The in-sync set of the view; empty if the replica is not a member of any.
     pub in_sync: Vec<ReplicaId>,
-    /// The last milestone that it has stored. Zero while an engine is connected, because changes are not reported.
+    /// The last stored milestone. Zero while an engine is connected, because changes are not reported.
     pub milestone: Milestone,
 }
 
-impl From<&Superblock> for About {
+impl From<&Superblock> for SuperblockInfo {
     fn from(superblock: &Superblock) -> Self {
         Self {
             fence: superblock.fence,
@@ -154,54 +159,57 @@ impl From<&Superblock> for About {
     }
 }
 
-/// Why the server could not be started.
+/// An error while starting the server.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// Its address.
-    #[error("cannot listen on {address}: {source}; choose another --data-listen or stop what uses it")]
+    /// The listen address cannot be bound.
+    #[error(
+        "cannot listen on {address}: {source}; choose another --data-listen address or stop the process \
+         that uses it"
+    )]
     Listen {
-        /// Address asked for.
+        /// The requested address.
         address: SocketAddr,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Its reactor.
+    /// The reactor cannot be created.
     #[error(transparent)]
     Reactor(#[from] ReactorError),
-    /// Its thread.
+    /// The data thread cannot be started.
     #[error("cannot start the data thread: {0}")]
     Thread(#[source] io::Error),
 }
 
-/// What the server's thread and its handle share.
+/// State shared between the server's thread and its handle.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
-    /// What should be served; taken by the thread.
+    /// The replicas to serve; consumed by the thread.
     wanted: Option<Vec<ReplicaSpec>>,
-    /// What rights are checked with; taken by the thread.
+    /// The keys that verify attach tokens; consumed by the thread.
     keys: Option<Keyring>,
-    /// Copies of snapshots that others may read; taken by the thread.
-    copies: Option<BTreeMap<CopyKey, PathBuf>>,
-    /// Copies that are to go; taken by the thread.
-    unwanted: BTreeSet<CopyKey>,
-    /// What is served.
+    /// The snapshot replicas that other nodes may read; consumed by the thread.
+    readable_snapshots: Option<BTreeMap<SnapshotReplicaKey, PathBuf>>,
+    /// The snapshot replicas to abort; consumed by the thread.
+    unwanted: BTreeSet<SnapshotReplicaKey>,
+    /// The latest state of each replica.
     report: Vec<ReplicaReport>,
-    /// How far replicas are that are being made.
-    restoring: HashMap<event_loop::Key, Arc<Restored>>,
-    /// Connections whose engine uses a replica.
+    /// Restore progress of the replicas that are being created.
+    restoring: HashMap<event_loop::Key, Arc<RestoreProgress>>,
+    /// The number of engine connections that are bound to a replica.
     sessions: usize,
 }
 
-/// The kernel closes the socket of a killed satellite a moment after its end: an io_uring holds it until it is taken
-/// apart. Without patience, a satellite started again at once would end.
-const BIND_AGAIN: (u32, Duration) = (60, Duration::from_millis(50));
+/// Number of retries and retry interval for binding the port. The socket of a killed satellite stays open
+/// briefly, until the kernel tears down its io_uring. Without retries, an immediate restart would fail.
+const BIND_RETRIES: (u32, Duration) = (60, Duration::from_millis(50));
 
-/// Listens; waits for a while when the port is taken. Blocks: for the start only.
+/// Binds the listener, and retries for a while if the port is in use. Blocks, so call it only at startup.
 fn bind(listen: SocketAddr) -> io::Result<TcpListener> {
-    let (times, pause) = BIND_AGAIN;
-    for _ in 0..times {
+    let (retries, interval) = BIND_RETRIES;
+    for _ in 0..retries {
         match TcpListener::bind(listen) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => std::thread::sleep(pause),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => std::thread::sleep(interval),
             other => return other,
         }
     }
@@ -219,8 +227,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens on `listen` and starts the thread. `peers`: who this node is to others, and they to it; before it shows
-    /// something, no connection is taken.
+    /// Listens on `listen` and starts the thread. `peers` holds this node's TLS credentials and trust bundle.
+    /// No connection is accepted until it has a certificate.
     pub fn start(listen: SocketAddr, peers: Peers) -> Result<Self, StartError> {
         let listen_error = |source| StartError::Listen {
             address: listen,
@@ -229,16 +237,16 @@ impl Server {
         let listener = bind(listen).map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
         let shared = Arc::new(Mutex::new(Shared::default()));
-        let (tell, told) = sync_channel(1);
-        let theirs = Arc::clone(&shared);
-        let shown = peers.clone();
+        let (sender, receiver) = sync_channel(1);
+        let thread_shared = Arc::clone(&shared);
+        let thread_peers = peers.clone();
         std::thread::Builder::new()
             .name("replicas".to_owned())
-            .spawn(move || event_loop::run(listener, &theirs, shown, &tell))
+            .spawn(move || event_loop::run(listener, &thread_shared, thread_peers, &sender))
             .map_err(StartError::Thread)?;
-        let (waker, backend) = told
+        let (waker, backend) = receiver
             .recv()
-            .map_err(|_| StartError::Thread(io::Error::other("it ended at once")))??;
+            .map_err(|_| StartError::Thread(io::Error::other("the thread exited during startup")))??;
         Ok(Self {
             address,
             backend,
@@ -253,7 +261,7 @@ impl Server {
         self.address
     }
 
-    /// How it talks to the kernel: `io_uring` or `epoll`.
+    /// The I/O backend: `io_uring` or `epoll`.
     pub fn backend(&self) -> &'static str {
         self.backend
     }
@@ -263,49 +271,53 @@ impl Server {
         &self.peers
     }
 
-    /// Sets the keys rights are checked with. Before, no engine is let in.
+    /// Sets the keys that verify attach tokens. Until the first call, every engine is rejected.
     pub fn trust(&self, keys: Keyring) {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner).keys = Some(keys);
         self.waker.wake();
     }
 
-    /// Sets what should be served: new specs are opened (made where asked), absent ones closed.
-    /// Returns at once; [`Server::report`] tells the progress.
+    /// Sets the replicas to serve. New replicas are opened, and created if their spec requests it. Replicas
+    /// that are not in `specs` are closed. Returns immediately; [`Server::report`] shows the progress.
     pub fn set(&self, specs: Vec<ReplicaSpec>) {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner).wanted = Some(specs);
         self.waker.wake();
     }
 
-    /// Sets which copies of snapshots other satellites may read.
-    pub fn show(&self, copies: BTreeMap<CopyKey, PathBuf>) {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner).copies = Some(copies);
-        self.waker.wake();
-    }
-
-    /// Sets which copies for snapshots are to go: they are not filled any more, be their replicas served or being closed.
-    pub fn give_up(&self, copies: BTreeSet<CopyKey>) {
+    /// Sets the snapshot replicas that other satellites may read.
+    pub fn set_readable_snapshots(&self, snapshots: BTreeMap<SnapshotReplicaKey, PathBuf>) {
         self.shared
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .unwanted = copies;
+            .readable_snapshots = Some(snapshots);
         self.waker.wake();
     }
 
-    /// What is served now. A closed replica is absent: its files may be removed. One that is closed while copies for snapshots
-    /// are made of it is there until they are whole.
+    /// Sets the snapshot replicas to abort. Copying into them stops, whether their replicas are being served
+    /// or closed.
+    pub fn abort_snapshots(&self, snapshots: BTreeSet<SnapshotReplicaKey>) {
+        self.shared
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .unwanted = snapshots;
+        self.waker.wake();
+    }
+
+    /// The current state of the replicas. A closed replica is not listed, and its files may be removed. A
+    /// replica that is closed during a copy-on-write snapshot stays listed until the snapshot is complete.
     pub fn report(&self) -> Vec<ReplicaReport> {
         let shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
         let mut reports = shared.report.clone();
         for report in &mut reports {
             let restored = shared.restoring.get(&(report.volume, report.replica));
-            report.restored = restored.and_then(|restored| restored.progress());
+            report.restore_progress = restored.and_then(|restored| restored.progress());
         }
         reports
     }
 }
 
 impl Server {
-    /// Connections of engines that use a replica here now.
+    /// The number of engine connections that are currently bound to a replica.
     pub fn sessions(&self) -> usize {
         self.shared
             .lock()
@@ -319,11 +331,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_that_is_just_being_given_back_is_waited_for() {
+    fn bind_waits_for_port_to_be_released() {
         let before = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = before.local_addr().unwrap();
         let holder = std::thread::spawn(move || {
-            std::thread::sleep(BIND_AGAIN.1 * 4);
+            std::thread::sleep(BIND_RETRIES.1 * 4);
             drop(before);
         });
         let listener = bind(address).unwrap();

@@ -1,7 +1,7 @@
-//! Making and opening a replica's two files, or thin volumes.
+//! Creation and opening of a replica's two files or thin volumes.
 //!
-//! A replica exists once its metadata file has its name: data and metadata are made under other names,
-//! made durable, and renamed data first. A crash in between leaves files that the next attempt replaces.
+//! A replica exists once its metadata file has its final name. Both files are created under temporary names,
+//! flushed, and renamed, the data file first. A crash in between leaves files that the next attempt replaces.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -19,62 +19,68 @@ use thiserror::Error;
 use super::{ReplicaSpec, metadata_damage, pre_resync_clone, thin};
 use crate::failpoint;
 use crate::payload::Data;
-use crate::pool::backing::Room;
+use crate::pool::backing::ReplicaStore;
 use crate::pool::file::replica_files::{pre_sync_path, unfinished};
 use crate::pool::lvm::ThinError;
 use crate::snapshot::create;
-use crate::snapshot::create::Restored;
+use crate::snapshot::create::RestoreProgress;
 
-/// Why a replica can't be served.
+/// The reason why a replica cannot be served.
 #[derive(Debug, Error)]
 pub(super) enum OpenError {
-    /// Its files are not there, and it is not to be made.
-    #[error("its files are not there")]
+    /// The files do not exist, and creation was not requested.
+    #[error("the replica's files are missing")]
     Missing,
-    /// The data file.
+    /// The data file cannot be opened.
     #[error(transparent)]
     Data(#[from] OpenDataError),
     /// The data file is too small for the volume.
-    #[error("{path} has {found} bytes, the volume {expected}: it was cut off or belongs to another volume")]
+    #[error(
+        "{path} has {found} bytes, but the volume has {expected}: the file was truncated or belongs to \
+         another volume"
+    )]
     Short {
         /// The file.
         path: PathBuf,
-        /// Bytes there.
+        /// The actual size in bytes.
         found: u64,
-        /// Bytes needed.
+        /// The required size in bytes.
         expected: u64,
     },
-    /// Doing something with a file.
-    #[error("cannot {what} {path}: {source}")]
+    /// A file operation failed.
+    #[error("cannot {operation} {path}: {source}")]
     File {
-        /// What was done.
-        what: &'static str,
+        /// The operation that failed.
+        operation: &'static str,
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// See [`ThinError`].
     #[error(transparent)]
     Thin(#[from] ThinError),
-    /// Another process has it, or I/O that one began is not over yet.
-    #[error("{path} is in use: another satellite serves it, or I/O of one that ended is still under way")]
+    /// Another process has the file open, or its I/O is still in flight.
+    #[error(
+        "{path} is in use: another satellite is serving it, or I/O from an exited satellite is still in \
+         flight"
+    )]
     InUse {
         /// The file.
         path: PathBuf,
     },
-    /// The metadata can't be used.
+    /// The metadata cannot be loaded.
     #[error("{path}: {source}")]
     Metadata {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: LoadError<io::Error>,
     },
 }
 
 impl OpenError {
-    /// The files are there and can't be used, and that does not change by itself.
+    /// Whether the files exist but are permanently unusable.
     pub(super) fn is_damage(&self) -> bool {
         match self {
             Self::Short { .. } => true,
@@ -93,18 +99,18 @@ pub(super) struct Files {
     pub(super) data: OwnedFd,
     pub(super) meta: OwnedFd,
     data_size: u64,
-    /// Of a block device: the chunks in which space is given back.
+    /// Block devices only: the discard granularity in bytes.
     pub(super) chunk: Option<u64>,
-    /// What the replica held before a resync is there, or something of it.
+    /// Whether a complete or partial pre-resync clone exists.
     pub(super) pre_sync: bool,
-    /// What of the metadata was damaged and done without, in words.
-    pub(super) mended: String,
-    /// What the state machine will ask for, by offset.
+    /// A description of the recovered metadata corruption; empty if there was none.
+    pub(super) repair: String,
+    /// The metadata pages that the state machine will read, indexed by offset.
     pages: HashMap<u64, Vec<u8>>,
 }
 
 impl Files {
-    /// Makes the state machine; reads nothing any more.
+    /// Builds the state machine from the pages in memory, without disk I/O.
     pub(super) fn load(&self, spec: &ReplicaSpec, now: Time) -> Result<Replica<Data>, OpenError> {
         let mut read = |offset: u64, _: usize| {
             self.pages
@@ -126,11 +132,12 @@ impl Files {
     }
 }
 
-/// Makes the files, if asked and needed. May take a while: it flushes, and copies a snapshot where blocks can't be shared;
-/// `restored` tells how far that is. Not for the data thread.
-pub(super) fn make_if_asked(spec: &ReplicaSpec, restored: &Restored) -> Result<(), OpenError> {
-    if let Room::Thin(room) = &spec.room {
-        return thin::make_if_asked(spec, room);
+/// Creates the files if they do not exist and the spec requests it. `progress` tracks a restore from a
+/// snapshot. Do not call this on the data thread: it flushes, and without reflink it copies the whole
+/// snapshot.
+pub(super) fn create_if_requested(spec: &ReplicaSpec, progress: &RestoreProgress) -> Result<(), OpenError> {
+    if let ReplicaStore::Thin(store) = &spec.store {
+        return thin::create_if_requested(spec, store);
     }
     if exists(&spec.meta)? {
         return Ok(());
@@ -142,31 +149,31 @@ pub(super) fn make_if_asked(spec: &ReplicaSpec, restored: &Restored) -> Result<(
     for leftover in [&data, &meta, &spec.data] {
         remove(leftover)?;
     }
-    pre_resync_clone::drop_all(&spec.data).map_err(at("remove", &pre_sync_path(&spec.data)))?;
+    pre_resync_clone::remove_all(&spec.data).map_err(at("remove", &pre_sync_path(&spec.data)))?;
     match &spec.source {
         None => {
-            let made = file::open_data(&data, OpenData::Create { size: spec.size })?;
-            rustix::fs::fsync(&made.fd).map_err(|error| at("flush", &data)(error.into()))?;
+            let created = file::open_data(&data, OpenData::Create { size: spec.size })?;
+            rustix::fs::fsync(&created.fd).map_err(|error| at("flush", &data)(error.into()))?;
         }
-        Some(copy) => {
-            create::restore(copy, &data, spec.size, restored)
-                .map_err(at("make it from the snapshot", copy))?;
+        Some(snapshot) => {
+            create::restore(snapshot, &data, spec.size, progress)
+                .map_err(at("restore the replica from snapshot", snapshot))?;
         }
     }
     failpoint::point("replica-data");
-    make_meta(spec, &meta, in_sync).map_err(at("make", &meta))?;
+    create_meta(spec, &meta, in_sync).map_err(at("create", &meta))?;
     failpoint::point("replica-meta");
-    fs::rename(&data, &spec.data).map_err(at("name", &spec.data))?;
+    fs::rename(&data, &spec.data).map_err(at("rename the new file to", &spec.data))?;
     sync_parent(&spec.data)?;
     failpoint::point("replica-data-named");
-    fs::rename(&meta, &spec.meta).map_err(at("name", &spec.meta))?;
+    fs::rename(&meta, &spec.meta).map_err(at("rename the new file to", &spec.meta))?;
     sync_parent(&spec.meta)?;
     failpoint::point("replica-made");
     Ok(())
 }
 
-/// The metadata's first bytes, and how long it is: the first superblock, and zeroes where the dirty map of a volume of this size will be: a bit that is set
-/// for the first time must not have to find space.
+/// The initial contents of the metadata, and its total length. The contents are the first superblock followed
+/// by zeroes for the dirty map, so that setting a bit for the first time never has to allocate space.
 pub(super) fn first_pages(spec: &ReplicaSpec, in_sync: bool) -> (Vec<u8>, u64) {
     let member = in_sync.then_some(spec.replica);
     let superblock = Superblock::fresh(spec.size, spec.lineage, spec.cache, member);
@@ -181,39 +188,39 @@ pub(super) fn first_pages(spec: &ReplicaSpec, in_sync: bool) -> (Vec<u8>, u64) {
     let pages = spec.size.div_ceil(REGION).div_ceil(bits);
     let end = PageId::Dirty(pages).offset(false);
     let mut first = page.to_vec();
-    // Some MiB for the largest volume.
+    // This is a few MiB for the largest volume.
     first.resize(usize::try_from(end).unwrap_or(PAGE), 0);
     let slots = u8::try_from(SLOTS).unwrap_or(u8::MAX);
-    let whole = PageId::OutOfSync(slots, 0).offset(false);
+    let total_len = PageId::OutOfSync(slots, 0).offset(false);
     debug_assert!(
-        whole > end && MAX_VOLUME > spec.size,
-        "the maps of the largest volume fit"
+        total_len > end && MAX_VOLUME > spec.size,
+        "the metadata must have space for the maps of the largest volume"
     );
-    (first, whole)
+    (first, total_len)
 }
 
-fn make_meta(spec: &ReplicaSpec, path: &Path, in_sync: bool) -> io::Result<()> {
-    let (first, whole) = first_pages(spec, in_sync);
+fn create_meta(spec: &ReplicaSpec, path: &Path, in_sync: bool) -> io::Result<()> {
+    let (first, total_len) = first_pages(spec, in_sync);
     let mut file = File::create_new(path)?;
     file.write_all(&first)?;
-    file.set_len(whole)?;
+    file.set_len(total_len)?;
     file.sync_all()
 }
 
-/// Opens a replica that is there and reads its metadata. May take a while: not for the data thread.
+/// Opens an existing replica and reads its metadata. May block, so do not call it on the data thread.
 pub(super) fn open(spec: &ReplicaSpec) -> Result<Files, OpenError> {
-    let there = match &spec.room {
-        Room::Directory(_) => exists(&spec.meta)?,
-        Room::Thin(room) => thin::exists(spec, room)?,
+    let is_present = match &spec.store {
+        ReplicaStore::Directory(_) => exists(&spec.meta)?,
+        ReplicaStore::Thin(store) => thin::exists(spec, store)?,
     };
-    if !there {
+    if !is_present {
         return Err(OpenError::Missing);
     }
-    // Before anything is read: what is in flight below may still change it.
+    // Lock the files before reading, because in-flight I/O of an earlier process could still change them.
     let data = open_existing(&spec.data)?;
-    take(&data.fd, &spec.data)?;
+    lock_exclusive(&data.fd, &spec.data)?;
     let meta = open_existing(&spec.meta)?;
-    take(&meta.fd, &spec.meta)?;
+    lock_exclusive(&meta.fd, &spec.meta)?;
     let mut reader = File::open(&spec.meta).map_err(at("open", &spec.meta))?;
     let mut pages = HashMap::new();
     let mut read = |offset: u64, len: usize| -> io::Result<Vec<u8>> {
@@ -223,12 +230,12 @@ pub(super) fn open(spec: &ReplicaSpec) -> Result<Files, OpenError> {
         pages.insert(offset, bytes.clone());
         Ok(bytes)
     };
-    // Loaded once here, to learn which pages it takes, and once more where it will live.
+    // Load once here to learn which pages are needed. The data thread loads again from the cached pages.
     let probe = Replica::<()>::load(spec.volume, spec.replica, spec.cache, Time::default(), &mut read);
     let probe = probe.map_err(bad_metadata(spec))?;
-    let mended = metadata_damage::tell(spec, probe.superblock(), &pages);
+    let repair = metadata_damage::report(spec, probe.superblock(), &pages);
     Ok(Files {
-        mended,
+        repair,
         data: data.fd,
         meta: meta.fd,
         data_size: data.size,
@@ -243,7 +250,8 @@ fn bad_metadata(spec: &ReplicaSpec) -> impl FnOnce(LoadError<io::Error>) -> Open
     move |source| OpenError::Metadata { path, source }
 }
 
-/// Opens a file or block device; the latter for this process alone, as [`take`] does it for a file.
+/// Opens a file or block device. A block device is opened exclusively, which corresponds to
+/// [`lock_exclusive`] for a file.
 fn open_existing(path: &Path) -> Result<DataFile, OpenError> {
     file::open_data(path, OpenData::Existing).map_err(|error| match error {
         OpenDataError::Open { source, .. } if source.kind() == io::ErrorKind::ResourceBusy => {
@@ -255,11 +263,13 @@ fn open_existing(path: &Path) -> Result<DataFile, OpenError> {
     })
 }
 
-/// Takes a file for this process alone. The kernel gives such a lock back when the last reference to the
-/// open file goes, and a request in flight is one: a satellite that was killed keeps it until the last
-/// write it had begun is over. Whoever gets it has nothing old below it (R4, case 11).
+/// Locks a file exclusively for this process.
+///
+/// The kernel releases the lock with the last reference to the open file, and each in-flight request holds a
+/// reference. A killed satellite therefore keeps the lock until its last write has finished. Once the lock is
+/// acquired, no old write can reach the disk after a new fence (R4).
 //= docs/replication.md#R4
-fn take(file: &OwnedFd, path: &Path) -> Result<(), OpenError> {
+fn lock_exclusive(file: &OwnedFd, path: &Path) -> Result<(), OpenError> {
     match rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(()),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::InUse {
@@ -270,7 +280,7 @@ fn take(file: &OwnedFd, path: &Path) -> Result<(), OpenError> {
 }
 
 fn exists(path: &Path) -> Result<bool, OpenError> {
-    path.try_exists().map_err(at("look for", path))
+    path.try_exists().map_err(at("check for", path))
 }
 
 fn remove(path: &Path) -> Result<(), OpenError> {
@@ -285,9 +295,9 @@ fn sync_parent(path: &Path) -> Result<(), OpenError> {
     file::fsync_dir(parent).map_err(at("flush", parent))
 }
 
-pub(super) fn at(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
+pub(super) fn at(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
     move |source| OpenError::File {
-        what,
+        operation,
         path: path.to_owned(),
         source,
     }

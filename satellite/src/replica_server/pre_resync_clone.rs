@@ -1,11 +1,11 @@
-//! What a replica held before it was brought up to date: a clone of its data file (R13).
+//! The pre-resync clone: a clone of a replica's data file from before a resync (R13).
 //!
-//! A replica that catches up is inconsistent at every moment until it is done. Should all others be lost
-//! meanwhile, its last consistent state, old as it is, is better than nothing. The clone shares its blocks with
-//! the data (reflink: XFS, btrfs) and costs what the resync overwrites.
+//! A replica is inconsistent until its resync completes. If all other replicas are lost in the meantime, its
+//! last consistent state is better than nothing, even if it is old. The clone shares its blocks with the data
+//! file (reflink: XFS, btrfs), so it uses only as much space as the resync overwrites.
 //!
-//! There is one at most: of the moment the replica was last in sync. It goes when the replica is in sync again,
-//! or when the pool has no room. None of this is for the data thread.
+//! A replica has at most one clone, from the moment it was last in sync. The clone is removed when the
+//! replica is in sync again or the pool is full. The file operations must not run on the data thread.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -17,34 +17,34 @@ use stor_device::file;
 
 use crate::pool::file::replica_files::{pre_sync_files, pre_sync_path, unfinished};
 
-/// Of the pool's space, this part must be left free should the resync overwrite everything: below it, a pool is
-/// nearly full by anybody's measure.
-const RESERVE: u64 = 10;
+/// One tenth of the pool must remain free even if the resync overwrites all data. With less, the pool is
+/// nearly full.
+const RESERVE_DIVISOR: u64 = 10;
 
-/// How it went.
+/// The result of an attempt to create the clone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Taken {
-    /// It is there.
-    Yes,
-    /// The file system can't share blocks.
+pub(super) enum CloneOutcome {
+    /// The clone was created.
+    Created,
+    /// The file system does not support reflink.
     NoReflink,
-    /// The pool has not enough room.
-    NoRoom,
+    /// The pool does not have enough free space.
+    NoSpace,
 }
 
-/// Takes it, in place of an older one. It is durable and whole, or not there. Nothing may write to the data
-/// meanwhile that is not to be in it.
-pub(super) fn take(data: &Path) -> io::Result<Taken> {
+/// Creates the clone, replacing any older one. Afterwards the clone is either complete and durable, or
+/// absent. Writes that must not be in the clone must not run concurrently.
+pub(super) fn create(data: &Path) -> io::Result<CloneOutcome> {
     if stor_device::blockdev::is_block(data) {
-        return Ok(Taken::NoReflink);
+        return Ok(CloneOutcome::NoReflink);
     }
-    drop_all(data)?;
+    remove_all(data)?;
     let from = File::open(data)?;
     let directory = data.parent().unwrap_or(Path::new("/"));
     let space = file::space(directory)?;
-    let most = from.metadata()?.blocks().saturating_mul(512);
-    if space.available.saturating_sub(most) < space.total / RESERVE {
-        return Ok(Taken::NoRoom);
+    let allocated = from.metadata()?.blocks().saturating_mul(512);
+    if space.available.saturating_sub(allocated) < space.total / RESERVE_DIVISOR {
+        return Ok(CloneOutcome::NoSpace);
     }
     let unfinished = unfinished(&pre_sync_path(data));
     let to = OpenOptions::new()
@@ -57,21 +57,21 @@ pub(super) fn take(data: &Path) -> io::Result<Taken> {
         Ok(()) => {}
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOTTY | Errno::INVAL | Errno::XDEV) => {
             fs::remove_file(&unfinished)?;
-            return Ok(Taken::NoReflink);
+            return Ok(CloneOutcome::NoReflink);
         }
         Err(error) => {
-            // What is left of it is removed before the next one, and with the replica.
+            // The partial file is removed before the next attempt, or together with the replica.
             return Err(error.into());
         }
     }
     to.sync_all()?;
     fs::rename(&unfinished, pre_sync_path(data))?;
     file::fsync_dir(directory)?;
-    Ok(Taken::Yes)
+    Ok(CloneOutcome::Created)
 }
 
-/// Removes it, and what an attempt may have left.
-pub(super) fn drop_all(data: &Path) -> io::Result<()> {
+/// Removes the clone and any partial file from a failed attempt.
+pub(super) fn remove_all(data: &Path) -> io::Result<()> {
     for path in pre_sync_files(data) {
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -81,86 +81,88 @@ pub(super) fn drop_all(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether any of it is there.
+/// Whether a complete or partial clone exists.
 pub(super) fn exists(data: &Path) -> bool {
     pre_sync_files(data).iter().any(|path| path.exists())
 }
 
-/// What a served replica knows of it. See [`Keeper::next`].
+/// The state of a served replica's clone. See [`CloneState::next`].
 #[derive(Debug, Default)]
-pub(super) struct Keeper {
-    /// There may be one.
-    there: bool,
-    /// It was taken, or could not be, of the present state: whoever waits for it may go on.
-    settled: bool,
-    /// It has to make room.
+pub(super) struct CloneState {
+    /// Whether a clone may exist.
+    may_exist: bool,
+    /// Whether cloning the current data has finished or failed, so that waiting engines can proceed.
+    attempted: bool,
+    /// Whether the clone must be removed to free space.
     unwanted: bool,
-    /// Something is being done about it.
+    /// Whether the clone is being created or removed.
     busy: bool,
 }
 
-/// What is to be done about it now.
+/// The next action for the clone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Next {
-    /// Take it.
-    Take,
-    /// Remove it.
-    Drop,
-    /// Engines that wait to open the replica go on.
-    GoOn,
-    /// Nothing.
+    /// Create the clone.
+    Create,
+    /// Remove the clone.
+    Remove,
+    /// Let the waiting engines open the replica.
+    Proceed,
+    /// Do nothing.
     Wait,
 }
 
-impl Keeper {
-    pub(super) fn new(there: bool) -> Self {
+impl CloneState {
+    pub(super) fn new(may_exist: bool) -> Self {
         Self {
-            there,
+            may_exist,
             ..Self::default()
         }
     }
 
-    /// What to do, and that it is being done. `in_sync`: the replica is, as its superblock says; `opening`: an
-    /// engine waits to open it as one that is not. The first of these opens ends what the replica held.
+    /// Returns the next action and records that it has started. `in_sync` is the replica's state according to
+    /// its superblock. `opening` means that an engine is waiting to open the replica for a resync. The first
+    /// such open ends the replica's consistent state.
     //= docs/replication.md#R13
     pub(super) fn next(&mut self, in_sync: bool, opening: bool) -> Next {
         if self.busy {
             return Next::Wait;
         }
-        if opening && in_sync && !self.settled {
+        if opening && in_sync && !self.attempted {
             self.busy = true;
-            return Next::Take;
+            return Next::Create;
         }
         if opening {
-            return Next::GoOn;
+            return Next::Proceed;
         }
         if !in_sync {
-            self.settled = false;
+            self.attempted = false;
         }
-        if self.there && (in_sync || self.unwanted) {
+        if self.may_exist && (in_sync || self.unwanted) {
             self.busy = true;
-            return Next::Drop;
+            return Next::Remove;
         }
         Next::Wait
     }
 
-    /// It was taken, or not.
-    pub(super) fn taken(&mut self, there: bool) {
+    /// Records the end of an attempt to create the clone.
+    pub(super) fn create_finished(&mut self, may_exist: bool) {
         *self = Self {
-            there,
-            settled: true,
+            may_exist,
+            attempted: true,
             ..Self::default()
         };
     }
 
-    /// It was removed, or could not be: tried again at the next opening of the replica.
-    pub(super) fn dropped(&mut self) {
+    /// Records the end of an attempt to remove the clone. A failed removal is retried when the replica is
+    /// next opened.
+    pub(super) fn remove_finished(&mut self) {
         *self = Self::default();
     }
 
-    /// The pool is full.
-    pub(super) fn make_room(&mut self) {
-        self.unwanted = self.there;
+    /// Marks the clone for removal because the pool is full.
+    pub(super) fn reclaim_space(&mut self) {
+        self.unwanted = self.may_exist;
     }
 }
 

@@ -1,69 +1,77 @@
 use super::*;
 
 #[test]
-fn the_state_is_kept_once_and_before_the_engine_goes_on() {
-    let mut keeper = Keeper::new(false);
-    assert_eq!(keeper.next(true, false), Next::Wait, "served as a member");
-    assert_eq!(keeper.next(true, true), Next::Take);
-    assert_eq!(keeper.next(true, true), Next::Wait, "the engine waits");
-    keeper.taken(true);
-    assert_eq!(keeper.next(true, true), Next::GoOn);
+fn clone_is_created_once_before_engine_proceeds() {
+    let mut state = CloneState::new(false);
     assert_eq!(
-        keeper.next(false, false),
+        state.next(true, false),
         Next::Wait,
-        "opened: not in sync any more"
+        "served as an in-sync replica"
     );
-    // The resync is interrupted and begins again, by this process or the next.
-    assert_eq!(keeper.next(false, true), Next::GoOn);
-    assert_eq!(Keeper::new(true).next(false, true), Next::GoOn);
-    // In sync again, and not taken for one that was just kept.
-    assert_eq!(keeper.next(true, false), Next::Drop);
-    assert_eq!(keeper.next(true, true), Next::Wait, "while it is removed");
-    keeper.dropped();
-    assert_eq!(keeper.next(true, true), Next::Take, "the next resync");
-}
-
-#[test]
-fn what_was_never_in_sync_has_nothing_to_keep() {
-    assert_eq!(Keeper::new(false).next(false, true), Next::GoOn);
-}
-
-#[test]
-fn an_engine_goes_on_when_nothing_could_be_kept() {
-    let mut keeper = Keeper::new(false);
-    assert_eq!(keeper.next(true, true), Next::Take);
-    keeper.taken(false);
-    assert_eq!(keeper.next(true, true), Next::GoOn);
-    assert_eq!(keeper.next(false, false), Next::Wait);
-    assert_eq!(keeper.next(true, false), Next::Wait, "nothing to remove");
-}
-
-#[test]
-fn it_goes_when_the_opening_came_to_nothing() {
-    let mut keeper = Keeper::new(false);
-    assert_eq!(keeper.next(true, true), Next::Take);
-    keeper.taken(true);
-    assert_eq!(keeper.next(true, true), Next::GoOn);
+    assert_eq!(state.next(true, true), Next::Create);
+    assert_eq!(state.next(true, true), Next::Wait, "the engine waits");
+    state.create_finished(true);
+    assert_eq!(state.next(true, true), Next::Proceed);
     assert_eq!(
-        keeper.next(true, false),
-        Next::Drop,
-        "still in sync: the engine was refused"
+        state.next(false, false),
+        Next::Wait,
+        "opened for resync, so no longer in sync"
+    );
+    // The resync is interrupted and restarted, by this process or the next.
+    assert_eq!(state.next(false, true), Next::Proceed);
+    assert_eq!(CloneState::new(true).next(false, true), Next::Proceed);
+    // The replica is in sync again, and the old clone is not mistaken for a new one.
+    assert_eq!(state.next(true, false), Next::Remove);
+    assert_eq!(
+        state.next(true, true),
+        Next::Wait,
+        "the old clone is still being removed"
+    );
+    state.remove_finished();
+    assert_eq!(state.next(true, true), Next::Create, "the next resync");
+}
+
+#[test]
+fn replica_that_was_never_in_sync_is_not_cloned() {
+    assert_eq!(CloneState::new(false).next(false, true), Next::Proceed);
+}
+
+#[test]
+fn engine_proceeds_when_cloning_fails() {
+    let mut state = CloneState::new(false);
+    assert_eq!(state.next(true, true), Next::Create);
+    state.create_finished(false);
+    assert_eq!(state.next(true, true), Next::Proceed);
+    assert_eq!(state.next(false, false), Next::Wait);
+    assert_eq!(state.next(true, false), Next::Wait, "nothing to remove");
+}
+
+#[test]
+fn clone_is_removed_when_open_is_rejected() {
+    let mut state = CloneState::new(false);
+    assert_eq!(state.next(true, true), Next::Create);
+    state.create_finished(true);
+    assert_eq!(state.next(true, true), Next::Proceed);
+    assert_eq!(
+        state.next(true, false),
+        Next::Remove,
+        "still in sync because the engine was rejected"
     );
 }
 
 #[test]
-fn it_goes_when_a_pool_is_full() {
-    let mut keeper = Keeper::new(true);
-    assert_eq!(keeper.next(false, false), Next::Wait);
-    keeper.make_room();
-    assert_eq!(keeper.next(false, false), Next::Drop);
-    let mut without = Keeper::new(false);
-    without.make_room();
+fn clone_is_removed_when_pool_is_full() {
+    let mut state = CloneState::new(true);
+    assert_eq!(state.next(false, false), Next::Wait);
+    state.reclaim_space();
+    assert_eq!(state.next(false, false), Next::Remove);
+    let mut without = CloneState::new(false);
+    without.reclaim_space();
     assert_eq!(without.next(false, false), Next::Wait);
 }
 
 #[test]
-fn without_reflink_nothing_is_left() {
+fn no_file_remains_without_reflink() {
     let dir = tempfile::tempdir().unwrap();
     if file::supports_reflink(dir.path()).unwrap() {
         return stor_test_support::skipped(
@@ -73,11 +81,14 @@ fn without_reflink_nothing_is_left() {
     }
     let data = dir.path().join("r1.data");
     fs::write(&data, [1; 4096]).unwrap();
-    // What an attempt left that was cut short.
+    // The leftover of an interrupted attempt.
     fs::write(dir.path().join("r1.data.pre-sync.unfinished"), "half").unwrap();
     assert!(exists(&data));
-    let outcome = take(&data).unwrap();
-    assert!(matches!(outcome, Taken::NoReflink | Taken::NoRoom), "{outcome:?}");
+    let outcome = create(&data).unwrap();
+    assert!(
+        matches!(outcome, CloneOutcome::NoReflink | CloneOutcome::NoSpace),
+        "{outcome:?}"
+    );
     assert!(!exists(&data));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }

@@ -1,12 +1,13 @@
-//! Passes the requests of guests on to the engine that serves their volume, and its answers back ([`crate::multi_attach`]).
+//! Relay that forwards the requests of secondaries to the primary engine of their volume, and the responses
+//! back ([`crate::multi_attach`]).
 //!
 //! ```text
-//! Serve: the engine waits here for guests ----.
-//! Guest: one of them comes, gets a number ----+--> told to the engine; from then on messages pass both ways
+//! the primary engine registers -----------.
+//! a secondary connects and gets a number -+--> the engine is notified; messages then pass both ways
 //! ```
 //!
-//! Nothing is remembered of them and nothing is looked into: who is a guest, and what he may do, is the engine's to say. This
-//! node vouches for the name in the certificate he showed.
+//! The relay stores nothing and does not inspect payloads. The engine decides which nodes are secondaries and
+//! what they may do. The relay only confirms the node name in the certificate that the secondary presented.
 
 use std::collections::HashMap;
 
@@ -15,242 +16,256 @@ use stor_replication::ids::{ConfigSeq, ConnId, Epoch, OpId, ReplicaId, View, Vol
 use stor_replication::wire::{Header, Kind, Status};
 
 use super::event_loop::{Loop, Slot};
-use crate::multi_attach::{MOST_BYTES, MOST_REQUESTS};
+use crate::multi_attach::{MAX_FORWARDED_BYTES, MAX_FORWARDED_REQUESTS};
 use crate::payload::Data;
 
-/// Guests of one engine that come this way: more than there can be, for one that comes again before its end was noticed.
-const MOST_GUESTS: usize = 64;
+/// Maximum number of secondaries per engine on this relay. It exceeds the possible number of secondaries,
+/// because one may reconnect before its old connection is detected as closed.
+const MAX_SECONDARIES: usize = 64;
 
-/// See the module.
+/// The primary engines and secondaries that are connected through this node.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
-    hosts: HashMap<VolumeId, Host>,
-    ends: HashMap<ConnId, End>,
+    primaries: HashMap<VolumeId, Primary>,
+    endpoints: HashMap<ConnId, Endpoint>,
 }
 
-/// An engine that takes guests' requests.
+/// A primary engine that accepts requests from secondaries.
 #[derive(Debug)]
-struct Host {
+struct Primary {
     conn: ConnId,
     epoch: Epoch,
-    /// Guests by number; none is used again on this connection.
-    guests: HashMap<u32, ConnId>,
+    /// Secondaries by number. A number is never reused on this connection.
+    secondaries: HashMap<u32, ConnId>,
     next: u32,
 }
 
-/// What a connection is.
+/// The role of a relay connection.
 #[derive(Debug)]
-enum End {
-    Host(VolumeId),
-    Guest(Guest),
-    /// It ends when it was sent what is left for it.
-    Leaving,
+enum Endpoint {
+    Primary(VolumeId),
+    Secondary(Secondary),
+    /// The connection closes once its pending output is sent.
+    Closing,
 }
 
 #[derive(Debug)]
-struct Guest {
+struct Secondary {
     volume: VolumeId,
     number: u32,
-    /// Requests without an answer, and their bytes.
-    open: HashMap<OpId, usize>,
+    /// Outstanding requests and their sizes in bytes.
+    outstanding: HashMap<OpId, usize>,
 }
 
 impl Relay {
-    /// Whether a message is for this: the connection is, or is to be.
-    pub(super) fn is_for(&self, conn: ConnId, kind: Kind) -> bool {
-        matches!(kind, Kind::Guest | Kind::Serve) || self.ends.contains_key(&conn)
+    /// Whether the relay handles this message: the connection is already a relay connection, or the message
+    /// makes it one.
+    pub(super) fn handles(&self, conn: ConnId, kind: Kind) -> bool {
+        matches!(kind, Kind::Secondary | Kind::Serve) || self.endpoints.contains_key(&conn)
     }
 
-    /// Whether it goes as soon as nothing is left to be sent.
-    pub(super) fn is_leaving(&self, conn: ConnId) -> bool {
-        matches!(self.ends.get(&conn), Some(End::Leaving))
+    /// Whether the connection closes once its pending output is sent.
+    pub(super) fn is_closing(&self, conn: ConnId) -> bool {
+        matches!(self.endpoints.get(&conn), Some(Endpoint::Closing))
     }
 }
 
 impl Loop<'_> {
-    /// A message of a guest, or of an engine to one.
-    pub(super) fn pass_on(&mut self, conn: ConnId, header: Header, body: Body<Data>) {
-        match (self.relay.ends.get(&conn), header.kind) {
-            (None, Kind::Serve) => self.host_came(conn, header, body.bytes()),
-            (None, Kind::Guest) => self.guest_came(conn, header, body.bytes()),
-            (Some(End::Host(volume)), _) => self.tell_guest(conn, *volume, header, body),
-            (Some(End::Guest(_)), _) => self.ask_host(conn, header, body),
-            (Some(End::Leaving) | None, _) => {}
+    /// Handles a message from a secondary or from a primary engine.
+    pub(super) fn relay_message(&mut self, conn: ConnId, header: Header, body: Body<Data>) {
+        match (self.relay.endpoints.get(&conn), header.kind) {
+            (None, Kind::Serve) => self.register_primary(conn, header, body.bytes()),
+            (None, Kind::Secondary) => self.register_secondary(conn, header, body.bytes()),
+            (Some(Endpoint::Primary(volume)), _) => self.forward_to_secondary(conn, *volume, header, body),
+            (Some(Endpoint::Secondary(_)), _) => self.forward_to_primary(conn, header, body),
+            (Some(Endpoint::Closing) | None, _) => {}
         }
     }
 
     //= docs/replication.md#R14
-    fn host_came(&mut self, conn: ConnId, header: Header, right: &[u8]) {
+    fn register_primary(&mut self, conn: ConnId, header: Header, token: &[u8]) {
         if self.is_bound(conn) {
-            return self.drop_conn(conn, "it is for a replica");
+            return self.drop_conn(conn, "relay request on a replica connection");
         }
         let here = self.slots.iter().filter(|(key, _)| key.0 == header.volume);
         let fences = here.filter_map(|(_, slot)| match slot {
             Slot::Served(served) => Some(served.core().superblock().fence),
-            Slot::Making(_) | Slot::Failed { .. } => None,
+            Slot::Opening(_) | Slot::Failed { .. } => None,
         });
         let fenced = fences.max().unwrap_or_default();
-        if let Err(why) = self.gate.check(self.node_of(conn), &header, right, fenced) {
-            return self.refuse(conn, &header, why);
+        if let Err(reason) = self.authorizer.check(self.node_of(conn), &header, token, fenced) {
+            return self.reject(conn, &header, reason);
         }
         let epoch = header.view.epoch;
-        let known = self.relay.hosts.get(&header.volume);
-        if epoch < fenced || known.is_some_and(|host| host.epoch > epoch) {
+        let known = self.relay.primaries.get(&header.volume);
+        if epoch < fenced || known.is_some_and(|primary| primary.epoch > epoch) {
             return self.push(conn, &header.reply(Status::Fenced), Body::None);
         }
-        if let Some(old) = known.map(|host| host.conn) {
-            self.drop_conn(old, "another engine serves the volume's guests");
+        if let Some(old) = known.map(|primary| primary.conn) {
+            self.drop_conn(old, "replaced by another primary engine of the volume");
         }
-        let host = Host {
+        let primary = Primary {
             conn,
             epoch,
-            guests: HashMap::new(),
+            secondaries: HashMap::new(),
             next: 1,
         };
-        self.relay.hosts.insert(header.volume, host);
-        self.relay.ends.insert(conn, End::Host(header.volume));
+        self.relay.primaries.insert(header.volume, primary);
+        self.relay
+            .endpoints
+            .insert(conn, Endpoint::Primary(header.volume));
         self.push(conn, &header.reply(Status::Ok), Body::None);
     }
 
     //= docs/replication.md#R14
-    fn guest_came(&mut self, conn: ConnId, header: Header, right: &[u8]) {
+    fn register_secondary(&mut self, conn: ConnId, header: Header, token: &[u8]) {
         if self.is_bound(conn) {
-            return self.drop_conn(conn, "it is for a replica");
+            return self.drop_conn(conn, "relay request on a replica connection");
         }
         let node = self.node_of(conn).to_owned();
-        let right = match self.gate.check_guest(&node, header.volume, right) {
-            Ok(right) => right,
-            Err(why) => return self.refuse(conn, &header, why),
+        let token = match self.authorizer.check_secondary(&node, header.volume, token) {
+            Ok(token) => token,
+            Err(reason) => return self.reject(conn, &header, reason),
         };
-        let host = self.relay.hosts.get_mut(&header.volume);
-        // One that is known to be superseded would keep it waiting.
-        let host = host.filter(|host| host.guests.len() < MOST_GUESTS && host.epoch >= header.view.epoch);
-        let Some(host) = host else {
+        let primary = self.relay.primaries.get_mut(&header.volume);
+        // Do not use a primary that is known to be superseded, because the secondary would wait in vain.
+        let primary = primary.filter(|primary| {
+            primary.secondaries.len() < MAX_SECONDARIES && primary.epoch >= header.view.epoch
+        });
+        let Some(primary) = primary else {
             return self.push(conn, &header.reply(Status::NotOpen), Body::None);
         };
-        let number = host.next;
-        host.next = host.next.wrapping_add(1).max(1);
-        host.guests.insert(number, conn);
-        let guest = Guest {
+        let number = primary.next;
+        primary.next = primary.next.wrapping_add(1).max(1);
+        primary.secondaries.insert(number, conn);
+        let secondary = Secondary {
             volume: header.volume,
             number,
-            open: HashMap::new(),
+            outstanding: HashMap::new(),
         };
-        let to = host.conn;
-        self.relay.ends.insert(conn, End::Guest(guest));
-        let told = Header {
+        let to = primary.conn;
+        self.relay.endpoints.insert(conn, Endpoint::Secondary(secondary));
+        let forwarded = Header {
             replica: ReplicaId(number),
             view: View {
-                epoch: right.epoch,
+                epoch: token.epoch,
                 config: ConfigSeq(0),
             },
-            length: u32::from(right.read_only),
+            length: u32::from(token.read_only),
             ..header
         };
-        self.push(to, &told, Body::Bytes(node.into_bytes()));
+        self.push(to, &forwarded, Body::Bytes(node.into_bytes()));
     }
 
-    fn ask_host(&mut self, conn: ConnId, header: Header, body: Body<Data>) {
-        let asks = matches!(
+    fn forward_to_primary(&mut self, conn: ConnId, header: Header, body: Body<Data>) {
+        let is_allowed = matches!(
             header.kind,
             Kind::Write | Kind::Zero | Kind::Read | Kind::Flush | Kind::Extents | Kind::Ping
         );
-        let Some(End::Guest(guest)) = self.relay.ends.get_mut(&conn) else {
+        let Some(Endpoint::Secondary(secondary)) = self.relay.endpoints.get_mut(&conn) else {
             return;
         };
         let bytes = match header.kind {
             Kind::Write | Kind::Read => header.length as usize,
             _ => 0,
         };
-        let open: usize = guest.open.values().sum();
-        let full = guest.open.len() > MOST_REQUESTS || open > MOST_BYTES;
-        if !asks || header.is_reply() || full {
-            return self.drop_conn(conn, "a guest asks for what it may not, or for too much");
+        let outstanding_bytes: usize = secondary.outstanding.values().sum();
+        let full =
+            secondary.outstanding.len() > MAX_FORWARDED_REQUESTS || outstanding_bytes > MAX_FORWARDED_BYTES;
+        if !is_allowed || header.is_reply() || full {
+            return self.drop_conn(
+                conn,
+                "the secondary sent a forbidden request or exceeded its request limit",
+            );
         }
         if header.kind != Kind::Ping {
-            guest.open.insert(header.op, bytes);
+            secondary.outstanding.insert(header.op, bytes);
         }
-        let (volume, replica) = (guest.volume, ReplicaId(guest.number));
-        if let Some(host) = self.relay.hosts.get(&volume) {
-            let told = Header {
+        let (volume, replica) = (secondary.volume, ReplicaId(secondary.number));
+        if let Some(primary) = self.relay.primaries.get(&volume) {
+            let forwarded = Header {
                 volume,
                 replica,
                 ..header
             };
-            self.push(host.conn, &told, body);
+            self.push(primary.conn, &forwarded, body);
         }
     }
 
-    fn tell_guest(&mut self, conn: ConnId, volume: VolumeId, header: Header, body: Body<Data>) {
+    fn forward_to_secondary(&mut self, conn: ConnId, volume: VolumeId, header: Header, body: Body<Data>) {
         if header.kind == Kind::Ping && header.replica == ReplicaId(0) {
             return self.push(conn, &header.reply(Status::Ok), Body::None);
         }
-        let host = self.relay.hosts.get(&volume);
-        let Some(guest) = host.and_then(|host| host.guests.get(&header.replica.0).copied()) else {
+        let primary = self.relay.primaries.get(&volume);
+        let Some(secondary) = primary.and_then(|primary| primary.secondaries.get(&header.replica.0).copied())
+        else {
             return;
         };
         if header.kind == Kind::Close {
-            return self.let_go(guest);
+            return self.close_secondary(secondary);
         }
-        if let Some(End::Guest(guest)) = self.relay.ends.get_mut(&guest) {
-            guest.open.remove(&header.op);
+        if let Some(Endpoint::Secondary(secondary)) = self.relay.endpoints.get_mut(&secondary) {
+            secondary.outstanding.remove(&header.op);
         }
-        self.push(guest, &header, body);
-        if header.kind == Kind::Guest && header.status != Status::Ok {
-            self.let_go(guest);
+        self.push(secondary, &header, body);
+        if header.kind == Kind::Secondary && header.status != Status::Ok {
+            self.close_secondary(secondary);
         }
     }
 
-    /// Ends a guest's connection, after the last answer there is for it.
-    fn let_go(&mut self, conn: ConnId) {
-        if let Some(End::Guest(guest)) = self.relay.ends.insert(conn, End::Leaving)
-            && let Some(host) = self.relay.hosts.get_mut(&guest.volume)
+    /// Closes a secondary's connection after its last response is sent.
+    fn close_secondary(&mut self, conn: ConnId) {
+        if let Some(Endpoint::Secondary(secondary)) = self.relay.endpoints.insert(conn, Endpoint::Closing)
+            && let Some(primary) = self.relay.primaries.get_mut(&secondary.volume)
         {
-            host.guests.remove(&guest.number);
+            primary.secondaries.remove(&secondary.number);
         }
-        self.leave(conn);
+        self.close_if_flushed(conn);
     }
 
-    /// Something was sent to one that leaves, or there was nothing.
-    pub(super) fn leave(&mut self, conn: ConnId) {
+    /// Drops a closing connection if it has no pending output.
+    pub(super) fn close_if_flushed(&mut self, conn: ConnId) {
         let done = self
             .conns
             .get(&conn)
             .is_none_or(|conn| !conn.channel.is_sending());
         if done {
-            self.drop_conn(conn, "the engine of its volume let it go");
+            self.drop_conn(conn, "released by the volume's primary engine");
         }
     }
 
-    /// A connection has ended.
-    pub(super) fn forget_end(&mut self, conn: ConnId) {
-        match self.relay.ends.remove(&conn) {
-            Some(End::Host(volume)) => {
-                let host = self.relay.hosts.remove(&volume);
-                for guest in host.into_iter().flat_map(|host| host.guests.into_values()) {
-                    self.let_go(guest);
+    /// Removes the relay state of a closed connection and notifies the other side.
+    pub(super) fn remove_endpoint(&mut self, conn: ConnId) {
+        match self.relay.endpoints.remove(&conn) {
+            Some(Endpoint::Primary(volume)) => {
+                let primary = self.relay.primaries.remove(&volume);
+                for secondary in primary
+                    .into_iter()
+                    .flat_map(|primary| primary.secondaries.into_values())
+                {
+                    self.close_secondary(secondary);
                 }
             }
-            Some(End::Guest(guest)) => {
-                let Some(host) = self.relay.hosts.get_mut(&guest.volume) else {
+            Some(Endpoint::Secondary(secondary)) => {
+                let Some(primary) = self.relay.primaries.get_mut(&secondary.volume) else {
                     return;
                 };
-                host.guests.remove(&guest.number);
-                let gone = Header {
+                primary.secondaries.remove(&secondary.number);
+                let close = Header {
                     kind: Kind::Close,
                     flags: 0,
-                    volume: guest.volume,
-                    replica: ReplicaId(guest.number),
+                    volume: secondary.volume,
+                    replica: ReplicaId(secondary.number),
                     view: View::default(),
                     op: OpId(0),
                     offset: 0,
                     length: 0,
                     status: Status::Ok,
                 };
-                let to = host.conn;
-                self.push(to, &gone, Body::None);
+                let to = primary.conn;
+                self.push(to, &close, Body::None);
             }
-            Some(End::Leaving) | None => {}
+            Some(Endpoint::Closing) | None => {}
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Replicas whose disk failed a write or a flush. That is final for the opening it happened to (R15): each is closed and
-//! opened anew, as a restart of the satellite would do it, after a pause and when its disk answers again.
+//! Reopening of replicas whose disk failed a write or a flush.
 //!
-//! What the disk is asked is to store the failure, whether it is stored already or not: so the next opening has another
-//! identity of its volatile state, and what was acknowledged and not flushed is not taken for being there.
+//! The failure is final for the current open (R15). After a delay, and once the disk responds again, the
+//! replica is closed and reopened, as it would be by a restart of the satellite.
+//!
+//! The disk is tested by storing the failure on it, even if the failure is already stored. The next open then
+//! has a different write cache id, so acknowledged but unflushed writes are not assumed to be present.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,52 +12,57 @@ use std::time::Duration;
 use stor_replication::replica::Event;
 use stor_replication::time::Time;
 
-use super::blocking::Done;
+use super::blocking::TaskResult;
 use super::event_loop::{Key, Loop, Slot, now};
 use super::report::disk_failed;
-use crate::pool::backing::Room;
+use crate::pool::backing::ReplicaStore;
 
-/// Pause before the first try.
-const FIRST: Duration = Duration::from_secs(1);
-/// It is twice as long each time, up to this. A disk that answers and fails the next write costs its volume two changes of
-/// the in-sync set by every try; and whoever has put the disk right does not wait for longer.
-const LONGEST: Duration = Duration::from_mins(1);
-/// After so long without a failure the next one is a new one.
-const OVER: Duration = Duration::from_mins(10);
+/// Delay before the first retry.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+/// Upper limit for the delay, which doubles with each retry. A disk that responds but fails the next write
+/// costs its volume two changes of the in-sync set per retry. The limit bounds the wait after the disk is
+/// repaired.
+const MAX_BACKOFF: Duration = Duration::from_mins(1);
+/// The backoff is reset after this time without a failure.
+const BACKOFF_RESET_AFTER: Duration = Duration::from_mins(10);
 
-/// How far it is with a replica whose disk failed.
+/// The retry state of a replica whose disk failed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Retry {
-    /// The next try is then.
+    /// Waiting for the next retry, at the given time.
     At(Time),
-    /// It is being found out whether the disk may take writes.
-    Looking,
-    /// The failure is being stored. If nothing comes of it, the next try is then.
+    /// Checking whether the disk may accept writes.
+    Checking,
+    /// Storing the failure on the disk. If that does not succeed, the next retry is at the given time.
     Storing(Time),
 }
 
-/// Since when each replica waits, or waited, for its next try, and how long. Beyond its closing: a disk may fail again at once.
+/// The start and length of each replica's last retry delay. Kept after the replica closes, because the disk
+/// may fail again immediately.
 #[derive(Debug, Default)]
-pub(super) struct Pauses(HashMap<Key, (Time, Duration)>);
+pub(super) struct Backoff(HashMap<Key, (Time, Duration)>);
 
-impl Pauses {
+impl Backoff {
     fn next(&mut self, key: Key, now: Time) -> Duration {
-        let before = self.0.get(&key).filter(|(since, _)| now.since(*since) < OVER);
-        let pause = before.map_or(FIRST, |(_, pause)| (*pause * 2).min(LONGEST));
-        self.0.insert(key, (now, pause));
-        pause
+        let before = self
+            .0
+            .get(&key)
+            .filter(|(since, _)| now.since(*since) < BACKOFF_RESET_AFTER);
+        let delay = before.map_or(INITIAL_BACKOFF, |(_, delay)| (*delay * 2).min(MAX_BACKOFF));
+        self.0.insert(key, (now, delay));
+        delay
     }
 
-    /// Forgets all other replicas.
-    pub(super) fn keep(&mut self, is_wanted: impl Fn(&Key) -> bool) {
+    /// Keeps only the entries for which `is_wanted` returns true.
+    pub(super) fn retain(&mut self, is_wanted: impl Fn(&Key) -> bool) {
         self.0.retain(|key, _| is_wanted(key));
     }
 }
 
 impl Loop<'_> {
-    /// Does what is due for a replica whose disk failed.
+    /// Performs the next retry step for a replica whose disk failed.
     //= docs/replication.md#R15
-    pub(super) fn tend_failed(&mut self, key: Key) {
+    pub(super) fn retry_failed_disk(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
@@ -64,42 +71,42 @@ impl Loop<'_> {
         }
         match served.retry {
             None => {
-                let at = self.next_try(key);
+                let at = self.schedule_retry(key);
                 self.set_retry(key, Retry::At(at));
             }
-            Some(Retry::Storing(_)) if served.core().is_failure_stored() => self.open_anew(key),
+            Some(Retry::Storing(_)) if served.core().is_failure_stored() => self.reopen(key),
             Some(Retry::At(at) | Retry::Storing(at)) if at <= now() => {
-                served.retry = Some(Retry::Looking);
+                served.retry = Some(Retry::Checking);
                 served.pending += 1;
-                let room = served.spec.room.clone();
-                self.send_out(
+                let store = served.spec.store.clone();
+                self.spawn_task(
                     key,
-                    move || Done::Looked(may_write(&room)),
-                    |error| Done::Looked(Err(error.to_string())),
+                    move || TaskResult::DiskChecked(check_writable(&store)),
+                    |error| TaskResult::DiskChecked(Err(error.to_string())),
                 );
             }
-            Some(Retry::At(_) | Retry::Storing(_) | Retry::Looking) => {}
+            Some(Retry::At(_) | Retry::Storing(_) | Retry::Checking) => {}
         }
     }
 
-    /// Whether the disk of a replica may take writes is known: `Err` says why not.
-    pub(super) fn looked_at_disk(&mut self, key: Key, found: Result<(), String>) {
-        let at = self.next_try(key);
-        match found {
+    /// Handles the result of checking whether a replica's disk may accept writes.
+    pub(super) fn disk_checked(&mut self, key: Key, result: Result<(), String>) {
+        let at = self.schedule_retry(key);
+        match result {
             Ok(()) => {
                 self.set_retry(key, Retry::Storing(at));
-                self.step(key, Event::Answers);
+                self.step(key, Event::DiskResponsive);
             }
-            Err(why) => {
-                tracing::debug!(volume = %key.0, replica = %key.1, why, "its disk does not take writes yet");
+            Err(reason) => {
+                tracing::debug!(volume = %key.0, replica = %key.1, reason, "the replica's disk does not accept writes yet");
                 self.set_retry(key, Retry::At(at));
             }
         }
     }
 
-    fn next_try(&mut self, key: Key) -> Time {
+    fn schedule_retry(&mut self, key: Key) -> Time {
         let now = now();
-        let at = now + self.pauses.next(key, now);
+        let at = now + self.backoff.next(key, now);
         self.due.insert((at, key));
         at
     }
@@ -110,21 +117,22 @@ impl Loop<'_> {
         }
     }
 
-    fn open_anew(&mut self, key: Key) {
-        tracing::info!(volume = %key.0, replica = %key.1, "the disk answers again: the replica is opened anew");
-        // Until it is.
-        self.note_trouble(key, &disk_failed());
-        self.end_service(key, "the replica is opened anew");
-        self.give_up_fillings(key, "the replica is opened anew", None);
+    fn reopen(&mut self, key: Key) {
+        tracing::info!(volume = %key.0, replica = %key.1, "the disk responds again; reopening the replica");
+        // Report the failure until the replica has been reopened.
+        self.record_error(key, &disk_failed());
+        self.stop_serving(key, "the replica is being reopened");
+        self.abort_cow(key, "the replica is being reopened", None);
         self.close_when_idle(key);
     }
 }
 
-/// What of a pool can be told without a write. A directory shows it by the write that follows.
-fn may_write(room: &Room) -> Result<(), String> {
-    match room {
-        Room::Directory(_) => Ok(()),
-        Room::Thin(room) => room.may_write().map_err(|error| error.to_string()),
+/// Checks without writing whether a pool accepts writes. A file pool always passes, and the following write
+/// tests it.
+fn check_writable(store: &ReplicaStore) -> Result<(), String> {
+    match store {
+        ReplicaStore::Directory(_) => Ok(()),
+        ReplicaStore::Thin(store) => store.check_writable().map_err(|error| error.to_string()),
     }
 }
 
@@ -133,17 +141,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_goes_on_failing_is_tried_less_and_less_often() {
-        let (mut pauses, key, mut now) = (Pauses::default(), Key::default(), Time::default());
-        let mut tries = |pause_between: Duration| {
-            now = now + pause_between;
-            let pause = pauses.next(key, now);
-            now = now + pause;
-            pause.as_secs()
+    fn repeated_disk_failures_back_off_exponentially() {
+        let (mut backoff, key, mut now) = (Backoff::default(), Key::default(), Time::default());
+        let mut next_delay = |elapsed: Duration| {
+            now = now + elapsed;
+            let delay = backoff.next(key, now);
+            now = now + delay;
+            delay.as_secs()
         };
-        let waited: Vec<_> = (0..8).map(|_| tries(Duration::ZERO)).collect();
+        let waited: Vec<_> = (0..8).map(|_| next_delay(Duration::ZERO)).collect();
         assert_eq!(waited, [1, 2, 4, 8, 16, 32, 60, 60]);
-        assert_eq!(tries(Duration::from_mins(5)), 60);
-        assert_eq!(tries(OVER), 1, "it was good for long");
+        assert_eq!(next_delay(Duration::from_mins(5)), 60);
+        assert_eq!(
+            next_delay(BACKOFF_RESET_AFTER),
+            1,
+            "the backoff is reset after a long time without failure"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! One served replica: its state machine, its files, the operations under way on them.
+//! A served replica: its state machine, its files and their in-flight operations.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -15,118 +15,120 @@ use stor_replication::time::Time;
 use stor_replication::wire::Header;
 
 use super::ReplicaSpec;
-use super::pre_resync_clone::{Keeper, Next};
+use super::pre_resync_clone::{CloneState, Next};
 use super::reopen::Retry;
 use crate::payload::Data;
-use crate::snapshot::copy_on_write::Fillings;
+use crate::snapshot::copy_on_write::CowSnapshots;
 
-/// What a reactor operation of a replica was for.
+/// The purpose of a replica's reactor operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Work {
-    /// A read of the state machine's operation.
+    /// A read for the state machine's operation `op`.
     Read { op: u64, len: usize },
-    /// A write of it that need not be durable yet.
+    /// A write that does not have to be durable yet.
     Write { op: u64 },
-    /// A durable write or a flush of it; `flush`: the latter, which is not repeated whatever it says.
+    /// A durable write, or a flush if `flush` is set. A flush is never retried, whatever its result.
     Sync { op: u64, flush: bool },
-    /// A zeroing; `flush`: it has to be durable, a flush follows; `keep`: it was to keep its space.
+    /// A zeroing. If `flush` is set, it must be durable and a flush follows. `keep` is the range if its space
+    /// must stay allocated.
     Zero {
         op: u64,
         flush: bool,
         keep: Option<ByteRange>,
     },
-    /// A page of the batch.
+    /// A write of one metadata page of the current batch.
     Page,
-    /// A read of what a copy for a snapshot lacks.
-    Old { filling: u64, range: ByteRange },
-    /// The write of that to the copy.
-    Kept { filling: u64, range: ByteRange },
+    /// A read of old data for a copy-on-write snapshot.
+    CowRead { cow: u64, range: ByteRange },
+    /// A write of that data to the snapshot file.
+    CowWrite { cow: u64, range: ByteRange },
 }
 
-/// An answer to be sent.
-pub(super) type Answer = (ConnId, Header, stor_replication::body::Body<Data>);
+/// A response to send.
+pub(super) type Response = (ConnId, Header, stor_replication::body::Body<Data>);
 
-/// See the module.
+/// An open replica with its state machine, files and queued work.
 #[derive(Debug)]
 pub(super) struct Served {
     pub(super) spec: ReplicaSpec,
     core: Replica<Data>,
     pub(super) data: Fd,
     meta: Fd,
-    /// Of a block device: the chunks in which space is given back.
+    /// Block devices only: the discard granularity in bytes.
     chunk: Option<u64>,
-    /// Connections whose engine has named this replica.
+    /// The connections that are bound to this replica.
     pub(super) conns: BTreeSet<ConnId>,
-    /// Reactor operations and errands under way.
+    /// The number of reactor operations and blocking tasks in flight.
     pub(super) pending: usize,
-    /// Pages of the present batch not yet stored, and the first failure.
+    /// The number of pages of the current batch that are not stored yet. `page_error` holds the batch's first
+    /// failure.
     pages: usize,
     page_error: Option<DiskError>,
-    /// When its deadline was last entered in the server's list.
+    /// The deadline that was last registered with the server.
     pub(super) due: Option<Time>,
-    /// No more connections; closed when idle.
+    /// Whether the replica accepts no more connections and closes when idle.
     pub(super) closing: bool,
     commands: Vec<Command<Data>>,
-    /// Questions for extents and digests: the first is being looked into if `looking`.
-    looks: VecDeque<(u64, ByteRange, Question)>,
-    looking: bool,
-    /// Copies for snapshots to be made, or asked about: the first is being done if `copying`.
-    snapshots: VecDeque<(u64, SnapshotId, Copying)>,
-    copying: bool,
-    /// Copies for snapshots that are filled behind the writes.
-    pub(super) fillings: Fillings,
-    /// What it held before it is brought up to date.
-    keeper: Keeper,
-    /// Its files are being made larger.
+    /// Queued queries for extents and digests. The first is running if `query_running` is set.
+    range_queries: VecDeque<(u64, ByteRange, RangeQuery)>,
+    query_running: bool,
+    /// Queued snapshot checks and creations. The first is running if `snapshot_running` is set.
+    snapshots: VecDeque<(u64, SnapshotId, SnapshotAction)>,
+    snapshot_running: bool,
+    /// Copy-on-write snapshots in progress.
+    pub(super) cow: CowSnapshots,
+    /// The state of the pre-resync clone.
+    pre_sync: CloneState,
+    /// Whether the files are being grown.
     pub(super) growing: bool,
-    /// Why the last attempt to enlarge it failed; empty if it did not.
+    /// The error of the last attempt to grow the replica; empty if it did not fail.
     pub(super) grow_error: String,
-    /// What of its metadata was damaged when it was opened, in words.
-    pub(super) mended: String,
-    /// When it was opened, seconds since 1970.
+    /// A description of the metadata corruption found at open; empty if there was none.
+    pub(super) repair: String,
+    /// The time at which the replica was opened, in seconds since the Unix epoch.
     pub(super) opened_at: u64,
-    /// Failures of its disk operations, said with a pause in between.
+    /// Rate limit for log messages about failed disk operations.
     failures: LogLimiter,
-    /// Engines that wait for that to be kept.
-    pub(super) held: Vec<(ConnId, Header, Authorised)>,
-    /// After its disk failed: how far its reopening is.
+    /// Opens that wait for the pre-resync clone.
+    pub(super) waiting_opens: Vec<(ConnId, Header, Authorised)>,
+    /// The state of the reopen after a disk failure.
     pub(super) retry: Option<Retry>,
 }
 
-/// What is asked about a range.
+/// The kind of a query about a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Question {
+pub(super) enum RangeQuery {
     /// Which parts are holes.
     Extents,
-    /// What it holds, in short.
+    /// The digests of the range's contents.
     Digests,
 }
 
-/// What is asked about a copy for a snapshot.
+/// The kind of a snapshot request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Copying {
-    /// Whether it could be made.
-    May,
-    /// To make it.
-    Make,
+pub(super) enum SnapshotAction {
+    /// Check whether the snapshot can be created.
+    Check,
+    /// Create the snapshot.
+    Create,
 }
 
-/// What a step asks of the server.
+/// The actions that a state machine step requests from the server.
 #[derive(Debug, Default)]
-pub(super) struct Asked {
-    pub(super) answers: Vec<Answer>,
+pub(super) struct Effects {
+    pub(super) responses: Vec<Response>,
     pub(super) drop: Vec<ConnId>,
-    pub(super) look_for_room: bool,
+    pub(super) check_free_space: bool,
 }
 
-/// Hands an operation to the reactor under a token of the server's.
+/// Allocates the tokens that identify reactor operations.
 pub(super) trait Tokens {
-    /// A token for this work.
+    /// Registers `work` and returns its token.
     fn token(&mut self, work: Work) -> u64;
 }
 
 impl Served {
-    /// `pre_sync`: what it held before a resync is there.
+    /// Creates the state for an open replica. `pre_sync` is true if a pre-resync clone exists.
     pub(super) fn new(
         spec: ReplicaSpec,
         core: Replica<Data>,
@@ -147,18 +149,18 @@ impl Served {
             due: None,
             closing: false,
             commands: Vec::new(),
-            looks: VecDeque::new(),
-            looking: false,
+            range_queries: VecDeque::new(),
+            query_running: false,
             snapshots: VecDeque::new(),
-            copying: false,
-            fillings: Fillings::default(),
-            keeper: Keeper::new(pre_sync),
+            snapshot_running: false,
+            cow: CowSnapshots::default(),
+            pre_sync: CloneState::new(pre_sync),
             growing: false,
             grow_error: String::new(),
-            mended: String::new(),
+            repair: String::new(),
             opened_at: Seconds::now().0,
             failures: LogLimiter::default(),
-            held: Vec::new(),
+            waiting_opens: Vec::new(),
             retry: None,
         }
     }
@@ -167,87 +169,89 @@ impl Served {
         &self.core
     }
 
-    /// Nothing is under way on its files.
+    /// Whether no operation is in flight on the replica's files.
     pub(super) fn is_idle(&self) -> bool {
         self.pending == 0
     }
 
-    /// The next question about a range, one at a time, and the file to look into.
-    pub(super) fn next_look(&mut self) -> Option<(u64, ByteRange, Question, Fd)> {
-        if self.looking {
+    /// Starts the next range query, unless one is running. Returns the query and the file to read.
+    pub(super) fn next_range_query(&mut self) -> Option<(u64, ByteRange, RangeQuery, Fd)> {
+        if self.query_running {
             return None;
         }
-        let (op, range, question) = self.looks.front()?;
-        self.looking = true;
-        Some((*op, *range, *question, self.data))
+        let (op, range, query) = self.range_queries.front()?;
+        self.query_running = true;
+        Some((*op, *range, *query, self.data))
     }
 
-    /// The question was looked into.
-    pub(super) fn looked(&mut self) {
-        self.looking = false;
-        self.looks.pop_front();
+    /// Records that the running range query has finished.
+    pub(super) fn range_query_finished(&mut self) {
+        self.query_running = false;
+        self.range_queries.pop_front();
         self.pending -= 1;
     }
 
-    /// The next copy to be made or asked about, one at a time.
-    pub(super) fn next_snapshot(&mut self) -> Option<(SnapshotId, Copying)> {
-        if self.copying || self.fillings.is_naming() {
+    /// Starts the next snapshot request, unless one is running.
+    pub(super) fn next_snapshot(&mut self) -> Option<(SnapshotId, SnapshotAction)> {
+        if self.snapshot_running || self.cow.is_finalizing() {
             return None;
         }
-        let (_, snapshot, what) = *self.snapshots.front()?;
-        self.copying = true;
-        Some((snapshot, what))
+        let (_, snapshot, action) = *self.snapshots.front()?;
+        self.snapshot_running = true;
+        Some((snapshot, action))
     }
 
-    /// That is over. Returns the operations that are answered by what came of it.
-    pub(super) fn snapshot_over(&mut self) -> Vec<u64> {
-        self.copying = false;
-        let answered = answered(&mut self.snapshots);
-        self.pending -= answered.len();
-        answered
+    /// Records that the running snapshot request has finished. Returns the operations that its result
+    /// completes.
+    pub(super) fn snapshot_finished(&mut self) -> Vec<u64> {
+        self.snapshot_running = false;
+        let completed = pop_completed(&mut self.snapshots);
+        self.pending -= completed.len();
+        completed
     }
 
-    /// Snapshots whose files may be written to: those that may be made, and those under way.
+    /// The snapshots whose files may be written: those that may be created and those in progress.
     pub(super) fn snapshots(&self) -> BTreeSet<SnapshotId> {
-        let under_way = self.snapshots.iter().map(|(_, snapshot, _)| *snapshot);
-        let filled = self.fillings.progress().into_keys();
+        let queued = self.snapshots.iter().map(|(_, snapshot, _)| *snapshot);
+        let in_progress = self.cow.progress().into_keys();
         let all = self.spec.snapshots.iter().copied();
-        all.chain(under_way).chain(filled).collect()
+        all.chain(queued).chain(in_progress).collect()
     }
 
-    /// What to do about what it held before, and that it is being done.
+    /// Returns the next action for the pre-resync clone and records that it has started.
     pub(super) fn next_for_pre_sync(&mut self) -> Next {
         let in_sync = self.core.superblock().in_sync.contains(&self.spec.replica);
-        let next = self.keeper.next(in_sync, !self.held.is_empty());
-        // It is not closed meanwhile.
-        self.pending += usize::from(matches!(next, Next::Take | Next::Drop));
+        let next = self.pre_sync.next(in_sync, !self.waiting_opens.is_empty());
+        // Keep the replica open while the task runs.
+        self.pending += usize::from(matches!(next, Next::Create | Next::Remove));
         next
     }
 
-    /// Its state was kept; `there`: something of it may be there.
-    pub(super) fn pre_sync_taken(&mut self, there: bool) {
+    /// Records the end of an attempt to create the pre-resync clone. `may_exist` is true if a complete or
+    /// partial clone may exist.
+    pub(super) fn pre_sync_created(&mut self, may_exist: bool) {
         self.pending -= 1;
-        self.keeper.taken(there);
+        self.pre_sync.create_finished(may_exist);
     }
 
-    /// What was kept is gone.
-    pub(super) fn pre_sync_dropped(&mut self) {
+    /// Records the end of an attempt to remove the pre-resync clone.
+    pub(super) fn pre_sync_removed(&mut self) {
         self.pending -= 1;
-        self.keeper.dropped();
+        self.pre_sync.remove_finished();
     }
 
-    /// Its pool is full.
-    pub(super) fn make_room(&mut self) {
-        self.keeper.make_room();
+    /// Marks the pre-resync clone for removal because the pool is full.
+    pub(super) fn reclaim_space(&mut self) {
+        self.pre_sync.reclaim_space();
     }
 
-    /// Gives its files back.
+    /// Closes the replica's files.
     pub(super) fn close(&self, reactor: &mut Reactor) {
         reactor.close(self.data);
         reactor.close(self.meta);
     }
 
-    /// Runs an event through the state machine and starts what it wants done.
+    /// Passes an event to the state machine and executes the resulting commands.
     pub(super) fn step(
         &mut self,
         now: Time,
@@ -255,15 +259,15 @@ impl Served {
         reactor: &mut Reactor,
         pool: &BufPool,
         tokens: &mut impl Tokens,
-        asked: &mut Asked,
+        effects: &mut Effects,
     ) {
         let mut commands = std::mem::take(&mut self.commands);
         self.core.step(now, event, &mut commands);
         for command in commands.drain(..) {
             match command {
-                Command::Reply { conn, header, body } => asked.answers.push((conn, header, body)),
-                Command::Drop { conn } => asked.drop.push(conn),
-                Command::LookForRoom => asked.look_for_room = true,
+                Command::Reply { conn, header, body } => effects.responses.push((conn, header, body)),
+                Command::Drop { conn } => effects.drop.push(conn),
+                Command::CheckFreeSpace => effects.check_free_space = true,
                 Command::Disk { op, action } => self.start(op, action, reactor, pool, tokens),
                 Command::StorePages(pages) => self.store(&pages, reactor, pool, tokens),
             }
@@ -280,12 +284,12 @@ impl Served {
         tokens: &mut impl Tokens,
     ) {
         self.pending += 1;
-        if let Some(action) = self.keep_old(op, action, reactor, pool, tokens) {
+        if let Some(action) = self.copy_before_write(op, action, reactor, pool, tokens) {
             self.begin(op, action, reactor, pool, tokens);
         }
     }
 
-    /// Starts what is counted already, and need not wait for a copy.
+    /// Submits an action that is already counted in `pending` and does not have to wait for a snapshot.
     pub(super) fn begin(
         &mut self,
         op: u64,
@@ -314,15 +318,19 @@ impl Served {
                 }
             }
             DiskAction::Read { range } => {
-                // At most 32 MiB: checked by the state machine.
+                // The state machine has checked that the length is at most 32 MiB.
                 let len = usize::try_from(range.len).unwrap_or(usize::MAX);
                 let token = tokens.token(Work::Read { op, len });
                 reactor.read_at(self.data, pool.take(len), range.offset, len, token);
             }
-            DiskAction::Extents { range } => self.looks.push_back((op, range, Question::Extents)),
-            DiskAction::Digest { range } => self.looks.push_back((op, range, Question::Digests)),
-            DiskAction::MaySnapshot(snapshot) => self.snapshots.push_back((op, snapshot, Copying::May)),
-            DiskAction::Snapshot(snapshot) => self.snapshots.push_back((op, snapshot, Copying::Make)),
+            DiskAction::Extents { range } => self.range_queries.push_back((op, range, RangeQuery::Extents)),
+            DiskAction::Digest { range } => self.range_queries.push_back((op, range, RangeQuery::Digests)),
+            DiskAction::MaySnapshot(snapshot) => {
+                self.snapshots.push_back((op, snapshot, SnapshotAction::Check))
+            }
+            DiskAction::Snapshot(snapshot) => {
+                self.snapshots.push_back((op, snapshot, SnapshotAction::Create))
+            }
             DiskAction::Flush => {
                 let token = tokens.token(Work::Sync { op, flush: true });
                 reactor.datasync(self.data, token);
@@ -330,7 +338,7 @@ impl Served {
         }
     }
 
-    /// Gives a range back to the pool; it reads as zeroes.
+    /// Deallocates a range. It reads as zeroes afterwards.
     fn free(&self, range: ByteRange, reactor: &mut Reactor, token: u64) {
         match self.chunk {
             Some(chunk) => reactor.discard(self.data, range.offset, range.len, chunk, token),
@@ -365,7 +373,8 @@ impl Served {
         }
     }
 
-    /// An operation completed. The event for the state machine, if that ends something for it.
+    /// Handles a reactor completion. Returns an event if the completion finishes an operation of the state
+    /// machine.
     pub(super) fn completed(
         &mut self,
         now: Time,
@@ -376,8 +385,8 @@ impl Served {
         tokens: &mut impl Tokens,
     ) -> Option<Event<Data>> {
         self.pending -= 1;
-        if matches!(work, Work::Old { .. } | Work::Kept { .. }) {
-            self.old_moved(work, completion, reactor, pool, tokens);
+        if matches!(work, Work::CowRead { .. } | Work::CowWrite { .. }) {
+            self.cow_io_completed(work, completion, reactor, pool, tokens);
             return None;
         }
         if let (
@@ -389,7 +398,8 @@ impl Served {
             true,
         ) = (work, is_unsupported(&completion))
         {
-            // tmpfs, for one, can't zero and keep the space. A hole reads the same.
+            // Some file systems, such as tmpfs, cannot zero a range and keep it allocated. A hole also reads
+            // as zeroes.
             self.pending += 1;
             let token = tokens.token(Work::Zero {
                 op,
@@ -425,8 +435,8 @@ impl Served {
                 op,
                 result: Err(error),
             }),
-            // Seen to above.
-            (Work::Old { .. } | Work::Kept { .. }, _) => None,
+            // Handled above.
+            (Work::CowRead { .. } | Work::CowWrite { .. }, _) => None,
             (Work::Page, result) => {
                 self.pages -= 1;
                 self.page_error = self.page_error.or(result.err());
@@ -437,7 +447,8 @@ impl Served {
         }
     }
 
-    /// How an operation went, in the state machine's terms. A failure is logged here, once.
+    /// Converts an operation's result into the state machine's error type. This is the only place that logs
+    /// the failure.
     fn checked(&mut self, now: Time, work: Work, completion: &Completion) -> Result<(), DiskError> {
         let error = match (&completion.result, work) {
             (Ok(Outcome::Count(count)), Work::Read { len, .. }) if *count < len => {
@@ -450,9 +461,10 @@ impl Served {
         };
         let kind = match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => DiskError::NoSpace,
-            // The reactor refused to begin it.
+            // The reactor rejected the submission.
             _ if error.raw_os_error() == Some(ENOBUFS) => DiskError::Transient,
-            // Nothing is said of the disk; but what was to be durable and failed is final (R15).
+            // These errors do not indicate a disk failure. A failed durable write or flush is final
+            // regardless (R15).
             io::ErrorKind::OutOfMemory | io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
                 if !matches!(work, Work::Sync { .. } | Work::Page) =>
             {
@@ -460,7 +472,8 @@ impl Served {
             }
             _ => DiskError::Failed,
         };
-        // A full pool fails each of a thousand writes; what fails is in the first line, how often in the next.
+        // A full pool can fail thousands of writes. Log the first failure, and the count with the next
+        // message.
         if let Some(times) = self.failures.admit(now.0, &error.to_string()) {
             tracing::warn!(
                 volume = %self.spec.volume, replica = %self.spec.replica, data = %self.spec.data.display(), ?work, %error, times,
@@ -471,7 +484,7 @@ impl Served {
     }
 }
 
-/// The reactor's own word for too many operations at once.
+/// The error that the reactor returns when too many operations are in flight.
 const ENOBUFS: i32 = 105;
 
 fn is_unsupported(completion: &Completion) -> bool {
@@ -481,21 +494,25 @@ fn is_unsupported(completion: &Completion) -> bool {
         .is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
 }
 
-/// Takes the first of a queue out, and every repetition of it, where it was a question: engines ask several times a second
-/// whether a copy could be made, and LVM may take longer for each answer. What is to be made must not wait behind them.
-fn answered(queue: &mut VecDeque<(u64, SnapshotId, Copying)>) -> Vec<u64> {
-    let Some((first, snapshot, what)) = queue.pop_front() else {
+/// Removes the first request from the queue and returns its operation. If it is a check, also removes and
+/// returns all identical checks.
+///
+/// Engines repeat the check several times per second, and LVM may be slower than that. A creation must not
+/// wait behind these checks.
+fn pop_completed(queue: &mut VecDeque<(u64, SnapshotId, SnapshotAction)>) -> Vec<u64> {
+    let Some((first, snapshot, action)) = queue.pop_front() else {
         return Vec::new();
     };
-    let mut answered = vec![first];
-    queue.retain(|&(op, of, asked)| {
-        let same = (of, asked) == (snapshot, Copying::May) && what == Copying::May;
+    let mut completed = vec![first];
+    queue.retain(|&(op, other_snapshot, other_action)| {
+        let same = (other_snapshot, other_action) == (snapshot, SnapshotAction::Check)
+            && action == SnapshotAction::Check;
         if same {
-            answered.push(op);
+            completed.push(op);
         }
         !same
     });
-    answered
+    completed
 }
 
 #[cfg(test)]
@@ -503,22 +520,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_answer_is_for_all_who_asked_the_same() {
+    fn one_result_completes_all_identical_checks() {
         let (one, other) = (
             SnapshotId(uuid::Uuid::from_u128(1)),
             SnapshotId(uuid::Uuid::from_u128(2)),
         );
         let mut queue = VecDeque::from([
-            (1, one, Copying::May),
-            (2, one, Copying::May),
-            (3, other, Copying::May),
-            (4, one, Copying::Make),
-            (5, one, Copying::May),
+            (1, one, SnapshotAction::Check),
+            (2, one, SnapshotAction::Check),
+            (3, other, SnapshotAction::Check),
+            (4, one, SnapshotAction::Create),
+            (5, one, SnapshotAction::Check),
         ]);
-        assert_eq!(answered(&mut queue), [1, 2, 5]);
-        assert_eq!(answered(&mut queue), [3]);
-        queue.push_back((6, one, Copying::Make));
-        assert_eq!(answered(&mut queue), [4], "each copy is made");
+        assert_eq!(pop_completed(&mut queue), [1, 2, 5]);
+        assert_eq!(pop_completed(&mut queue), [3]);
+        queue.push_back((6, one, SnapshotAction::Create));
+        assert_eq!(pop_completed(&mut queue), [4], "creations are never merged");
         assert_eq!(queue.len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! What the agent is told of the replicas.
+//! Publication of replica state to the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
@@ -7,10 +7,10 @@ use stor_replication::ids::{Epoch, Milestone, View};
 
 use super::event_loop::{Key, Loop, Slot};
 use super::replica::Served;
-use super::{About, ReplicaReport, ReplicaState};
+use super::{ReplicaReport, ReplicaState, SuperblockInfo};
 
 impl Loop<'_> {
-    /// Tells it, when something has changed.
+    /// Publishes the report if anything has changed.
     pub(super) fn publish(&mut self) {
         if !std::mem::take(&mut self.changed) {
             return;
@@ -18,10 +18,10 @@ impl Loop<'_> {
         let report = self
             .slots
             .iter()
-            .map(|(key, slot)| report(*key, slot, self.troubles.get(key)))
+            .map(|(key, slot)| report(*key, slot, self.last_errors.get(key)))
             .collect();
         let restoring = self.slots.iter().filter_map(|(key, slot)| match slot {
-            Slot::Making(restored) => Some((*key, Arc::clone(restored))),
+            Slot::Opening(restored) => Some((*key, Arc::clone(restored))),
             Slot::Served(_) | Slot::Failed { .. } => None,
         });
         let restoring = restoring.collect();
@@ -31,22 +31,24 @@ impl Loop<'_> {
         shared.sessions = self.sessions;
     }
 
-    /// Remembers why a replica can't be served, until it is. `true`: that is news.
-    pub(super) fn note_trouble(&mut self, key: Key, state: &ReplicaState) -> bool {
-        self.troubles.insert(key, state.clone()).as_ref() != Some(state)
+    /// Records why a replica cannot be served, until it is served again. Returns `true` if the reason has
+    /// changed.
+    pub(super) fn record_error(&mut self, key: Key, state: &ReplicaState) -> bool {
+        self.last_errors.insert(key, state.clone()).as_ref() != Some(state)
     }
 }
 
-/// What a replica is whose disk failed.
+/// The state of a replica whose disk failed.
 pub(super) fn disk_failed() -> ReplicaState {
-    let why = "its disk failed a write or a flush, see the satellite's log; it is opened anew when the disk takes writes again";
-    ReplicaState::Failed(why.to_owned())
+    let reason = "a write or flush to the replica's disk failed (see the satellite's log); the replica is reopened \
+         when the disk accepts writes again";
+    ReplicaState::Failed(reason.to_owned())
 }
 
-fn report(key: Key, slot: &Slot, trouble: Option<&ReplicaState>) -> ReplicaReport {
+fn report(key: Key, slot: &Slot, last_error: Option<&ReplicaState>) -> ReplicaReport {
     let (state, superblock) = match slot {
-        // Tried again: until that is over, what was wrong still is.
-        Slot::Making(_) => (trouble.cloned().unwrap_or(ReplicaState::Opening), None),
+        // During a retry, keep reporting the previous error.
+        Slot::Opening(_) => (last_error.cloned().unwrap_or(ReplicaState::Opening), None),
         Slot::Served(served) => (
             if served.core().superblock().failed {
                 disk_failed()
@@ -62,50 +64,50 @@ fn report(key: Key, slot: &Slot, trouble: Option<&ReplicaState>) -> ReplicaRepor
         replica: key.1,
         state,
         stored: superblock.map_or(View::default(), |superblock| superblock.view),
-        about: about(slot),
+        superblock: superblock_info(slot),
         snapshots: match slot {
             Slot::Served(served) => served.snapshots(),
-            Slot::Making(_) | Slot::Failed { .. } => BTreeSet::new(),
+            Slot::Opening(_) | Slot::Failed { .. } => BTreeSet::new(),
         },
-        filling: match slot {
-            Slot::Served(served) => served.fillings.progress(),
-            Slot::Making(_) | Slot::Failed { .. } => BTreeMap::new(),
+        cow_progress: match slot {
+            Slot::Served(served) => served.cow.progress(),
+            Slot::Opening(_) | Slot::Failed { .. } => BTreeMap::new(),
         },
-        // Filled in whenever somebody asks.
-        restored: None,
-        mended: match slot {
-            Slot::Served(served) => served.mended.clone(),
-            Slot::Making(_) | Slot::Failed { .. } => String::new(),
+        // `Server::report` fills this in on each call.
+        restore_progress: None,
+        repair: match slot {
+            Slot::Served(served) => served.repair.clone(),
+            Slot::Opening(_) | Slot::Failed { .. } => String::new(),
         },
         grow_error: match slot {
             Slot::Served(served) => served.grow_error.clone(),
-            Slot::Making(_) | Slot::Failed { .. } => String::new(),
+            Slot::Opening(_) | Slot::Failed { .. } => String::new(),
         },
-        mended_at: match slot {
+        repaired_at: match slot {
             Slot::Served(served) => served.opened_at,
-            Slot::Making(_) | Slot::Failed { .. } => 0,
+            Slot::Opening(_) | Slot::Failed { .. } => 0,
         },
     }
 }
 
-/// What it says of itself; of its size what is durable.
-fn about(slot: &Slot) -> Option<About> {
+/// The superblock fields to report. The size is the durable size.
+fn superblock_info(slot: &Slot) -> Option<SuperblockInfo> {
     let Slot::Served(served) = slot else {
         return None;
     };
     let size = served.core().size();
-    let mut about = About {
+    let mut info = SuperblockInfo {
         size,
-        ..About::from(served.core().superblock())
+        ..SuperblockInfo::from(served.core().superblock())
     };
     if !served.conns.is_empty() {
-        about.milestone = Milestone(0);
+        info.milestone = Milestone(0);
     }
-    Some(about)
+    Some(info)
 }
 
-/// What of a report can change by a step; without what would have to be copied.
-pub(super) fn stored(served: &Served) -> (View, Epoch, usize, bool, u64) {
+/// The report fields that a step can change, limited to those that are cheap to copy.
+pub(super) fn change_key(served: &Served) -> (View, Epoch, usize, bool, u64) {
     let superblock = served.core().superblock();
     (
         superblock.view,

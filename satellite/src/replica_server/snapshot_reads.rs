@@ -1,7 +1,8 @@
-//! Copies of snapshots, read by satellites that make theirs anew (S6).
+//! Serving of snapshot replicas to satellites that rebuild their own (S6).
 //!
-//! A connection that opens a copy is for that copy and nothing else; it asks for one thing at a time, and a thread of
-//! its own answers. No replica is concerned: its state machine is not asked, and it may be gone.
+//! A connection that opens a snapshot replica is dedicated to it. It sends one request at a time, and a
+//! separate thread handles each request. The volume's replica and its state machine are not involved, and
+//! that replica may no longer exist.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,141 +14,152 @@ use stor_replication::wire::{Header, Kind, SNAPSHOT_ID, Status};
 use uuid::Uuid;
 
 use super::event_loop::Loop;
-use crate::desired::snapshots::CopyKey;
+use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::payload::Data;
-use crate::snapshot::reader::Content;
-use crate::snapshot::rebuild::server::{Answer, MOST_BYTES, look, open};
+use crate::snapshot::reader::SnapshotFile;
+use crate::snapshot::rebuild::server::{MAX_REQUEST_BYTES, Response, open, read_range};
 
-/// Copies that are read at once; whoever makes another tries again later.
-const MOST: usize = 32;
-/// Stack of a thread that reads.
-const STACK: usize = 128 << 10;
+/// Maximum number of snapshot replicas that are read concurrently. A rejected client retries later.
+const MAX_READERS: usize = 32;
+/// Stack size of a read thread.
+const STACK_SIZE: usize = 128 << 10;
 
-/// One connection's copy.
+/// The snapshot replica that a connection has open.
 #[derive(Debug)]
 pub(super) struct Reader {
-    key: CopyKey,
-    content: Option<Arc<Content>>,
+    key: SnapshotReplicaKey,
+    content: Option<Arc<SnapshotFile>>,
     busy: bool,
 }
 
-/// What a thread found.
+/// The result of a read thread.
 #[derive(Debug)]
 pub(super) struct ReadDone {
     conn: ConnId,
     header: Header,
-    answer: Result<Answer, Status>,
+    response: Result<Response, Status>,
 }
 
-/// Whether a message is for a copy.
-pub(super) fn is_for_copy(kind: Kind) -> bool {
+/// Whether a message is a snapshot read request.
+pub(super) fn is_snapshot_read(kind: Kind) -> bool {
     matches!(kind, Kind::OpenCopy | Kind::CopyDigests | Kind::CopyRead)
 }
 
 impl Loop<'_> {
-    /// Takes over which copies may be read. Whoever reads another is let go.
-    pub(super) fn take_copies(&mut self, copies: BTreeMap<CopyKey, PathBuf>) {
-        self.copies = copies;
-        let gone: Vec<ConnId> = self
+    /// Replaces the set of readable snapshot replicas, and disconnects the readers of any others.
+    pub(super) fn set_readable_snapshots(&mut self, snapshots: BTreeMap<SnapshotReplicaKey, PathBuf>) {
+        self.readable_snapshots = snapshots;
+        let revoked: Vec<ConnId> = self
             .readers
             .iter()
-            .filter(|(_, reader)| !self.copies.contains_key(&reader.key))
+            .filter(|(_, reader)| !self.readable_snapshots.contains_key(&reader.key))
             .map(|(conn, _)| *conn)
             .collect();
-        for conn in gone {
-            self.drop_conn(conn, "the copy it reads is to go");
+        for conn in revoked {
+            self.drop_conn(conn, "the snapshot replica is being removed");
         }
     }
 
-    /// A message for a copy.
-    pub(super) fn copy_request(&mut self, conn: ConnId, header: Header, body: &Body<Data>) {
+    /// Handles a snapshot read request.
+    pub(super) fn snapshot_request(&mut self, conn: ConnId, header: Header, body: &Body<Data>) {
         if header.kind == Kind::OpenCopy {
-            return self.open_copy(conn, header, body.bytes());
+            return self.open_snapshot(conn, header, body.bytes());
         }
         let Some(reader) = self.readers.get_mut(&conn) else {
             return self.push(conn, &header.reply(Status::NotOpen), Body::None);
         };
         let Some(content) = reader.content.clone().filter(|_| !reader.busy) else {
-            return self.drop_conn(conn, "it asks before it was answered");
+            return self.drop_conn(conn, "request received before the previous response was sent");
         };
         let range = header.range();
-        if !range.lies_in(content.size) || range.len > MOST_BYTES {
+        if !range.lies_in(content.size) || range.len > MAX_REQUEST_BYTES {
             return self.push(conn, &header.reply(Status::Invalid), Body::None);
         }
         reader.busy = true;
-        self.read_copy(conn, header, move || look(&content, header.kind, range));
+        self.spawn_snapshot_read(conn, header, move || read_range(&content, header.kind, range));
     }
 
     //= docs/replication.md#R14
-    fn open_copy(&mut self, conn: ConnId, header: Header, payload: &[u8]) {
-        let Some((id, right)) = payload.split_first_chunk::<{ SNAPSHOT_ID as usize }>() else {
+    fn open_snapshot(&mut self, conn: ConnId, header: Header, payload: &[u8]) {
+        let Some((id, token)) = payload.split_first_chunk::<{ SNAPSHOT_ID as usize }>() else {
             return self.push(conn, &header.reply(Status::Invalid), Body::None);
         };
         let snapshot = SnapshotId(Uuid::from_bytes(*id));
-        if let Err(why) = self.gate.check_copy(self.node_of(conn), snapshot, right) {
-            return self.refuse(conn, &header, why);
+        if let Err(reason) = self
+            .authorizer
+            .check_snapshot(self.node_of(conn), snapshot, token)
+        {
+            return self.reject(conn, &header, reason);
         }
         if self.readers.contains_key(&conn) || self.is_bound(conn) {
-            return self.drop_conn(conn, "it is open already");
+            return self.drop_conn(conn, "the connection already has a replica or snapshot open");
         }
-        if self.readers.len() + self.reads_abandoned >= MOST {
-            return self.drop_conn(conn, "too many copies are read");
+        if self.readers.len() + self.reads_abandoned >= MAX_READERS {
+            return self.drop_conn(conn, "too many concurrent snapshot readers");
         }
         let key = (header.volume, snapshot, header.replica);
-        let Some(path) = self.copies.get(&key).cloned() else {
+        let Some(path) = self.readable_snapshots.get(&key).cloned() else {
             return self.push(conn, &header.reply(Status::SnapshotUnknown), Body::None);
         };
-        tracing::debug!(volume = %key.0, snapshot = %key.1, replica = %key.2, "a copy is read");
+        tracing::debug!(volume = %key.0, snapshot = %key.1, replica = %key.2, "opening a snapshot replica for reading");
         let reader = Reader {
             key,
             content: None,
             busy: true,
         };
         self.readers.insert(conn, reader);
-        self.read_copy(conn, header, move || open(&path));
+        self.spawn_snapshot_read(conn, header, move || open(&path));
     }
 
-    fn read_copy(
+    fn spawn_snapshot_read(
         &mut self,
         conn: ConnId,
         header: Header,
-        work: impl FnOnce() -> Result<Answer, Status> + Send + 'static,
+        work: impl FnOnce() -> Result<Response, Status> + Send + 'static,
     ) {
-        let (tell, waker) = (self.reads.0.clone(), self.reactor.waker());
+        let (sender, waker) = (self.reads.0.clone(), self.reactor.waker());
         let thread = std::thread::Builder::new()
             .name("read-copy".to_owned())
-            .stack_size(STACK)
+            .stack_size(STACK_SIZE)
             .spawn(move || {
-                let answer = work();
-                // The server never goes away before its process.
-                drop(tell.send(ReadDone { conn, header, answer }));
+                let response = work();
+                // The receiver lives as long as the process.
+                drop(sender.send(ReadDone {
+                    conn,
+                    header,
+                    response,
+                }));
                 waker.wake();
             });
         if let Err(error) = thread {
-            tracing::warn!(%error, "no thread to read a copy on");
+            tracing::warn!(%error, "cannot start a thread to read a snapshot replica");
             self.readers.remove(&conn);
-            self.drop_conn(conn, "no thread");
+            self.drop_conn(conn, "cannot start a read thread");
         }
     }
 
-    /// A connection is gone. What its thread reads it goes on reading, perhaps for long if the disk is sick: it counts
-    /// until it ends.
+    /// Removes the reader of a closed connection. A running read continues, possibly for a long time on a
+    /// failing disk, and counts against the limit until it finishes.
     pub(super) fn forget_reader(&mut self, conn: ConnId) {
         let reader = self.readers.remove(&conn);
         self.reads_abandoned += usize::from(reader.is_some_and(|reader| reader.busy));
     }
 
-    /// Answers what was found.
-    pub(super) fn take_reads(&mut self) {
+    /// Sends the responses for finished reads.
+    pub(super) fn process_snapshot_reads(&mut self) {
         while let Ok(done) = self.reads.1.try_recv() {
-            let ReadDone { conn, header, answer } = done;
+            let ReadDone {
+                conn,
+                header,
+                response,
+            } = done;
             let Some(reader) = self.readers.get_mut(&conn) else {
                 self.reads_abandoned = self.reads_abandoned.saturating_sub(1);
                 continue;
             };
             reader.busy = false;
-            match answer {
-                Ok(Answer::Opened(content)) => {
+            match response {
+                Ok(Response::Opened(content)) => {
                     let offset = content.size;
                     reader.content = Some(content);
                     let header = Header {
@@ -156,7 +168,7 @@ impl Loop<'_> {
                     };
                     self.push(conn, &header, Body::None);
                 }
-                Ok(Answer::Bytes(bytes)) => {
+                Ok(Response::Bytes(bytes)) => {
                     self.push(conn, &header.reply(Status::Ok), Body::Bytes(bytes));
                 }
                 Err(status) => self.push(conn, &header.reply(status), Body::None),

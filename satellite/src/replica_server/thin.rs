@@ -1,7 +1,8 @@
-//! Making a replica in a thin pool.
+//! Creation, growth and snapshots of replicas in a thin pool.
 //!
-//! Both thin volumes are made, the metadata is written and flushed, and then one tag says that the replica is
-//! there ([`crate::pool::lvm::thin_volumes`]). What an attempt that was cut short has left is removed by the next.
+//! Creation makes both thin volumes, writes and flushes the metadata, and then sets one tag that marks the
+//! replica as existing ([`crate::pool::lvm::thin_volumes`]). The next attempt removes the leftovers of an
+//! interrupted one.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -15,15 +16,15 @@ use stor_replication::replica::SnapshotError;
 use super::ReplicaSpec;
 use super::open::{OpenError, at, first_pages};
 use crate::failpoint;
-use crate::pool::lvm::thin_volumes::{Pair, Part, ThinRoom};
+use crate::pool::lvm::thin_volumes::{Pair, Part, ThinStore};
 use crate::pool::lvm::{METADATA_FULL_PERCENT, ThinError};
 
-/// Makes the volumes, if asked and needed. Takes LVM's time.
-pub(super) fn make_if_asked(spec: &ReplicaSpec, room: &ThinRoom) -> Result<(), OpenError> {
-    let mut found = room.find(spec.volume, spec.replica)?;
-    // Nothing is told to be missing, or removed as a leftover, by what LVM said a while ago.
+/// Creates the thin volumes if they do not exist and the spec requests it. Blocks on LVM commands.
+pub(super) fn create_if_requested(spec: &ReplicaSpec, store: &ThinStore) -> Result<(), OpenError> {
+    let mut found = store.find(spec.volume, spec.replica)?;
+    // Never report a replica as missing, or remove leftovers, based on a cached report.
     if !found.is_ready() && (spec.create.is_none() || found.parts().next().is_some()) {
-        found = find_anew(spec, room)?;
+        found = find_uncached(spec, store)?;
     }
     if found.is_ready() {
         return Ok(());
@@ -31,107 +32,113 @@ pub(super) fn make_if_asked(spec: &ReplicaSpec, room: &ThinRoom) -> Result<(), O
     let Some(in_sync) = spec.create else {
         return Err(OpenError::Missing);
     };
-    room.remove(&found)?;
-    let (pages, whole) = first_pages(spec, in_sync);
-    let name = |part| ThinRoom::name(spec.volume, spec.replica, part);
+    store.remove(&found)?;
+    let (pages, meta_len) = first_pages(spec, in_sync);
+    let name = |part| ThinStore::name(spec.volume, spec.replica, part);
     match &spec.source {
-        None => room.carve(&name(Part::Data), spec.size)?,
-        Some(copy) => restore(room, copy, &name(Part::Data), spec.size)?,
+        None => store.create_volume(&name(Part::Data), spec.size)?,
+        Some(snapshot) => restore(store, snapshot, &name(Part::Data), spec.size)?,
     }
-    room.carve(&name(Part::Meta), whole)?;
-    let made = room.find(spec.volume, spec.replica)?;
-    let parts: Vec<_> = made.parts().collect();
-    room.make_nodes(&parts);
+    store.create_volume(&name(Part::Meta), meta_len)?;
+    let created = store.find(spec.volume, spec.replica)?;
+    let parts: Vec<_> = created.parts().collect();
+    store.create_nodes(&parts);
     for part in parts {
-        room.check_node(part)?;
+        store.check_node(part)?;
     }
     write(&spec.meta, &pages).map_err(at("write", &spec.meta))?;
     failpoint::point("replica-meta");
-    Ok(room.finish(spec.volume, spec.replica)?)
+    Ok(store.finish(spec.volume, spec.replica)?)
 }
 
-/// Whether the replica is there.
-pub(super) fn exists(spec: &ReplicaSpec, room: &ThinRoom) -> Result<bool, ThinError> {
-    Ok(room.find(spec.volume, spec.replica)?.is_ready() || find_anew(spec, room)?.is_ready())
+/// Whether the replica exists.
+pub(super) fn exists(spec: &ReplicaSpec, store: &ThinStore) -> Result<bool, ThinError> {
+    Ok(store.find(spec.volume, spec.replica)?.is_ready() || find_uncached(spec, store)?.is_ready())
 }
 
-fn find_anew(spec: &ReplicaSpec, room: &ThinRoom) -> Result<Pair, ThinError> {
-    room.forget();
-    room.find(spec.volume, spec.replica)
+fn find_uncached(spec: &ReplicaSpec, store: &ThinStore) -> Result<Pair, ThinError> {
+    store.invalidate();
+    store.find(spec.volume, spec.replica)
 }
 
-/// Makes a replica's first data of a copy for a snapshot: a snapshot of that, as large as the volume is.
-fn restore(room: &ThinRoom, copy: &Path, name: &str, size: u64) -> Result<(), ThinError> {
-    let from = copy
+/// Creates a replica's data volume as a thin snapshot of a snapshot replica, and extends it to the volume's
+/// size.
+fn restore(store: &ThinStore, snapshot: &Path, name: &str, size: u64) -> Result<(), ThinError> {
+    let from = snapshot
         .file_name()
         .and_then(|name| name.to_str())
         .unwrap_or_default();
-    room.share(from, name)?;
-    match room.named(name)? {
-        Some(made) => room.extend(&made, size),
-        // It was just made; whoever took it away is found out about when the replica is looked at.
+    store.clone_volume(from, name)?;
+    match store.named(name)? {
+        Some(created) => store.extend(&created, size),
+        // The volume was removed right after its creation. The next check of the replica detects this.
         None => Ok(()),
     }
 }
 
-/// Makes a replica's data as large as its volume is to be.
-pub(super) fn grow(spec: &ReplicaSpec, room: &ThinRoom) -> Result<(), ThinError> {
-    let name = ThinRoom::name(spec.volume, spec.replica, Part::Data);
-    match room.named(&name)? {
-        Some(lv) => room.extend(&lv, spec.size),
-        // Its absence is found out about by whoever writes to it.
+/// Extends a replica's data volume to the size in the spec.
+pub(super) fn grow(spec: &ReplicaSpec, store: &ThinStore) -> Result<(), ThinError> {
+    let name = ThinStore::name(spec.volume, spec.replica, Part::Data);
+    match store.named(&name)? {
+        Some(lv) => store.extend(&lv, spec.size),
+        // The next write detects the missing volume.
         None => Ok(()),
     }
 }
 
-/// Of the pool's space, this part must be left for a snapshot to be begun: see [`crate::snapshot::create`].
-const RESERVE: u64 = 20;
+/// A snapshot starts only if one twentieth of the pool is free. See [`crate::snapshot::create`].
+const RESERVE_DIVISOR: u64 = 20;
 
-/// Whether a copy for a snapshot could be made; removes one that an earlier attempt made. Writers are not held yet.
-pub(super) fn may_copy(
-    room: &ThinRoom,
+/// Checks whether a snapshot can be created, and removes the result of an earlier attempt. Writes are not
+/// quiesced yet.
+pub(super) fn check_snapshot(
+    store: &ThinStore,
     volume: VolumeId,
     snapshot: SnapshotId,
     replica: ReplicaId,
 ) -> Result<(), SnapshotError> {
-    // Of the kernel: LVM may have to wait for another command, and a replica that does not answer is taken for dead.
-    let (mapped, fill) = room.mapped().map_err(|error| told(room, &error))?;
-    let (used, all) = fill.data;
-    let (meta_used, meta_all) = fill.metadata;
-    let full = all.saturating_sub(used) < all / RESERVE
+    // Query the kernel, not LVM. LVM may have to wait for another command, and an unresponsive replica is
+    // treated as failed.
+    let (mapped, status) = store.mapped().map_err(|error| log_failure(store, &error))?;
+    let (used, all) = status.data;
+    let (meta_used, meta_all) = status.metadata;
+    let full = all.saturating_sub(used) < all / RESERVE_DIVISOR
         || meta_used.saturating_mul(100) >= meta_all.saturating_mul(METADATA_FULL_PERCENT);
     if full {
         return Err(SnapshotError::NoSpace);
     }
-    let copy = ThinRoom::copy_name(volume, snapshot, replica);
-    if mapped.allocated(&room.group, &copy).is_none() {
+    let name = ThinStore::snapshot_name(volume, snapshot, replica);
+    if mapped.allocated(&store.group, &name).is_none() {
         return Ok(());
     }
-    room.discard(&copy).map_err(|error| told(room, &error))
+    store
+        .remove_volume(&name)
+        .map_err(|error| log_failure(store, &error))
 }
 
-/// Makes the copy, by one command: writers wait for it, and for those of other replicas whose disks LVM changes one after the
-/// other. LVM has the kernel flush what is under way and makes it durable.
+/// Creates the snapshot with a single command, because writes wait for it and for the snapshots of other
+/// replicas, which LVM creates one after another. LVM makes the kernel flush in-flight I/O, and makes the
+/// snapshot durable.
 //= docs/replication.md#S2
-pub(super) fn copy(
-    room: &ThinRoom,
+pub(super) fn create_snapshot(
+    store: &ThinStore,
     volume: VolumeId,
     snapshot: SnapshotId,
     replica: ReplicaId,
 ) -> Result<(), SnapshotError> {
-    let name = ThinRoom::copy_name(volume, snapshot, replica);
-    let make = || room.share(&ThinRoom::name(volume, replica, Part::Data), &name);
-    // One that is not active was not seen when it was asked whether a copy could be made; and an attempt that nobody waits for
-    // any more may have come to its end since.
-    let made = make().or_else(|error| match room.named(&name) {
-        Ok(Some(_)) => room.discard(&name).and_then(|()| make()),
+    let name = ThinStore::snapshot_name(volume, snapshot, replica);
+    let create = || store.clone_volume(&ThinStore::name(volume, replica, Part::Data), &name);
+    // The snapshot may already exist: the check does not see an inactive volume, and an abandoned attempt may
+    // have completed since the check.
+    let result = create().or_else(|error| match store.named(&name) {
+        Ok(Some(_)) => store.remove_volume(&name).and_then(|()| create()),
         Ok(None) | Err(_) => Err(error),
     });
-    made.map_err(|error| told(room, &error))
+    result.map_err(|error| log_failure(store, &error))
 }
 
-fn told(room: &ThinRoom, error: &ThinError) -> SnapshotError {
-    tracing::warn!(pool = %room.path().display(), %error, "no copy for a snapshot");
+fn log_failure(store: &ThinStore, error: &ThinError) -> SnapshotError {
+    tracing::warn!(pool = %store.path().display(), %error, "cannot create a snapshot");
     SnapshotError::Failed
 }
 
@@ -157,20 +164,20 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::pool::backing::Room;
-    use crate::pool::lvm::tests::{LIMIT, Machine, at_each_step, make_pool, make_replica, replica};
+    use crate::pool::backing::ReplicaStore;
+    use crate::pool::lvm::tests::{Machine, TIMEOUT, at_each_step, create_pool, create_replica, replica};
 
     const KINDS: &[&str] = &["before", "after"];
     const SNAPSHOT: SnapshotId = SnapshotId(Uuid::from_u128(4));
 
-    fn spec(room: &ThinRoom, volume: VolumeId, size: u64) -> ReplicaSpec {
+    fn spec(store: &ThinStore, volume: VolumeId, size: u64) -> ReplicaSpec {
         let (_, replica) = replica();
         ReplicaSpec {
             volume,
             replica,
-            data: room.device(volume, replica, Part::Data),
-            meta: room.device(volume, replica, Part::Meta),
-            room: Room::Thin(room.clone()),
+            data: store.device(volume, replica, Part::Data),
+            meta: store.device(volume, replica, Part::Meta),
+            store: ReplicaStore::Thin(store.clone()),
             size,
             lineage: Lineage(Uuid::from_u128(3)),
             create: None,
@@ -180,61 +187,64 @@ mod tests {
         }
     }
 
-    fn with_replica(room: &ThinRoom) {
-        make_pool(room);
-        make_replica(room).unwrap();
+    fn with_replica(store: &ThinStore) {
+        create_pool(store);
+        create_replica(store).unwrap();
     }
 
     #[test]
-    fn a_copy_for_a_snapshot_that_was_cut_short_is_made_by_doing_it_again() {
+    fn interrupted_snapshot_creation_completes_on_retry() {
         let (volume, replica) = replica();
-        let work = |room: &ThinRoom| {
-            let made = copy(room, volume, SNAPSHOT, replica);
-            made.map_err(|error| ThinError::Mapper(std::io::Error::other(format!("{error:?}"))))
+        let work = |store: &ThinStore| {
+            let result = create_snapshot(store, volume, SNAPSHOT, replica);
+            result.map_err(|error| ThinError::Mapper(std::io::Error::other(format!("{error:?}"))))
         };
         assert_eq!(at_each_step(KINDS, with_replica, work), 1);
     }
 
     #[test]
-    fn a_restore_and_a_growth_that_were_cut_short_come_to_the_same_end() {
+    fn interrupted_restore_and_grow_complete_on_retry() {
         let (volume, number) = replica();
-        let with_copy = |room: &ThinRoom| {
-            with_replica(room);
-            copy(room, volume, SNAPSHOT, number).unwrap();
+        let with_snapshot = |store: &ThinStore| {
+            with_replica(store);
+            create_snapshot(store, volume, SNAPSHOT, number).unwrap();
         };
-        let (made, size) = (VolumeId(Uuid::from_u128(8)), 4 << 20);
-        let restored = |room: &ThinRoom| {
-            let found = room.find(made, number)?;
+        let (new_volume, size) = (VolumeId(Uuid::from_u128(8)), 4 << 20);
+        let restored = |store: &ThinStore| {
+            let found = store.find(new_volume, number)?;
             if found.is_ready() {
                 return Ok(());
             }
-            room.remove(&found)?;
-            let name = |part| ThinRoom::name(made, number, part);
+            store.remove(&found)?;
+            let name = |part| ThinStore::name(new_volume, number, part);
             restore(
-                room,
-                &room.copy(volume, SNAPSHOT, number),
+                store,
+                &store.snapshot_device(volume, SNAPSHOT, number),
                 &name(Part::Data),
                 size,
             )?;
-            room.carve(&name(Part::Meta), 1 << 20)?;
-            room.finish(made, number)
+            store.create_volume(&name(Part::Meta), 1 << 20)?;
+            store.finish(new_volume, number)
         };
-        assert_eq!(at_each_step(KINDS, with_copy, restored), 4);
-        let grown = |room: &ThinRoom| grow(&spec(room, volume, size), room);
+        assert_eq!(at_each_step(KINDS, with_snapshot, restored), 4);
+        let grown = |store: &ThinStore| grow(&spec(store, volume, size), store);
         assert_eq!(at_each_step(KINDS, with_replica, grown), 1);
     }
 
     #[test]
-    fn a_replica_is_not_missing_by_what_lvm_said_a_while_ago() {
-        let (machine, room) = Machine::with_replica();
+    fn stale_lvm_report_does_not_mark_replica_missing() {
+        let (machine, store) = Machine::with_replica();
         let (volume, replica) = replica();
-        let spec = spec(&room, volume, 1 << 20);
-        room.remove(&room.find(volume, replica).unwrap()).unwrap();
-        assert!(matches!(make_if_asked(&spec, &room), Err(OpenError::Missing)));
-        // By somebody whose changes nobody hears of here.
-        make_replica(&machine.room(LIMIT)).unwrap();
-        assert!(!room.find(volume, replica).unwrap().is_ready());
-        make_if_asked(&spec, &room).unwrap();
-        assert!(exists(&spec, &room).unwrap());
+        let spec = spec(&store, volume, 1 << 20);
+        store.remove(&store.find(volume, replica).unwrap()).unwrap();
+        assert!(matches!(
+            create_if_requested(&spec, &store),
+            Err(OpenError::Missing)
+        ));
+        // Create the replica through another handle, so that this handle's cache is not invalidated.
+        create_replica(&machine.store(TIMEOUT)).unwrap();
+        assert!(!store.find(volume, replica).unwrap().is_ready());
+        create_if_requested(&spec, &store).unwrap();
+        assert!(exists(&spec, &store).unwrap());
     }
 }

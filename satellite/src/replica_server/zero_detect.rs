@@ -1,7 +1,8 @@
-//! Which parts of a block device read as zeroes: a thin volume does not tell what it has no space for. Not for the data
-//! thread: it reads.
+//! Zero detection on block devices, because a thin volume does not report its unallocated ranges. Do not call
+//! this on the data thread: it reads.
 //!
-//! Of a block with data the first sector mostly shows it, so that data cost little and are read once.
+//! The first sector of a block with data is usually non-zero, so such blocks are cheap to detect and are read
+//! in full only once.
 
 use std::os::fd::AsFd;
 
@@ -13,11 +14,11 @@ use stor_replication::range::{BLOCK, ByteRange, SECTOR};
 use super::digests::read;
 use crate::pool::extents;
 
-/// Bytes read for one answer, about: writers may wait for it.
+/// Approximate limit on the bytes read for one query. Writes may be waiting for the result.
 const MAX_READ: u64 = 4 << 20;
 
-/// As [`extents::find`], and on a block device what reads as zeroes.
-pub(super) fn look(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
+/// Like [`extents::find`], but on a block device reports ranges that read as zeroes as holes.
+pub(super) fn find_extents(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
     let is_device = fstat(&file).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_block_device());
     if is_device {
         find(file, range)
@@ -26,8 +27,8 @@ pub(super) fn look(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
     }
 }
 
-/// The extents of a range from its beginning on, ended early when much was read, and before what can't be read. A block
-/// of [`BLOCK`] bytes that holds data anywhere is data.
+/// The extents of `range`, in order from its start. Stops early at [`MAX_READ`] bytes or before an unreadable
+/// part. A block of [`BLOCK`] bytes that contains any non-zero byte counts as data.
 fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
     let mut extents: Vec<Extent> = Vec::new();
     let Ok(block) = usize::try_from(BLOCK) else {
@@ -44,7 +45,7 @@ fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
             match read(&file, bytes, from) {
                 Ok(()) => Some(bytes.iter().all(|byte| *byte == 0)),
                 Err(error) => {
-                    tracing::debug!(%error, offset = from, "a part of a replica can't be read");
+                    tracing::debug!(%error, offset = from, "cannot read part of a replica");
                     None
                 }
             }
@@ -54,7 +55,7 @@ fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
             found => found,
         };
         let Some(hole) = found else { break };
-        // Of a range asked for at once, which is shorter than 4 GiB.
+        // The length fits, because a requested range is shorter than 4 GiB.
         let length = u32::try_from(end - at).unwrap_or(u32::MAX);
         match extents.last_mut() {
             Some(last) if last.hole == hole => last.length = last.length.saturating_add(length),
@@ -81,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_reads_as_zeroes_is_a_hole_whoever_wrote_it() {
+    fn written_zeroes_are_reported_as_holes() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(16 << 20).unwrap();
         file.write_all_at(&[0; 4096], 0).unwrap();
@@ -92,14 +93,14 @@ mod tests {
             found(&file, 0, 1 << 20),
             [(2 << 16, true), (2 << 16, false), (12 << 16, true)]
         );
-        // Ranges begin and end anywhere in blocks.
+        // Ranges do not have to be aligned to blocks.
         assert_eq!(found(&file, 4096, 8192), [(8192, true)]);
         assert_eq!(found(&file, (3 << 16) - 4096, 8192), [(8192, false)]);
         assert_eq!(found(&file, 8 << 20, 8 << 20), [(4 << 20, true)]);
     }
 
     #[test]
-    fn what_cannot_be_read_ends_the_answer() {
+    fn unreadable_range_ends_the_extent_list() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(1 << 20).unwrap();
         assert_eq!(found(&file, 0, 2 << 20), [(1 << 20, true)]);

@@ -1,13 +1,13 @@
-//! A replica's copies for snapshots: files beside its data that share their blocks with it (reflink: XFS, btrfs), or are
-//! filled with what it held ([`super::copy_on_write`]).
+//! Snapshot replicas in file pools. Each is a file next to the replica's data file that either shares its
+//! blocks (reflink: XFS, btrfs) or is filled by [`super::copy_on_write`].
 //!
 //! ```text
-//! POOL_DIR/<volume>/s<snapshot>.r<replica>.data              whole and durable
-//! POOL_DIR/<volume>/s<snapshot>.r<replica>.data.unfinished   being filled; or an attempt that was cut short: the next one
-//!                                                            and the removal of the snapshot take it away
+//! POOL_DIR/<volume>/s<snapshot>.r<replica>.data              complete and durable
+//! POOL_DIR/<volume>/s<snapshot>.r<replica>.data.unfinished   in progress, or interrupted; removed by the
+//!                                                            next attempt or with the snapshot
 //! ```
 //!
-//! None of this is for the data thread.
+//! The functions in this module must not run on the data thread.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -20,68 +20,78 @@ use stor_device::{blockdev, file};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::SnapshotError;
 
-use super::copy_on_write::Begun;
-use super::copy_on_write::pending_blocks::Lacking;
-use super::reader::Content;
+use super::copy_on_write::NewCowSnapshot;
+use super::copy_on_write::pending_blocks::PendingBlocks;
+use super::reader::SnapshotFile;
 use crate::failpoint;
 use crate::pool::file::replica_files::unfinished;
 
-/// Below this part of a pool's space no snapshot is begun: its volume goes on writing, and each write to a shared
-/// block takes a new one.
-pub(super) const RESERVE: u64 = 20;
+/// A snapshot starts only if one twentieth of the pool is free. The volume continues to write, and each write
+/// to a shared block allocates a new one.
+pub(super) const RESERVE_DIVISOR: u64 = 20;
 
-/// What came of a copy.
+/// The result of creating a snapshot replica.
 #[derive(Debug)]
-pub(crate) enum Taken {
-    /// It is whole and durable.
-    Whole,
-    /// It is to be filled.
-    Begun(Begun),
+pub(crate) enum SnapshotOutcome {
+    /// The snapshot is complete and durable.
+    Complete,
+    /// A copy-on-write snapshot has started, and its data must still be copied.
+    Started(NewCowSnapshot),
 }
 
-/// Whether a copy could be made. `is_filled`: one is being filled; otherwise what is there of it is of an attempt that was cut
-/// short, and gives its room back. `promised`: bytes that others in the pool may still take.
-pub(crate) fn may(data: &Path, copy: &Path, is_filled: bool, promised: u64) -> Result<(), SnapshotError> {
+/// Checks whether a snapshot can be created. Unless `in_progress` is set, an unfinished file is the leftover
+/// of an interrupted attempt and is removed to free its space. `reserved` is the number of bytes that other
+/// snapshots in the pool may still allocate.
+pub(crate) fn check(
+    data: &Path,
+    snapshot: &Path,
+    in_progress: bool,
+    reserved: u64,
+) -> Result<(), SnapshotError> {
     if blockdev::is_block(data) {
         return Err(SnapshotError::Unsupported);
     }
-    if !is_filled {
-        let left = unfinished(copy);
-        remove(&left).map_err(|error| told("remove", &left, &error))?;
+    if !in_progress {
+        let leftover = unfinished(snapshot);
+        remove(&leftover).map_err(|error| to_snapshot_error("remove", &leftover, &error))?;
     }
     let directory = data.parent().unwrap_or(Path::new("/"));
-    let space = file::space(directory).map_err(|error| told("look at the space of", directory, &error))?;
-    if space.available < space.total / RESERVE {
+    let space = file::space(directory)
+        .map_err(|error| to_snapshot_error("check the free space of", directory, &error))?;
+    if space.available < space.total / RESERVE_DIVISOR {
         return Err(SnapshotError::NoSpace);
     }
-    // Of nothing: whether blocks can be shared is asked of the file system, not how long it takes.
+    // Clone an empty file. This tests for reflink support without the cost of a real clone.
     let share = || {
-        let (from, to) = (nameless_file(directory)?, nameless_file(directory)?);
+        let (from, to) = (unnamed_file(directory)?, unnamed_file(directory)?);
         rustix::fs::ioctl_ficlone(&to, &from).map_err(io::Error::from)
     };
-    match share().map_err(|error| told("share blocks in", directory, &error)) {
-        Err(SnapshotError::Unsupported) => has_room(data, promised).map(drop),
+    match share().map_err(|error| to_snapshot_error("test reflink support in", directory, &error)) {
+        Err(SnapshotError::Unsupported) => check_space_for_copy(data, reserved).map(drop),
         shared => shared,
     }
 }
 
-/// A copy takes all that the replica has, and the volume goes on writing. Returns how many bytes that are.
-fn has_room(data: &Path, promised: u64) -> Result<u64, SnapshotError> {
+/// Checks that the pool has space for a full copy of the replica while the volume continues to write. Returns
+/// the replica's allocated bytes.
+fn check_space_for_copy(data: &Path, reserved: u64) -> Result<u64, SnapshotError> {
     let directory = data.parent().unwrap_or(Path::new("/"));
-    let space = file::space(directory).map_err(|error| told("look at the space of", directory, &error))?;
-    let takes = file::allocated_bytes_of(data).map_err(|error| told("look at", data, &error))?;
-    let needed = takes
-        .saturating_add(promised)
-        .saturating_add(space.total / RESERVE);
+    let space = file::space(directory)
+        .map_err(|error| to_snapshot_error("check the free space of", directory, &error))?;
+    let allocated =
+        file::allocated_bytes_of(data).map_err(|error| to_snapshot_error("stat", data, &error))?;
+    let needed = allocated
+        .saturating_add(reserved)
+        .saturating_add(space.total / RESERVE_DIVISOR);
     if space.available < needed {
-        tracing::warn!(data = %data.display(), available = space.available, needed, "no room for a copy");
+        tracing::warn!(data = %data.display(), available = space.available, needed, "not enough free space for a snapshot");
         return Err(SnapshotError::NoSpace);
     }
-    Ok(takes)
+    Ok(allocated)
 }
 
-/// A file without a name, to share nothing of.
-fn nameless_file(directory: &Path) -> io::Result<File> {
+/// Creates an unnamed temporary file for the reflink test.
+fn unnamed_file(directory: &Path) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
         .write(true)
@@ -90,42 +100,48 @@ fn nameless_file(directory: &Path) -> io::Result<File> {
         .open(directory)
 }
 
-/// Makes the copy, in place of one that an earlier attempt made. It is whole and durable, or begun, or not there. `size`:
-/// bytes of the replica.
+/// Creates a snapshot replica, replacing the result of an earlier attempt. Afterwards it is complete and
+/// durable, started as copy-on-write, or absent. `size` is the replica's size in bytes.
 //= docs/replication.md#S2
-pub(crate) fn take(data: &Path, copy: &Path, size: u64, promised: u64) -> Result<Taken, SnapshotError> {
+pub(crate) fn take(
+    data: &Path,
+    snapshot: &Path,
+    size: u64,
+    reserved: u64,
+) -> Result<SnapshotOutcome, SnapshotError> {
     if blockdev::is_block(data) {
         return Err(SnapshotError::Unsupported);
     }
-    let from = File::open(data).map_err(|error| told("open", data, &error))?;
-    let new = unfinished(copy);
+    let from = File::open(data).map_err(|error| to_snapshot_error("open", data, &error))?;
+    let new = unfinished(snapshot);
     let shared = clone_into(&new, |to| {
         rustix::fs::ioctl_ficlone(to, &from).map_err(io::Error::from)
     });
     let to = match shared {
         Err(SnapshotError::Unsupported) => {
-            let allocated = has_room(data, promised)?;
-            return begin(copy, size, allocated).map(Taken::Begun);
+            let allocated = check_space_for_copy(data, reserved)?;
+            return begin(snapshot, size, allocated).map(SnapshotOutcome::Started);
         }
         shared => shared?,
     };
     failpoint::point("copy-shared");
-    to.sync_all().map_err(|error| told("flush", &new, &error))?;
+    to.sync_all()
+        .map_err(|error| to_snapshot_error("flush", &new, &error))?;
     failpoint::point("copy-flushed");
-    fs::rename(&new, copy).map_err(|error| told("name", copy, &error))?;
+    fs::rename(&new, snapshot).map_err(|error| to_snapshot_error("rename", snapshot, &error))?;
     failpoint::point("copy-named");
-    let directory = copy.parent().unwrap_or(Path::new("/"));
-    file::fsync_dir(directory).map_err(|error| told("flush", directory, &error))?;
+    let directory = snapshot.parent().unwrap_or(Path::new("/"));
+    file::fsync_dir(directory).map_err(|error| to_snapshot_error("flush", directory, &error))?;
     failpoint::point("copy-made");
-    Ok(Taken::Whole)
+    Ok(SnapshotOutcome::Complete)
 }
 
-/// Makes the file that is to be filled. What an earlier attempt has named is gone for good before: it would be taken for
-/// this one.
-pub(crate) fn begin(copy: &Path, size: u64, allocated: u64) -> Result<Begun, SnapshotError> {
-    let new = unfinished(copy);
-    for earlier in [copy, &new] {
-        remove(earlier).map_err(|error| told("remove", earlier, &error))?;
+/// Creates the file of a copy-on-write snapshot. First removes the result of any earlier attempt durably,
+/// because it would be mistaken for the result of this attempt.
+pub(crate) fn begin(snapshot: &Path, size: u64, allocated: u64) -> Result<NewCowSnapshot, SnapshotError> {
+    let new = unfinished(snapshot);
+    for earlier in [snapshot, &new] {
+        remove(earlier).map_err(|error| to_snapshot_error("remove", earlier, &error))?;
     }
     let file = OpenOptions::new()
         .create_new(true)
@@ -134,40 +150,41 @@ pub(crate) fn begin(copy: &Path, size: u64, allocated: u64) -> Result<Begun, Sna
         .mode(0o600)
         .custom_flags(rustix::fs::OFlags::DIRECT.bits().cast_signed())
         .open(&new)
-        .map_err(|error| told("make", &new, &error))?;
-    file.set_len(size).map_err(|error| told("make", &new, &error))?;
-    let directory = copy.parent().unwrap_or(Path::new("/"));
-    file::fsync_dir(directory).map_err(|error| told("flush", directory, &error))?;
+        .map_err(|error| to_snapshot_error("create", &new, &error))?;
+    file.set_len(size)
+        .map_err(|error| to_snapshot_error("create", &new, &error))?;
+    let directory = snapshot.parent().unwrap_or(Path::new("/"));
+    file::fsync_dir(directory).map_err(|error| to_snapshot_error("flush", directory, &error))?;
     failpoint::point("copy-begun");
-    Ok(Begun {
+    Ok(NewCowSnapshot {
         file: file.into(),
-        copy: copy.to_owned(),
-        lacking: Lacking::new(size),
+        path: snapshot.to_owned(),
+        pending: PendingBlocks::new(size),
         allocated,
     })
 }
 
-/// How far a replica's first data are copied: bytes, and all.
+/// The progress of restoring a replica from a snapshot: copied bytes and total bytes.
 #[derive(Debug, Default)]
-pub(crate) struct Restored {
+pub(crate) struct RestoreProgress {
     done: AtomicU64,
     total: AtomicU64,
 }
 
-impl Restored {
-    /// Bytes that are copied, and all; nothing where blocks are shared.
+impl RestoreProgress {
+    /// The copied bytes and total bytes; `None` if the restore uses reflink.
     pub(crate) fn progress(&self) -> Option<(u64, u64)> {
         let total = self.total.load(Ordering::Relaxed);
         (total > 0).then(|| (self.done.load(Ordering::Relaxed), total))
     }
 }
 
-/// Makes a replica's first data of a copy: durable when done, but for its name. Neither needs the other from then on.
-/// Where blocks can't be shared this takes as long as reading and writing it all.
-pub(crate) fn restore(copy: &Path, data: &Path, size: u64, restored: &Restored) -> io::Result<()> {
-    let from = File::open(copy)?;
+/// Creates a replica's data file from a snapshot. On return the contents are durable, but the directory entry
+/// is not. The two files are independent afterwards. Without reflink, this reads and writes all data.
+pub(crate) fn restore(snapshot: &Path, data: &Path, size: u64, progress: &RestoreProgress) -> io::Result<()> {
+    let from = File::open(snapshot)?;
     if from.metadata()?.len() == 0 {
-        // What is left of one that was given up would be a volume of zeroes.
+        // Reject the truncated file of an aborted snapshot, which would restore as a volume of zeroes.
         return Err(io::ErrorKind::InvalidData.into());
     }
     let to = OpenOptions::new()
@@ -178,57 +195,59 @@ pub(crate) fn restore(copy: &Path, data: &Path, size: u64, restored: &Restored) 
         .open(data)?;
     match rustix::fs::ioctl_ficlone(&to, &from) {
         Ok(()) => {}
-        Err(error) if cannot_share(error.raw_os_error()) => {
+        Err(error) if is_reflink_unsupported(error.raw_os_error()) => {
             let directory = data.parent().unwrap_or(Path::new("/"));
             let space = file::space(directory)?;
-            if space.available < file::allocated_bytes_of(copy)?.saturating_add(space.total / RESERVE) {
+            if space.available
+                < file::allocated_bytes_of(snapshot)?.saturating_add(space.total / RESERVE_DIVISOR)
+            {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            copy_data(copy, data, restored)?;
+            copy_data(snapshot, data, progress)?;
         }
         Err(error) => return Err(error.into()),
     }
     failpoint::point("restore-shared");
-    // One made while its replica had grown already, and the volume had not, is longer: there is nothing behind that. Of
-    // one that is shorter the rest reads as zeroes.
+    // A snapshot taken after the replica grew, but before the volume did, is longer than `size` and has no
+    // data in the extra part. If the snapshot is shorter, the rest reads as zeroes.
     to.set_len(size)?;
     to.sync_all()?;
     failpoint::point("restore-flushed");
     Ok(())
 }
 
-/// Copies what is no hole, past the page cache.
-fn copy_data(from: &Path, to: &Path, restored: &Restored) -> io::Result<()> {
-    let from = Content::open(from)?;
-    let mut to = Content::open_to_write(to)?;
-    to.cut(from.size)?;
-    restored.total.store(from.size, Ordering::Relaxed);
+/// Copies all data except holes, bypassing the page cache.
+fn copy_data(from: &Path, to: &Path, progress: &RestoreProgress) -> io::Result<()> {
+    let from = SnapshotFile::open(from)?;
+    let mut to = SnapshotFile::open_to_write(to)?;
+    to.resize(from.size)?;
+    progress.total.store(from.size, Ordering::Relaxed);
     let mut at = 0;
     while at < from.size {
-        let range = ByteRange::new(at, AT_ONCE.min(from.size - at));
-        for part in from.data(range) {
+        let range = ByteRange::new(at, RESTORE_CHUNK_SIZE.min(from.size - at));
+        for part in from.data_extents(range) {
             to.write(part, &from.read(part)?)?;
         }
         at = range.end();
-        restored.done.store(at, Ordering::Relaxed);
+        progress.done.store(at, Ordering::Relaxed);
         failpoint::point("restore-copied");
     }
     Ok(())
 }
 
-/// Copied at once of a replica's first data.
-const AT_ONCE: u64 = 4 << 20;
+/// Bytes copied per step of a restore.
+const RESTORE_CHUNK_SIZE: u64 = 4 << 20;
 
 fn clone_into(path: &Path, share: impl FnOnce(&File) -> io::Result<()>) -> Result<File, SnapshotError> {
-    remove(path).map_err(|error| told("remove", path, &error))?;
+    remove(path).map_err(|error| to_snapshot_error("remove", path, &error))?;
     let to = OpenOptions::new()
         .create_new(true)
         .read(true)
         .write(true)
         .mode(0o600)
         .open(path)
-        .map_err(|error| told("make", path, &error))?;
-    share(&to).map_err(|error| told("share blocks with", path, &error))?;
+        .map_err(|error| to_snapshot_error("create", path, &error))?;
+    share(&to).map_err(|error| to_snapshot_error("reflink", path, &error))?;
     Ok(to)
 }
 
@@ -239,8 +258,8 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// What file systems say that can't share blocks.
-fn cannot_share(error: i32) -> bool {
+/// Whether an errno means that the file system does not support reflink.
+fn is_reflink_unsupported(error: i32) -> bool {
     let unsupported = [
         Errno::OPNOTSUPP,
         Errno::NOSYS,
@@ -251,15 +270,15 @@ fn cannot_share(error: i32) -> bool {
     unsupported.iter().any(|no| error == no.raw_os_error())
 }
 
-/// In the state machine's terms; said here, once.
-fn told(what: &'static str, path: &Path, error: &io::Error) -> SnapshotError {
+/// Converts an I/O error into the state machine's error type. This is the only place that logs it.
+fn to_snapshot_error(operation: &'static str, path: &Path, error: &io::Error) -> SnapshotError {
     let kind = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => SnapshotError::NoSpace,
-        // No news: the pool said so when it was opened.
-        _ if error.raw_os_error().is_some_and(cannot_share) => return SnapshotError::Unsupported,
+        // Not logged, because the pool reported the lack of reflink when it was opened.
+        _ if error.raw_os_error().is_some_and(is_reflink_unsupported) => return SnapshotError::Unsupported,
         _ => SnapshotError::Failed,
     };
-    tracing::warn!(path = %path.display(), %error, what, "no copy for a snapshot");
+    tracing::warn!(path = %path.display(), %error, operation, "cannot create a snapshot");
     kind
 }
 
@@ -267,17 +286,20 @@ fn told(what: &'static str, path: &Path, error: &io::Error) -> SnapshotError {
 mod tests {
     use super::*;
 
-    /// Whichever of the two the file system can: engines ask again while another attempt is under way.
+    /// Holds with and without reflink. Engines repeat the check while an attempt is in progress.
     #[test]
-    fn to_ask_takes_nothing_away_of_a_copy_that_is_being_filled() {
+    fn check_keeps_file_of_snapshot_in_progress() {
         let pool = tempfile::tempdir().unwrap();
-        let (data, copy) = (pool.path().join("r1.data"), pool.path().join("s1.r1.data"));
+        let (data, snapshot) = (pool.path().join("r1.data"), pool.path().join("s1.r1.data"));
         fs::write(&data, [1; 4096]).unwrap();
-        fs::write(unfinished(&copy), [1; 4096]).unwrap();
-        may(&data, &copy, true, 0).unwrap();
-        assert_eq!(fs::read(unfinished(&copy)).unwrap().len(), 4096);
-        may(&data, &copy, false, 0).unwrap();
-        assert!(!unfinished(&copy).exists(), "nobody fills it any more");
+        fs::write(unfinished(&snapshot), [1; 4096]).unwrap();
+        check(&data, &snapshot, true, 0).unwrap();
+        assert_eq!(fs::read(unfinished(&snapshot)).unwrap().len(), 4096);
+        check(&data, &snapshot, false, 0).unwrap();
+        assert!(
+            !unfinished(&snapshot).exists(),
+            "the leftover file must be removed"
+        );
         assert_eq!(fs::read_dir(pool.path()).unwrap().count(), 1);
     }
 }

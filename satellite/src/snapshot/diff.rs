@@ -1,4 +1,7 @@
-//! What is on a copy of a snapshot, or differs between two, for backups that take no more than that. Blocks on the disk.
+//! Changed-block tracking for backups: finds the non-zero blocks of a snapshot replica, or the blocks that
+//! differ between two snapshot replicas.
+//!
+//! These functions block on disk I/O.
 
 use std::io;
 use std::path::Path;
@@ -7,43 +10,44 @@ use std::time::{Duration, Instant};
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, UNIT};
 
-use super::reader::Content;
-use super::rebuild::server::MOST_BYTES;
+use super::reader::SnapshotFile;
+use super::rebuild::server::MAX_REQUEST_BYTES;
 
-/// One look ends after this time, and says how far it came.
-const LONGEST: Duration = Duration::from_secs(3);
-/// Parts told at once.
-const MOST_PARTS: usize = 8192;
-/// Holes of this length are passed over at once.
+/// Time limit of one scan. When it is reached, the scan returns the offset to resume from.
+const SCAN_TIME_LIMIT: Duration = Duration::from_secs(3);
+/// A scan stops once it has found this many extents.
+const MAX_EXTENTS: usize = 8192;
+/// Length of the range that is searched for data in one step. A range without data is skipped entirely.
 const STRIDE: u64 = 1 << 30;
 
-/// What was found.
+/// The result of one scan.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Changed {
-    /// In order, whole blocks, none beside another.
-    pub(crate) parts: Vec<ByteRange>,
-    /// Everything before is told.
+pub(crate) struct ChangedExtents {
+    /// The changed extents, sorted by offset and aligned to blocks. Adjacent extents are merged.
+    pub(crate) extents: Vec<ByteRange>,
+    /// The offset at which the next scan resumes. All changes before it have been reported.
     pub(crate) next: u64,
 }
 
-/// From an offset on: what of `copy` is not zeroes, or, with `base`, differs from that. Where `base` ends, it holds zeroes.
-pub(crate) fn find(copy: &Path, base: Option<&Path>, from: u64, size: u64) -> io::Result<Changed> {
-    let (begun, copy) = (Instant::now(), Content::open(copy)?);
-    let base = base.map(Content::open).transpose()?;
-    let mut found = Changed {
-        parts: Vec::new(),
+/// Scans `snapshot` from offset `from` for blocks that differ from `base`, or for non-zero blocks if there is
+/// no base. The base is treated as zeroes beyond its end.
+pub(crate) fn find(snapshot: &Path, base: Option<&Path>, from: u64, size: u64) -> io::Result<ChangedExtents> {
+    let (started, snapshot) = (Instant::now(), SnapshotFile::open(snapshot)?);
+    let base = base.map(SnapshotFile::open).transpose()?;
+    let mut found = ChangedExtents {
+        extents: Vec::new(),
         next: from - from % UNIT,
     };
-    while found.next < size && found.parts.len() < MOST_PARTS && begun.elapsed() < LONGEST {
+    while found.next < size && found.extents.len() < MAX_EXTENTS && started.elapsed() < SCAN_TIME_LIMIT {
         let stride = ByteRange::new(found.next, STRIDE.min(size - found.next));
-        let Some(data) = first_data(&copy, base.as_ref(), stride) else {
+        let Some(data) = first_data(&snapshot, base.as_ref(), stride) else {
             found.next = stride.end();
             continue;
         };
-        let window = ByteRange::new(data, MOST_BYTES.min(size - data));
+        let window = ByteRange::new(data, MAX_REQUEST_BYTES.min(size - data));
         let (new, old) = (
-            copy.digests(window)?,
-            base.as_ref().map(|base| before(base, window)).transpose()?,
+            snapshot.digests(window)?,
+            base.as_ref().map(|base| base_digests(base, window)).transpose()?,
         );
         for (index, digest) in new.iter().enumerate() {
             let changed = match &old {
@@ -60,36 +64,40 @@ pub(crate) fn find(copy: &Path, base: Option<&Path>, from: u64, size: u64) -> io
     Ok(found)
 }
 
-/// Where in a range either has something, at the beginning of its block.
-fn first_data(copy: &Content, base: Option<&Content>, range: ByteRange) -> Option<u64> {
-    let of = |content: &Content| {
+/// Returns the start of the first block in `range` in which either snapshot has data.
+fn first_data(snapshot: &SnapshotFile, base: Option<&SnapshotFile>, range: ByteRange) -> Option<u64> {
+    let first_block = |content: &SnapshotFile| {
         let end = range.end().min(content.size);
-        let here = (range.offset < end).then(|| ByteRange::new(range.offset, end - range.offset))?;
+        let clipped = (range.offset < end).then(|| ByteRange::new(range.offset, end - range.offset))?;
         content
-            .data(here)
+            .data_extents(clipped)
             .first()
-            .map(|part| part.offset - part.offset % UNIT)
+            .map(|extent| extent.offset - extent.offset % UNIT)
     };
-    [of(copy), base.and_then(of)].into_iter().flatten().min()
+    [first_block(snapshot), base.and_then(first_block)]
+        .into_iter()
+        .flatten()
+        .min()
 }
 
-/// The digests of a range of which a smaller content has only the beginning.
-fn before(base: &Content, range: ByteRange) -> io::Result<Vec<Digest>> {
+/// Returns the digests of `range` in the base, padded with zero digests if the base ends earlier.
+fn base_digests(base: &SnapshotFile, range: ByteRange) -> io::Result<Vec<Digest>> {
     let end = range.end().min(base.size);
     if range.offset >= end {
         return Ok(vec![Digest::Zero; range.units(UNIT).count()]);
     }
     let mut digests = base.digests(ByteRange::new(range.offset, end - range.offset))?;
-    // A last block that is cut off is compared as one that differs: it is told once too often, and never too seldom.
+    // A partial last block of the base compares as different. It may be reported needlessly, but a change is
+    // never missed.
     digests.resize(range.units(UNIT).count(), Digest::Zero);
     Ok(digests)
 }
 
-impl Changed {
-    fn add(&mut self, part: ByteRange) {
-        match self.parts.last_mut() {
-            Some(last) if last.end() == part.offset => last.len += part.len,
-            _ => self.parts.push(part),
+impl ChangedExtents {
+    fn add(&mut self, extent: ByteRange) {
+        match self.extents.last_mut() {
+            Some(last) if last.end() == extent.offset => last.len += extent.len,
+            _ => self.extents.push(extent),
         }
     }
 }
@@ -103,7 +111,7 @@ mod tests {
 
     const SIZE: u64 = 40 << 20;
 
-    fn copy(dir: &Path, name: &str, size: u64, data: &[(u64, usize, u8)]) -> std::path::PathBuf {
+    fn create_snapshot(dir: &Path, name: &str, size: u64, data: &[(u64, usize, u8)]) -> std::path::PathBuf {
         let path = dir.join(name);
         let file = File::create(&path).unwrap();
         file.set_len(size).unwrap();
@@ -114,24 +122,27 @@ mod tests {
         path
     }
 
-    fn all(copy: &Path, base: Option<&Path>) -> Vec<(u64, u64)> {
-        let found = find(copy, base, 0, SIZE).unwrap();
+    fn scan_all(snapshot: &Path, base: Option<&Path>) -> Vec<(u64, u64)> {
+        let found = find(snapshot, base, 0, SIZE).unwrap();
         assert_eq!(found.next, SIZE);
-        found.parts.iter().map(|part| (part.offset, part.len)).collect()
+        found.extents.iter().map(|part| (part.offset, part.len)).collect()
     }
 
     #[test]
-    fn what_was_written_is_told_and_nothing_else() {
+    fn reports_exactly_the_written_blocks() {
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
-        let old = copy(
+        let old = create_snapshot(
             dir.path(),
             "old",
             SIZE,
             &[(0, 4096, 1), (8 << 20, 1 << 20, 2), (20 << 20, 4096, 3)],
         );
-        assert_eq!(all(&old, None), [(0, UNIT), (8 << 20, 1 << 20), (20 << 20, UNIT)]);
-        // The first is as it was, the second partly other, the third gone, the last new.
-        let new = copy(
+        assert_eq!(
+            scan_all(&old, None),
+            [(0, UNIT), (8 << 20, 1 << 20), (20 << 20, UNIT)]
+        );
+        // The first extent is unchanged, the second partly overwritten, the third discarded and the last new.
+        let new = create_snapshot(
             dir.path(),
             "new",
             SIZE,
@@ -143,33 +154,33 @@ mod tests {
             ],
         );
         let changed = [((8 << 20) + UNIT, UNIT), (20 << 20, UNIT), (SIZE - UNIT, UNIT)];
-        assert_eq!(all(&new, Some(&old)), changed);
-        assert_eq!(all(&new, Some(&new)), []);
+        assert_eq!(scan_all(&new, Some(&old)), changed);
+        assert_eq!(scan_all(&new, Some(&new)), []);
     }
 
     #[test]
-    fn a_volume_that_has_grown_has_all_that_is_new() {
+    fn reports_data_beyond_the_end_of_a_smaller_base() {
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
-        let old = copy(dir.path(), "old", 10 << 20, &[(1 << 20, 4096, 1)]);
-        let new = copy(
+        let old = create_snapshot(dir.path(), "old", 10 << 20, &[(1 << 20, 4096, 1)]);
+        let new = create_snapshot(
             dir.path(),
             "new",
             SIZE,
             &[(1 << 20, 4096, 1), (12 << 20, 4096, 1)],
         );
-        assert_eq!(all(&new, Some(&old)), [(12 << 20, UNIT)]);
+        assert_eq!(scan_all(&new, Some(&old)), [(12 << 20, UNIT)]);
     }
 
     #[test]
-    fn a_look_can_begin_anywhere() {
+    fn scan_can_start_at_any_offset() {
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
-        let one = copy(dir.path(), "one", SIZE, &[(0, 4096, 1), (8 << 20, 4096, 2)]);
-        let rest = find(&one, None, 5000 + UNIT, SIZE).unwrap();
-        assert_eq!(rest.parts, [ByteRange::new(8 << 20, UNIT)]);
+        let snapshot = create_snapshot(dir.path(), "one", SIZE, &[(0, 4096, 1), (8 << 20, 4096, 2)]);
+        let rest = find(&snapshot, None, 5000 + UNIT, SIZE).unwrap();
+        assert_eq!(rest.extents, [ByteRange::new(8 << 20, UNIT)]);
         assert_eq!(
-            find(&one, None, SIZE, SIZE).unwrap(),
-            Changed {
-                parts: Vec::new(),
+            find(&snapshot, None, SIZE, SIZE).unwrap(),
+            ChangedExtents {
+                extents: Vec::new(),
                 next: SIZE
             }
         );

@@ -1,7 +1,9 @@
-//! The copies for snapshots in the node's pools, as the controllers want them: kept, or removed. They are made by the
-//! replica server, when an engine asks for one that is listed here.
+//! Reconciliation of the snapshot replicas in a file pool: measures those that the controllers want kept and
+//! deletes those that they want deleted. The replica server creates a snapshot replica when an engine
+//! requests one that is in the desired state.
 //!
-//! Nothing is removed that is not named to be: a catalogue that was restored from a backup does not know all.
+//! A snapshot replica is deleted only on explicit request, because a catalogue restored from a backup may not
+//! list all of them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,42 +14,43 @@ use std::time::{Duration, Instant};
 use stor_device::extent_map::{self, Space};
 use stor_device::file;
 
-use crate::desired::snapshots::{CopyKey, CopyWish};
+use crate::desired::snapshots::{SnapshotAction, SnapshotReplicaKey};
 use crate::failpoint;
 use crate::pool::file::replica_files::{self, ReplicaFiles};
 use crate::snapshot::create;
 
-/// What a look does about a copy.
+/// The work for one snapshot replica in a reconciliation pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CopyWork {
-    /// What should become of it.
-    pub wish: CopyWish,
-    /// Bytes of the snapshot: what is shorter is none.
+pub struct SnapshotTask {
+    /// What the node should do with the snapshot replica.
+    pub action: SnapshotAction,
+    /// The snapshot's size in bytes. A shorter file is treated as missing.
     pub size: u64,
 }
 
-/// What was found of a copy.
+/// The observed state of a snapshot replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Found {
-    /// It is there.
-    There {
-        /// Bytes it refers to.
+pub enum SnapshotPresence {
+    /// The snapshot replica exists.
+    Present {
+        /// The number of bytes that it references.
         allocated: u64,
-        /// Of these, what nothing else refers to; `None` while that is not known.
-        own: Option<u64>,
+        /// The referenced bytes that are not shared, or `None` if they have not been measured yet.
+        exclusive: Option<u64>,
     },
-    /// Nothing that counts: it may be in the making, or need not have been made yet, when that was looked at.
+    /// No complete snapshot replica was found. Its creation may be in progress or may not have started.
     Missing,
-    /// It is not, though it was to be kept when that was looked at: it was there once.
+    /// The snapshot replica was not found although it was to be kept, which means that it existed earlier.
     Lost,
-    /// It was removed.
+    /// The snapshot replica was deleted.
     Deleted,
 }
 
-impl Found {
-    /// The same of a copy that the controllers count. What becomes of it is judged later, perhaps by another wish.
+impl SnapshotPresence {
+    /// Turns `Missing` into `Lost`, for a snapshot replica that the catalogue records as complete. This must
+    /// happen at the time of the scan, because the desired action may change before the result is evaluated.
     #[must_use]
-    pub fn to_be_kept(self) -> Self {
+    pub fn missing_as_lost(self) -> Self {
         match self {
             Self::Missing => Self::Lost,
             found => found,
@@ -55,84 +58,87 @@ impl Found {
     }
 }
 
-/// Between measurements of one copy: how much of it is shared changes with every write to the volume, and to look
-/// takes long where it is in many pieces.
-const MEASURE: Duration = Duration::from_secs(20);
+/// Minimum interval between space measurements of one snapshot replica. Its shared space changes with every
+/// write to the volume, but measuring a fragmented file is slow.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Looks after the copies in one pool of kind `file`. Blocks on the disk.
+/// Manages the snapshot replicas in one pool of kind `file`. Blocks on disk I/O.
 #[derive(Debug, Default)]
-pub struct Copies {
-    measured: BTreeMap<CopyKey, (Instant, Space)>,
+pub struct FilePoolSnapshots {
+    measured: BTreeMap<SnapshotReplicaKey, (Instant, Space)>,
 }
 
-impl Copies {
-    /// Does what is wanted of the copies in the directory and tells what there is.
-    pub fn look(
+impl FilePoolSnapshots {
+    /// Applies the desired action to each snapshot replica in the pool directory and returns its state.
+    pub fn reconcile(
         &mut self,
         pool: &Path,
-        work: &BTreeMap<CopyKey, CopyWork>,
-    ) -> BTreeMap<CopyKey, Result<Found, String>> {
+        work: &BTreeMap<SnapshotReplicaKey, SnapshotTask>,
+    ) -> BTreeMap<SnapshotReplicaKey, Result<SnapshotPresence, String>> {
         self.measured.retain(|key, _| work.contains_key(key));
         work.iter()
             .map(|(key, work)| {
-                let done = match work.wish {
-                    CopyWish::Delete => delete(pool, *key).map(|()| Found::Deleted),
-                    // Whatever has its name may be of an earlier attempt.
-                    CopyWish::Make => Ok(Found::Missing),
-                    CopyWish::Recopy => self.measure(pool, *key, work.size),
-                    CopyWish::Keep => self.measure(pool, *key, work.size).map(Found::to_be_kept),
+                let result = match work.action {
+                    SnapshotAction::Delete => delete(pool, *key).map(|()| SnapshotPresence::Deleted),
+                    // An existing file with this name may be left over from an earlier attempt.
+                    SnapshotAction::Create => Ok(SnapshotPresence::Missing),
+                    SnapshotAction::Rebuild => self.measure(pool, *key, work.size),
+                    SnapshotAction::Keep => self
+                        .measure(pool, *key, work.size)
+                        .map(SnapshotPresence::missing_as_lost),
                 };
                 let (volume, snapshot, replica) = key;
-                let told = |error: io::Error| {
+                let describe = |error: io::Error| {
                     format!("snapshot {snapshot} of replica {replica} of volume {volume}: {error}")
                 };
-                (*key, done.map_err(told))
+                (*key, result.map_err(describe))
             })
             .collect()
     }
 
-    fn measure(&mut self, pool: &Path, key: CopyKey, size: u64) -> io::Result<Found> {
-        let path = replica_files::snapshot_path(&data(pool, key), key.1, key.2);
+    fn measure(&mut self, pool: &Path, key: SnapshotReplicaKey, size: u64) -> io::Result<SnapshotPresence> {
+        let path = replica_files::snapshot_path(&data_path(pool, key), key.1, key.2);
         let file = match File::open(&path) {
             Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Missing),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SnapshotPresence::Missing),
             Err(error) => return Err(error),
         };
-        // No snapshot holds nothing: this is what is left of a copy that was given up. A shorter one was cut off.
+        // A snapshot is never empty, so an empty file is left over from an aborted attempt. A file shorter
+        // than the snapshot was truncated.
         if file.metadata()?.len() < size.max(1) {
-            return Ok(Found::Missing);
+            return Ok(SnapshotPresence::Missing);
         }
         let now = Instant::now();
         if let Some((at, space)) = self.measured.get(&key)
-            && now.duration_since(*at) < MEASURE
+            && now.duration_since(*at) < MEASURE_INTERVAL
         {
-            return Ok(there(*space));
+            return Ok(present(*space));
         }
         let space = extent_map::space(&file)?;
         self.measured.insert(key, (now, space));
-        Ok(there(space))
+        Ok(present(space))
     }
 }
 
-fn there(space: Space) -> Found {
-    Found::There {
+fn present(space: Space) -> SnapshotPresence {
+    SnapshotPresence::Present {
         allocated: space.allocated,
-        own: Some(space.own),
+        exclusive: Some(space.exclusive),
     }
 }
 
-fn data(pool: &Path, (volume, _, replica): CopyKey) -> std::path::PathBuf {
+fn data_path(pool: &Path, (volume, _, replica): SnapshotReplicaKey) -> std::path::PathBuf {
     ReplicaFiles::of(pool, volume, replica).data
 }
 
-/// Removes a copy, and the volume's directory with the last of what was in it. Doing it again is the same.
-fn delete(pool: &Path, key: CopyKey) -> io::Result<()> {
-    let copy = replica_files::snapshot_path(&data(pool, key), key.1, key.2);
+/// Deletes a snapshot replica, and the volume's directory if that is then empty. Idempotent.
+fn delete(pool: &Path, key: SnapshotReplicaKey) -> io::Result<()> {
+    let path = replica_files::snapshot_path(&data_path(pool, key), key.1, key.2);
     failpoint::point("copy-to-go");
-    create::remove(&copy)?;
+    create::remove(&path)?;
     failpoint::point("copy-removed");
-    create::remove(&replica_files::unfinished(&copy))?;
-    let directory = copy.parent().unwrap_or(pool);
+    create::remove(&replica_files::unfinished(&path))?;
+    let directory = path.parent().unwrap_or(pool);
     match fs::remove_dir(directory) {
         Ok(()) => file::fsync_dir(pool),
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => file::fsync_dir(directory),

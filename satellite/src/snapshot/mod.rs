@@ -1,4 +1,4 @@
-//! Snapshots on a storage node: their creation, storage, comparison and rebuild from another node.
+//! Snapshots on a storage node: creation, storage, comparison, and rebuild from another node.
 
 pub(crate) mod copy_on_write;
 pub(crate) mod create;

@@ -1,4 +1,6 @@
-//! The content of a copy of a snapshot, read and compared block by block. Blocks on the disk: not for the data thread.
+//! Block-level access to a snapshot replica: reads, writes and digests.
+//!
+//! These functions block on disk I/O and must not run on the data thread.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -14,18 +16,18 @@ use stor_replication::snapshot_rebuild::{Digest, UNIT};
 
 use crate::pool::extents;
 
-/// An open copy: a file or a thin volume.
+/// An open snapshot replica, backed by a file or a thin volume.
 #[derive(Debug)]
-pub(crate) struct Content {
+pub(crate) struct SnapshotFile {
     file: File,
-    /// Bytes of the file or device.
+    /// The size of the file or device in bytes.
     pub(crate) size: u64,
-    /// Of a block device: the chunks in which it takes discards.
+    /// The discard granularity in bytes for a block device, or `None` for a file.
     chunk: Option<u64>,
 }
 
-impl Content {
-    /// Opens one to be read.
+impl SnapshotFile {
+    /// Opens a snapshot replica for reading.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new()
             .read(true)
@@ -34,7 +36,7 @@ impl Content {
         Self::of(file, path)
     }
 
-    /// Opens one to be written to: a device for nobody else.
+    /// Opens a snapshot replica for reading and writing. A block device is opened exclusively.
     pub(crate) fn open_to_write(path: &Path) -> io::Result<Self> {
         let file = if blockdev::is_block(path) {
             blockdev::open_exclusive(path)?
@@ -58,7 +60,7 @@ impl Content {
         Ok(Self { file, size, chunk })
     }
 
-    /// Digests of the range's blocks, as the replication's core wants them.
+    /// Returns the digest of each block in the range, in the form that the replication core expects.
     pub(crate) fn digests(&self, range: ByteRange) -> io::Result<Vec<Digest>> {
         let mut holes = Vec::new();
         let mut at = range.offset;
@@ -79,38 +81,38 @@ impl Content {
                 continue;
             }
             buf.set_len(length(to - from)?);
-            self.fill(&mut buf, from)?;
+            self.read_exact_at(&mut buf, from)?;
             digests.push(digest(&buf));
         }
         Ok(digests)
     }
 
-    /// The parts of a range that are no holes.
-    pub(crate) fn data(&self, range: ByteRange) -> Vec<ByteRange> {
+    /// Returns the extents of the range that are not holes.
+    pub(crate) fn data_extents(&self, range: ByteRange) -> Vec<ByteRange> {
         let mut at = range.offset;
-        let mut parts = Vec::new();
+        let mut data = Vec::new();
         for extent in extents::find(&self.file, range) {
-            let part = ByteRange::new(at, u64::from(extent.length));
-            at = part.end();
+            let span = ByteRange::new(at, u64::from(extent.length));
+            at = span.end();
             if !extent.hole {
-                parts.push(part);
+                data.push(span);
             }
         }
         if at < range.end() {
-            // What is not told is data.
-            parts.push(ByteRange::new(at, range.end() - at));
+            // Treat any remainder that the extent list does not cover as data.
+            data.push(ByteRange::new(at, range.end() - at));
         }
-        parts
+        data
     }
 
-    /// What is there.
+    /// Reads the range.
     pub(crate) fn read(&self, range: ByteRange) -> io::Result<Vec<u8>> {
         let mut buf = Buf::new(length(range.len)?);
-        self.fill(&mut buf, range.offset)?;
+        self.read_exact_at(&mut buf, range.offset)?;
         Ok(buf.to_vec())
     }
 
-    fn fill(&self, buf: &mut Buf, offset: u64) -> io::Result<()> {
+    fn read_exact_at(&self, buf: &mut Buf, offset: u64) -> io::Result<()> {
         let mut done = 0;
         while let Some(rest) = buf.get_mut(done..).filter(|rest| !rest.is_empty()) {
             match pread(&self.file, rest, offset + done as u64)? {
@@ -121,7 +123,7 @@ impl Content {
         Ok(())
     }
 
-    /// Writes; durable with the next [`Content::flush`].
+    /// Writes the range. The data is durable after the next [`SnapshotFile::flush`].
     pub(crate) fn write(&self, range: ByteRange, data: &[u8]) -> io::Result<()> {
         if data.len() as u64 != range.len {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -138,7 +140,7 @@ impl Content {
         Ok(())
     }
 
-    /// Has a range read as zeroes and gives its space back.
+    /// Deallocates the range, which then reads as zeroes.
     pub(crate) fn free(&self, range: ByteRange) -> io::Result<()> {
         if let Some(chunk) = self.chunk {
             return blockdev::free(self.file.as_fd(), range.offset, range.len, chunk);
@@ -153,14 +155,14 @@ impl Content {
         }
     }
 
-    /// Has it hold `size` bytes, and zeroes behind them if it is a device that is larger.
-    pub(crate) fn cut(&mut self, size: u64) -> io::Result<()> {
+    /// Sets the size to `size` bytes. A larger block device keeps its size, and the excess is zeroed.
+    pub(crate) fn resize(&mut self, size: u64) -> io::Result<()> {
         if self.chunk.is_none() {
             self.file.set_len(size)?;
         } else if self.size < size {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "it is smaller than the snapshot",
+                "the device is smaller than the snapshot",
             ));
         } else if self.size > size {
             self.free(ByteRange::new(size, self.size - size))?;
@@ -169,7 +171,7 @@ impl Content {
         Ok(())
     }
 
-    /// Makes durable what was written.
+    /// Makes all earlier writes durable.
     pub(crate) fn flush(&self) -> io::Result<()> {
         self.file.sync_all()
     }
@@ -183,7 +185,7 @@ fn digest(bytes: &[u8]) -> Digest {
     if bytes.iter().all(|byte| *byte == 0) {
         Digest::Zero
     } else {
-        Digest::Of(*blake3::hash(bytes).as_bytes())
+        Digest::Hash(*blake3::hash(bytes).as_bytes())
     }
 }
 
@@ -194,12 +196,12 @@ mod tests {
     const LEN: usize = 64 << 10;
 
     #[test]
-    fn a_block_of_zeroes_is_a_hole_and_every_other_has_its_digest() {
+    fn zero_blocks_have_zero_digest_and_others_are_hashed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("copy");
         let file = File::create(&path).unwrap();
         file.set_len(3 * UNIT + 4096).unwrap();
-        let content = Content::open_to_write(&path).unwrap();
+        let content = SnapshotFile::open_to_write(&path).unwrap();
         content
             .write(ByteRange::new(UNIT, 2 * UNIT), &vec![7; 2 * LEN])
             .unwrap();

@@ -1,90 +1,101 @@
-//! As [`super::file_pool`], in a thin pool: thin snapshots. They are made by the replica server; here they are looked at and
-//! removed.
+//! Reconciliation of the snapshot replicas in an LVM thin pool; the counterpart of [`super::file_pool`]. The
+//! replica server creates the thin snapshots. This module inspects and deletes them.
 
 use std::collections::BTreeMap;
 
-use super::file_pool::{CopyWork, Found};
-use crate::desired::snapshots::{CopyKey, CopyWish};
+use super::file_pool::{SnapshotPresence, SnapshotTask};
+use crate::desired::snapshots::{SnapshotAction, SnapshotReplicaKey};
 use crate::pool::lvm::ThinError;
-use crate::pool::lvm::dm_status::Mapped;
-use crate::pool::lvm::exclusive_usage::{Own, OwnSpace};
+use crate::pool::lvm::dm_status::DmStatus;
+use crate::pool::lvm::exclusive_usage::{ExclusiveBytes, ExclusiveUsage};
 use crate::pool::lvm::report::Lv;
-use crate::pool::lvm::thin_volumes::ThinRoom;
+use crate::pool::lvm::thin_volumes::ThinStore;
 
-/// Does what is wanted of the copies in the pool and tells what there is. `own`: what volumes have to themselves, as far as that
-/// is known. An error says nothing of any copy: the controllers give up what is said to have failed while it is being made.
-pub(crate) fn look(
-    room: &ThinRoom,
-    own: &OwnSpace,
-    work: &BTreeMap<CopyKey, CopyWork>,
-) -> Result<BTreeMap<CopyKey, Result<Found, String>>, ThinError> {
-    let (all, mapped) = all(room, work)?;
-    let own = own.of(room, &mapped);
-    let one = |(key, work): (&CopyKey, &CopyWork)| {
+/// Applies the desired action to each snapshot replica in the pool and returns its state. `exclusive` holds
+/// the exclusive space of the thin volumes, where it is known.
+///
+/// A failure of the whole pool is returned as the outer error and not for each snapshot replica, because the
+/// controllers abort a snapshot replica that is reported as failed during its creation.
+pub(crate) fn reconcile(
+    store: &ThinStore,
+    exclusive: &ExclusiveUsage,
+    work: &BTreeMap<SnapshotReplicaKey, SnapshotTask>,
+) -> Result<BTreeMap<SnapshotReplicaKey, Result<SnapshotPresence, String>>, ThinError> {
+    let (volumes, mapped) = list_volumes(store, work)?;
+    let exclusive = exclusive.of(store, &mapped);
+    let process = |(key, work): (&SnapshotReplicaKey, &SnapshotTask)| {
         let (volume, snapshot, replica) = key;
-        let told = |error| format!("snapshot {snapshot} of replica {replica} of volume {volume}: {error}");
-        let done = one(room, &all, (&mapped, &own), *key, work.wish);
-        (*key, done.map_err(told))
+        let describe =
+            |error| format!("snapshot {snapshot} of replica {replica} of volume {volume}: {error}");
+        let result = reconcile_one(store, &volumes, (&mapped, &exclusive), *key, work.action);
+        (*key, result.map_err(describe))
     };
-    Ok(work.iter().map(one).collect())
+    Ok(work.iter().map(process).collect())
 }
 
-/// The volumes there are. What is to go, or would be given up for not being there, is looked for anew.
-fn all(room: &ThinRoom, work: &BTreeMap<CopyKey, CopyWork>) -> Result<(Vec<Lv>, Mapped), ThinError> {
-    let (all, mapped) = room.volumes()?;
-    let is_there = |(volume, snapshot, replica): &CopyKey| {
-        let name = ThinRoom::copy_name(*volume, *snapshot, *replica);
-        all.iter().any(|lv| lv.name == name && lv.pool == room.pool)
+/// Lists the thin volumes. Bypasses the report cache if a snapshot replica is to be deleted or would be
+/// reported as lost.
+fn list_volumes(
+    store: &ThinStore,
+    work: &BTreeMap<SnapshotReplicaKey, SnapshotTask>,
+) -> Result<(Vec<Lv>, DmStatus), ThinError> {
+    let (volumes, mapped) = store.volumes()?;
+    let exists = |(volume, snapshot, replica): &SnapshotReplicaKey| {
+        let name = ThinStore::snapshot_name(*volume, *snapshot, *replica);
+        volumes.iter().any(|lv| lv.name == name && lv.pool == store.pool)
     };
-    let is_sure = work.iter().all(|(key, work)| match work.wish {
-        CopyWish::Make | CopyWish::Recopy => true,
-        CopyWish::Keep => is_there(key),
-        CopyWish::Delete => false,
+    let can_use_cache = work.iter().all(|(key, work)| match work.action {
+        SnapshotAction::Create | SnapshotAction::Rebuild => true,
+        SnapshotAction::Keep => exists(key),
+        SnapshotAction::Delete => false,
     });
-    if is_sure {
-        return Ok((all, mapped));
+    if can_use_cache {
+        return Ok((volumes, mapped));
     }
-    room.forget();
-    room.volumes()
+    store.invalidate();
+    store.volumes()
 }
 
-fn one(
-    room: &ThinRoom,
-    all: &[Lv],
-    (mapped, own): (&Mapped, &Own),
-    (volume, snapshot, replica): CopyKey,
-    wish: CopyWish,
-) -> Result<Found, ThinError> {
-    if wish == CopyWish::Make {
-        // Whatever has its name may be of an earlier attempt.
-        return Ok(Found::Missing);
+fn reconcile_one(
+    store: &ThinStore,
+    volumes: &[Lv],
+    (mapped, exclusive): (&DmStatus, &ExclusiveBytes),
+    (volume, snapshot, replica): SnapshotReplicaKey,
+    action: SnapshotAction,
+) -> Result<SnapshotPresence, ThinError> {
+    if action == SnapshotAction::Create {
+        // An existing volume with this name may be left over from an earlier attempt.
+        return Ok(SnapshotPresence::Missing);
     }
-    let name = ThinRoom::copy_name(volume, snapshot, replica);
-    if wish == CopyWish::Delete {
-        let unfinished = ThinRoom::unfinished(&name);
-        if all.iter().any(|lv| lv.name == unfinished && lv.pool == room.pool) {
-            room.discard(&unfinished)?;
+    let name = ThinStore::snapshot_name(volume, snapshot, replica);
+    if action == SnapshotAction::Delete {
+        let unfinished = ThinStore::unfinished(&name);
+        if volumes
+            .iter()
+            .any(|lv| lv.name == unfinished && lv.pool == store.pool)
+        {
+            store.remove_volume(&unfinished)?;
         }
     }
-    let found = all.iter().find(|lv| lv.name == name && lv.pool == room.pool);
-    match (found, wish) {
-        (Some(lv), CopyWish::Delete) => {
-            room.discard(&lv.name)?;
-            Ok(Found::Deleted)
+    let found = volumes.iter().find(|lv| lv.name == name && lv.pool == store.pool);
+    match (found, action) {
+        (Some(lv), SnapshotAction::Delete) => {
+            store.remove_volume(&lv.name)?;
+            Ok(SnapshotPresence::Deleted)
         }
-        (None, CopyWish::Delete) => Ok(Found::Deleted),
-        (None, CopyWish::Make | CopyWish::Recopy) => Ok(Found::Missing),
-        (None, CopyWish::Keep) => Ok(Found::Lost),
-        (Some(lv), CopyWish::Make | CopyWish::Recopy | CopyWish::Keep) => {
+        (None, SnapshotAction::Delete) => Ok(SnapshotPresence::Deleted),
+        (None, SnapshotAction::Create | SnapshotAction::Rebuild) => Ok(SnapshotPresence::Missing),
+        (None, SnapshotAction::Keep) => Ok(SnapshotPresence::Lost),
+        (Some(lv), SnapshotAction::Create | SnapshotAction::Rebuild | SnapshotAction::Keep) => {
             if !lv.active {
-                room.activate(&[lv])?;
+                store.activate(&[lv])?;
             }
-            // Other nodes may have to read it.
-            room.make_nodes(&[lv]);
-            let allocated = mapped.allocated(&room.group, &lv.name).unwrap_or(0);
-            let own = lv.number.and_then(|number| own.get(&number).copied());
-            let own = own.map(|own| own.min(allocated));
-            Ok(Found::There { allocated, own })
+            // Create the device node, because other nodes may need to read the snapshot replica.
+            store.create_nodes(&[lv]);
+            let allocated = mapped.allocated(&store.group, &lv.name).unwrap_or(0);
+            let exclusive = lv.thin_id.and_then(|number| exclusive.get(&number).copied());
+            let exclusive = exclusive.map(|exclusive| exclusive.min(allocated));
+            Ok(SnapshotPresence::Present { allocated, exclusive })
         }
     }
 }
@@ -98,36 +109,52 @@ mod tests {
     use crate::pool::lvm::tests::{Machine, replica};
 
     #[test]
-    fn copies_are_not_given_up_because_lvm_does_not_show_their_group() {
-        let (machine, room) = Machine::with_replica();
+    fn snapshot_replicas_are_not_lost_while_volume_group_is_unavailable() {
+        let (machine, store) = Machine::with_replica();
         let (volume, replica) = replica();
         let (kept, deleted) = (SnapshotId(Uuid::from_u128(1)), SnapshotId(Uuid::from_u128(2)));
         for snapshot in [kept, deleted] {
-            let name = ThinRoom::copy_name(volume, snapshot, replica);
-            room.carve(&name, 1 << 20).unwrap();
+            let name = ThinStore::snapshot_name(volume, snapshot, replica);
+            store.create_volume(&name, 1 << 20).unwrap();
         }
-        let work = |snapshot, wish| ((volume, snapshot, replica), CopyWork { wish, size: 1 << 20 });
-        let work = BTreeMap::from([work(kept, CopyWish::Keep), work(deleted, CopyWish::Delete)]);
-        let found = || look(&room, &OwnSpace::default(), &work);
-        let of = |snapshot| (volume, snapshot, replica);
-        // It was there when the pool was looked at.
-        room.find(volume, replica).unwrap();
-        machine.shows_group(false);
-        assert!(matches!(found(), Err(ThinError::Gone { .. })));
-        machine.shows_group(true);
-        machine.lacks(1);
-        assert!(matches!(found(), Err(ThinError::MissingDisks { .. })));
-        machine.lacks(0);
-        let back = found().unwrap();
-        // Nobody walked through the pool's metadata yet.
+        let work = |snapshot, action| {
+            (
+                (volume, snapshot, replica),
+                SnapshotTask {
+                    action,
+                    size: 1 << 20,
+                },
+            )
+        };
+        let work = BTreeMap::from([
+            work(kept, SnapshotAction::Keep),
+            work(deleted, SnapshotAction::Delete),
+        ]);
+        let scan = || reconcile(&store, &ExclusiveUsage::default(), &work);
+        let key_of = |snapshot| (volume, snapshot, replica);
+        // The volume group was present during the last pool scan.
+        store.find(volume, replica).unwrap();
+        machine.set_group_visible(false);
+        assert!(matches!(scan(), Err(ThinError::GroupMissing { .. })));
+        machine.set_group_visible(true);
+        machine.set_missing_disks(1);
+        assert!(matches!(scan(), Err(ThinError::MissingDisks { .. })));
+        machine.set_missing_disks(0);
+        let recovered = scan().unwrap();
+        // The pool's metadata has not been scanned yet, so the exclusive space is unknown.
         assert!(
-            matches!(back[&of(kept)], Ok(Found::There { own: None, .. })),
-            "{back:?}"
+            matches!(
+                recovered[&key_of(kept)],
+                Ok(SnapshotPresence::Present { exclusive: None, .. })
+            ),
+            "{recovered:?}"
         );
-        assert_eq!(back[&of(deleted)], Ok(Found::Deleted));
-        // One that is gone by itself is.
-        room.discard(&ThinRoom::copy_name(volume, kept, replica)).unwrap();
-        assert_eq!(found().unwrap()[&of(kept)], Ok(Found::Lost));
-        assert!(room.find(volume, replica).unwrap().is_ready());
+        assert_eq!(recovered[&key_of(deleted)], Ok(SnapshotPresence::Deleted));
+        // A snapshot replica that has really disappeared is reported as lost.
+        store
+            .remove_volume(&ThinStore::snapshot_name(volume, kept, replica))
+            .unwrap();
+        assert_eq!(scan().unwrap()[&key_of(kept)], Ok(SnapshotPresence::Lost));
+        assert!(store.find(volume, replica).unwrap().is_ready());
     }
 }

@@ -1,18 +1,18 @@
-//! The satellite's state directory: what is where, and that one satellite has it.
+//! The satellite's state directory: its layout, and the lock that limits it to one satellite.
 //!
 //! ```text
-//! STATE/lock                     held (flock) while a satellite runs; its pid inside
-//! STATE/satellite.json           version of this layout, the node's name
-//! STATE/desired                  what the node should hold, as last heard (see `desired`)
-//! STATE/controllers.json         addresses of the controllers, as last heard
-//! STATE/known.json               pools and replicas this node has had (see `known`)
-//! STATE/local.sock               where programs of this node ask (see `local`)
-//! STATE/engines/<volume>/        control.sock, nbd.sock, pid, epoch, engine.log, marked
-//! STATE/fuse/<volume>/<node>/    FUSE mount points
+//!     STATE/lock                     held (flock) while a satellite runs; contains its PID
+//!     STATE/satellite.json           layout version and node name
+//!     STATE/desired                  last received desired state (see `desired`)
+//!     STATE/controllers.json         last received controller addresses
+//!     STATE/known.json               pools and replicas this node has had (see `inventory`)
+//!     STATE/local.sock               API socket for local processes (see `local_api`)
+//!     STATE/engines/<volume>/        control.sock, nbd.sock, pid, epoch, engine.log, marked
+//!     STATE/fuse/<volume>/<node>/    FUSE mount points
 //! ```
 //!
-//! Unix sockets have paths of at most 107 bytes. Where the state directory is too deep for those of engines, they are
-//! under `/run/stor/` instead, in a directory named by a hash of the state directory's path.
+//! The path of a unix socket is limited to 107 bytes. If the state directory's path is too long for the
+//! engine sockets, they are placed under `/run/stor/`, in a directory named after a hash of that path.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -25,95 +25,96 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::state_file::{self, ReplaceError, Unreadable};
+use crate::state_file::{self, ReplaceError, StateFileError};
 
 mod paths;
 
 pub use paths::Paths;
 
-/// The newest layout this program knows.
+/// The newest layout version that this binary supports.
 const VERSION: u32 = 1;
 
-/// Longest path of a unix socket: `sun_path` less its terminator.
+/// Maximum length of a unix socket path: the size of `sun_path` without the terminating NUL.
 pub const MAX_SOCKET_PATH: usize = 107;
 
-/// How long the lock of a satellite that is gone may be held by a process it was just starting: such a child has
-/// every open file until its own program begins, which on a busy machine takes some milliseconds.
-const INHERITED: Duration = Duration::from_secs(5);
+/// How long to wait for a lock whose owner has exited. A child that the owner was just starting inherits the
+/// lock until it calls exec, which takes a few milliseconds on a busy machine.
+const INHERITED_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between looks at such a lock.
-const LOCK_LOOK: Duration = Duration::from_millis(20);
+/// Interval between attempts to take an inherited lock.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Where sockets go that do not fit into the state directory.
-const SHORT_SOCKETS: &str = "/run/stor";
+/// Fallback directory for sockets whose path in the state directory would be too long.
+const FALLBACK_SOCKET_DIR: &str = "/run/stor";
 
-/// Why a state directory cannot be used.
+/// An error that makes a state directory unusable.
 #[derive(Debug, Error)]
 pub enum StateDirError {
-    /// A file or directory in it.
-    #[error("cannot {doing} {}: {source}", path.display())]
+    /// An operation on a file or directory failed.
+    #[error("cannot {action} {}: {source}", path.display())]
     System {
-        /// What was tried.
-        doing: &'static str,
-        /// With what.
+        /// The operation that failed.
+        action: &'static str,
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Locked.
-    #[error("{} is in use by another stor-satellite{}; stop it, or give this one its own --state-dir",
-            path.display(), holder(pid))]
+    /// Another satellite holds the lock.
+    #[error("{} is in use by another stor-satellite{}; stop that process, or use a different --state-dir",
+            path.display(), pid_suffix(pid))]
     InUse {
-        /// The directory.
+        /// The state directory.
         path: PathBuf,
-        /// Its holder, as it wrote.
+        /// The PID in the lock file, or an empty string if it is unknown.
         pid: String,
     },
-    /// Of a later release.
-    #[error("{} has version {version}, this stor-satellite reads up to {VERSION}: install the newer \
-             release again; nothing was changed", path.display())]
+    /// The directory was written by a newer release.
+    #[error("{} has format version {version}, but this stor-satellite supports only up to {VERSION}: install \
+         the newer release; nothing was changed", path.display())]
     Newer {
-        /// The directory.
+        /// The state directory.
         path: PathBuf,
-        /// What it says.
+        /// The layout version of the directory.
         version: u32,
     },
-    /// Of another node.
-    #[error("{} belongs to node {found}, this satellite was started as {wanted}: check --node and \
-             --state-dir", path.display())]
+    /// The directory belongs to another node.
+    #[error("{} belongs to node {found}, but this satellite was started as node {expected}: check --node and \
+         --state-dir", path.display())]
     OtherNode {
-        /// The directory.
+        /// The state directory.
         path: PathBuf,
-        /// What it says.
+        /// The node name stored in the directory.
         found: String,
-        /// What was asked for.
-        wanted: String,
+        /// The node name that the satellite was started with.
+        expected: String,
     },
-    /// Not JSON.
-    #[error("{} is damaged ({source}); when the directory is node {node}'s, delete that file and start again", path.display())]
-    Damaged {
-        /// The file.
+    /// The identity file cannot be parsed.
+    #[error("{} is corrupt ({source}); if the directory belongs to node {node}, delete this file and restart \
+         the satellite", path.display())]
+    Corrupt {
+        /// The identity file.
         path: PathBuf,
-        /// The node asked for.
+        /// The node name that the satellite was started with.
         node: String,
-        /// What is wrong.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// No place for sockets.
-    #[error("{} is too long for unix sockets (at most {MAX_SOCKET_PATH} bytes with what follows it) and \
-             {SHORT_SOCKETS} cannot be used ({source}): choose a shorter --state-dir", path.display())]
+    /// The path is too long for sockets, and the fallback directory is unusable.
+    #[error("{} is too long for unix socket paths (at most {MAX_SOCKET_PATH} bytes including the socket name), \
+         and the fallback {FALLBACK_SOCKET_DIR} cannot be used ({source}): choose a shorter --state-dir", path.display())]
     TooLong {
-        /// The directory.
+        /// The state directory.
         path: PathBuf,
-        /// Why not the other place.
+        /// The error from creating the fallback directory.
         source: io::Error,
     },
-    /// See [`ReplaceError`].
+    /// The identity file could not be written.
     #[error(transparent)]
     Write(#[from] ReplaceError),
 }
 
-fn holder(pid: &str) -> String {
+fn pid_suffix(pid: &str) -> String {
     if pid.is_empty() {
         String::new()
     } else {
@@ -121,7 +122,7 @@ fn holder(pid: &str) -> String {
     }
 }
 
-/// A state directory held by this process.
+/// A state directory that this process has locked.
 #[derive(Debug)]
 pub struct StateDir {
     paths: Paths,
@@ -135,17 +136,17 @@ struct Identity {
 }
 
 impl StateDir {
-    /// Takes the directory; makes it at first use.
+    /// Locks the state directory, and creates it on first use.
     pub fn open(root: &Path, node: &str) -> Result<Self, StateDirError> {
-        make_directory(root)?;
-        // Absolute: an engine is found again by the paths on its command line.
-        let root = fs::canonicalize(root).map_err(|source| system("find", root, source))?;
+        create_directory(root)?;
+        // The path must be absolute, because a running engine is identified by the paths on its command line.
+        let root = fs::canonicalize(root).map_err(|source| system("resolve", root, source))?;
         let lock = take_lock(&root)?;
         check_identity(&root, node)?;
         for name in ["engines", "fuse"] {
-            make_directory(&root.join(name))?;
+            create_directory(&root.join(name))?;
         }
-        let sockets = socket_place(&root)?;
+        let sockets = socket_directory(&root)?;
         Ok(Self {
             paths: Paths {
                 root,
@@ -156,26 +157,26 @@ impl StateDir {
         })
     }
 
-    /// Where things are.
+    /// Returns the paths within the state directory.
     pub fn paths(&self) -> &Paths {
         &self.paths
     }
 }
 
-fn system(doing: &'static str, path: &Path, source: io::Error) -> StateDirError {
+fn system(action: &'static str, path: &Path, source: io::Error) -> StateDirError {
     StateDirError::System {
-        doing,
+        action,
         path: path.to_owned(),
         source,
     }
 }
 
-fn make_directory(path: &Path) -> Result<(), StateDirError> {
+fn create_directory(path: &Path) -> Result<(), StateDirError> {
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(|source| system("make the directory", path, source))
+        .map_err(|source| system("create directory", path, source))
 }
 
 fn take_lock(root: &Path) -> Result<File, StateDirError> {
@@ -188,7 +189,7 @@ fn take_lock(root: &Path) -> Result<File, StateDirError> {
         .mode(0o600)
         .open(&path)
         .map_err(|source| system("open", &path, source))?;
-    let until = Instant::now() + INHERITED;
+    let deadline = Instant::now() + INHERITED_LOCK_TIMEOUT;
     loop {
         match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => break,
@@ -196,7 +197,7 @@ fn take_lock(root: &Path) -> Result<File, StateDirError> {
             Err(error) => return Err(system("lock", &path, error.into())),
         }
         let mut pid = String::new();
-        // To say more in the message, which is right without it.
+        // The error message is still correct without the PID, so a read error is ignored.
         if file
             .rewind()
             .and_then(|()| file.read_to_string(&mut pid))
@@ -205,13 +206,13 @@ fn take_lock(root: &Path) -> Result<File, StateDirError> {
             pid.clear();
         }
         let pid = pid.trim().to_owned();
-        if runs(&pid) || Instant::now() >= until {
+        if is_running(&pid) || Instant::now() >= deadline {
             return Err(StateDirError::InUse {
                 path: root.to_owned(),
                 pid,
             });
         }
-        std::thread::sleep(LOCK_LOOK);
+        std::thread::sleep(LOCK_POLL_INTERVAL);
     }
     file.rewind().map_err(|source| system("write", &path, source))?;
     file.set_len(0)
@@ -220,8 +221,9 @@ fn take_lock(root: &Path) -> Result<File, StateDirError> {
     Ok(file)
 }
 
-/// Whether the process that wrote its id into the lock is still there. One that can't be told counts as there.
-fn runs(pid: &str) -> bool {
+/// Returns whether the process named in the lock file is still running. If that cannot be determined, it is
+/// assumed to be running.
+fn is_running(pid: &str) -> bool {
     let Some(pid) = pid.parse().ok().and_then(rustix::process::Pid::from_raw) else {
         return true;
     };
@@ -230,7 +232,7 @@ fn runs(pid: &str) -> bool {
 
 fn check_identity(root: &Path, node: &str) -> Result<(), StateDirError> {
     let path = root.join("satellite.json");
-    let damaged = |source| StateDirError::Damaged {
+    let corrupt = |source| StateDirError::Corrupt {
         path: path.clone(),
         node: node.to_owned(),
         source,
@@ -239,7 +241,7 @@ fn check_identity(root: &Path, node: &str) -> Result<(), StateDirError> {
         Ok(Some(identity)) if identity.node != node => Err(StateDirError::OtherNode {
             path: root.to_owned(),
             found: identity.node,
-            wanted: node.to_owned(),
+            expected: node.to_owned(),
         }),
         Ok(Some(_)) => Ok(()),
         Ok(None) => {
@@ -247,19 +249,19 @@ fn check_identity(root: &Path, node: &str) -> Result<(), StateDirError> {
                 version: VERSION,
                 node: node.to_owned(),
             };
-            let text = serde_json::to_vec_pretty(&identity).map_err(damaged)?;
+            let text = serde_json::to_vec_pretty(&identity).map_err(corrupt)?;
             Ok(state_file::replace(&path, &text)?)
         }
-        Err(Unreadable::Newer(version)) => Err(StateDirError::Newer {
+        Err(StateFileError::Newer(version)) => Err(StateDirError::Newer {
             path: root.to_owned(),
             version,
         }),
-        Err(Unreadable::Damaged(source)) => Err(damaged(source)),
-        Err(Unreadable::Read(source)) => Err(system("read", &path, source)),
+        Err(StateFileError::Corrupt(source)) => Err(corrupt(source)),
+        Err(StateFileError::Read(source)) => Err(system("read", &path, source)),
     }
 }
 
-fn socket_place(root: &Path) -> Result<PathBuf, StateDirError> {
+fn socket_directory(root: &Path) -> Result<PathBuf, StateDirError> {
     let engines = root.join("engines");
     let longest = engines.join(Uuid::nil().to_string()).join("control.sock");
     if longest.as_os_str().as_bytes().len() <= MAX_SOCKET_PATH {
@@ -267,14 +269,14 @@ fn socket_place(root: &Path) -> Result<PathBuf, StateDirError> {
     }
     let hash = blake3::hash(root.as_os_str().as_bytes()).to_hex();
     let name = hash.get(..12).unwrap_or_default();
-    let place = Path::new(SHORT_SOCKETS).join(name);
+    let directory = Path::new(FALLBACK_SOCKET_DIR).join(name);
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(&place)
+        .create(&directory)
         .map_err(|source| StateDirError::TooLong {
             path: root.to_owned(),
             source,
         })?;
-    Ok(place)
+    Ok(directory)
 }

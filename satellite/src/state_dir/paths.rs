@@ -1,8 +1,10 @@
-//! Where things are in a state directory, and what tells the devices of its node from others.
+//! Paths within the state directory, and the labels that distinguish this node's devices from those of other
+//! nodes.
 //!
-//! Nodes may be containers of one machine, as kind makes them: each has its state directory at the same path, in mounts of its own,
-//! and all see one kernel's devices. So the node's name is in what the kernel says of a device: [`Paths::mark`], or the path of a loop
-//! device's file. It can be read without asking anything of an engine, which may be dead.
+//! Nodes can be containers on one machine, as with kind. Each then has its state directory at the same path
+//! in its own mount namespace, but all see the same kernel devices. The node name is therefore part of what
+//! the kernel reports about a device: either [`Paths::device_label`] or the path of a loop device's backing
+//! file. Both can be read without contacting the engine, which may have crashed.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,18 +13,19 @@ use std::path::{Path, PathBuf};
 
 use stor_replication::ids::VolumeId;
 
-use super::{MAX_SOCKET_PATH, StateDirError, make_directory, system};
+use super::{MAX_SOCKET_PATH, StateDirError, create_directory, system};
 
-/// In an engine's directory: marks of the volume's devices have the node's name in them.
-const MARKED: &str = "marked";
+/// Marker file in an engine's directory. If it exists, the labels of the volume's devices include the node
+/// name.
+const NODE_LABEL_MARKER: &str = "marked";
 
-/// Where things are; can be copied to where they are used.
+/// The paths within a state directory. Unlike the lock on the directory, they can be cloned.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Paths {
     pub(super) root: PathBuf,
     /// The node's name.
     pub(super) node: String,
-    /// Where the sockets of engines are: `STATE/engines`, or the short place.
+    /// The directory for engine sockets: `STATE/engines`, or the fallback under `/run/stor`.
     pub(super) sockets: PathBuf,
 }
 
@@ -32,32 +35,32 @@ impl Paths {
         &self.root
     }
 
-    /// The desired state.
+    /// The file that stores the desired state.
     pub fn desired(&self) -> PathBuf {
         self.root.join("desired")
     }
 
-    /// The controllers.
+    /// The file that stores the controller addresses.
     pub fn controllers(&self) -> PathBuf {
         self.root.join("controllers.json")
     }
 
-    /// Which history of the catalogue this node follows.
-    pub fn history(&self) -> PathBuf {
-        self.known().with_file_name("history.json")
+    /// The file that records which catalogue timeline this node follows.
+    pub fn timeline(&self) -> PathBuf {
+        self.inventory().with_file_name("history.json")
     }
 
-    /// The node's key and certificate.
+    /// The file with the node's key and certificate.
     pub fn identity(&self) -> PathBuf {
         self.root.join("identity.pem")
     }
 
-    /// Pools and replicas this node has had.
-    pub fn known(&self) -> PathBuf {
+    /// The local inventory: the pools and replicas that this node has had.
+    pub fn inventory(&self) -> PathBuf {
         self.root.join("known.json")
     }
 
-    /// The directory of the engines' directories.
+    /// The parent of all engine directories.
     pub fn engines(&self) -> PathBuf {
         self.root.join("engines")
     }
@@ -67,22 +70,22 @@ impl Paths {
         self.engines().join(volume.to_string())
     }
 
-    /// The directory of the sockets of an engine; mostly the same.
+    /// The directory for an engine's sockets. It is usually the engine's directory.
     pub fn engine_sockets(&self, volume: VolumeId) -> PathBuf {
         self.sockets.join(volume.to_string())
     }
 
-    /// The socket an engine is controlled by.
+    /// An engine's control socket.
     pub fn control_socket(&self, volume: VolumeId) -> PathBuf {
         self.engine_sockets(volume).join("control.sock")
     }
 
-    /// The socket an engine serves NBD on.
+    /// The socket on which an engine serves NBD.
     pub fn nbd_socket(&self, volume: VolumeId) -> PathBuf {
         self.engine_sockets(volume).join("nbd.sock")
     }
 
-    /// Where programs of this node ask, who know the state directory only.
+    /// The API socket for local processes that know only the state directory.
     pub fn local_socket(&self) -> PathBuf {
         let socket = self.root.join("local.sock");
         if socket.as_os_str().as_bytes().len() <= MAX_SOCKET_PATH {
@@ -99,36 +102,37 @@ impl Paths {
 
     /// The FUSE mount point of a volume.
     pub fn mount_point(&self, volume: VolumeId) -> PathBuf {
-        self.old_mount_point(volume).join(&self.node)
+        self.legacy_mount_point(volume).join(&self.node)
     }
 
-    /// Where earlier versions of this program mounted it.
-    pub fn old_mount_point(&self, volume: VolumeId) -> PathBuf {
+    /// The FUSE mount point that earlier releases used for a volume.
+    pub fn legacy_mount_point(&self, volume: VolumeId) -> PathBuf {
         self.fuse().join(volume.to_string())
     }
 
-    /// What a driver of the kernel keeps with a device, to say whose it is: text that begins with the volume's id.
-    pub fn mark(&self, volume: VolumeId) -> String {
+    /// The ownership label that a kernel driver stores with a device. It starts with the volume ID.
+    pub fn device_label(&self, volume: VolumeId) -> String {
         let (root, engine) = (self.root.display(), self.engine(volume));
-        if engine.exists() && matches!(engine.join(MARKED).try_exists(), Ok(false)) {
-            // An earlier version began here, and its device may be there still: all have its marks, until the volume leaves the node.
+        if engine.exists() && matches!(engine.join(NODE_LABEL_MARKER).try_exists(), Ok(false)) {
+            // An earlier release created this directory, and its device may still exist. Keep the old label
+            // format until the volume leaves the node.
             return format!("{volume}:{root}");
         }
         format!("{volume}:{}:{root}", self.node)
     }
 
-    /// Makes the directories of an engine. No device is made before.
-    pub fn make_engine(&self, volume: VolumeId) -> Result<(), StateDirError> {
+    /// Creates an engine's directories. Must be called before a device is created.
+    pub fn create_engine_dirs(&self, volume: VolumeId) -> Result<(), StateDirError> {
         let engine = self.engine(volume);
         if !engine.exists() {
-            make_directory(&engine)?;
-            let note = engine.join(MARKED);
-            File::create(&note).map_err(|source| system("make", &note, source))?;
+            create_directory(&engine)?;
+            let marker = engine.join(NODE_LABEL_MARKER);
+            File::create(&marker).map_err(|source| system("create", &marker, source))?;
         }
-        make_directory(&self.engine_sockets(volume))
+        create_directory(&self.engine_sockets(volume))
     }
 
-    /// Removes what an engine left.
+    /// Removes an engine's directories and its mount point.
     pub fn remove_engine(&self, volume: VolumeId) -> Result<(), StateDirError> {
         for path in [self.engine_sockets(volume), self.engine(volume)] {
             match fs::remove_dir_all(&path) {
@@ -141,18 +145,19 @@ impl Paths {
         self.remove_mount_point(volume)
     }
 
-    /// Removes the mount point of a volume. Refused while something is mounted there.
+    /// Removes the mount point of a volume. Fails while a file system is mounted there.
     pub fn remove_mount_point(&self, volume: VolumeId) -> Result<(), StateDirError> {
-        let old = self.old_mount_point(volume);
-        // That one first: where it is mounted, to look for the other would be to ask an engine.
-        let removed = match fs::remove_dir(&old) {
+        let legacy = self.legacy_mount_point(volume);
+        // Try the legacy mount point first. If it is mounted, looking up the current one inside it would send
+        // a request to the engine.
+        let removed = match fs::remove_dir(&legacy) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
-                fs::remove_dir(self.mount_point(volume)).and_then(|()| fs::remove_dir(&old))
+                fs::remove_dir(self.mount_point(volume)).and_then(|()| fs::remove_dir(&legacy))
             }
             removed => removed,
         };
         match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(system("remove", &old, error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(system("remove", &legacy, error)),
             _ => Ok(()),
         }
     }

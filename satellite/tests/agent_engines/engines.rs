@@ -1,127 +1,143 @@
-//! Engines: started, followed by the next, found again, stopped.
+//! Tests of the engine lifecycle: start, restart, rediscovery by a new agent, and stop.
 
 use super::*;
 
 #[tokio::test]
-async fn an_engine_is_started_under_the_epoch_of_the_catalogue() {
+async fn engine_starts_with_the_epoch_from_the_catalogue() {
     let mut world = World::new("db", TransportKind::Socket);
     world.serve();
-    let status = world.state(EngineState::Serving, 1).await;
+    let status = world.wait_for_state(EngineState::Serving, 1).await;
     let socket = world.paths.nbd_socket(world.volume);
     assert_eq!(
         status.nbd_uri,
         format!("nbd+unix:///db?socket={}", socket.display())
     );
     assert_eq!(status.device, "");
-    assert_eq!(world.catalogue.asked(), []);
+    assert_eq!(world.catalogue.requests(), []);
     assert_eq!(process::used_epoch(&world.paths, world.volume), Epoch(1));
-    let note = std::fs::read_to_string(world.paths.engine(world.volume).join("pid")).unwrap();
-    assert!(note.starts_with(&format!("{} ", world.process().pid())), "{note}");
+    let pid_file = std::fs::read_to_string(world.paths.engine(world.volume).join("pid")).unwrap();
+    assert!(
+        pid_file.starts_with(&format!("{} ", world.process().pid())),
+        "{pid_file}"
+    );
 }
 
 #[tokio::test]
-async fn a_dead_engine_is_followed_by_one_of_a_new_epoch() {
+async fn crashed_engine_is_restarted_with_a_new_epoch() {
     let mut world = World::new("db", TransportKind::Socket);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     world.kill();
-    world.state(EngineState::Serving, 2).await;
-    assert_eq!(world.catalogue.asked(), [World::restart(1)]);
+    world.wait_for_state(EngineState::Serving, 2).await;
+    assert_eq!(world.catalogue.requests(), [World::restart(1)]);
     world.kill();
-    world.state(EngineState::Serving, 3).await;
-    assert_eq!(world.catalogue.asked(), [World::restart(1), World::restart(2)]);
+    world.wait_for_state(EngineState::Serving, 3).await;
+    assert_eq!(world.catalogue.requests(), [World::restart(1), World::restart(2)]);
 }
 
 #[tokio::test]
-async fn an_engine_has_the_right_to_its_epoch_and_each_renewal_of_it() {
+async fn engine_receives_its_attach_token_and_every_renewal() {
     let mut world = World::new("db", TransportKind::Socket);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
-    let heard = |world: &World, right: &SignedRight| {
-        let told = format!("\"right\":{}", serde_json::to_string(right).unwrap());
-        world.heard().contains(&told).then_some(())
+    world.wait_for_state(EngineState::Serving, 1).await;
+    let has_token = |world: &World, token: &AttachToken| {
+        let field = format!("\"right\":{}", serde_json::to_string(token).unwrap());
+        world.engine_log().contains(&field).then_some(())
     };
-    until("the right to epoch 1", || heard(&world, &right_to(Epoch(1)))).await;
-    let process = world.process();
-    let renewed = SignedRight::new(vec![99; 4]);
-    world.right = Some(renewed.clone());
-    world.serve();
-    until("the renewed right", || heard(&world, &renewed)).await;
-    assert_eq!(world.process(), process);
-    // What is desired is of before: the right to the new epoch comes with the answer that grants it.
-    world.kill();
-    world.state(EngineState::Serving, 2).await;
-    until("the right to epoch 2", || heard(&world, &right_to(Epoch(2)))).await;
-    world.serve();
-    until("a right that is newer than the answer's", || {
-        let last = world.heard().lines().last().unwrap_or_default().to_owned();
-        last.contains("\"right\":[99,").then_some(())
+    until("the engine has the attach token for epoch 1", || {
+        has_token(&world, &token_for(Epoch(1)))
     })
+    .await;
+    let process = world.process();
+    let renewed = AttachToken::new(vec![99; 4]);
+    world.token = Some(renewed.clone());
+    world.serve();
+    until("the engine has the renewed attach token", || {
+        has_token(&world, &renewed)
+    })
+    .await;
+    assert_eq!(world.process(), process);
+    // The desired state is outdated. The token for the new epoch arrives with the response that grants the
+    // epoch.
+    world.kill();
+    world.wait_for_state(EngineState::Serving, 2).await;
+    until("the engine has the attach token for epoch 2", || {
+        has_token(&world, &token_for(Epoch(2)))
+    })
+    .await;
+    world.serve();
+    until(
+        "the engine has a token newer than the one in the response",
+        || {
+            let last = world.engine_log().lines().last().unwrap_or_default().to_owned();
+            last.contains("\"right\":[99,").then_some(())
+        },
+    )
     .await;
 }
 
 #[tokio::test]
-async fn no_epoch_is_used_twice_while_controllers_are_away() {
+async fn epoch_is_not_reused_while_controllers_are_offline() {
     let mut world = World::new("db", TransportKind::Socket);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
-    *world.catalogue.away.lock().unwrap() = true;
+    world.wait_for_state(EngineState::Serving, 1).await;
+    *world.catalogue.offline.lock().unwrap() = true;
     world.kill();
-    let status = world.state(EngineState::Starting, 1).await;
+    let status = world.wait_for_state(EngineState::Starting, 1).await;
     assert!(status.reason.contains("the engine died"), "{status:?}");
-    world.gone().await;
-    // A new agent knows no more than the disk does: the epoch was used.
+    world.wait_for_exit().await;
+    // A new agent has only the state on disk, which records that the epoch was used.
     world.restart_agent().await;
     world.serve();
-    world.state(EngineState::Starting, 1).await;
+    world.wait_for_state(EngineState::Starting, 1).await;
     assert_eq!(world.processes(), []);
-    *world.catalogue.away.lock().unwrap() = false;
-    world.state(EngineState::Serving, 2).await;
+    *world.catalogue.offline.lock().unwrap() = false;
+    world.wait_for_state(EngineState::Serving, 2).await;
 }
 
 #[tokio::test]
-async fn a_restarted_agent_goes_on_with_the_engine_it_finds() {
+async fn restarted_agent_adopts_the_running_engine() {
     let mut world = World::new("db", TransportKind::Socket);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     let process = world.process();
     world.restart_agent().await;
     assert_eq!(
         world.status(),
         None,
-        "nothing may be said before it is known what is wanted"
+        "no status may be reported before the desired state is known"
     );
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     assert_eq!(world.process(), process);
-    assert_eq!(world.catalogue.asked(), []);
+    assert_eq!(world.catalogue.requests(), []);
 }
 
 #[tokio::test]
-async fn an_engine_is_left_alone_until_it_is_known_what_is_wanted() {
+async fn engine_keeps_running_until_desired_state_is_known() {
     let mut world = World::new("proposer", TransportKind::Socket);
-    *world.catalogue.away.lock().unwrap() = true;
+    *world.catalogue.offline.lock().unwrap() = true;
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     let process = world.process();
     world.restart_agent().await;
-    *world.catalogue.away.lock().unwrap() = false;
-    // Even so, its proposals get their outcome: I/O may be waiting for them.
-    until("the outcome is heard", || {
-        world.heard().contains("outcome").then_some(())
+    *world.catalogue.offline.lock().unwrap() = false;
+    // The engine's proposals still get their outcome, because I/O may be waiting for it.
+    until("the engine receives the outcome", || {
+        world.engine_log().contains("outcome").then_some(())
     })
     .await;
     assert_eq!(world.process(), process);
     world.volumes.set(&Desired::default());
-    world.gone().await;
+    world.wait_for_exit().await;
 }
 
 #[tokio::test]
-async fn a_proposal_is_answered_with_what_the_catalogue_said() {
+async fn proposal_outcome_carries_the_row_from_the_catalogue() {
     let mut world = World::new("proposer", TransportKind::Socket);
     world.serve();
-    until("the outcome is heard", || {
-        world.heard().contains("outcome").then_some(())
+    until("the engine receives the outcome", || {
+        world.engine_log().contains("outcome").then_some(())
     })
     .await;
     let row = world.catalogue.row();
@@ -130,51 +146,51 @@ async fn a_proposal_is_answered_with_what_the_catalogue_said() {
         r#""id":1,"row":{},"refusal":null"#,
         serde_json::to_string(&row).unwrap()
     );
-    assert!(world.heard().contains(&outcome), "{}", world.heard());
+    assert!(world.engine_log().contains(&outcome), "{}", world.engine_log());
 }
 
 #[tokio::test]
-async fn a_stopped_engine_gives_its_right_up_and_says_whether_it_was_clean() {
+async fn stopped_engine_detaches_and_reports_a_clean_shutdown() {
     let mut world = World::new("db", TransportKind::Socket);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     world.stop();
-    until("the right is given up", || {
+    until("the volume is detached", || {
         world.catalogue.row().owner.is_none().then_some(())
     })
     .await;
-    assert_eq!(world.catalogue.asked(), [World::detach(1, true)]);
-    world.gone().await;
+    assert_eq!(world.catalogue.requests(), [World::detach(1, true)]);
+    world.wait_for_exit().await;
     world.volumes.set(&Desired::default());
-    until("nothing is left", || {
+    until("the engine directory is removed", || {
         (!world.paths.engine(world.volume).exists()).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn an_engine_that_was_killed_did_not_end_clean() {
+async fn killed_engine_is_reported_as_an_unclean_shutdown() {
     let mut world = World::new("db", TransportKind::Socket);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
-    *world.catalogue.away.lock().unwrap() = true;
+    world.wait_for_state(EngineState::Serving, 1).await;
+    *world.catalogue.offline.lock().unwrap() = true;
     world.kill();
-    world.gone().await;
+    world.wait_for_exit().await;
     world.restart_agent().await;
-    *world.catalogue.away.lock().unwrap() = false;
+    *world.catalogue.offline.lock().unwrap() = false;
     world.stop();
-    until("the right is given up", || {
+    until("the volume is detached", || {
         world.catalogue.row().owner.is_none().then_some(())
     })
     .await;
-    assert_eq!(world.catalogue.asked().last(), Some(&World::detach(1, false)));
+    assert_eq!(world.catalogue.requests().last(), Some(&World::detach(1, false)));
 }
 
 #[tokio::test]
-async fn an_engine_of_an_older_epoch_makes_room() {
+async fn engine_with_an_older_epoch_is_replaced() {
     let mut world = World::new("db", TransportKind::Socket);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     let old = world.process();
     {
         let mut row = world.catalogue.row.lock().unwrap();
@@ -186,77 +202,80 @@ async fn an_engine_of_an_older_epoch_makes_room() {
         *row = decide(&row, &attach).unwrap();
     }
     world.serve();
-    world.state(EngineState::Serving, 2).await;
+    world.wait_for_state(EngineState::Serving, 2).await;
     assert!(!old.is_alive());
     assert_eq!(
-        world.catalogue.asked(),
+        world.catalogue.requests(),
         [],
-        "the epoch was new; none had to be asked for"
+        "the epoch was unused, so no restart should be requested"
     );
 }
 
 #[tokio::test]
-async fn an_engine_that_does_not_stop_is_killed() {
+async fn engine_that_ignores_stop_is_killed() {
     let mut world = World::new("deaf", TransportKind::Socket);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     world.volumes.set(&Desired::default());
-    world.gone().await;
-    until("nothing is left", || {
+    world.wait_for_exit().await;
+    until("the engine directory is removed", || {
         (!world.paths.engine(world.volume).exists()).then_some(())
     })
     .await;
-    assert!(world.heard().is_empty());
+    assert!(world.engine_log().is_empty());
 }
 
 #[tokio::test]
-async fn the_volume_of_another_node_is_not_started() {
+async fn no_engine_starts_for_a_volume_attached_elsewhere() {
     let mut world = World::new("db", TransportKind::Socket);
     let mut row = world.catalogue.row();
     row.owner = Some("k2".to_owned());
-    world.desire(row, false);
-    let status = world.state(EngineState::Starting, 1).await;
+    world.set_desired(row, false);
+    let status = world.wait_for_state(EngineState::Starting, 1).await;
     assert_eq!(status.reason, "the volume is attached on node k2");
     assert_eq!(world.processes(), []);
 }
 
 #[tokio::test]
-async fn an_engine_is_found_again_when_the_task_of_its_volume_has_ended() {
+async fn engine_is_rediscovered_after_its_volume_task_exits() {
     let mut world = World::new("proposer", TransportKind::Socket);
-    // The task ends when there is nobody to ask.
-    world.answering.abort();
+    // The task exits when the channel for catalogue requests is closed.
+    world.catalogue_task.abort();
     world.serve();
-    until("the task has ended", || world.volumes.any_ended().then_some(())).await;
+    until("the volume task exits", || {
+        world.volumes.any_ended().then_some(())
+    })
+    .await;
     let process = world.process();
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     assert_eq!(world.process(), process);
 }
 
 #[tokio::test]
-async fn the_stop_of_a_node_ends_engines_and_keeps_their_rights() {
+async fn node_shutdown_stops_engines_but_keeps_attachments() {
     let mut world = World::new("db", TransportKind::Fuse);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     world.volumes.halt().await;
     assert_eq!(world.processes(), []);
     assert_eq!(world.devices.calls(), ["mount", "attach", "down"]);
-    assert_eq!(world.catalogue.asked(), []);
+    assert_eq!(world.catalogue.requests(), []);
     assert_eq!(world.catalogue.row().owner.as_deref(), Some(NODE));
     world.restart_agent().await;
     world.serve();
-    world.state(EngineState::Serving, 2).await;
+    world.wait_for_state(EngineState::Serving, 2).await;
 }
 
 #[tokio::test]
-async fn the_traces_of_a_volume_that_is_no_more_wanted_go() {
+async fn engine_directory_of_an_undesired_volume_is_removed() {
     let mut world = World::new("db", TransportKind::Socket);
-    world.paths.make_engine(world.volume).unwrap();
+    world.paths.create_engine_dirs(world.volume).unwrap();
     process::record_epoch(&world.paths, world.volume, Epoch(7)).unwrap();
     world.restart_agent().await;
     assert!(world.paths.engine(world.volume).exists());
     world.volumes.set(&Desired::default());
-    until("nothing is left", || {
+    until("the engine directory is removed", || {
         (!world.paths.engine(world.volume).exists()).then_some(())
     })
     .await;

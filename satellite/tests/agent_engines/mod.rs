@@ -1,4 +1,5 @@
-//! The agent and its engines: real processes (`fake-engine`), a catalogue in memory, devices that are noted.
+//! Tests of the agent's engine management, with real processes (`fake-engine`), an in-memory catalogue and
+//! fake devices that record their calls.
 
 #![allow(
     clippy::unwrap_used,
@@ -18,17 +19,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use stor_attach_token::SignedRight;
+use stor_attach_token::AttachToken;
 use stor_device::blockdev::{self, Claim};
 use stor_proto::satellite::{EngineState, EngineStatus};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
-use stor_replication::volume_row::{Change, Member, MemberState, VolumeRow, decide};
-use stor_satellite::attach::device::{Connected, DeviceError, Devices, Ending, Found, Wish};
+use stor_replication::volume_row::{Change, ReplicaEntry, SyncState, VolumeRow, decide};
+use stor_satellite::attach::device::{Connected, DeviceError, DeviceSpec, Devices, ExistingDevice, Teardown};
 use stor_satellite::attach::process::{self, ProcessId};
 use stor_satellite::attach::{Context, Volumes};
-use stor_satellite::catalogue_requests::{self, Ask, Question, Reply};
+use stor_satellite::catalogue_requests::{self, CatalogueRequest, PendingRequest, Reply};
 use stor_satellite::desired::volume_row::Volume;
-use stor_satellite::desired::{Desired, TransportKind, WantedEngine};
+use stor_satellite::desired::{Desired, DesiredEngine, TransportKind};
 use stor_satellite::engine_control::Limits;
 use stor_satellite::state_dir::{Paths, StateDir};
 use tempfile::TempDir;
@@ -37,39 +38,41 @@ use uuid::Uuid;
 
 const NODE: &str = "k1";
 
-/// Far above what anything here takes: reached only by a defect.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Much longer than any step of these tests, so it expires only if there is a bug.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let waited = tokio::time::timeout(PATIENCE, async {
+async fn until<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let waited = tokio::time::timeout(WAIT_TIMEOUT, async {
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = poll() {
                 return found;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
-    waited.await.unwrap_or_else(|_| panic!("never: {what}"))
+    waited
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting for: {condition}"))
 }
 
-/// The catalogue of one volume.
+/// An in-memory catalogue with one volume.
 #[derive(Debug)]
 struct Catalogue {
     row: Mutex<VolumeRow>,
-    asked: Mutex<Vec<Change>>,
-    /// No controller answers.
-    away: Mutex<bool>,
+    requests: Mutex<Vec<Change>>,
+    /// Simulates that no controller responds.
+    offline: Mutex<bool>,
 }
 
 impl Catalogue {
-    /// Another node takes the volume by force, and this one takes it back the same way.
-    fn taken_over_and_back(&self) {
-        self.taken("k2", 1);
-        self.taken(NODE, 2);
+    /// Force-attaches the volume to another node and then back to this node.
+    fn force_attach_elsewhere_and_back(&self) {
+        self.force_attach("k2", 1);
+        self.force_attach(NODE, 2);
     }
 
-    /// A node takes the volume by force from the engine of `epoch`.
-    fn taken(&self, owner: &str, epoch: u64) {
+    /// Force-attaches the volume to `owner`, fencing the engine of `epoch`.
+    fn force_attach(&self, owner: &str, epoch: u64) {
         let mut row = self.row.lock().unwrap();
         let attach = Change::Attach {
             owner: owner.to_owned(),
@@ -79,65 +82,65 @@ impl Catalogue {
         *row = decide(&row, &attach).unwrap();
     }
 
-    fn asked(&self) -> Vec<Change> {
-        self.asked.lock().unwrap().clone()
+    fn requests(&self) -> Vec<Change> {
+        self.requests.lock().unwrap().clone()
     }
 
     fn row(&self) -> VolumeRow {
         self.row.lock().unwrap().clone()
     }
 
-    async fn answer(self: Arc<Self>, name: String, mut asks: mpsc::Receiver<Ask>) {
-        while let Some(ask) = asks.recv().await {
-            while *self.away.lock().unwrap() {
+    async fn serve(self: Arc<Self>, name: String, mut receiver: mpsc::Receiver<PendingRequest>) {
+        while let Some(request) = receiver.recv().await {
+            while *self.offline.lock().unwrap() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            let Question::Change(change) = ask.question else {
-                panic!("{ask:?}");
+            let CatalogueRequest::Change(change) = request.request else {
+                panic!("{request:?}");
             };
-            self.asked.lock().unwrap().push(change.clone());
+            self.requests.lock().unwrap().push(change.clone());
             let mut row = self.row.lock().unwrap();
-            let refused = match decide(&row, &change) {
+            let rejected = match decide(&row, &change) {
                 Ok(next) => {
                     *row = next;
                     None
                 }
-                Err(refusal) => Some(refusal),
+                Err(rejection) => Some(rejection),
             };
             let volume = Box::new(Volume {
                 name: name.clone(),
                 row: row.clone(),
                 addresses: Vec::new(),
-                right: right_to(row.view.epoch),
+                attach_token: token_for(row.view.epoch),
                 blank: false,
             });
-            let reply = match refused {
+            let reply = match rejected {
                 None => Reply::Row(volume),
-                Some(refusal) => Reply::Refused {
+                Some(rejection) => Reply::Rejected {
                     code: "refused".to_owned(),
-                    message: refusal.to_string(),
+                    message: rejection.to_string(),
                     volume: Some(volume),
                 },
             };
-            drop(ask.reply.send(reply));
+            drop(request.reply.send(reply));
         }
     }
 }
 
-/// Devices that are only noted. The FUSE connection is a pipe.
+/// Fake devices that only record the calls made to them. The FUSE connection is a pipe.
 #[derive(Debug, Default)]
-struct Noted {
+struct FakeDevices {
     calls: Mutex<Vec<String>>,
-    found: Mutex<Option<Found>>,
+    found: Mutex<Option<ExistingDevice>>,
     busy: Mutex<bool>,
     /// The device cannot be resized.
-    fixed: Mutex<bool>,
-    /// How often it cannot be seen what is there.
-    unseen: Mutex<usize>,
+    fixed_size: Mutex<bool>,
+    /// The number of upcoming `find` calls that fail.
+    find_failures: Mutex<usize>,
     links: Links,
 }
 
-/// Tells of lost nbd connections.
+/// Sends notifications about lost nbd connections.
 #[derive(Debug)]
 struct Links(broadcast::Sender<u32>);
 
@@ -147,8 +150,8 @@ impl Default for Links {
     }
 }
 
-impl Noted {
-    fn note(&self, call: &str) {
+impl FakeDevices {
+    fn record(&self, call: &str) {
         self.calls.lock().unwrap().push(call.to_owned());
     }
 
@@ -157,65 +160,70 @@ impl Noted {
     }
 }
 
-impl Devices for Noted {
+impl Devices for FakeDevices {
     fn resize(&self, _: VolumeId, size: u64) -> Result<(), DeviceError> {
-        self.note(&format!("resize to {size}"));
-        if *self.fixed.lock().unwrap() {
-            return Err(DeviceError::Fixed("it keeps its size".to_owned()));
+        self.record(&format!("resize to {size}"));
+        if *self.fixed_size.lock().unwrap() {
+            return Err(DeviceError::NotResizable("it keeps its size".to_owned()));
         }
         Ok(())
     }
 
-    fn make(&self, _: VolumeId, wish: &Wish) -> Result<(u32, bool), DeviceError> {
+    fn prepare_ublk(&self, _: VolumeId, spec: &DeviceSpec) -> Result<(u32, bool), DeviceError> {
         let new = self.found.lock().unwrap().is_none();
-        self.note(if new { "make" } else { "recover" });
-        *self.found.lock().unwrap() = Some(Found::Ublk {
+        self.record(if new { "make" } else { "recover" });
+        *self.found.lock().unwrap() = Some(ExistingDevice::Ublk {
             index: 7,
-            read_only: wish.read_only,
+            read_only: spec.read_only,
         });
         Ok((7, new))
     }
 
-    fn find(&self, _: VolumeId) -> Result<Found, DeviceError> {
-        let mut unseen = self.unseen.lock().unwrap();
-        if *unseen > 0 {
-            *unseen -= 1;
+    fn find(&self, _: VolumeId) -> Result<ExistingDevice, DeviceError> {
+        let mut failures = self.find_failures.lock().unwrap();
+        if *failures > 0 {
+            *failures -= 1;
             return Err(DeviceError::Failed("too many open files".to_owned()));
         }
-        Ok(self.found.lock().unwrap().clone().unwrap_or(Found::Nothing))
+        Ok(self
+            .found
+            .lock()
+            .unwrap()
+            .clone()
+            .unwrap_or(ExistingDevice::Nothing))
     }
 
     fn mount(&self, _: VolumeId) -> Result<OwnedFd, DeviceError> {
-        self.note("mount");
-        *self.found.lock().unwrap() = Some(Found::Mount);
+        self.record("mount");
+        *self.found.lock().unwrap() = Some(ExistingDevice::Mount);
         let (reader, _) = std::io::pipe().unwrap();
         Ok(reader.into())
     }
 
     fn attach(&self, _: VolumeId, name: &str, read_only: bool) -> Result<PathBuf, DeviceError> {
-        self.note("attach");
-        *self.found.lock().unwrap() = Some(Found::Loop { read_only });
+        self.record("attach");
+        *self.found.lock().unwrap() = Some(ExistingDevice::Loop { read_only });
         Ok(Path::new("/dev/stor").join(name))
     }
 
-    fn connect(&self, _: VolumeId, wish: &Wish) -> Result<Connected, DeviceError> {
-        let (index, read_only) = (7, wish.read_only);
-        let found = if wish.transport == TransportKind::Ublk {
-            self.note("start");
-            Found::Ublk { index, read_only }
+    fn connect(&self, _: VolumeId, spec: &DeviceSpec) -> Result<Connected, DeviceError> {
+        let (index, read_only) = (7, spec.read_only);
+        let found = if spec.transport == TransportKind::Ublk {
+            self.record("start");
+            ExistingDevice::Ublk { index, read_only }
         } else {
-            self.note("connect");
-            Found::Nbd { index, read_only }
+            self.record("connect");
+            ExistingDevice::Nbd { index, read_only }
         };
         *self.found.lock().unwrap() = Some(found);
         Ok(Connected {
-            path: Path::new("/dev/stor").join(&wish.name),
+            path: Path::new("/dev/stor").join(&spec.name),
             index,
-            size: wish.size,
+            size: spec.size,
         })
     }
 
-    fn links(&self) -> Option<broadcast::Receiver<u32>> {
+    fn dead_links(&self) -> Option<broadcast::Receiver<u32>> {
         Some(self.links.0.subscribe())
     }
 
@@ -223,20 +231,20 @@ impl Devices for Noted {
         if *self.busy.lock().unwrap() {
             return Err(DeviceError::Busy("/dev/nbd7: mounted on /data".to_owned()));
         }
-        self.note("write out");
+        self.record("write out");
         // Any file can be claimed.
         let claimed = blockdev::claim(&std::env::current_exe().unwrap()).unwrap();
         Ok(Some(claimed.unwrap()))
     }
 
-    fn take_down(&self, _: VolumeId, _: &str, how: Ending) -> Result<(), DeviceError> {
+    fn take_down(&self, _: VolumeId, _: &str, mode: Teardown) -> Result<(), DeviceError> {
         if *self.busy.lock().unwrap() {
             return Err(DeviceError::Busy("/dev/loop7: mounted on /data".to_owned()));
         }
-        self.note(match how {
-            Ending::ByForce => "force down",
-            Ending::InOrder(Some(_)) => "down with the claim",
-            Ending::InOrder(None) => "down",
+        self.record(match mode {
+            Teardown::Forced => "force down",
+            Teardown::Graceful(Some(_)) => "down with the claim",
+            Teardown::Graceful(None) => "down",
         });
         *self.found.lock().unwrap() = None;
         Ok(())
@@ -248,24 +256,24 @@ impl Devices for Noted {
 }
 
 struct World {
-    // Dropped first: the engines of a failed test are found by their state directory.
+    // Must be dropped first, because the engines of a failed test are found through the state directory.
     engines: Reaper,
     volumes: Volumes,
     volume: VolumeId,
     name: &'static str,
     transport: TransportKind,
     read_only: bool,
-    /// The desired right, in place of that of the epoch.
-    right: Option<SignedRight>,
+    /// An attach token for the desired state that overrides the epoch's default token.
+    token: Option<AttachToken>,
     catalogue: Arc<Catalogue>,
-    devices: Arc<Noted>,
+    devices: Arc<FakeDevices>,
     paths: Paths,
-    answering: tokio::task::JoinHandle<()>,
+    catalogue_task: tokio::task::JoinHandle<()>,
     _state: StateDir,
     _directory: TempDir,
 }
 
-/// Ends the engines of a test whatever its end.
+/// Kills the engines of a test on drop, whether the test passes or fails.
 struct Reaper(Paths);
 
 impl Drop for Reaper {
@@ -284,17 +292,17 @@ fn fake_engine() -> PathBuf {
     engine
 }
 
-/// Stands for the right to an epoch; nobody here checks it.
-fn right_to(epoch: Epoch) -> SignedRight {
-    SignedRight::new(epoch.0.to_le_bytes().to_vec())
+/// Returns a placeholder attach token for an epoch. These tests never verify it.
+fn token_for(epoch: Epoch) -> AttachToken {
+    AttachToken::new(epoch.0.to_le_bytes().to_vec())
 }
 
 fn first_row(volume: VolumeId) -> VolumeRow {
-    let member = |node: &str| Member {
+    let member = |node: &str| ReplicaEntry {
         node: node.to_owned(),
         joined: Some(ConfigSeq(0)),
-        state: MemberState::InSync,
-        leaving: false,
+        state: SyncState::InSync,
+        pending_removal: false,
         milestone: Milestone(0),
     };
     VolumeRow {
@@ -316,7 +324,8 @@ fn first_row(volume: VolumeId) -> VolumeRow {
 
 impl World {
     fn new(name: &'static str, transport: TransportKind) -> Self {
-        // Shown with a failed test; the second one finds it there.
+        // The log is shown when a test fails. The error is ignored because another test may have installed
+        // the subscriber.
         drop(
             tracing_subscriber::fmt()
                 .with_test_writer()
@@ -329,11 +338,11 @@ impl World {
         let volume = VolumeId(Uuid::new_v4());
         let catalogue = Arc::new(Catalogue {
             row: Mutex::new(first_row(volume)),
-            asked: Mutex::default(),
-            away: Mutex::default(),
+            requests: Mutex::default(),
+            offline: Mutex::default(),
         });
-        let devices = Arc::new(Noted::default());
-        let (volumes, answering) = agent(name, &paths, &catalogue, &devices);
+        let devices = Arc::new(FakeDevices::default());
+        let (volumes, catalogue_task) = agent(name, &paths, &catalogue, &devices);
         Self {
             engines: Reaper(paths.clone()),
             volumes,
@@ -341,33 +350,33 @@ impl World {
             name,
             transport,
             read_only: false,
-            right: None,
+            token: None,
             catalogue,
             devices,
             paths,
-            answering,
+            catalogue_task,
             _state: state,
             _directory: directory,
         }
     }
 
-    /// The agent is killed and another one started.
+    /// Simulates killing the agent and starting a new one.
     async fn restart_agent(&mut self) {
-        self.answering.abort();
-        let (volumes, answering) = agent(self.name, &self.paths, &self.catalogue, &self.devices);
-        (self.volumes, self.answering) = (volumes, answering);
+        self.catalogue_task.abort();
+        let (volumes, catalogue_task) = agent(self.name, &self.paths, &self.catalogue, &self.devices);
+        (self.volumes, self.catalogue_task) = (volumes, catalogue_task);
         tokio::task::yield_now().await;
     }
 
-    fn desire(&mut self, row: VolumeRow, stop: bool) {
+    fn set_desired(&mut self, row: VolumeRow, stop: bool) {
         let volume = Volume {
             name: self.name.to_owned(),
-            right: self.right.clone().unwrap_or_else(|| right_to(row.view.epoch)),
+            attach_token: self.token.clone().unwrap_or_else(|| token_for(row.view.epoch)),
             row,
             addresses: Vec::new(),
             blank: false,
         };
-        let engine = WantedEngine {
+        let engine = DesiredEngine {
             snapshot: None,
             scrub: None,
             transport: self.transport,
@@ -376,7 +385,7 @@ impl World {
             stop,
             attachment: 0,
             forwards: false,
-            guests: Vec::new(),
+            secondaries: Vec::new(),
             limits: Limits::default(),
             volume,
         };
@@ -389,19 +398,19 @@ impl World {
 
     fn serve(&mut self) {
         let row = self.catalogue.row();
-        self.desire(row, false);
+        self.set_desired(row, false);
     }
 
     fn stop(&mut self) {
         let row = self.catalogue.row();
-        self.desire(row, true);
+        self.set_desired(row, true);
     }
 
     fn status(&self) -> Option<EngineStatus> {
         self.volumes.status().into_iter().next()
     }
 
-    async fn state(&self, state: EngineState, epoch: u64) -> EngineStatus {
+    async fn wait_for_state(&self, state: EngineState, epoch: u64) -> EngineStatus {
         let reached = |status: &EngineStatus| status.state() == state && status.epoch == epoch;
         until(&format!("{state:?} in epoch {epoch}"), || {
             tracing::trace!(status = ?self.status());
@@ -421,17 +430,20 @@ impl World {
         processes[0]
     }
 
-    async fn gone(&self) {
-        until("no engine runs", || self.processes().is_empty().then_some(())).await;
+    async fn wait_for_exit(&self) {
+        until("no engine is running", || {
+            self.processes().is_empty().then_some(())
+        })
+        .await;
     }
 
     fn kill(&self) {
         self.process().kill(self.volume, &self.paths).unwrap();
     }
 
-    fn heard(&self) -> String {
-        let heard = self.paths.engine_sockets(self.volume).join("heard");
-        std::fs::read_to_string(heard).unwrap_or_default()
+    fn engine_log(&self) -> String {
+        let path = self.paths.engine_sockets(self.volume).join("heard");
+        std::fs::read_to_string(path).unwrap_or_default()
     }
 
     fn restart(expect: u64) -> Change {
@@ -454,17 +466,17 @@ fn agent(
     name: &str,
     paths: &Paths,
     catalogue: &Arc<Catalogue>,
-    devices: &Arc<Noted>,
+    devices: &Arc<FakeDevices>,
 ) -> (Volumes, tokio::task::JoinHandle<()>) {
-    let (asker, asks) = catalogue_requests::channel();
-    let answering = tokio::spawn(Arc::clone(catalogue).answer(name.to_owned(), asks));
+    let (client, requests) = catalogue_requests::channel();
+    let catalogue_task = tokio::spawn(Arc::clone(catalogue).serve(name.to_owned(), requests));
     let context = Context {
         node: NODE.to_owned(),
         paths: paths.clone(),
         engine_program: fake_engine(),
-        asker,
-        devices: Arc::<Noted>::clone(devices),
+        asker: client,
+        devices: Arc::<FakeDevices>::clone(devices),
         changed: Arc::new(Notify::new()),
     };
-    (Volumes::find(Arc::new(context)).unwrap(), answering)
+    (Volumes::find(Arc::new(context)).unwrap(), catalogue_task)
 }

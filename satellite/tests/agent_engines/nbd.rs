@@ -1,10 +1,10 @@
-//! Devices of the kernel's nbd driver: connected to each engine in turn, and taken away when they must not go on.
+//! Tests of nbd devices: they are reconnected to each new engine, and removed when it is unsafe to keep them.
 
 use super::*;
 
 const INDEX: u32 = 7;
 
-/// The device is connected for the `times`th time.
+/// Waits until the device has been connected `times` times.
 async fn connected(world: &World, times: usize) {
     until(&format!("connected {times} times"), || {
         let calls = world.devices.calls();
@@ -14,10 +14,10 @@ async fn connected(world: &World, times: usize) {
 }
 
 #[tokio::test]
-async fn a_device_comes_after_its_engine_and_goes_before_it() {
+async fn device_is_created_after_engine_and_removed_before_it() {
     let mut world = World::new("db", TransportKind::Nbd);
     world.serve();
-    let status = world.state(EngineState::Serving, 1).await;
+    let status = world.wait_for_state(EngineState::Serving, 1).await;
     assert_eq!(
         (status.device.as_str(), status.transport.as_str()),
         ("/dev/stor/db", "nbd")
@@ -26,18 +26,18 @@ async fn a_device_comes_after_its_engine_and_goes_before_it() {
     assert_eq!(world.devices.calls(), ["connect"]);
     *world.devices.busy.lock().unwrap() = true;
     world.stop();
-    until("the reason is told", || {
+    until("the status reports a reason", || {
         world
             .status()
             .filter(|status| status.reason.contains("mounted on /data"))
     })
     .await;
     assert!(
-        !world.heard().contains("stop"),
-        "the engine was stopped under a device that is used"
+        !world.engine_log().contains("stop"),
+        "the engine was stopped while its device was in use"
     );
     *world.devices.busy.lock().unwrap() = false;
-    until("the right is given up", || {
+    until("the volume is detached", || {
         world.catalogue.row().owner.is_none().then_some(())
     })
     .await;
@@ -45,41 +45,42 @@ async fn a_device_comes_after_its_engine_and_goes_before_it() {
         world.devices.calls(),
         ["connect", "write out", "down with the claim"]
     );
-    assert_eq!(world.catalogue.asked(), [World::detach(1, true)]);
+    assert_eq!(world.catalogue.requests(), [World::detach(1, true)]);
 }
 
 #[tokio::test]
-async fn it_outlives_the_engine_and_the_agent_also_both_at_once() {
+async fn device_survives_separate_and_simultaneous_engine_and_agent_crashes() {
     let mut world = World::new("db", TransportKind::Nbd);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     world.kill();
-    world.state(EngineState::Serving, 2).await;
+    world.wait_for_state(EngineState::Serving, 2).await;
     world.restart_agent().await;
     world.serve();
-    world.state(EngineState::Serving, 2).await;
-    *world.catalogue.away.lock().unwrap() = true;
+    world.wait_for_state(EngineState::Serving, 2).await;
+    *world.catalogue.offline.lock().unwrap() = true;
     world.kill();
-    world.gone().await;
+    world.wait_for_exit().await;
     world.restart_agent().await;
-    *world.catalogue.away.lock().unwrap() = false;
+    *world.catalogue.offline.lock().unwrap() = false;
     world.serve();
-    world.state(EngineState::Serving, 3).await;
-    // One for each engine, and one of the new agent, which cannot know how many connections live.
+    world.wait_for_state(EngineState::Serving, 3).await;
+    // One connect for each engine, plus one by the new agent, which cannot know how many connections are
+    // alive.
     assert_eq!(world.devices.calls(), ["connect"; 4]);
 }
 
 #[tokio::test]
-async fn a_lost_connection_is_made_anew_and_another_devices_is_not() {
+async fn lost_connection_is_restored_only_for_the_affected_device() {
     let mut world = World::new("db", TransportKind::Nbd);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     let process = world.process();
     world.devices.links.0.send(INDEX + 1).unwrap();
     world.devices.links.0.send(INDEX).unwrap();
     connected(&world, 2).await;
-    world.state(EngineState::Serving, 1).await;
-    // Notices were lost: any may have been.
+    world.wait_for_state(EngineState::Serving, 1).await;
+    // Notifications were dropped, so any device may have lost a connection.
     world
         .devices
         .links
@@ -87,72 +88,73 @@ async fn a_lost_connection_is_made_anew_and_another_devices_is_not() {
         .send(stor_satellite::attach::device::ALL_NBD)
         .unwrap();
     connected(&world, 3).await;
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     assert_eq!(world.process(), process);
     assert_eq!(world.devices.calls(), ["connect"; 3]);
 }
 
 #[tokio::test]
-async fn it_does_not_outlive_a_take_over_by_another_node() {
+async fn device_is_recreated_after_takeover_by_another_node() {
     let mut world = World::new("db", TransportKind::Nbd);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
-    // All of it while nobody here hears of it, and the agent forgets what it knew.
-    *world.catalogue.away.lock().unwrap() = true;
+    world.wait_for_state(EngineState::Serving, 1).await;
+    // This node observes neither of the two takeovers, and the agent loses its in-memory state.
+    *world.catalogue.offline.lock().unwrap() = true;
     world.kill();
-    world.gone().await;
-    world.catalogue.taken_over_and_back();
+    world.wait_for_exit().await;
+    world.catalogue.force_attach_elsewhere_and_back();
     world.restart_agent().await;
-    *world.catalogue.away.lock().unwrap() = false;
+    *world.catalogue.offline.lock().unwrap() = false;
     world.serve();
-    world.state(EngineState::Serving, 3).await;
+    world.wait_for_state(EngineState::Serving, 3).await;
     assert_eq!(world.devices.calls(), ["connect", "force down", "connect"]);
 }
 
-/// Its file system has lost writes, and the very next epoch is this node's again.
+/// The file system on the fenced device has lost writes, although the very next epoch belongs to this node
+/// again.
 #[tokio::test]
-async fn one_that_was_cut_off_is_not_revived_by_the_next_agent() {
+async fn fenced_device_is_not_reconnected_by_the_next_agent() {
     let mut world = World::new("db", TransportKind::Nbd);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     *world.devices.busy.lock().unwrap() = true;
     world.volumes.set(&Desired::default());
-    let is_used = |status: &EngineStatus| status.cut_off && status.reason.contains("mounted on /data");
-    until("it is cut off", || world.status().filter(is_used)).await;
-    world.catalogue.taken(NODE, 1);
+    let is_used = |status: &EngineStatus| status.fenced && status.reason.contains("mounted on /data");
+    until("the device is fenced", || world.status().filter(is_used)).await;
+    world.catalogue.force_attach(NODE, 1);
     world.restart_agent().await;
     *world.devices.busy.lock().unwrap() = false;
     world.serve();
-    let status = world.state(EngineState::Serving, 2).await;
+    let status = world.wait_for_state(EngineState::Serving, 2).await;
     assert_eq!(world.devices.calls(), ["connect", "force down", "connect"]);
-    assert!(!status.cut_off);
-    // The new one is not taken for it.
-    *world.catalogue.away.lock().unwrap() = true;
+    assert!(!status.fenced);
+    // The new device is not mistaken for the fenced one.
+    *world.catalogue.offline.lock().unwrap() = true;
     world.kill();
-    world.gone().await;
+    world.wait_for_exit().await;
     world.restart_agent().await;
-    *world.catalogue.away.lock().unwrap() = false;
+    *world.catalogue.offline.lock().unwrap() = false;
     world.serve();
-    world.state(EngineState::Serving, 3).await;
+    world.wait_for_state(EngineState::Serving, 3).await;
     assert_eq!(world.devices.calls()[3..], ["connect"]);
 }
 
 #[tokio::test]
-async fn it_goes_when_its_node_gets_the_volume_in_another_way() {
+async fn device_is_replaced_when_attach_options_change() {
     let mut world = World::new("db", TransportKind::Nbd);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     world.read_only = true;
-    world.catalogue.taken(NODE, 1);
+    world.catalogue.force_attach(NODE, 1);
     world.restart_agent().await;
     world.serve();
-    world.state(EngineState::Serving, 2).await;
+    world.wait_for_state(EngineState::Serving, 2).await;
     assert_eq!(world.devices.calls(), ["connect", "force down", "connect"]);
     world.transport = TransportKind::Fuse;
     world.read_only = false;
-    world.catalogue.taken(NODE, 2);
+    world.catalogue.force_attach(NODE, 2);
     world.serve();
-    world.state(EngineState::Serving, 3).await;
+    world.wait_for_state(EngineState::Serving, 3).await;
     assert_eq!(
         world.devices.calls()[3..],
         ["force down", "mount", "attach"],
@@ -162,10 +164,10 @@ async fn it_goes_when_its_node_gets_the_volume_in_another_way() {
 }
 
 #[tokio::test]
-async fn a_stopping_node_takes_it_down_before_the_engine() {
+async fn node_shutdown_removes_the_device_before_the_engine() {
     let mut world = World::new("db", TransportKind::Nbd);
     world.serve();
-    world.state(EngineState::Serving, 1).await;
+    world.wait_for_state(EngineState::Serving, 1).await;
     world.volumes.halt().await;
     assert_eq!(world.processes(), []);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Controllers that do what a test says, for the tests of the agent.
+//! Fake controllers for the agent's tests. The test decides what they send.
 
 #![allow(
     clippy::unwrap_used,
@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use stor_pki::{Authority, Credentials, Identity, Incoming, Trust};
+use stor_pki::{CertificateAuthority, Credentials, Identity, Incoming, Trust};
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
 use stor_proto::satellite::from_satellite::Kind as FromSatellite;
@@ -22,33 +22,33 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
-/// Far above what anything here takes: reached only by a defect.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
+/// Far longer than any step of these tests takes. It expires only if there is a bug.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A controller's end of one session.
-pub(crate) struct Visit {
+/// The controller's side of one satellite session.
+pub(crate) struct FakeSession {
     incoming: Streaming<proto::FromSatellite>,
     outgoing: mpsc::Sender<Result<proto::FromController, Status>>,
 }
 
-impl Visit {
-    pub(crate) async fn hear(&mut self) -> FromSatellite {
-        let heard = tokio::time::timeout(PATIENCE, self.incoming.next())
+impl FakeSession {
+    pub(crate) async fn receive(&mut self) -> FromSatellite {
+        let received = tokio::time::timeout(TEST_TIMEOUT, self.incoming.next())
             .await
-            .expect("the satellite says nothing");
-        heard.unwrap().unwrap().kind.unwrap()
+            .expect("timed out waiting for a message from the satellite");
+        received.unwrap().unwrap().kind.unwrap()
     }
 
-    pub(crate) async fn hear_hello(&mut self) -> proto::Hello {
-        match self.hear().await {
+    pub(crate) async fn receive_hello(&mut self) -> proto::Hello {
+        match self.receive().await {
             FromSatellite::Hello(hello) => hello,
             other => panic!("{other:?}"),
         }
     }
 
-    pub(crate) async fn hear_request(&mut self) -> proto::Request {
+    pub(crate) async fn receive_request(&mut self) -> proto::Request {
         loop {
-            match self.hear().await {
+            match self.receive().await {
                 FromSatellite::Request(request) => return request,
                 FromSatellite::Status(_) => {}
                 other => panic!("{other:?}"),
@@ -56,15 +56,15 @@ impl Visit {
         }
     }
 
-    pub(crate) async fn hear_status(&mut self) -> proto::Status {
+    pub(crate) async fn receive_status(&mut self) -> proto::Status {
         loop {
-            if let FromSatellite::Status(status) = self.hear().await {
+            if let FromSatellite::Status(status) = self.receive().await {
                 return status;
             }
         }
     }
 
-    pub(crate) async fn say(&self, kind: FromController) {
+    pub(crate) async fn send(&self, kind: FromController) {
         self.outgoing
             .send(Ok(proto::FromController { kind: Some(kind) }))
             .await
@@ -72,9 +72,9 @@ impl Visit {
     }
 
     pub(crate) async fn welcome(&mut self, controllers: &[&str], heartbeat_ms: u32) -> proto::Hello {
-        let hello = self.hear_hello().await;
+        let hello = self.receive_hello().await;
         let controllers = controllers.iter().map(|&address| address.to_owned()).collect();
-        self.say(FromController::Welcome(proto::Welcome {
+        self.send(FromController::Welcome(proto::Welcome {
             controllers,
             heartbeat_ms,
             ..Default::default()
@@ -84,15 +84,15 @@ impl Visit {
     }
 }
 
-/// What a controller does with a satellite that dials.
+/// How a fake controller responds to a satellite that connects.
 #[derive(Clone)]
-pub(crate) enum Manner {
-    Lead(mpsc::Sender<Visit>),
-    NameLeader(String),
-    KnowNoLeader,
+pub(crate) enum Behavior {
+    Lead(mpsc::Sender<FakeSession>),
+    Redirect(String),
+    NoLeader,
 }
 
-struct Service(Manner);
+struct Service(Behavior);
 
 #[tonic::async_trait]
 impl Satellites for Service {
@@ -102,19 +102,19 @@ impl Satellites for Service {
         &self,
         request: Request<Streaming<proto::FromSatellite>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let mut refused = Status::failed_precondition("this controller does not lead");
+        let mut rejection = Status::failed_precondition("this controller is not the leader");
         match &self.0 {
-            Manner::NameLeader(leader) => {
-                refused
+            Behavior::Redirect(leader) => {
+                rejection
                     .metadata_mut()
                     .insert("stor-leader", leader.parse().unwrap());
-                Err(refused)
+                Err(rejection)
             }
-            Manner::KnowNoLeader => Err(refused),
-            Manner::Lead(visits) => {
+            Behavior::NoLeader => Err(rejection),
+            Behavior::Lead(sessions) => {
                 let (outgoing, queue) = mpsc::channel(16);
-                visits
-                    .send(Visit {
+                sessions
+                    .send(FakeSession {
                         incoming: request.into_inner(),
                         outgoing,
                     })
@@ -126,35 +126,35 @@ impl Satellites for Service {
     }
 }
 
-/// The cluster that all of these are of.
-pub(crate) fn credentials(who: &Identity) -> Credentials {
-    static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| Authority::generate().unwrap());
-    Credentials::issue(&AUTHORITY, who, &[]).unwrap()
+/// Issues credentials from the CA that all of these tests share.
+pub(crate) fn credentials(identity: &Identity) -> Credentials {
+    static CA: LazyLock<CertificateAuthority> = LazyLock::new(|| CertificateAuthority::generate().unwrap());
+    Credentials::issue(&CA, identity, &[]).unwrap()
 }
 
-pub(crate) fn trust(who: &Identity) -> Trust {
-    Trust::new(credentials(who)).unwrap()
+pub(crate) fn trust(identity: &Identity) -> Trust {
+    Trust::new(credentials(identity)).unwrap()
 }
 
-pub(crate) async fn controller(manner: Manner) -> String {
+pub(crate) async fn controller(behavior: Behavior) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("https://{}", listener.local_addr().unwrap());
     let incoming = Incoming::new(listener, trust(&Identity::controller("c1")));
     let server = tonic::transport::Server::builder()
-        .add_service(SatellitesServer::new(Service(manner)))
+        .add_service(SatellitesServer::new(Service(behavior)))
         .serve_with_incoming(incoming);
     tokio::spawn(server);
     address
 }
 
-pub(crate) async fn leader() -> (String, mpsc::Receiver<Visit>) {
-    let (visits, coming) = mpsc::channel(4);
-    (controller(Manner::Lead(visits)).await, coming)
+pub(crate) async fn leader() -> (String, mpsc::Receiver<FakeSession>) {
+    let (sender, receiver) = mpsc::channel(4);
+    (controller(Behavior::Lead(sender)).await, receiver)
 }
 
-pub(crate) async fn visit(coming: &mut mpsc::Receiver<Visit>) -> Visit {
-    tokio::time::timeout(PATIENCE, coming.recv())
+pub(crate) async fn accept_session(sessions: &mut mpsc::Receiver<FakeSession>) -> FakeSession {
+    tokio::time::timeout(TEST_TIMEOUT, sessions.recv())
         .await
-        .expect("nobody dials")
+        .expect("timed out waiting for the satellite to connect")
         .unwrap()
 }

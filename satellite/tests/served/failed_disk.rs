@@ -1,4 +1,4 @@
-//! A disk that refuses writes for a while, and what becomes of the replica on it.
+//! Tests of a replica whose disk rejects writes for a while or does not support `fallocate`.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -12,22 +12,22 @@ use stor_test_support::lossy::{self, Disk};
 use super::storage::{BLOCK, REPLICA, Storage, wait_for};
 
 #[test]
-fn a_replica_is_opened_anew_when_its_disk_takes_writes_again() {
-    if let Some(why) = lossy::missing() {
-        return stor_test_support::skipped("a disk that fails", why);
+fn replica_is_reopened_when_disk_accepts_writes_again() {
+    if let Some(reason) = lossy::missing() {
+        return stor_test_support::skipped("a disk that fails", reason);
     }
-    let place = tempfile::tempdir().unwrap();
-    let disk = Disk::mount(place.path()).unwrap();
-    let storage = Storage::new(disk.point());
-    let mut engine = storage.engine(1, flags::MEMBER);
-    engine.joins();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::mount(dir.path()).unwrap();
+    let storage = Storage::new(disk.mount_point());
+    let mut engine = storage.engine(1, flags::IN_SYNC);
+    engine.join_in_sync_set();
     engine.write(0x11);
-    let before = engine.told.take().unwrap();
+    let before = engine.info.take().unwrap();
     assert_eq!(before.loss, Loss::NONE);
 
-    disk.refuse_changes(true);
+    disk.reject_changes(true);
     let payload = [0x22; BLOCK as usize];
-    let (status, _) = engine.ask(Kind::Write, 0, (0, BLOCK), &payload);
+    let (status, _) = engine.request(Kind::Write, 0, (0, BLOCK), &payload);
     assert_eq!(status, Status::DiskFailed);
     let state = || {
         storage
@@ -36,46 +36,54 @@ fn a_replica_is_opened_anew_when_its_disk_takes_writes_again() {
             .first()
             .map(|replica| replica.state.clone())
     };
-    wait_for("its failure", || {
+    wait_for("the replica to fail", || {
         matches!(state(), Some(ReplicaState::Failed(_))).then_some(())
     });
-    // The write, the mark of its failure, and that once more: a try that came to nothing.
-    wait_for("a try", || (disk.refused() > 2).then_some(()));
-    // Whoever opened it now would take all that was acknowledged for being there.
+    // Three rejected changes: the write, the failure marker, and one failed retry of the marker.
+    wait_for("a retry of the failure marker", || {
+        (disk.rejected() > 2).then_some(())
+    });
+    // Without the marker, reopening the replica now would wrongly assume that it has all acknowledged writes.
     let (mut one, mut other) = ([0; PAGE], [0; PAGE]);
     let mut meta = File::open(&storage.spec.meta).unwrap();
     meta.read_exact(&mut one).unwrap();
     meta.read_exact(&mut other).unwrap();
     let stored = decode_superblock(&one, &other, storage.spec.volume, REPLICA);
-    assert!(!stored.unwrap().1.failed, "the failure could be stored");
+    assert!(
+        !stored.unwrap().1.failed,
+        "the failure marker was stored although the disk rejects writes"
+    );
 
-    disk.refuse_changes(false);
-    wait_for("the replica", || {
+    disk.reject_changes(false);
+    wait_for("the replica to be ready", || {
         (state() == Some(ReplicaState::Ready)).then_some(())
     });
-    let mut engine = storage.engine(1, flags::MEMBER);
-    let after = engine.told.take().unwrap();
+    let mut engine = storage.engine(1, flags::IN_SYNC);
+    let after = engine.info.take().unwrap();
     assert_ne!(after.cache, before.cache);
     assert_ne!(after.loss, Loss::NONE);
-    engine.joins();
+    engine.join_in_sync_set();
     engine.write(0x33);
 }
 
 #[test]
-fn a_file_system_without_fallocate_zeroes_ranges_and_the_replica_stays_ready() {
-    if let Some(why) = lossy::missing() {
-        return stor_test_support::skipped("a file system without fallocate", why);
+fn zeroing_works_without_fallocate_and_replica_stays_ready() {
+    if let Some(reason) = lossy::missing() {
+        return stor_test_support::skipped("a file system without fallocate", reason);
     }
-    let place = tempfile::tempdir().unwrap();
-    let disk = Disk::mount(place.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::mount(dir.path()).unwrap();
     disk.disable_fallocate();
-    let storage = Storage::new(disk.point());
-    let mut engine = storage.engine(1, flags::MEMBER);
-    engine.joins();
-    for how in [flags::DISCARD, 0] {
+    let storage = Storage::new(disk.mount_point());
+    let mut engine = storage.engine(1, flags::IN_SYNC);
+    engine.join_in_sync_set();
+    for zero_flags in [flags::DISCARD, 0] {
         engine.write(0x11);
-        assert_eq!(engine.ask(Kind::Zero, how, (0, 1 << 20), &[]).0, Status::Ok);
-        let read = engine.ask(Kind::Read, 0, (0, BLOCK), &[]);
+        assert_eq!(
+            engine.request(Kind::Zero, zero_flags, (0, 1 << 20), &[]).0,
+            Status::Ok
+        );
+        let read = engine.request(Kind::Read, 0, (0, BLOCK), &[]);
         assert_eq!(read, (Status::Ok, vec![0; BLOCK as usize]));
     }
     assert_eq!(storage.server.report()[0].state, ReplicaState::Ready);

@@ -1,4 +1,4 @@
-//! A replica server with the test in the place of the engine.
+//! Tests of a replica server. The test acts as the engine.
 
 #![allow(
     clippy::unwrap_used,

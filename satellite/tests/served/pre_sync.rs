@@ -1,4 +1,5 @@
-//! What a replica held before it is brought up to date, on a small XFS file system.
+//! Tests of the clone that preserves a replica's data before a resync. They run on small loop-mounted file
+//! systems.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,21 +9,22 @@ use stor_replication::wire::flags;
 
 use super::storage::{SIZE, Storage, wait_for};
 
-/// A small file system of its own, gone with this.
+/// A small private file system that is unmounted on drop.
 struct Disk {
     dir: tempfile::TempDir,
 }
 
 impl Disk {
-    /// `None`, and why: this machine can't.
-    fn new(make: &str, mebibytes: u32) -> Result<Self, String> {
+    /// Creates the file system with the command `mkfs` and mounts it. Returns the reason if this machine
+    /// cannot do that.
+    fn new(mkfs: &str, mebibytes: u32) -> Result<Self, String> {
         let dir = tempfile::tempdir_in("/var/tmp").map_err(|error| error.to_string())?;
-        let (image, place) = (dir.path().join("image"), dir.path().join("disk"));
-        fs::create_dir(&place).map_err(|error| error.to_string())?;
+        let (image, mount_point) = (dir.path().join("image"), dir.path().join("disk"));
+        fs::create_dir(&mount_point).map_err(|error| error.to_string())?;
         let line = format!(
-            "truncate -s {mebibytes}M {0} && {make} {0} && mount -o loop {0} {1}",
+            "truncate -s {mebibytes}M {0} && {mkfs} {0} && mount -o loop {0} {1}",
             image.display(),
-            place.display()
+            mount_point.display()
         );
         let output = Command::new("sh").args(["-c", &line]).output();
         let output = output.map_err(|error| error.to_string())?;
@@ -33,7 +35,7 @@ impl Disk {
         }
     }
 
-    fn place(&self) -> PathBuf {
+    fn mount_point(&self) -> PathBuf {
         self.dir.path().join("disk")
     }
 }
@@ -41,94 +43,108 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         // The server in this process may still have files open.
-        let done = Command::new("umount").arg("-l").arg(self.place()).status();
-        assert!(done.is_ok_and(|status| status.success()), "unmounting");
+        let done = Command::new("umount").arg("-l").arg(self.mount_point()).status();
+        assert!(
+            done.is_ok_and(|status| status.success()),
+            "cannot unmount the test file system"
+        );
     }
 }
 
 fn xfs(mebibytes: u32) -> Option<Disk> {
     Disk::new("mkfs.xfs -q -m reflink=1", mebibytes)
-        .inspect_err(|why| stor_test_support::skipped("pre_sync", format_args!("no XFS here: {why}")))
+        .inspect_err(|reason| stor_test_support::skipped("pre_sync", format_args!("no XFS here: {reason}")))
         .ok()
 }
 
 #[test]
-fn the_last_state_in_sync_is_kept_until_the_replica_is_in_sync_again() {
+fn pre_sync_clone_is_kept_until_resync_completes() {
     let Some(disk) = xfs(400) else { return };
-    let storage = Storage::new(&disk.place());
-    let mut engine = storage.engine(1, flags::MEMBER);
-    engine.joins();
+    let storage = Storage::new(&disk.mount_point());
+    let mut engine = storage.engine(1, flags::IN_SYNC);
+    engine.join_in_sync_set();
     engine.write(0x11);
-    assert!(!storage.kept().exists(), "a member keeps nothing");
+    assert!(
+        !storage.pre_sync_path().exists(),
+        "an in-sync replica must have no pre-sync clone"
+    );
     drop(engine);
 
-    // Brought up to date, once and again: what is kept is of before the first attempt.
+    // Start a resync twice. The clone must keep the data from before the first attempt.
     for (epoch, content) in [(2, 0x22), (3, 0x33)] {
         let mut engine = storage.engine(epoch, 0);
-        assert!(storage.kept().exists(), "promised before the state was kept");
-        engine.catches_up();
+        assert!(
+            storage.pre_sync_path().exists(),
+            "the replica promised before it created the clone"
+        );
+        engine.start_resync();
         engine.write(content);
         let byte = |path: &Path| fs::read(path).unwrap()[0];
-        assert_eq!(byte(&storage.kept()), 0x11, "attempt {epoch}");
+        assert_eq!(byte(&storage.pre_sync_path()), 0x11, "attempt {epoch}");
         assert_eq!(byte(&storage.spec.data), content);
-        // The process ends in the middle.
+        // Simulate a restart of the satellite during the resync.
         drop(engine);
         storage.close();
         storage.serve();
-        assert!(storage.kept().exists());
+        assert!(storage.pre_sync_path().exists());
     }
-    assert_eq!(fs::metadata(storage.kept()).unwrap().len(), SIZE);
+    assert_eq!(fs::metadata(storage.pre_sync_path()).unwrap().len(), SIZE);
 
     let mut engine = storage.engine(4, 0);
-    engine.catches_up();
+    engine.start_resync();
     engine.write(0x44);
-    assert!(storage.kept().exists());
-    engine.joins();
-    wait_for("its removal", || (!storage.kept().exists()).then_some(()));
-    // The next time it is of the next state.
+    assert!(storage.pre_sync_path().exists());
+    engine.join_in_sync_set();
+    wait_for("the clone to be removed", || {
+        (!storage.pre_sync_path().exists()).then_some(())
+    });
+    // The next resync clones the current data.
     drop(engine);
     let engine = storage.engine(5, 0);
-    assert_eq!(fs::read(storage.kept()).unwrap()[0], 0x44);
+    assert_eq!(fs::read(storage.pre_sync_path()).unwrap()[0], 0x44);
     drop(engine);
 }
 
 #[test]
-fn a_pool_with_little_room_keeps_nothing() {
+fn nearly_full_pool_creates_no_pre_sync_clone() {
     let Some(disk) = xfs(400) else { return };
-    let storage = Storage::new(&disk.place());
-    let mut engine = storage.engine(1, flags::MEMBER);
-    engine.joins();
+    let storage = Storage::new(&disk.mount_point());
+    let mut engine = storage.engine(1, flags::IN_SYNC);
+    engine.join_in_sync_set();
     engine.write(0x11);
     drop(engine);
-    let space = stor_device::file::space(&disk.place()).unwrap();
+    let space = stor_device::file::space(&disk.mount_point()).unwrap();
     let fill = space.available - space.total / 20;
-    let line = format!("fallocate -l {fill} {}", disk.place().join("fill").display());
+    let line = format!(
+        "fallocate -l {fill} {}",
+        disk.mount_point().join("fill").display()
+    );
     let filled = Command::new("sh").args(["-c", &line]).status().unwrap();
     assert!(filled.success());
     let mut engine = storage.engine(2, 0);
-    engine.catches_up();
+    engine.start_resync();
     engine.write(0x22);
-    assert!(!storage.kept().exists());
+    assert!(!storage.pre_sync_path().exists());
     assert_eq!(
-        fs::read_dir(disk.place()).unwrap().count(),
+        fs::read_dir(disk.mount_point()).unwrap().count(),
         3,
-        "data, metadata, filling"
+        "expected only the data, metadata and filler files"
     );
 }
 
 #[test]
-fn a_file_system_without_reflink_keeps_nothing() {
+fn file_system_without_reflink_creates_no_pre_sync_clone() {
     let disk = match Disk::new("mkfs.ext4 -q", 200) {
         Ok(disk) => disk,
-        Err(why) => return stor_test_support::skipped("pre_sync", format_args!("no ext4 here: {why}")),
+        Err(reason) => return stor_test_support::skipped("pre_sync", format_args!("no ext4 here: {reason}")),
     };
-    let storage = Storage::new(&disk.place());
-    let mut engine = storage.engine(1, flags::MEMBER);
-    engine.joins();
+    let storage = Storage::new(&disk.mount_point());
+    let mut engine = storage.engine(1, flags::IN_SYNC);
+    engine.join_in_sync_set();
     engine.write(0x11);
     drop(engine);
     let mut engine = storage.engine(2, 0);
-    engine.catches_up();
+    engine.start_resync();
     engine.write(0x22);
-    assert!(!storage.kept().exists());
+    assert!(!storage.pre_sync_path().exists());
 }

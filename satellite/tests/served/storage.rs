@@ -1,17 +1,17 @@
-//! What is served, and whoever uses it.
+//! Test fixtures: a served replica and a fake engine that connects to it.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use stor_attach_token::{Keyring, Seconds, Signer, Statement, TrustedKey, Use};
-use stor_pki::{Authority, Credentials, DataStream, Identity, Trust};
+use stor_attach_token::{Claims, Keyring, Scope, Seconds, Signer, TrustedKey};
+use stor_pki::{CertificateAuthority, Credentials, DataStream, Identity, Trust};
 use stor_replication::ids::{CacheId, ConfigSeq, Epoch, Lineage, OpId, ReplicaId, View, VolumeId};
 use stor_replication::wire::payloads::{Info, Roster};
 use stor_replication::wire::{Framed, HEADER, Header, Kind, Status, crc32c, flags};
 use stor_satellite::peer_tls::Peers;
-use stor_satellite::pool::backing::Room;
+use stor_satellite::pool::backing::ReplicaStore;
 use stor_satellite::replica_server::{ReplicaSpec, ReplicaState, Server};
 use uuid::Uuid;
 
@@ -19,34 +19,34 @@ pub(crate) const SIZE: u64 = 16 << 20;
 pub(crate) const REPLICA: ReplicaId = ReplicaId(1);
 pub(crate) const BLOCK: u32 = 4096;
 
-pub(crate) fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + Duration::from_secs(30);
+pub(crate) fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < until, "waited too long for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// A replica that is served.
+/// A replica server with one replica.
 pub(crate) struct Storage {
     pub(crate) server: Server,
     pub(crate) spec: ReplicaSpec,
     signer: Signer,
-    /// Of the engine's node.
+    /// The TLS identity of the engine's node.
     trust: Trust,
 }
 
 impl Storage {
-    pub(crate) fn new(place: &Path) -> Self {
+    pub(crate) fn new(dir: &Path) -> Self {
         let spec = ReplicaSpec {
             volume: VolumeId(Uuid::new_v4()),
             replica: REPLICA,
-            room: Room::Directory(place.to_owned()),
-            data: place.join("r1.data"),
-            meta: place.join("r1.meta"),
+            store: ReplicaStore::Directory(dir.to_owned()),
+            data: dir.join("r1.data"),
+            meta: dir.join("r1.meta"),
             size: SIZE,
             lineage: Lineage(Uuid::new_v4()),
             create: Some(true),
@@ -54,13 +54,13 @@ impl Storage {
             source: None,
             snapshots: std::collections::BTreeSet::new(),
         };
-        let authority = Authority::generate().unwrap();
+        let ca = CertificateAuthority::generate().unwrap();
         let trust = |node| {
-            let papers = Credentials::issue(&authority, &Identity::node(node), &[]);
-            Trust::new(papers.unwrap()).unwrap()
+            let credentials = Credentials::issue(&ca, &Identity::node(node), &[]);
+            Trust::new(credentials.unwrap()).unwrap()
         };
         let peers = Peers::default();
-        peers.show(trust("s1"));
+        peers.set_trust(trust("s1"));
         let server = Server::start("127.0.0.1:0".parse().unwrap(), peers).unwrap();
         let signer = Signer::generate().unwrap().0;
         server.trust(Keyring::new(vec![TrustedKey {
@@ -79,7 +79,7 @@ impl Storage {
 
     pub(crate) fn serve(&self) {
         self.server.set(vec![self.spec.clone()]);
-        wait_for("the replica", || {
+        wait_for("the replica to be ready", || {
             let report = self.server.report();
             let state = report.first().map(|replica| replica.state.clone());
             assert!(!matches!(state, Some(ReplicaState::Failed(_))), "{state:?}");
@@ -89,10 +89,12 @@ impl Storage {
 
     pub(crate) fn close(&self) {
         self.server.set(Vec::new());
-        wait_for("the end", || self.server.report().is_empty().then_some(()));
+        wait_for("the replica to be closed", || {
+            self.server.report().is_empty().then_some(())
+        });
     }
 
-    pub(crate) fn kept(&self) -> PathBuf {
+    pub(crate) fn pre_sync_path(&self) -> PathBuf {
         self.spec.data.with_added_extension("pre-sync")
     }
 
@@ -107,11 +109,11 @@ impl Storage {
                 config: ConfigSeq(0),
             },
             op: 0,
-            told: None,
+            info: None,
         };
         let issued = Seconds::now();
-        let right = self.signer.sign(&Statement {
-            to: Use::Open,
+        let token = self.signer.sign(&Claims {
+            scope: Scope::Open,
             volume: self.spec.volume,
             epoch: Epoch(epoch),
             node: "k1".to_owned(),
@@ -119,25 +121,25 @@ impl Storage {
             issued,
             expires: issued.after(Duration::from_mins(10)),
         });
-        let (status, told) = engine.ask(Kind::Open, flags, (0, 0), right.bytes());
+        let (status, response) = engine.request(Kind::Open, flags, (0, 0), token.bytes());
         assert_eq!(status, Status::Ok);
-        engine.told = Info::decode(&told);
+        engine.info = Info::decode(&response);
         engine
     }
 }
 
-/// An engine, as far as one replica can tell.
+/// A fake engine that speaks the replication protocol to one replica.
 pub(crate) struct Engine {
     stream: DataStream,
     volume: VolumeId,
     view: View,
     op: u64,
-    /// What the replica said of itself when it was opened.
-    pub(crate) told: Option<Info>,
+    /// The replica's response to `Open`.
+    pub(crate) info: Option<Info>,
 }
 
 impl Engine {
-    pub(crate) fn ask(
+    pub(crate) fn request(
         &mut self,
         kind: Kind,
         flags: u16,
@@ -156,39 +158,39 @@ impl Engine {
             length,
             status: Status::Ok,
         };
-        let head = header.encode(u32::try_from(payload.len()).unwrap(), crc32c(payload));
-        self.stream.write_all(&head).unwrap();
+        let header_bytes = header.encode(u32::try_from(payload.len()).unwrap(), crc32c(payload));
+        self.stream.write_all(&header_bytes).unwrap();
         self.stream.write_all(payload).unwrap();
-        let mut head = [0; HEADER];
-        self.stream.read_exact(&mut head).unwrap();
-        let framed = Framed::try_from(&head).unwrap();
+        let mut header_bytes = [0; HEADER];
+        self.stream.read_exact(&mut header_bytes).unwrap();
+        let framed = Framed::try_from(&header_bytes).unwrap();
         assert_eq!(framed.header.op, header.op);
         let mut payload = vec![0; framed.payload as usize];
         self.stream.read_exact(&mut payload).unwrap();
         (framed.header.status, payload)
     }
 
-    /// In sync, alone.
-    pub(crate) fn joins(&mut self) {
+    /// Stores a view in which this replica is the only in-sync replica.
+    pub(crate) fn join_in_sync_set(&mut self) {
         let roster = Roster {
             in_sync: vec![REPLICA],
             absent: Vec::new(),
         };
-        let flags = flags::MEMBER | flags::WHOLE;
+        let flags = flags::IN_SYNC | flags::AUTHORITATIVE;
         assert_eq!(
-            self.ask(Kind::StoreView, flags, (0, 0), &roster.encode()).0,
+            self.request(Kind::StoreView, flags, (0, 0), &roster.encode()).0,
             Status::Ok
         );
     }
 
-    pub(crate) fn catches_up(&mut self) {
+    pub(crate) fn start_resync(&mut self) {
         let roster = Roster::default().encode();
-        assert_eq!(self.ask(Kind::StoreView, 0, (0, 0), &roster).0, Status::Ok);
+        assert_eq!(self.request(Kind::StoreView, 0, (0, 0), &roster).0, Status::Ok);
     }
 
     pub(crate) fn write(&mut self, content: u8) {
         let payload = vec![content; BLOCK as usize];
-        assert_eq!(self.ask(Kind::Write, 0, (0, BLOCK), &payload).0, Status::Ok);
-        assert_eq!(self.ask(Kind::Flush, 0, (0, 0), &[]).0, Status::Ok);
+        assert_eq!(self.request(Kind::Write, 0, (0, BLOCK), &payload).0, Status::Ok);
+        assert_eq!(self.request(Kind::Flush, 0, (0, 0), &[]).0, Status::Ok);
     }
 }

@@ -1,10 +1,11 @@
-//! The catalogue: who has the right to run an engine, who is in sync. It decides one change after another.
+//! Model of the catalogue, which decides which engine may run and which replicas are in sync. It applies
+//! changes one at a time.
 
 use crate::properties::excuse_removal;
 use crate::protocol::{Protocol, Step, is_live};
 use crate::replica::end_session;
 use crate::rules::Rule;
-use crate::state::{Asked, Budget, Catalogue, Engine, NOBODY, Phase, REPLICAS, State, each};
+use crate::state::{Budget, Catalogue, Engine, NO_REPLICA, Phase, ProposalStage, REPLICAS, State, each};
 
 pub(crate) fn steps(model: &Protocol, state: &State, steps: &mut Vec<Step>) {
     let scope = &model.scope;
@@ -16,15 +17,15 @@ pub(crate) fn steps(model: &Protocol, state: &State, steps: &mut Vec<Step>) {
             steps.push(Step::Attach { inherited: true });
         }
     }
-    if state.ghost.left(Budget::Restore) > 0 && state.catalogue.config > 1 {
+    if state.ghost.remaining(Budget::Restore) > 0 && state.catalogue.config > 1 {
         steps.push(Step::Restore);
     }
 }
 
-/// A new engine, with the row as it is.
+/// Starts a new engine from the current catalogue row.
 pub(crate) fn attach(model: &Protocol, state: &mut State, inherited: bool) {
-    // An inherited client's engine before is gone; its requests that are still on their way could as well
-    // have arrived before.
+    // If the client is inherited, its previous engine has exited. Requests of that engine that are still in
+    // flight need no modelling, because they could equally have arrived earlier.
     if inherited || !model.scope.zombies {
         end_all(state);
     }
@@ -35,10 +36,10 @@ pub(crate) fn attach(model: &Protocol, state: &mut State, inherited: bool) {
 }
 
 pub(crate) fn begin_epoch(state: &mut State, inherited: bool) {
-    let place = usize::from(state.catalogue.epoch);
+    let index = usize::from(state.catalogue.epoch);
     state.catalogue.epoch += 1;
     let row = state.catalogue;
-    state.engines[place] = Engine {
+    state.engines[index] = Engine {
         phase: Phase::Starting,
         epoch: row.epoch,
         config: row.config,
@@ -46,13 +47,13 @@ pub(crate) fn begin_epoch(state: &mut State, inherited: bool) {
         since: row.since,
         client: state.ghost.client,
         inherited,
-        source: NOBODY,
+        source: NO_REPLICA,
         loss: [crate::state::UNKNOWN; REPLICAS],
         ..Engine::default()
     };
 }
 
-/// Every engine dies.
+/// Terminates every engine.
 fn end_all(state: &mut State) {
     for engine in 0..state.engines.len() {
         if is_live(&state.engines[engine]) || state.engines[engine].phase == Phase::Failed {
@@ -61,7 +62,7 @@ fn end_all(state: &mut State) {
     }
 }
 
-/// An engine does nothing any more.
+/// Terminates an engine and closes its sessions. It takes no further steps.
 pub(crate) fn end(state: &mut State, engine: usize, phase: Phase) {
     let epoch = state.engines[engine].epoch;
     for replica in 0..REPLICAS {
@@ -72,43 +73,43 @@ pub(crate) fn end(state: &mut State, engine: usize, phase: Phase) {
     state.engines[engine] = Engine {
         phase,
         epoch,
-        source: NOBODY,
+        source: NO_REPLICA,
         ..Engine::default()
     };
 }
 
-/// Compares and sets.
+/// Decides an engine's proposal with a compare-and-set on the view.
 pub(crate) fn decide(model: &Protocol, state: &mut State, engine: usize) {
-    let of = &state.engines[engine];
-    let proposal = of.proposal;
+    let engine_state = &state.engines[engine];
+    let proposal = engine_state.proposal;
     let row: &Catalogue = &state.catalogue;
-    let expected = row.epoch == of.epoch && row.config == of.config;
+    let expected = row.epoch == engine_state.epoch && row.config == engine_state.config;
     let isr = if proposal.add {
-        row.isr | proposal.who
+        row.isr | proposal.replicas
     } else {
-        row.isr & !proposal.who
+        row.isr & !proposal.replicas
     };
-    let least = if model.on(Rule::Minimum) {
+    let min_in_sync = if model.is_enabled(Rule::Minimum) {
         model.scope.minimum
     } else {
         1
     };
-    let legal = isr.count_ones() >= least.into() && isr != row.isr;
-    if (!expected && model.on(Rule::Compare)) || !legal {
-        state.engines[engine].proposal.stage = Asked::Refused;
+    let legal = isr.count_ones() >= min_in_sync.into() && isr != row.isr;
+    if (!expected && model.is_enabled(Rule::Compare)) || !legal {
+        state.engines[engine].proposal.stage = ProposalStage::Rejected;
         return;
     }
     let row = &mut state.catalogue;
     row.config += 1;
     row.isr = isr;
-    for replica in each(proposal.who) {
+    for replica in each(proposal.replicas) {
         row.since[replica] = if proposal.add { 0 } else { row.config };
     }
-    state.engines[engine].proposal.stage = Asked::Made;
+    state.engines[engine].proposal.stage = ProposalStage::Committed;
     excuse_removal(model, state);
 }
 
-/// The row of the beginning is back; no engine runs.
+/// Restores the initial catalogue row and terminates all engines.
 pub(crate) fn restore(model: &Protocol, state: &mut State) {
     state.ghost.spend(Budget::Restore);
     end_all(state);

@@ -1,53 +1,53 @@
-//! Searches every history within a scope, the shorter ones first.
+//! Exhaustive breadth-first search of all traces within a scope.
 
 use std::num::NonZeroUsize;
 
 use stateright::{Checker, HasDiscoveries, Model};
 
-use crate::history;
 use crate::properties;
 use crate::protocol::Protocol;
 use crate::rules::Rule;
 use crate::scope::Scope;
+use crate::trace;
 
-/// What a search found.
+/// The result of a search.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outcome {
-    /// Different states, up to the names of replicas.
+    /// Number of distinct states, after symmetry reduction.
     pub states: usize,
-    /// The shortest history that breaks a property.
-    pub bad: Option<BadHistory>,
+    /// The shortest trace that violates a property, if any.
+    pub counterexample: Option<Counterexample>,
 }
 
-/// A history that breaks a property.
+/// A trace that violates a property.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BadHistory {
-    /// Its steps, in words.
+pub struct Counterexample {
+    /// Human-readable descriptions of the steps.
     pub lines: Vec<String>,
-    /// What it breaks.
-    pub broken: &'static str,
+    /// The violated property.
+    pub violation: &'static str,
 }
 
-/// Searches all histories of a scope, without some of the rules. One thread: more would not find the
-/// shortest history first, nor count the same states each time.
-pub fn search(scope: &Scope, out: &[Rule]) -> Outcome {
-    let checker = Protocol::without(*scope, out)
+/// Searches all traces of a scope with the given rules disabled. Uses one thread, because a parallel search
+/// would not find the shortest trace first and would not count the same states in every run.
+pub fn search(scope: &Scope, disabled: &[Rule]) -> Outcome {
+    let checker = Protocol::without(*scope, disabled)
         .checker()
         .finish_when(HasDiscoveries::AnyFailures)
         .threads(NonZeroUsize::MIN.get())
         .spawn_bfs()
         .join();
-    let model = Protocol::without(*scope, out);
-    let bad = checker.discoveries().into_values().next().and_then(|path| {
-        let broken = properties::broken(path.last_state())?;
+    let model = Protocol::without(*scope, disabled);
+    let counterexample = checker.discoveries().into_values().next().and_then(|path| {
+        let violation = properties::violation(path.last_state())?;
         let start = model.init_states().into_iter().next()?;
-        Some(BadHistory {
-            lines: history::lines(&model, &start, &path.into_actions()),
-            broken,
+        Some(Counterexample {
+            lines: trace::lines(&model, &start, &path.into_actions()),
+            violation,
         })
     });
     Outcome {
         states: checker.unique_state_count(),
-        bad,
+        counterexample,
     }
 }

@@ -1,17 +1,17 @@
-//! Clients' writes, reads and flushes, and when dirty bits go.
+//! Model of client writes, reads and flushes, and of the clearing of dirty bits.
 
-use crate::engine::{in_doubt, joining, link_down, settle};
+use crate::engine::{has_unrepaired_loss, joining, link_down, settle};
 use crate::properties;
-use crate::protocol::{Protocol, Step, is_open, open_of};
+use crate::protocol::{Protocol, Step, is_open, open_replicas};
 use crate::rules::Rule;
-use crate::state::{Bad, Budget, Engine, Flush, Op, OpKind, Pending, Phase, Stage, State, bit, each};
+use crate::state::{Budget, Engine, Flush, Op, OpKind, Pending, Phase, Stage, State, Violation, bit, each};
 
 pub(crate) fn steps(model: &Protocol, state: &State, engine: usize, steps: &mut Vec<Step>) {
-    let of = &state.engines[engine];
-    if may_write(model, state, of) {
+    let engine_state = &state.engines[engine];
+    if may_write(model, state, engine_state) {
         steps.push(Step::Write { engine });
     }
-    for (op, request) in of
+    for (op, request) in engine_state
         .ops
         .iter()
         .enumerate()
@@ -22,95 +22,113 @@ pub(crate) fn steps(model: &Protocol, state: &State, engine: usize, steps: &mut 
                 steps.push(Step::Accept { engine, op, replica });
             }
             let elsewhere = request.kind == OpKind::Write && request.done & !bit(replica) != 0;
-            if elsewhere && !model.on(Rule::Identity) {
-                steps.push(Step::Astray { engine, op, replica });
+            if elsewhere && !model.is_enabled(Rule::Identity) {
+                steps.push(Step::Misroute { engine, op, replica });
             }
         }
     }
     read_steps(model, state, engine, steps);
     flush_steps(model, state, engine, steps);
-    let all_open = open_of(state, engine, of.isr) == of.isr;
-    let flushed = of.covered || !model.on(Rule::CleanFlushed);
-    let equal = !of.unequal || !model.on(Rule::CleanEqual);
-    if of.phase == Phase::Active && of.tracked && flushed && equal && idle(of) && !of.gate && all_open {
+    let all_open = open_replicas(state, engine, engine_state.isr) == engine_state.isr;
+    let flushed = engine_state.covered || !model.is_enabled(Rule::CleanFlushed);
+    let consistent = !engine_state.divergent || !model.is_enabled(Rule::CleanRepaired);
+    if engine_state.phase == Phase::Active
+        && engine_state.tracked
+        && flushed
+        && consistent
+        && idle(engine_state)
+        && !engine_state.awaiting_view
+        && all_open
+    {
         steps.push(Step::Clean { engine });
     }
-    for replica in each(of.clean) {
-        if is_open(state, engine, replica) && of.tell[replica] == 0 {
+    for replica in each(engine_state.clean) {
+        if is_open(state, engine, replica) && engine_state.pending_view[replica] == 0 {
             steps.push(Step::CleanAt { engine, replica });
         }
     }
 }
 
-/// No write or copy is under way.
-pub(crate) fn idle(of: &Engine) -> bool {
-    of.ops.iter().all(|op| op.kind == OpKind::None)
+/// Whether no write or copy is in flight.
+pub(crate) fn idle(engine_state: &Engine) -> bool {
+    engine_state.ops.iter().all(|op| op.kind == OpKind::None)
 }
 
-/// The lock on the block, for a write or a copy.
-pub(crate) fn may_lock(model: &Protocol, of: &Engine, kind: OpKind) -> bool {
-    let free = of.ops.iter().any(|op| op.kind == OpKind::None);
+/// Whether a write or a copy can acquire the lock on the block.
+pub(crate) fn may_lock(model: &Protocol, engine_state: &Engine, kind: OpKind) -> bool {
+    let free = engine_state.ops.iter().any(|op| op.kind == OpKind::None);
     let passes = |op: &Op| match (op.kind, kind) {
         (OpKind::None, _) => true,
-        (OpKind::Write, OpKind::Write) => op.answered && !model.on(Rule::LockJoining),
-        _ => !model.on(Rule::LockCopy),
+        (OpKind::Write, OpKind::Write) => op.acked && !model.is_enabled(Rule::LockJoining),
+        _ => !model.is_enabled(Rule::LockCopy),
     };
-    free && of.ops.iter().all(passes)
+    free && engine_state.ops.iter().all(passes)
 }
 
-fn may_write(model: &Protocol, state: &State, of: &Engine) -> bool {
-    let open = match of.phase {
-        Phase::Active => of.snapping == 0 || !model.on(Rule::SnapGate),
-        Phase::Stopping => !model.on(Rule::HandGate),
+fn may_write(model: &Protocol, state: &State, engine_state: &Engine) -> bool {
+    let open = match engine_state.phase {
+        Phase::Active => engine_state.snapshot_stage == 0 || !model.is_enabled(Rule::SnapBarrier),
+        Phase::Stopping => !model.is_enabled(Rule::SwitchBarrier),
         _ => false,
     };
-    let free = !of.flush.on || model.scope.overlap || !model.on(Rule::HandGate) || !model.on(Rule::SnapGate);
-    open && free && state.ghost.next <= model.scope.writes && may_lock(model, of, OpKind::Write)
+    let free = !engine_state.flush.in_flight
+        || model.scope.overlap
+        || !model.is_enabled(Rule::SwitchBarrier)
+        || !model.is_enabled(Rule::SnapBarrier);
+    open && free && state.ghost.next <= model.scope.writes && may_lock(model, engine_state, OpKind::Write)
 }
 
-/// Clients' writes go to members and to who catches up.
-fn takes_writes(of: &Engine) -> u8 {
-    let mirrors = of.sync.target != crate::state::NOBODY && of.sync.stage >= Stage::Missed;
-    of.isr | joining(of) | if mirrors { 1 << of.sync.target } else { 0 }
+/// Returns the replicas that receive client writes: the in-sync replicas and the resync target.
+fn write_targets(engine_state: &Engine) -> u8 {
+    let mirrors =
+        engine_state.sync.target != crate::state::NO_REPLICA && engine_state.sync.stage >= Stage::FetchingMap;
+    engine_state.isr | joining(engine_state) | if mirrors { 1 << engine_state.sync.target } else { 0 }
 }
 
-/// Whose answer a client's answer needs (R1, R3).
-pub(crate) fn required(model: &Protocol, of: &Engine) -> u8 {
-    of.isr | if model.on(Rule::Joint) { joining(of) } else { 0 }
+/// Returns the replicas that must acknowledge a request before the client gets its acknowledgement (R1, R3).
+pub(crate) fn required(model: &Protocol, engine_state: &Engine) -> u8 {
+    engine_state.isr
+        | if model.is_enabled(Rule::Joint) {
+            joining(engine_state)
+        } else {
+            0
+        }
 }
 
-/// Puts a request into a free place.
-pub(crate) fn begin(of: &mut Engine, op: Op) {
-    if let Some(free) = of.ops.iter_mut().find(|op| op.kind == OpKind::None) {
+/// Puts a request into a free slot.
+pub(crate) fn begin(engine_state: &mut Engine, op: Op) {
+    if let Some(free) = engine_state.ops.iter_mut().find(|op| op.kind == OpKind::None) {
         *free = op;
     }
-    of.covered = false;
-    of.flush.touched = of.flush.on;
+    engine_state.covered = false;
+    engine_state.flush.touched = engine_state.flush.in_flight;
 }
 
 pub(crate) fn write(model: &Protocol, state: &mut State, engine: usize) {
     let value = state.ghost.next;
     state.ghost.next += 1;
-    let of = &mut state.engines[engine];
+    let engine_state = &mut state.engines[engine];
     let op = Op {
         kind: OpKind::Write,
         value,
-        awaited: takes_writes(of),
-        late: of.epoch < state.ghost.top,
+        awaited: write_targets(engine_state),
+        late: engine_state.epoch < state.ghost.max_epoch,
         ..Op::default()
     };
-    of.tracked = true;
-    begin(of, op);
-    of.sync.touched |= !of.sync.need && of.sync.stage >= Stage::Missed && model.on(Rule::MapTouched);
+    engine_state.tracked = true;
+    begin(engine_state, op);
+    engine_state.sync.touched |= !engine_state.sync.needs_copy
+        && engine_state.sync.stage >= Stage::FetchingMap
+        && model.is_enabled(Rule::MapRewritten);
 }
 
 fn may_accept(model: &Protocol, state: &State, engine: usize, replica: usize) -> bool {
-    let at = &state.replicas[replica];
-    let open = is_open(state, engine, replica) && state.engines[engine].tell[replica] == 0;
-    (open || !model.on(Rule::Fence)) && at.disk.iter().any(|pending| !pending.busy)
+    let replica_state = &state.replicas[replica];
+    let open = is_open(state, engine, replica) && state.engines[engine].pending_view[replica] == 0;
+    (open || !model.is_enabled(Rule::Fence)) && replica_state.disk.iter().any(|pending| !pending.busy)
 }
 
-/// A request arrives, after all that was sent before it.
+/// Delivers a request to a replica, after all messages that were sent before it.
 pub(crate) fn accept(model: &Protocol, state: &mut State, engine: usize, op: usize, replica: usize) {
     if state.engines[engine].clean & bit(replica) != 0 {
         clean_at(model, state, engine, replica);
@@ -118,20 +136,21 @@ pub(crate) fn accept(model: &Protocol, state: &mut State, engine: usize, op: usi
     if state.engines[engine].sync.clear & bit(replica) != 0 {
         crate::resync::clear_at(state, engine, replica);
     }
-    let of = &mut state.engines[engine];
-    let request = &mut of.ops[op];
+    let engine_state = &mut state.engines[engine];
+    let request = &mut engine_state.ops[op];
     request.accepted |= bit(replica);
     let copy = request.kind != OpKind::Write;
-    let at = &mut state.replicas[replica];
-    at.dirty |= model.on(Rule::DirtyFirst) && (!copy || model.on(Rule::DirtyCopies));
-    for map in at.maps.iter_mut().filter(|map| map.since != 0) {
-        map.missed |= model.on(Rule::MapGrow);
+    let replica_state = &mut state.replicas[replica];
+    replica_state.dirty |=
+        model.is_enabled(Rule::DirtyFirst) && (!copy || model.is_enabled(Rule::DirtyCopies));
+    for map in replica_state.maps.iter_mut().filter(|map| map.since != 0) {
+        map.missed |= model.is_enabled(Rule::MapGrow);
     }
-    if let Some(place) = at.disk.iter_mut().find(|pending| !pending.busy) {
-        *place = Pending {
+    if let Some(slot) = replica_state.disk.iter_mut().find(|pending| !pending.busy) {
+        *slot = Pending {
             busy: true,
             value: request.value,
-            epoch: of.epoch,
+            epoch: engine_state.epoch,
             op: u8::from(op > 0),
             orphan: false,
             copy,
@@ -139,70 +158,71 @@ pub(crate) fn accept(model: &Protocol, state: &mut State, engine: usize, op: usi
     }
 }
 
-/// Another replica has answered for this one.
-pub(crate) fn astray(model: &Protocol, state: &mut State, engine: usize, op: usize, replica: usize) {
+/// A misrouted write: another replica acknowledges it instead of `replica`.
+pub(crate) fn misroute(model: &Protocol, state: &mut State, engine: usize, op: usize, replica: usize) {
     let request = &mut state.engines[engine].ops[op];
     request.accepted |= bit(replica);
     request.done |= bit(replica);
     settle(model, state, engine);
 }
 
-/// R1 and R2.
+/// Whether a request that the replicas in `done` have completed may be acknowledged (R1, R2).
 fn may_ack(model: &Protocol, state: &State, engine: usize, done: u8) -> bool {
-    let of = &state.engines[engine];
-    let gate = of.gate && model.on(Rule::ViewStored);
-    let required = required(model, of);
-    let heard = open_of(state, engine, required) == required || !model.on(Rule::AckOpen);
-    let all = done & required == required && heard;
-    let enough = all || (done != 0 && !model.on(Rule::AllAck));
-    enough && !gate && matches!(of.phase, Phase::Active | Phase::Stopping)
+    let engine_state = &state.engines[engine];
+    let awaiting_view = engine_state.awaiting_view && model.is_enabled(Rule::ViewStored);
+    let required = required(model, engine_state);
+    let connected = open_replicas(state, engine, required) == required || !model.is_enabled(Rule::AckOpen);
+    let all = done & required == required && connected;
+    let enough = all || (done != 0 && !model.is_enabled(Rule::AllAck));
+    enough && !awaiting_view && matches!(engine_state.phase, Phase::Active | Phase::Stopping)
 }
 
-/// The client is answered as soon as it may be.
-pub(crate) fn answer(model: &Protocol, state: &mut State, engine: usize, op: usize) {
+/// Acknowledges a write to the client as soon as the rules allow it.
+pub(crate) fn try_ack_write(model: &Protocol, state: &mut State, engine: usize, op: usize) {
     let Op {
         kind,
         value,
         late,
         done,
-        answered,
+        acked,
         ..
     } = state.engines[engine].ops[op];
-    if kind != OpKind::Write || answered || !may_ack(model, state, engine, done) {
+    if kind != OpKind::Write || acked || !may_ack(model, state, engine, done) {
         return;
     }
-    let of = &mut state.engines[engine];
-    of.ops[op].answered = true;
-    let copies = required(model, of).count_ones();
+    let engine_state = &mut state.engines[engine];
+    engine_state.ops[op].acked = true;
+    let replica_count = required(model, engine_state).count_ones();
     if late {
-        state.ghost.bad = Bad::TwoEpochs;
-    } else if copies < model.scope.minimum.into() {
-        state.ghost.bad = Bad::TooFewCopies;
+        state.ghost.violation = Violation::TwoEpochs;
+    } else if replica_count < model.scope.minimum.into() {
+        state.ghost.violation = Violation::TooFewReplicas;
     } else {
-        properties::acknowledged(model, state, engine, value);
+        properties::record_ack(model, state, engine, value);
     }
 }
 
 fn read_steps(model: &Protocol, state: &State, engine: usize, steps: &mut Vec<Step>) {
-    let of = &state.engines[engine];
-    let locked = idle(of) || !model.on(Rule::LockRead);
-    let catching_up = if model.on(Rule::NotRead) || of.sync.target == crate::state::NOBODY {
-        0
+    let engine_state = &state.engines[engine];
+    let locked = idle(engine_state) || !model.is_enabled(Rule::LockRead);
+    let resync_target =
+        if model.is_enabled(Rule::NoTargetRead) || engine_state.sync.target == crate::state::NO_REPLICA {
+            0
+        } else {
+            1 << engine_state.sync.target
+        };
+    let joining = if model.is_enabled(Rule::JointLease) {
+        joining(engine_state)
     } else {
-        1 << of.sync.target
-    };
-    let joining = if model.on(Rule::JointLease) {
-        joining(of)
-    } else {
         0
     };
-    let leases = of.isr | joining;
-    let leased = of.leased & leases == leases || !model.on(Rule::Leases);
-    if of.phase != Phase::Active || of.unequal || !locked || !leased {
+    let leases = engine_state.isr | joining;
+    let leased = engine_state.leased & leases == leases || !model.is_enabled(Rule::Leases);
+    if engine_state.phase != Phase::Active || engine_state.divergent || !locked || !leased {
         return;
     }
-    for replica in each(of.isr | catching_up) {
-        if is_open(state, engine, replica) && of.tell[replica] == 0 {
+    for replica in each(engine_state.isr | resync_target) {
+        if is_open(state, engine, replica) && engine_state.pending_view[replica] == 0 {
             steps.push(Step::Read { engine, replica });
         }
     }
@@ -210,37 +230,44 @@ fn read_steps(model: &Protocol, state: &State, engine: usize, steps: &mut Vec<St
 
 pub(crate) fn read(state: &mut State, engine: usize, replica: usize) {
     let value = state.replicas[replica].value;
-    let verdict = properties::verdict(state, engine, value);
-    if verdict != Bad::No {
-        state.ghost.bad = verdict;
-    } else if state.engines[engine].epoch < state.ghost.top {
-        state.ghost.bad = Bad::TwoEpochs;
+    let violation = properties::read_violation(state, engine, value);
+    if violation != Violation::None {
+        state.ghost.violation = violation;
+    } else if state.engines[engine].epoch < state.ghost.max_epoch {
+        state.ghost.violation = Violation::TwoEpochs;
     } else {
-        properties::seen(state, engine, value);
+        properties::record_read(state, engine, value);
     }
 }
 
 fn flush_steps(model: &Protocol, state: &State, engine: usize, steps: &mut Vec<Step>) {
-    let of = &state.engines[engine];
-    let useful = (of.tracked && !of.covered) || state.ghost.flushed < state.ghost.floor();
-    let may = match of.phase {
-        Phase::Active => of.snapping == 0 && useful,
-        Phase::Stopping => of.snapping == 0 && (idle(of) || !model.on(Rule::HandDrain)),
+    let engine_state = &state.engines[engine];
+    let useful = (engine_state.tracked && !engine_state.covered) || state.ghost.flushed < state.ghost.floor();
+    let allowed = match engine_state.phase {
+        Phase::Active => engine_state.snapshot_stage == 0 && useful,
+        Phase::Stopping => {
+            engine_state.snapshot_stage == 0 && (idle(engine_state) || !model.is_enabled(Rule::SwitchDrain))
+        }
         _ => false,
     };
-    let doubt = in_doubt(of) && model.on(Rule::DoubtFlush);
-    let free = idle(of) || model.scope.overlap || !model.on(Rule::HandDrain);
-    if may && !of.flush.on && !doubt && free && state.ghost.left(Budget::Flush) > 0 {
+    let blocked_by_loss = has_unrepaired_loss(engine_state) && model.is_enabled(Rule::FlushWaits);
+    let free = idle(engine_state) || model.scope.overlap || !model.is_enabled(Rule::SwitchDrain);
+    if allowed
+        && !engine_state.flush.in_flight
+        && !blocked_by_loss
+        && free
+        && state.ghost.remaining(Budget::Flush) > 0
+    {
         steps.push(Step::Flush { engine });
     }
-    if !of.flush.on {
+    if !engine_state.flush.in_flight {
         return;
     }
-    let required = required(model, of);
-    for replica in each(required & !of.flush.done) {
-        if is_open(state, engine, replica) && of.tell[replica] == 0 {
+    let required = required(model, engine_state);
+    for replica in each(required & !engine_state.flush.done) {
+        if is_open(state, engine, replica) && engine_state.pending_view[replica] == 0 {
             steps.push(Step::FlushAt { engine, replica });
-            if state.ghost.left(Budget::Failure) > 0 {
+            if state.ghost.remaining(Budget::Failure) > 0 {
                 steps.push(Step::FlushFails { engine, replica });
             }
         }
@@ -251,76 +278,81 @@ pub(crate) fn flush(state: &mut State, engine: usize) {
     state.ghost.spend(Budget::Flush);
     let covers = properties::known_written(state, engine);
     state.engines[engine].flush = Flush {
-        on: true,
+        in_flight: true,
         covers,
         ..Flush::default()
     };
 }
 
 pub(crate) fn flush_at(model: &Protocol, state: &mut State, engine: usize, replica: usize) {
-    let at = &mut state.replicas[replica];
-    at.durable = bit(at.value.into());
-    let of = &mut state.engines[engine];
-    of.flush.done |= bit(replica);
-    if of.flush.since & bit(replica) == 0 {
-        of.unflushed &= !bit(replica);
+    let replica_state = &mut state.replicas[replica];
+    replica_state.durable = bit(replica_state.value.into());
+    let engine_state = &mut state.engines[engine];
+    engine_state.flush.done |= bit(replica);
+    if engine_state.flush.written_since & bit(replica) == 0 {
+        engine_state.unflushed &= !bit(replica);
     }
     settle(model, state, engine);
 }
 
-/// What the cache held is gone, and the next flush has nothing to complain about.
+/// A flush fails. The cached data is lost, and a later flush would succeed without reporting the loss.
 pub(crate) fn flush_fails(model: &Protocol, state: &mut State, engine: usize, replica: usize) {
     state.ghost.spend(Budget::Failure);
-    let at = &mut state.replicas[replica];
-    at.value = at.durable.trailing_zeros().try_into().unwrap_or(0);
-    at.durable = bit(at.value.into());
-    if model.on(Rule::Final) {
-        at.failed = true;
-        crate::replica::end_session(at);
-        let of = &mut state.engines[engine];
-        of.changed |= bit(replica);
-        of.fault |= bit(replica) & of.isr;
+    let replica_state = &mut state.replicas[replica];
+    replica_state.value = replica_state.durable.trailing_zeros().try_into().unwrap_or(0);
+    replica_state.durable = bit(replica_state.value.into());
+    if model.is_enabled(Rule::FailureFinal) {
+        replica_state.failed = true;
+        crate::replica::end_session(replica_state);
+        let engine_state = &mut state.engines[engine];
+        engine_state.changed |= bit(replica);
+        engine_state.fault |= bit(replica) & engine_state.isr;
         link_down(model, state, engine, replica);
     }
 }
 
-/// A flush is answered as soon as it may be.
-pub(crate) fn flush_answer(model: &Protocol, state: &mut State, engine: usize) {
-    let of = &state.engines[engine];
-    if !of.flush.on || !may_ack(model, state, engine, of.flush.done) {
+/// Acknowledges a flush to the client as soon as the rules allow it.
+pub(crate) fn try_ack_flush(model: &Protocol, state: &mut State, engine: usize) {
+    let engine_state = &state.engines[engine];
+    if !engine_state.flush.in_flight || !may_ack(model, state, engine, engine_state.flush.done) {
         return;
     }
-    let of = &mut state.engines[engine];
-    let Flush { covers, touched, .. } = of.flush;
-    of.flush = Flush::default();
-    of.covered = !touched;
-    if of.phase == Phase::Stopping {
-        of.snapping = 4;
-    } else if of.snapping == 2 {
-        of.snapping = 3;
+    let engine_state = &mut state.engines[engine];
+    let Flush { covers, touched, .. } = engine_state.flush;
+    engine_state.flush = Flush::default();
+    engine_state.covered = !touched;
+    if engine_state.phase == Phase::Stopping {
+        engine_state.snapshot_stage = 4;
+    } else if engine_state.snapshot_stage == 2 {
+        engine_state.snapshot_stage = 3;
     }
     state.ghost.flushed = state.ghost.flushed.max(covers);
 }
 
 pub(crate) fn clean(state: &mut State, engine: usize) {
-    let of = &mut state.engines[engine];
-    of.clean |= of.isr;
-    of.tracked = false;
+    let engine_state = &mut state.engines[engine];
+    engine_state.clean |= engine_state.isr;
+    engine_state.tracked = false;
 }
 
-/// A region with a write in the disk stays dirty. After the last word the lease is given back.
+/// Clears a replica's dirty bit, unless its disk has a write in flight. A closing engine also releases its
+/// lease, because this is its last message.
 pub(crate) fn clean_at(model: &Protocol, state: &mut State, engine: usize, replica: usize) {
-    let at = &mut state.replicas[replica];
-    if at.disk.iter().all(|pending| !pending.busy) {
-        at.dirty = false;
-        for map in at.maps.iter_mut().filter(|_| model.on(Rule::MapOrder)) {
+    let replica_state = &mut state.replicas[replica];
+    if replica_state.disk.iter().all(|pending| !pending.busy) {
+        replica_state.dirty = false;
+        for map in replica_state
+            .maps
+            .iter_mut()
+            .filter(|_| model.is_enabled(Rule::MapOrder))
+        {
             map.stored = map.missed;
         }
     }
-    let of = &mut state.engines[engine];
-    of.clean &= !bit(replica);
-    if of.phase == Phase::Closing && of.isr & bit(replica) != 0 {
-        of.leased &= !bit(replica);
-        crate::replica::end_session(at);
+    let engine_state = &mut state.engines[engine];
+    engine_state.clean &= !bit(replica);
+    if engine_state.phase == Phase::Closing && engine_state.isr & bit(replica) != 0 {
+        engine_state.leased &= !bit(replica);
+        crate::replica::end_session(replica_state);
     }
 }

@@ -1,26 +1,24 @@
-//! The replication protocol on one block, searched completely: see `docs/model.md`.
+//! Exhaustive model checker for the replication protocol on one block. See `docs/model.md`.
 //!
-//! A [`State`](state::State) is everything there is, a [`Step`](protocol::Step) something that happens. Each
-//! module says which steps there are of its kind and what they do; none checks twice what the other checked.
-//! A [`Rule`](rules::Rule) taken out changes one condition somewhere.
+//! A [`State`](state::State) is the complete system state, and a [`Step`](protocol::Step) is one transition.
+//! Each module lists the enabled steps of its kind and applies them. The code that applies a step does not
+//! check its preconditions again. Disabling a [`Rule`](rules::Rule) changes one condition.
 //!
-//! Not here: time, more than one block, liveness.
+//! Non-goals: time, more than one block, liveness.
 #![expect(
     clippy::indexing_slicing,
-    reason = "arrays of fixed size, indexed by what was counted from them"
+    reason = "arrays have a fixed size, and all indices are derived from them"
 )]
 
 pub(crate) mod canonical;
 pub(crate) mod catalogue;
 pub mod check;
-pub(crate) mod copy;
 pub(crate) mod engine;
-pub(crate) mod handover;
-pub mod history;
 pub(crate) mod io;
 pub(crate) mod membership;
 pub mod properties;
 pub mod protocol;
+pub(crate) mod repair;
 pub(crate) mod replica;
 pub(crate) mod resync;
 pub mod rules;
@@ -28,4 +26,6 @@ pub mod scope;
 pub(crate) mod snapshot;
 pub mod state;
 pub(crate) mod superseded;
+pub(crate) mod switchover;
 pub mod table;
+pub mod trace;

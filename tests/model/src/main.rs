@@ -1,5 +1,5 @@
-//! `stor-model check`, `without RULE`, `table`: see `docs/model.md`.
-#![expect(clippy::print_stdout, reason = "a command's output")]
+//! Command line of the model checker: `stor-model check`, `without RULE` and `table`. See `docs/model.md`.
+#![expect(clippy::print_stdout, reason = "the command prints its results")]
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
                     "{:<4} {:<14} {}",
                     rule.entry().id,
                     format!("{rule:?}"),
-                    rule.entry().words
+                    rule.entry().description
                 );
             }
             ExitCode::SUCCESS
@@ -45,23 +45,27 @@ fn fail(message: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// All rules on.
+/// Checks the named configurations, or all of them, with all rules enabled.
 fn check(names: &[&str]) -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     for scope in Scope::ALL
         .iter()
         .filter(|scope| names.is_empty() || names.contains(&scope.name))
     {
-        let begun = Instant::now();
+        let started = Instant::now();
         let outcome = search(scope, &[]);
-        let seconds = begun.elapsed().as_secs_f64();
-        let verdict = if outcome.bad.is_some() { "BROKEN" } else { "holds" };
+        let seconds = started.elapsed().as_secs_f64();
+        let verdict = if outcome.counterexample.is_some() {
+            "VIOLATED"
+        } else {
+            "holds"
+        };
         println!(
             "{:<16} {:>9} states  {verdict}  ({seconds:.1} s)",
             scope.name, outcome.states
         );
-        if let Some(bad) = outcome.bad {
-            print!("{}", table::numbered(&bad.lines));
+        if let Some(counterexample) = outcome.counterexample {
+            print!("{}", table::numbered(&counterexample.lines));
             code = ExitCode::FAILURE;
         }
     }
@@ -70,40 +74,43 @@ fn check(names: &[&str]) -> ExitCode {
 
 fn without(rule: &str, scope: Option<&str>) -> ExitCode {
     let Some(rule) = Rule::named(rule) else {
-        return fail(&format!("no rule {rule}; `stor-model rules` lists them"));
+        return fail(&format!(
+            "rule {rule} not found; list the rules with `stor-model rules`"
+        ));
     };
     let entry = rule.entry();
     let Some(scope) = Scope::named(scope.unwrap_or(entry.scope)) else {
-        return fail(&format!("{}: {}", entry.words, entry.why_not));
+        return fail(&format!("{}: {}", entry.description, entry.why_no_violation));
     };
     println!(
-        "{} taken out: {}. Configuration {}: {}.",
-        entry.id, entry.words, scope.name, scope.about
+        "{} disabled: {}. Configuration {}: {}.",
+        entry.id, entry.description, scope.name, scope.description
     );
     let outcome = search(scope, &[rule]);
-    match outcome.bad {
-        Some(bad) => print!("{}", table::numbered(&bad.lines)),
-        None => println!("holds: {} states. {}", outcome.states, entry.why_not),
+    match outcome.counterexample {
+        Some(counterexample) => print!("{}", table::numbered(&counterexample.lines)),
+        None => println!("holds: {} states. {}", outcome.states, entry.why_no_violation),
     }
     ExitCode::SUCCESS
 }
 
-/// Into `model.md` and `histories.md` of a directory.
+/// Writes the generated tables to `model.md` and the counterexamples to `histories.md` in the directory
+/// `docs`.
 fn write(docs: &Path) -> ExitCode {
     let file = docs.join("model.md");
     let text = match std::fs::read_to_string(&file) {
         Ok(text) => text,
-        Err(error) => return fail(&format!("reading {}: {error}", file.display())),
+        Err(error) => return fail(&format!("cannot read {}: {error}", file.display())),
     };
-    let (rules, histories) = table::rules();
+    let (rules, counterexamples) = table::rules();
     let text = table::replace(&text, "configurations", &table::configurations());
     let text = text.and_then(|text| table::replace(&text, "rules", &rules));
     let Some(text) = text else {
-        return fail(&format!("{} lacks the markers of a table", file.display()));
+        return fail(&format!("cannot find the table markers in {}", file.display()));
     };
-    for (file, text) in [(file, text), (docs.join("histories.md"), histories)] {
+    for (file, text) in [(file, text), (docs.join("histories.md"), counterexamples)] {
         if let Err(error) = std::fs::write(&file, text) {
-            return fail(&format!("writing {}: {error}", file.display()));
+            return fail(&format!("cannot write {}: {error}", file.display()));
         }
     }
     ExitCode::SUCCESS

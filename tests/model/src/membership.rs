@@ -1,111 +1,132 @@
-//! The in-sync set as an engine sees it: removing members, taking over what the catalogue decided.
+//! Model of an engine's view of the in-sync set: removing replicas and adopting the catalogue's decisions.
 
 use crate::catalogue::{decide, end};
-use crate::engine::{link_down, say_view, settle, write_off};
+use crate::engine::{link_down, send_view, settle, stop_awaiting};
 use crate::properties::excuse_removal;
-use crate::protocol::{Protocol, Step, is_open, open_of};
+use crate::protocol::{Protocol, Step, is_open, open_replicas};
 use crate::replica::end_session;
 use crate::rules::Rule;
-use crate::state::{Asked, Engine, NOBODY, Phase, Proposal, Resync, State, bit, each};
+use crate::state::{Engine, NO_REPLICA, Phase, Proposal, ProposalStage, Resync, State, bit, each};
 
 pub(crate) fn steps(model: &Protocol, state: &State, engine: usize, steps: &mut Vec<Step>) {
-    let of = &state.engines[engine];
-    let room = state.catalogue.config < model.scope.configs;
-    if room && matches!(of.phase, Phase::Starting | Phase::Active | Phase::Stopping) {
-        for who in 1..8 {
-            if may_remove(model, state, engine, who) {
-                steps.push(Step::Remove { engine, who });
+    let engine_state = &state.engines[engine];
+    let has_version_left = state.catalogue.config < model.scope.configs;
+    if has_version_left
+        && matches!(
+            engine_state.phase,
+            Phase::Starting | Phase::Active | Phase::Stopping
+        )
+    {
+        for replicas in 1..8 {
+            if may_remove(model, state, engine, replicas) {
+                steps.push(Step::Remove { engine, replicas });
             }
         }
     }
-    let knows = match of.proposal.stage {
-        Asked::Made | Asked::Refused => true,
-        Asked::Open => !model.on(Rule::UnknownWaits),
-        Asked::No => false,
+    let knows = match engine_state.proposal.stage {
+        ProposalStage::Committed | ProposalStage::Rejected => true,
+        ProposalStage::Pending => !model.is_enabled(Rule::UnknownWaits),
+        ProposalStage::None => false,
     };
     if knows {
         steps.push(Step::Learn { engine });
     }
 }
 
-fn least(model: &Protocol) -> u32 {
-    if model.on(Rule::Minimum) {
+fn min_in_sync(model: &Protocol) -> u32 {
+    if model.is_enabled(Rule::Minimum) {
         model.scope.minimum.into()
     } else {
         1
     }
 }
 
-/// The set may do without this member, and without those that are to go anyway (R16).
-pub(crate) fn may_lose(model: &Protocol, of: &Engine, replica: usize) -> bool {
-    (of.isr & !of.fault & !bit(replica)).count_ones() >= least(model)
+/// Whether the in-sync set stays at its minimum size without this replica and without those already due for
+/// removal (R16).
+pub(crate) fn may_lose(model: &Protocol, engine_state: &Engine, replica: usize) -> bool {
+    (engine_state.isr & !engine_state.fault & !bit(replica)).count_ones() >= min_in_sync(model)
 }
 
-fn may_remove(model: &Protocol, state: &State, engine: usize, who: u8) -> bool {
-    let of = &state.engines[engine];
-    let left = of.isr & !who;
-    let away = of.isr & who == who && open_of(state, engine, who) == 0;
-    if of.proposal.stage != Asked::No || !away || left.count_ones() < least(model) {
+fn may_remove(model: &Protocol, state: &State, engine: usize, replicas: u8) -> bool {
+    let engine_state = &state.engines[engine];
+    let remaining = engine_state.isr & !replicas;
+    let disconnected = engine_state.isr & replicas == replicas && open_replicas(state, engine, replicas) == 0;
+    if engine_state.proposal.stage != ProposalStage::None
+        || !disconnected
+        || remaining.count_ones() < min_in_sync(model)
+    {
         return false;
     }
-    if of.phase == Phase::Starting && (state.catalogue.restored || !grace_over(model, state, engine)) {
+    if engine_state.phase == Phase::Starting
+        && (state.catalogue.restored || !grace_over(model, state, engine))
+    {
         return false;
     }
-    open_of(state, engine, left) != 0 && one_vouches(model, state, engine, left)
+    open_replicas(state, engine, remaining) != 0 && has_intact_replica(model, state, engine, remaining)
 }
 
-/// One of those that stay is there and right. If none of them is right, whoever goes takes along what nobody else has: it is
-/// waited for, 30 s and no longer, which may be over by now unless the scope says that it returns before (R8).
-fn one_vouches(model: &Protocol, state: &State, engine: usize, left: u8) -> bool {
-    let right = |replica: usize| state.engines[engine].loss[replica] == 0;
-    let waits = model.scope.returns || each(left).any(right);
-    !model.on(Rule::LastRight) || !waits || each(open_of(state, engine, left)).any(right)
+/// Whether one of the remaining replicas is connected and has lost no writes. If all of them have lost
+/// writes, the replica to be removed holds the only copy of some data. The engine then waits for it for up to
+/// 30 s. That time may already have passed, unless the scope says that the replica always returns in time
+/// (R8).
+fn has_intact_replica(model: &Protocol, state: &State, engine: usize, remaining: u8) -> bool {
+    let is_intact = |replica: usize| state.engines[engine].loss[replica] == 0;
+    let waits = model.scope.returns_in_time || each(remaining).any(is_intact);
+    !model.is_enabled(Rule::LastIntact)
+        || !waits
+        || each(open_replicas(state, engine, remaining)).any(is_intact)
 }
 
-/// A new engine waits longer than a lease lasts before it removes anybody: none is left where it is known.
+/// Whether the grace period is over. A new engine waits longer than a lease lasts before it removes a
+/// replica, so no older lease remains on a replica that has stored its fence.
 fn grace_over(model: &Protocol, state: &State, engine: usize) -> bool {
     let epoch = state.engines[engine].epoch;
     let fenced = |replica: usize| state.replicas[replica].fence >= epoch;
     let held = state.engines[..engine]
         .iter()
         .any(|older| each(older.leased).any(fenced));
-    !held || !model.on(Rule::Grace)
+    !held || !model.is_enabled(Rule::Grace)
 }
 
-pub(crate) fn remove(model: &Protocol, state: &mut State, engine: usize, who: u8) {
-    let of = &mut state.engines[engine];
-    if model.on(Rule::CommitFirst) {
-        of.proposal = Proposal {
-            stage: Asked::Open,
+pub(crate) fn remove(model: &Protocol, state: &mut State, engine: usize, replicas: u8) {
+    let engine_state = &mut state.engines[engine];
+    if model.is_enabled(Rule::CommitFirst) {
+        engine_state.proposal = Proposal {
+            stage: ProposalStage::Pending,
             add: false,
-            who,
+            replicas,
         };
-        // What happens between the question and the decision could as well happen before.
-        if model.on(Rule::UnknownWaits) {
+        // Decide in the same step: anything between the proposal and the decision could equally happen before
+        // both.
+        if model.is_enabled(Rule::UnknownWaits) {
             decide(model, state, engine);
         }
     } else {
-        let (isr, since, config) = (of.isr & !who, of.since, of.config);
+        let (isr, since, config) = (
+            engine_state.isr & !replicas,
+            engine_state.since,
+            engine_state.config,
+        );
         adopt(model, state, engine, isr, since, config);
-        state.engines[engine].gate = false;
+        state.engines[engine].awaiting_view = false;
     }
 }
 
-/// The outcome is known.
+/// The engine learns the outcome of its proposal.
 pub(crate) fn learn(model: &Protocol, state: &mut State, engine: usize) {
-    let of = &mut state.engines[engine];
-    let proposal = std::mem::take(&mut of.proposal);
-    if proposal.stage == Asked::Refused {
-        // Whatever it wanted, the row is a newer engine's.
+    let engine_state = &mut state.engines[engine];
+    let proposal = std::mem::take(&mut engine_state.proposal);
+    if proposal.stage == ProposalStage::Rejected {
+        // A rejection means that a newer engine owns the row, so this engine exits.
         return end(state, engine, Phase::Ended);
     }
-    let (mut isr, mut since, config) = (of.isr, of.since, of.config + 1);
+    let (mut isr, mut since, config) = (engine_state.isr, engine_state.since, engine_state.config + 1);
     if proposal.add {
-        isr |= proposal.who;
+        isr |= proposal.replicas;
     } else {
-        isr &= !proposal.who;
+        isr &= !proposal.replicas;
     }
-    for replica in each(proposal.who) {
+    for replica in each(proposal.replicas) {
         since[replica] = if proposal.add { 0 } else { config };
     }
     adopt(model, state, engine, isr, since, config);
@@ -113,41 +134,42 @@ pub(crate) fn learn(model: &Protocol, state: &mut State, engine: usize) {
 }
 
 fn adopt(model: &Protocol, state: &mut State, engine: usize, isr: u8, since: [u8; 3], config: u8) {
-    let of = &mut state.engines[engine];
-    let (gone, new) = (of.isr & !isr, isr & !of.isr);
-    of.gate |= gone != 0;
-    (of.isr, of.since, of.config) = (isr, since, config);
+    let engine_state = &mut state.engines[engine];
+    let (removed, added) = (engine_state.isr & !isr, isr & !engine_state.isr);
+    engine_state.awaiting_view |= removed != 0;
+    (engine_state.isr, engine_state.since, engine_state.config) = (isr, since, config);
     for replica in each(isr) {
         if is_open(state, engine, replica) {
-            say_view(&mut state.engines[engine], replica);
+            send_view(&mut state.engines[engine], replica);
         }
     }
-    for replica in each(gone) {
-        left(model, state, engine, replica);
+    for replica in each(removed) {
+        on_removed(model, state, engine, replica);
     }
-    for replica in each(new) {
+    for replica in each(added) {
         let dirty = state.replicas[replica].dirty;
-        let of = &mut state.engines[engine];
-        of.covered = false;
-        of.flush.touched = of.flush.on;
-        of.tracked |= dirty;
-        of.sync = Resync::default();
+        let engine_state = &mut state.engines[engine];
+        engine_state.covered = false;
+        engine_state.flush.touched = engine_state.flush.in_flight;
+        engine_state.tracked |= dirty;
+        engine_state.sync = Resync::default();
     }
     settle(model, state, engine);
 }
 
-/// A member was removed: it owes nothing and comes back as one that must catch up.
-fn left(model: &Protocol, state: &mut State, engine: usize, replica: usize) {
+/// Handles the removal of a replica from the in-sync set. The engine stops waiting for it, and it needs a
+/// resync to rejoin.
+fn on_removed(model: &Protocol, state: &mut State, engine: usize, replica: usize) {
     let open = is_open(state, engine, replica);
     if open {
         end_session(&mut state.replicas[replica]);
     }
-    let of = &mut state.engines[engine];
-    if usize::from(of.source) == replica {
-        of.source = NOBODY;
+    let engine_state = &mut state.engines[engine];
+    if usize::from(engine_state.source) == replica {
+        engine_state.source = NO_REPLICA;
     }
-    of.fault &= !bit(replica);
-    of.snapped &= !bit(replica);
-    write_off(of, replica);
+    engine_state.fault &= !bit(replica);
+    engine_state.snapped &= !bit(replica);
+    stop_awaiting(engine_state, replica);
     link_down(model, state, engine, replica);
 }

@@ -1,31 +1,32 @@
-//! What must hold, and what clients were told.
+//! Safety properties, and the ghost state that records what clients have observed.
 
 use crate::protocol::Protocol;
-use crate::state::{Bad, Budget, Ghost, State, bit, each};
+use crate::state::{Budget, Ghost, State, Violation, bit, each};
 
-/// A value may be older than what clients of before were told: those who held it are gone.
+/// Whether this client may read an older value than earlier clients observed, because every replica that held
+/// the newer value lost power or was removed.
 fn is_excused(ghost: &Ghost, client: u8) -> bool {
-    ghost.excused && ghost.told < client
+    ghost.excused && ghost.last_observer < client
 }
 
-/// Which property a read of `value` by this engine's client breaks.
-pub(crate) fn verdict(state: &State, engine: usize, value: u8) -> Bad {
+/// Returns the property that is violated if this engine's client reads `value`.
+pub(crate) fn read_violation(state: &State, engine: usize, value: u8) -> Violation {
     let ghost = &state.ghost;
     let client = state.engines[engine].client;
     if value < ghost.flushed {
-        Bad::FlushedLost
+        Violation::FlushedLost
     } else if is_excused(ghost, client) {
-        Bad::No
+        Violation::None
     } else if value < ghost.acked {
-        Bad::AckedLost
-    } else if value < ghost.seen {
-        Bad::ReadWentBack
+        Violation::AckedLost
+    } else if value < ghost.max_read {
+        Violation::NonMonotonicRead
     } else {
-        Bad::No
+        Violation::None
     }
 }
 
-/// What a flush that begins now will vouch for.
+/// Returns the value that a flush starting now must make durable.
 pub(crate) fn known_written(state: &State, engine: usize) -> u8 {
     let ghost = &state.ghost;
     if is_excused(ghost, state.engines[engine].client) {
@@ -35,54 +36,55 @@ pub(crate) fn known_written(state: &State, engine: usize) -> u8 {
     }
 }
 
-/// A client is told something by this engine.
-fn told(state: &mut State, engine: usize) {
+/// Records that this engine has responded to its client.
+fn record_response(state: &mut State, engine: usize) {
     let (epoch, client) = (state.engines[engine].epoch, state.engines[engine].client);
     let ghost = &mut state.ghost;
     if is_excused(ghost, client) {
         ghost.excused = false;
         ghost.acked = ghost.flushed;
-        ghost.seen = ghost.flushed;
+        ghost.max_read = ghost.flushed;
     }
-    ghost.top = ghost.top.max(epoch);
-    ghost.told = ghost.told.max(client);
+    ghost.max_epoch = ghost.max_epoch.max(epoch);
+    ghost.last_observer = ghost.last_observer.max(client);
 }
 
-/// A write is answered. An engine that was superseded may answer what all its members had done before; if
-/// power was cut since, that is as if the answer had come first.
-pub(crate) fn acknowledged(model: &Protocol, state: &mut State, engine: usize, value: u8) {
+/// Records an acknowledged write. A superseded engine may still acknowledge a write that all its replicas
+/// completed earlier. If a power loss has happened since, the acknowledgement is treated as if it came first.
+pub(crate) fn record_ack(model: &Protocol, state: &mut State, engine: usize, value: u8) {
     let superseded = state.engines[engine].epoch < state.catalogue.epoch;
     let held = each(state.catalogue.isr).any(|replica| state.replicas[replica].value >= value);
     if superseded && !held && power_was_cut(model, state) {
         return;
     }
-    told(state, engine);
+    record_response(state, engine);
     if value > state.ghost.floor() {
-        // What was lost before excuses nothing of this.
+        // An earlier loss does not excuse the loss of this write.
         state.ghost.excused = false;
     }
     state.ghost.acked = state.ghost.acked.max(value);
-    // A member may have lost it between its answer and the client's.
+    // A replica may have lost the write between its own acknowledgement and the one to the client.
     excuse(model, state);
 }
 
-/// A read is answered.
-pub(crate) fn seen(state: &mut State, engine: usize, value: u8) {
-    told(state, engine);
-    state.ghost.seen = state.ghost.seen.max(value);
+/// Records a completed read.
+pub(crate) fn record_read(state: &mut State, engine: usize, value: u8) {
+    record_response(state, engine);
+    state.ghost.max_read = state.ghost.max_read.max(value);
 }
 
 fn power_was_cut(model: &Protocol, state: &State) -> bool {
-    state.ghost.left(Budget::Power) < model.scope.budgets[Budget::Power as usize]
+    state.ghost.remaining(Budget::Power) < model.scope.budgets[Budget::Power as usize]
 }
 
-/// After a loss of power or a removal: if no in-sync replica is left that holds what clients were told and
-/// kept power since it got it, a newer client may find an older value. While all keep power nothing is excused.
+/// Called after a power loss or a removal. Allows a newer client to read an older value if no in-sync replica
+/// holds the observed value and has kept power since it received it. Without a power loss, no loss is
+/// excused.
 pub(crate) fn excuse(model: &Protocol, state: &mut State) {
     let floor = state.ghost.floor();
     let holds = |replica: usize| {
-        let of = &state.replicas[replica];
-        of.value >= floor && of.solid
+        let replica_state = &state.replicas[replica];
+        replica_state.value >= floor && replica_state.kept_power
     };
     let lost = floor > state.ghost.flushed && !each(state.catalogue.isr).any(holds);
     if lost && power_was_cut(model, state) {
@@ -90,14 +92,14 @@ pub(crate) fn excuse(model: &Protocol, state: &mut State) {
     }
 }
 
-/// After a removal: whoever held it may have been waited for in vain.
+/// Called after a removal. The engine may have timed out waiting for the only replica that held the value.
 pub(crate) fn excuse_removal(model: &Protocol, state: &mut State) {
-    if !model.scope.returns {
+    if !model.scope.returns_in_time {
         excuse(model, state);
     }
 }
 
-/// Two in-sync replicas call the region clean and differ.
+/// Whether two in-sync replicas differ although both consider the region clean.
 pub(crate) fn members_differ(state: &State) -> bool {
     let mut clean = each(state.catalogue.isr).filter(|replica| !state.replicas[*replica].dirty);
     let first = clean.next();
@@ -105,34 +107,37 @@ pub(crate) fn members_differ(state: &State) -> bool {
         && !state.catalogue.restored
 }
 
-/// What a flush was answered for is not on the disk of every in-sync replica.
+/// Whether an in-sync replica's disk lacks a write that an acknowledged flush covered.
 pub(crate) fn flushed_is_missing(state: &State) -> bool {
-    let least = |replica: usize| state.replicas[replica].durable.trailing_zeros();
-    let lacks = |replica: usize| least(replica) < state.ghost.flushed.into();
+    let oldest_durable = |replica: usize| state.replicas[replica].durable.trailing_zeros();
+    let lacks = |replica: usize| oldest_durable(replica) < state.ghost.flushed.into();
     each(state.catalogue.isr).any(lacks) && !state.catalogue.restored
 }
 
-/// The members of a ready snapshot do not agree, or lack what was acknowledged before it was asked for.
+/// Whether the replicas of a ready snapshot differ, or lack a write that was acknowledged before the snapshot
+/// was requested.
 pub(crate) fn snapshots_differ(state: &State) -> bool {
     let mut held = each(state.catalogue.snapshot).map(|replica| state.replicas[replica].snapshot);
     let Some(first) = held.next() else { return false };
     first <= state.ghost.snapshot || held.any(|other| other != first)
 }
 
-/// The property a state breaks, in words.
-pub fn broken(state: &State) -> Option<&'static str> {
-    let words = match state.ghost.bad {
-        Bad::FlushedLost => "a flushed write is lost",
-        Bad::AckedLost => "an acknowledged write is lost",
-        Bad::ReadWentBack => "a read goes back behind another",
-        Bad::TwoEpochs => "an older epoch answers after a newer",
-        Bad::TooFewCopies => "answered with fewer copies than the minimum",
-        Bad::No if flushed_is_missing(state) => "a flushed write is not on every in-sync disk",
-        Bad::No if members_differ(state) => "in-sync members differ where clean",
-        Bad::No if snapshots_differ(state) => "a ready snapshot differs between members or lacks a write",
-        Bad::No => return None,
+/// Describes the property that a state violates, if any.
+pub fn violation(state: &State) -> Option<&'static str> {
+    let description = match state.ghost.violation {
+        Violation::FlushedLost => "a flushed write is lost",
+        Violation::AckedLost => "an acknowledged write is lost",
+        Violation::NonMonotonicRead => "a read returns older data than an earlier read",
+        Violation::TwoEpochs => "an older epoch responds after a newer epoch",
+        Violation::TooFewReplicas => "a write is acknowledged with fewer replicas than the minimum",
+        Violation::None if flushed_is_missing(state) => "a flushed write is not on every in-sync disk",
+        Violation::None if members_differ(state) => "in-sync replicas differ in a clean region",
+        Violation::None if snapshots_differ(state) => {
+            "a ready snapshot differs between replicas or lacks a write"
+        }
+        Violation::None => return None,
     };
-    Some(words)
+    Some(description)
 }
 
 /// Whether a replica is in sync.
@@ -144,31 +149,31 @@ pub fn is_member(state: &State, replica: usize) -> bool {
 mod tests {
     use stateright::Model;
 
-    use super::{acknowledged, verdict};
+    use super::{read_violation, record_ack};
     use crate::protocol::Protocol;
     use crate::scope::Scope;
-    use crate::state::{Bad, Budget, Ghost};
+    use crate::state::{Budget, Ghost, Violation};
 
-    /// An engine that was superseded answers a write that no member holds.
-    fn answered(cut: bool) -> Ghost {
+    /// Returns the ghost state after a superseded engine acknowledges a write that no in-sync replica holds.
+    fn ghost_after_ack(power_lost: bool) -> Ghost {
         let model = Protocol::without(*Scope::named("power").unwrap(), &[]);
         let mut state = model.init_states()[0];
         state.catalogue.epoch += 1;
-        if cut {
+        if power_lost {
             state.ghost.spend(Budget::Power);
         }
-        acknowledged(&model, &mut state, 0, 1);
+        record_ack(&model, &mut state, 0, 1);
         state.ghost
     }
 
     #[test]
-    fn only_a_power_cut_excuses_an_answer_for_what_nobody_holds() {
-        assert_eq!(answered(true).acked, 0);
-        let ghost = answered(false);
+    fn only_power_loss_excuses_acknowledged_write_that_no_replica_holds() {
+        assert_eq!(ghost_after_ack(true).acked, 0);
+        let ghost = ghost_after_ack(false);
         assert_eq!((ghost.acked, ghost.excused), (1, false));
     }
     #[test]
-    fn what_was_flushed_is_never_excused() {
+    fn loss_of_flushed_write_is_never_excused() {
         let model = Protocol::without(*Scope::named("power").unwrap(), &[]);
         let mut state = model.init_states()[0];
         state.ghost = Ghost {
@@ -177,10 +182,10 @@ mod tests {
             excused: true,
             ..state.ghost
         };
-        state.engines[0].client = state.ghost.told + 1;
-        assert_eq!(verdict(&state, 0, 1), Bad::No);
-        assert_eq!(verdict(&state, 0, 0), Bad::FlushedLost);
+        state.engines[0].client = state.ghost.last_observer + 1;
+        assert_eq!(read_violation(&state, 0, 1), Violation::None);
+        assert_eq!(read_violation(&state, 0, 0), Violation::FlushedLost);
         state.ghost.excused = false;
-        assert_eq!(verdict(&state, 0, 1), Bad::AckedLost);
+        assert_eq!(read_violation(&state, 0, 1), Violation::AckedLost);
     }
 }

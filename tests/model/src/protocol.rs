@@ -1,4 +1,4 @@
-//! The steps of a history, and how one follows another.
+//! The transition system of the model: its steps and how they change the state.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -6,139 +6,143 @@ use stateright::{Model, Property};
 
 use crate::rules::Rule;
 use crate::scope::Scope;
-use crate::state::{Bad, Engine, Phase, REPLICAS, Replica, State, bit};
+use crate::state::{Engine, Phase, REPLICAS, Replica, State, Violation, bit};
 use crate::{
-    catalogue, copy, engine, handover, io, membership, properties, replica, resync, snapshot, superseded,
+    catalogue, engine, io, membership, properties, repair, replica, resync, snapshot, superseded, switchover,
 };
 
-/// One step. `engine` is a place in [`State::engines`], `replica` one in [`State::replicas`].
+/// One transition. `engine` is an index into [`State::engines`], and `replica` is an index into
+/// [`State::replicas`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[expect(missing_docs, reason = "the fields are told above")]
+#[expect(missing_docs, reason = "the fields are described in the comment of the enum")]
 pub enum Step {
-    /// A new engine gets the right to run.
+    /// The catalogue grants a new epoch to a new engine.
     Attach { inherited: bool },
     /// A replica stores a fence.
     Fence { engine: usize, replica: usize },
-    /// A replica promises.
+    /// A replica promises to serve an engine's epoch.
     Promise { engine: usize, replica: usize },
-    /// A replica with another volatile state takes an engine's `Open`; the answer is under way.
-    Notice { engine: usize, replica: usize },
-    /// An engine begins to serve.
+    /// A replica whose cache identity has changed receives an engine's `Pending`. The response is still in
+    /// flight.
+    DetectLoss { engine: usize, replica: usize },
+    /// An engine starts serving.
     Activate { engine: usize, source: u8 },
-    /// A lease runs out.
+    /// A read lease expires.
     LeaseEnds { engine: usize, replica: usize },
     /// A replica stores the view.
-    Tell { engine: usize, replica: usize },
-    /// A write begins.
+    StoreView { engine: usize, replica: usize },
+    /// A client write starts.
     Write { engine: usize },
-    /// A write arrives: its dirty bit is stored, it goes to the disk.
+    /// A write arrives at a replica, which stores the dirty bit and submits the write to its disk.
     Accept {
         engine: usize,
         op: usize,
         replica: usize,
     },
-    /// A write arrives at another replica, which has it already and answers in the place of this one.
-    Astray {
+    /// A write is misrouted to a replica that already has it. That replica acknowledges it instead of
+    /// `replica`.
+    Misroute {
         engine: usize,
         op: usize,
         replica: usize,
     },
-    /// A write is over, and answered.
+    /// A disk completes a write, and the replica acknowledges it.
     DiskDone { replica: usize, slot: usize },
-    /// A replica answers a read, and so does the engine if it has its leases.
+    /// A replica serves a read. The engine returns the data to the client if it holds all leases.
     Read { engine: usize, replica: usize },
-    /// A flush begins.
+    /// A flush starts.
     Flush { engine: usize },
-    /// A replica flushes and answers.
+    /// A replica completes and acknowledges a flush.
     FlushAt { engine: usize, replica: usize },
-    /// The disk fails the flush.
+    /// A flush fails on a replica's disk.
     FlushFails { engine: usize, replica: usize },
-    /// The engine calls the region clean.
+    /// The engine declares the region clean.
     Clean { engine: usize },
-    /// A replica lowers its dirty bit.
+    /// A replica clears its dirty bit.
     CleanAt { engine: usize, replica: usize },
-    /// A copy from the source to the other members begins.
+    /// A repair copy from the source to the other in-sync replicas starts.
     Repair { engine: usize, source: usize },
-    /// The engine asks to remove members, and the catalogue decides.
-    Remove { engine: usize, who: u8 },
-    /// The engine learns what was decided.
+    /// The engine proposes to remove replicas from the in-sync set, and the catalogue decides.
+    Remove { engine: usize, replicas: u8 },
+    /// The engine learns the outcome of its proposal.
     Learn { engine: usize },
-    /// A resync begins: the target tells its own dirty map.
+    /// A resync starts. The target reports its own dirty map.
     SyncBegin { engine: usize, target: usize },
-    /// A member tells what the target missed.
+    /// An in-sync replica reports its out-of-sync map for the target.
     SyncMissed { engine: usize, source: usize },
-    /// The target is given the maps of others.
-    SyncHand { engine: usize, source: usize },
-    /// A copy to the target begins.
+    /// The target receives the out-of-sync maps of the other absent replicas.
+    SyncTransferMaps { engine: usize, source: usize },
+    /// A copy to the target starts.
     SyncCopy { engine: usize, source: usize },
-    /// What was copied is flushed.
+    /// The target flushes the copied data.
     SyncCheckpoint { engine: usize },
-    /// The engine hears that it is, and tells the members.
+    /// The engine learns that the copied data is durable, and notifies the in-sync replicas.
     SyncFlushed { engine: usize },
-    /// A member clears its map.
+    /// An in-sync replica clears its out-of-sync map for the target.
     SyncClearAt { engine: usize, replica: usize },
-    /// The target's answer counts from here on.
+    /// The target's acknowledgement is required from now on.
     SyncJoint { engine: usize },
     /// The target is flushed.
     SyncFlush { engine: usize },
-    /// The target stores the view it will have.
+    /// The target stores the view in which it will be in sync.
     SyncJoin { engine: usize },
-    /// The engine asks to add it, and the catalogue decides.
+    /// The engine proposes to add the target, and the catalogue decides.
     SyncPropose { engine: usize },
     /// A connection breaks.
     Break { engine: usize, replica: usize },
-    /// A machine loses power; its disk holds this then.
+    /// A machine loses power. Afterwards its disk holds `value`.
     Power { replica: usize, value: u8 },
-    /// A replica's process starts again.
+    /// A replica's process restarts.
     Restart { replica: usize },
-    /// A snapshot is asked for: no new writes.
+    /// A snapshot is requested, and new writes are blocked.
     SnapBegin { engine: usize },
-    /// Everything is flushed for it.
+    /// The flush for the snapshot starts.
     SnapFlush { engine: usize },
-    /// A member makes it; this is what it holds.
+    /// An in-sync replica creates its snapshot, which holds `value`.
     SnapAt {
         engine: usize,
         replica: usize,
         value: u8,
     },
-    /// The catalogue calls it ready.
+    /// The catalogue marks the snapshot as ready.
     SnapReady { engine: usize },
-    /// It is given up.
+    /// The snapshot is aborted.
     SnapAbort { engine: usize },
-    /// The engine is to hand over: no new requests.
-    HandBegin { engine: usize },
-    /// All is flushed: the regions are called clean, the leases given back.
-    HandClean { engine: usize },
-    /// The catalogue gives the right to the next engine.
-    HandOver { engine: usize },
-    /// An older copy of the catalogue is restored.
+    /// A switchover starts, and the engine accepts no new requests.
+    SwitchBegin { engine: usize },
+    /// After the final flush, the engine declares the regions clean and releases its leases.
+    SwitchClean { engine: usize },
+    /// The catalogue grants the next epoch to the successor engine.
+    Switchover { engine: usize },
+    /// The catalogue is restored from an older backup.
     Restore,
 }
 
-/// The protocol, less the rules that are out, within a scope.
+/// The protocol model for one scope, with some rules disabled.
 #[derive(Debug)]
 pub struct Protocol {
-    /// How much may happen.
+    /// The bounds of the search.
     pub scope: Scope,
-    /// Rules that are out, one bit each.
-    out: u64,
-    /// The checker would go on to overwrite the first history it finds by longer ones.
+    /// The disabled rules, one bit each.
+    disabled: u64,
+    /// Whether a violation has been reported. Without this flag the checker would replace the first
+    /// counterexample with longer ones.
     reported: AtomicBool,
 }
 
 impl Protocol {
-    /// The protocol without some of its rules.
+    /// Creates the model with `rules` disabled.
     pub fn without(scope: Scope, rules: &[Rule]) -> Self {
         Self {
             scope,
-            out: rules.iter().fold(0, |mask, rule| mask | 1 << (*rule as u8)),
+            disabled: rules.iter().fold(0, |mask, rule| mask | 1 << (*rule as u8)),
             reported: AtomicBool::new(false),
         }
     }
 
-    /// Whether a rule holds.
-    pub fn on(&self, rule: Rule) -> bool {
-        self.out & 1 << (rule as u8) == 0
+    /// Whether a rule is enabled.
+    pub fn is_enabled(&self, rule: Rule) -> bool {
+        self.disabled & 1 << (rule as u8) == 0
     }
 
     /// The set of all replicas.
@@ -146,9 +150,9 @@ impl Protocol {
         (1 << self.scope.replicas) - 1
     }
 
-    /// Says once that a property is broken.
-    fn holds(&self, good: bool) -> bool {
-        good || self.reported.swap(true, Ordering::Relaxed)
+    /// Returns `false` only for the first violation of a property.
+    fn holds(&self, satisfied: bool) -> bool {
+        satisfied || self.reported.swap(true, Ordering::Relaxed)
     }
 
     fn start(&self) -> State {
@@ -159,8 +163,8 @@ impl Protocol {
                 fence: 1,
                 session: 1,
                 durable: 1,
-                kept: true,
-                solid: true,
+                cache_intact: true,
+                kept_power: true,
                 config: 1,
                 members: all,
                 ..Replica::default()
@@ -174,7 +178,7 @@ impl Protocol {
             client: 1,
             reached: all,
             leased: all,
-            source: crate::state::NOBODY,
+            source: crate::state::NO_REPLICA,
             ..Engine::default()
         };
         state.catalogue.epoch = 1;
@@ -182,13 +186,14 @@ impl Protocol {
         state.catalogue.isr = all;
         state.ghost.next = 1;
         state.ghost.client = 1;
-        state.ghost.left = self.scope.budgets;
+        state.ghost.budgets = self.scope.budgets;
         state
     }
 }
 
-/// Without these an engine that was superseded can do more than [`superseded`] knows of.
-const DISTURBED: u64 = 1 << Rule::Fence as u8
+/// The rules that the state reduction in [`superseded`] relies on. Without one of them, a superseded engine
+/// can do more than the reduction assumes.
+const REDUCTION_RULES: u64 = 1 << Rule::Fence as u8
     | 1 << Rule::Leases as u8
     | 1 << Rule::AllAck as u8
     | 1 << Rule::CommitFirst as u8
@@ -197,13 +202,13 @@ const DISTURBED: u64 = 1 << Rule::Fence as u8
     | 1 << Rule::Joint as u8
     | 1 << Rule::JointLease as u8;
 
-/// An engine that has a promise of this replica.
+/// Whether the engine is live and holds this replica's promise.
 pub(crate) fn is_open(state: &State, engine: usize, replica: usize) -> bool {
-    let of = &state.engines[engine];
-    is_live(of) && state.replicas[replica].session == of.epoch
+    let engine_state = &state.engines[engine];
+    is_live(engine_state) && state.replicas[replica].session == engine_state.epoch
 }
 
-/// It still does something.
+/// Whether the engine can still take steps.
 pub(crate) fn is_live(engine: &Engine) -> bool {
     matches!(
         engine.phase,
@@ -211,8 +216,8 @@ pub(crate) fn is_live(engine: &Engine) -> bool {
     )
 }
 
-/// Members of `mask` that have promised.
-pub(crate) fn open_of(state: &State, engine: usize, mask: u8) -> u8 {
+/// Returns the replicas in `mask` whose promise the engine holds.
+pub(crate) fn open_replicas(state: &State, engine: usize, mask: u8) -> u8 {
     (0..REPLICAS)
         .filter(|replica| is_open(state, engine, *replica))
         .fold(0, |open, replica| open | bit(replica))
@@ -228,7 +233,7 @@ impl Model for Protocol {
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        if properties::broken(state).is_some() {
+        if properties::violation(state).is_some() {
             return;
         }
         catalogue::steps(self, state, steps);
@@ -236,11 +241,11 @@ impl Model for Protocol {
         for engine in (0..state.engines.len()).filter(|engine| is_live(&state.engines[*engine])) {
             engine::steps(self, state, engine, steps);
             io::steps(self, state, engine, steps);
-            copy::steps(self, state, engine, steps);
+            repair::steps(self, state, engine, steps);
             membership::steps(self, state, engine, steps);
             resync::steps(self, state, engine, steps);
             snapshot::steps(self, state, engine, steps);
-            handover::steps(self, state, engine, steps);
+            switchover::steps(self, state, engine, steps);
         }
     }
 
@@ -252,13 +257,13 @@ impl Model for Protocol {
             Step::Restore => catalogue::restore(self, s),
             Step::Fence { engine, replica } => engine::fence(self, s, engine, replica),
             Step::Promise { engine, replica } => engine::promise(self, s, engine, replica),
-            Step::Notice { engine, replica } => engine::notice_loss(self, s, engine, replica),
+            Step::DetectLoss { engine, replica } => engine::detect_loss(self, s, engine, replica),
             Step::Activate { engine, source } => engine::activate(self, s, engine, source),
             Step::LeaseEnds { engine, replica } => s.engines[engine].leased &= !bit(replica),
-            Step::Tell { engine, replica } => engine::tell(self, s, engine, replica),
+            Step::StoreView { engine, replica } => engine::deliver_view(self, s, engine, replica),
             Step::Write { engine } => io::write(self, s, engine),
             Step::Accept { engine, op, replica } => io::accept(self, s, engine, op, replica),
-            Step::Astray { engine, op, replica } => io::astray(self, s, engine, op, replica),
+            Step::Misroute { engine, op, replica } => io::misroute(self, s, engine, op, replica),
             Step::DiskDone { replica, slot } => replica::disk_done(self, s, replica, slot),
             Step::Read { engine, replica } => io::read(s, engine, replica),
             Step::Flush { engine } => io::flush(s, engine),
@@ -266,12 +271,12 @@ impl Model for Protocol {
             Step::FlushFails { engine, replica } => io::flush_fails(self, s, engine, replica),
             Step::Clean { engine } => io::clean(s, engine),
             Step::CleanAt { engine, replica } => io::clean_at(self, s, engine, replica),
-            Step::Repair { engine, source } => copy::repair(self, s, engine, source),
-            Step::Remove { engine, who } => membership::remove(self, s, engine, who),
+            Step::Repair { engine, source } => repair::repair(self, s, engine, source),
+            Step::Remove { engine, replicas } => membership::remove(self, s, engine, replicas),
             Step::Learn { engine } => membership::learn(self, s, engine),
             Step::SyncBegin { engine, target } => resync::begin(self, s, engine, target),
             Step::SyncMissed { engine, source } => resync::missed(self, s, engine, source),
-            Step::SyncHand { engine, source } => resync::hand(self, s, engine, source),
+            Step::SyncTransferMaps { engine, source } => resync::transfer_maps(self, s, engine, source),
             Step::SyncCopy { engine, source } => resync::copy(s, engine, source),
             Step::SyncCheckpoint { engine } => resync::checkpoint(self, s, engine),
             Step::SyncFlushed { engine } => resync::flushed(self, s, engine),
@@ -289,15 +294,15 @@ impl Model for Protocol {
                 engine,
                 replica,
                 value,
-            } => snapshot::at(self, s, engine, replica, value),
+            } => snapshot::create_on_replica(self, s, engine, replica, value),
             Step::SnapReady { engine } => snapshot::ready(s, engine),
             Step::SnapAbort { engine } => snapshot::abort(s, engine),
-            Step::HandBegin { engine } => handover::begin(s, engine),
-            Step::HandClean { engine } => handover::clean(s, engine),
-            Step::HandOver { engine } => handover::hand_over(self, s, engine),
+            Step::SwitchBegin { engine } => switchover::begin(s, engine),
+            Step::SwitchClean { engine } => switchover::clean(s, engine),
+            Step::Switchover { engine } => switchover::complete(self, s, engine),
         }
-        if self.out & DISTURBED == 0 {
-            superseded::forget(&mut state);
+        if self.disabled & REDUCTION_RULES == 0 {
+            superseded::reduce(&mut state);
         }
         Some(state)
     }
@@ -305,19 +310,21 @@ impl Model for Protocol {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("flushed", |model: &Self, state: &State| {
-                model.holds(state.ghost.bad != Bad::FlushedLost && !properties::flushed_is_missing(state))
+                model.holds(
+                    state.ghost.violation != Violation::FlushedLost && !properties::flushed_is_missing(state),
+                )
             }),
             Property::always("acknowledged", |model: &Self, state: &State| {
-                model.holds(state.ghost.bad != Bad::AckedLost)
+                model.holds(state.ghost.violation != Violation::AckedLost)
             }),
             Property::always("reads", |model: &Self, state: &State| {
-                model.holds(state.ghost.bad != Bad::ReadWentBack)
+                model.holds(state.ghost.violation != Violation::NonMonotonicRead)
             }),
             Property::always("epoch", |model: &Self, state: &State| {
-                model.holds(state.ghost.bad != Bad::TwoEpochs)
+                model.holds(state.ghost.violation != Violation::TwoEpochs)
             }),
             Property::always("copies", |model: &Self, state: &State| {
-                model.holds(state.ghost.bad != Bad::TooFewCopies)
+                model.holds(state.ghost.violation != Violation::TooFewReplicas)
             }),
             Property::always("equal", |model: &Self, state: &State| {
                 model.holds(!properties::members_differ(state))

@@ -1,4 +1,4 @@
-//! What befalls a replica: its disk ends a write, its connection breaks, its process restarts, power is cut.
+//! Model of the events on a replica: disk completions, broken connections, process restarts and power loss.
 
 use crate::engine::link_down;
 use crate::properties::excuse;
@@ -7,33 +7,35 @@ use crate::rules::Rule;
 use crate::state::{Budget, Pending, Replica, State, bit};
 
 pub(crate) fn steps(model: &Protocol, state: &State, steps: &mut Vec<Step>) {
-    for (replica, of) in state.replicas.iter().enumerate().take(model.scope.replicas) {
-        for (slot, pending) in of.disk.iter().enumerate() {
+    for (replica, replica_state) in state.replicas.iter().enumerate().take(model.scope.replicas) {
+        for (slot, pending) in replica_state.disk.iter().enumerate() {
             if pending.busy {
                 steps.push(Step::DiskDone { replica, slot });
             }
         }
-        if state.ghost.left(Budget::Power) > 0 {
-            let mut left = of.durable;
-            for pending in of.disk.iter().filter(|pending| pending.busy) {
-                left |= bit(pending.value.into());
+        if state.ghost.remaining(Budget::Power) > 0 {
+            let mut possible = replica_state.durable;
+            for pending in replica_state.disk.iter().filter(|pending| pending.busy) {
+                possible |= bit(pending.value.into());
             }
-            for value in (0..8).filter(|value| left & bit((*value).into()) != 0) {
+            for value in (0..8).filter(|value| possible & bit((*value).into()) != 0) {
                 steps.push(Step::Power { replica, value });
             }
         }
-        if of.failed || (state.ghost.left(Budget::Restart) > 0 && has_older_lease(state, replica)) {
+        if replica_state.failed
+            || (state.ghost.remaining(Budget::Restart) > 0 && has_older_lease(state, replica))
+        {
             steps.push(Step::Restart { replica });
         }
         for engine in 0..state.engines.len() {
-            if state.ghost.left(Budget::Break) > 0 && is_open(state, engine, replica) {
+            if state.ghost.remaining(Budget::Break) > 0 && is_open(state, engine, replica) {
                 steps.push(Step::Break { engine, replica });
             }
         }
     }
 }
 
-/// An engine older than the fence may still hold a lease.
+/// Whether an engine with an epoch below the fence may still hold a lease from this replica.
 pub(crate) fn has_older_lease(state: &State, replica: usize) -> bool {
     let fence = state.replicas[replica].fence;
     let holds = |engine: &crate::state::Engine| {
@@ -42,7 +44,7 @@ pub(crate) fn has_older_lease(state: &State, replica: usize) -> bool {
     state.engines.iter().any(holds)
 }
 
-/// Requests in the disk go on, but nobody will be told of them.
+/// Closes the replica's session. Writes already submitted to the disk continue, but are not acknowledged.
 pub(crate) fn end_session(replica: &mut Replica) {
     replica.session = 0;
     for pending in replica.disk.iter_mut().filter(|pending| pending.busy) {
@@ -51,14 +53,14 @@ pub(crate) fn end_session(replica: &mut Replica) {
 }
 
 pub(crate) fn disk_done(model: &Protocol, state: &mut State, replica: usize, slot: usize) {
-    let of = &mut state.replicas[replica];
-    let pending = of.disk[slot];
-    of.disk[slot] = Pending::default();
-    of.value = pending.value;
-    of.solid = true;
-    of.durable |= bit(pending.value.into());
-    if !pending.copy || model.on(Rule::DirtyCopies) {
-        of.dirty = true;
+    let affected = &mut state.replicas[replica];
+    let pending = affected.disk[slot];
+    affected.disk[slot] = Pending::default();
+    affected.value = pending.value;
+    affected.kept_power = true;
+    affected.durable |= bit(pending.value.into());
+    if !pending.copy || model.is_enabled(Rule::DirtyCopies) {
+        affected.dirty = true;
     }
     if pending.orphan {
         return;
@@ -68,15 +70,15 @@ pub(crate) fn disk_done(model: &Protocol, state: &mut State, replica: usize, slo
         .iter()
         .position(|engine| is_live(engine) && engine.epoch == pending.epoch);
     let Some(engine) = found else { return };
-    let of = &mut state.engines[engine];
-    of.ops[usize::from(pending.op)].done |= bit(replica);
-    of.unflushed |= bit(replica);
-    of.flush.since |= bit(replica) & of.isr;
-    if usize::from(of.sync.target) == replica {
-        of.sync.before &= !(1 << pending.op);
+    let affected = &mut state.engines[engine];
+    affected.ops[usize::from(pending.op)].done |= bit(replica);
+    affected.unflushed |= bit(replica);
+    affected.flush.written_since |= bit(replica) & affected.isr;
+    if usize::from(affected.sync.target) == replica {
+        affected.sync.ops_to_drain &= !(1 << pending.op);
     }
-    if !of.flush.on {
-        of.flush.since = 0;
+    if !affected.flush.in_flight {
+        affected.flush.written_since = 0;
     }
     crate::engine::settle(model, state, engine);
 }
@@ -87,20 +89,20 @@ pub(crate) fn connection_breaks(model: &Protocol, state: &mut State, engine: usi
     link_down(model, state, engine, replica);
 }
 
-/// The volatile state below a replica is another one.
+/// Discards a replica's volatile cache, which changes its cache identity.
 fn lose_cache(model: &Protocol, state: &mut State, replica: usize) {
     let session = state.replicas[replica].session;
     end_session(&mut state.replicas[replica]);
-    state.replicas[replica].kept = false;
-    state.replicas[replica].solid = false;
+    state.replicas[replica].cache_intact = false;
+    state.replicas[replica].kept_power = false;
     state.replicas[replica].failed = false;
     for engine in 0..state.engines.len() {
-        let of = &mut state.engines[engine];
-        if !is_live(of) {
+        let engine_state = &mut state.engines[engine];
+        if !is_live(engine_state) {
             continue;
         }
-        of.changed |= bit(replica) & of.reached;
-        if of.epoch == session {
+        engine_state.changed |= bit(replica) & engine_state.reached;
+        if engine_state.epoch == session {
             link_down(model, state, engine, replica);
         }
     }
@@ -109,12 +111,12 @@ fn lose_cache(model: &Protocol, state: &mut State, replica: usize) {
 pub(crate) fn power_cut(model: &Protocol, state: &mut State, replica: usize, value: u8) {
     state.ghost.spend(Budget::Power);
     lose_cache(model, state, replica);
-    let of = &mut state.replicas[replica];
-    of.disk = [Pending::default(); 2];
-    of.value = value;
-    of.durable = bit(value.into());
-    for map in of.maps.iter_mut().filter(|map| map.since != 0) {
-        map.missed = map.stored || of.dirty;
+    let replica_state = &mut state.replicas[replica];
+    replica_state.disk = [Pending::default(); 2];
+    replica_state.value = value;
+    replica_state.durable = bit(value.into());
+    for map in replica_state.maps.iter_mut().filter(|map| map.since != 0) {
+        map.missed = map.stored || replica_state.dirty;
     }
     excuse(model, state);
 }
@@ -126,7 +128,7 @@ pub(crate) fn restart(model: &Protocol, state: &mut State, replica: usize) {
     state.ghost.spend(Budget::Restart);
     let session = state.replicas[replica].session;
     end_session(&mut state.replicas[replica]);
-    state.replicas[replica].blind = true;
+    state.replicas[replica].lease_forgotten = true;
     for engine in 0..state.engines.len() {
         if is_live(&state.engines[engine]) && state.engines[engine].epoch == session {
             link_down(model, state, engine, replica);

@@ -1,93 +1,102 @@
-//! Bringing a replica up to date that missed writes, step by step (R3, R9 to R13).
+//! Step-by-step model of the resync of a replica that has missed writes (R3, R9 to R13).
 
 use crate::catalogue::decide;
 use crate::engine::{joining, store_view};
 use crate::io::{begin as begin_op, may_lock};
-use crate::protocol::{Protocol, Step, is_open, open_of};
+use crate::protocol::{Protocol, Step, is_open, open_replicas};
 use crate::rules::Rule;
-use crate::state::{Asked, Engine, NOBODY, Op, OpKind, Phase, Proposal, Resync, Stage, State, bit, each};
+use crate::state::{
+    Engine, NO_REPLICA, Op, OpKind, Phase, Proposal, ProposalStage, Resync, Stage, State, bit, each,
+};
 
 pub(crate) fn steps(model: &Protocol, state: &State, engine: usize, steps: &mut Vec<Step>) {
-    let of = &state.engines[engine];
-    if of.phase != Phase::Active || of.unequal {
+    let engine_state = &state.engines[engine];
+    if engine_state.phase != Phase::Active || engine_state.divergent {
         return;
     }
-    let sources = open_of(state, engine, of.isr);
-    if of.sync.target == NOBODY {
-        if of.proposal.stage == Asked::No && sources != 0 {
-            for target in each(model.all() & !of.isr).filter(|target| is_open(state, engine, *target)) {
+    let sources = open_replicas(state, engine, engine_state.isr);
+    if engine_state.sync.target == NO_REPLICA {
+        if engine_state.proposal.stage == ProposalStage::None && sources != 0 {
+            for target in
+                each(model.all() & !engine_state.isr).filter(|target| is_open(state, engine, *target))
+            {
                 steps.push(Step::SyncBegin { engine, target });
             }
         }
         return;
     }
-    for replica in each(of.sync.clear & sources) {
+    for replica in each(engine_state.sync.clear & sources) {
         steps.push(Step::SyncClearAt { engine, replica });
     }
-    let target = usize::from(of.sync.target);
+    let target = usize::from(engine_state.sync.target);
     if is_open(state, engine, target) {
         next_steps(model, state, engine, sources, steps);
     }
 }
 
 fn next_steps(model: &Protocol, state: &State, engine: usize, sources: u8, steps: &mut Vec<Step>) {
-    let of = &state.engines[engine];
-    let copying = of.ops.iter().any(|op| op.kind == OpKind::Resync);
-    match of.sync.stage {
-        // Asked on the connection the writes went out on before.
-        Stage::Missed => each(sources)
-            .filter(|source| arrived(of, *source) && of.tell[*source] == 0)
+    let engine_state = &state.engines[engine];
+    let copying = engine_state.ops.iter().any(|op| op.kind == OpKind::Resync);
+    match engine_state.sync.stage {
+        // The request for the map uses the same connection as earlier writes, so those arrive first.
+        Stage::FetchingMap => each(sources)
+            .filter(|source| arrived(engine_state, *source) && engine_state.pending_view[*source] == 0)
             .for_each(|source| steps.push(Step::SyncMissed { engine, source })),
-        Stage::Handing => each(sources)
-            .filter(|source| arrived(of, *source) && of.tell[*source] == 0)
-            .for_each(|source| steps.push(Step::SyncHand { engine, source })),
+        Stage::TransferringMaps => each(sources)
+            .filter(|source| arrived(engine_state, *source) && engine_state.pending_view[*source] == 0)
+            .for_each(|source| steps.push(Step::SyncTransferMaps { engine, source })),
         Stage::Copying => {
-            if of.sync.need && !copying {
+            if engine_state.sync.needs_copy && !copying {
                 each(sources)
                     .filter(|source| may_copy(model, state, engine, *source))
                     .for_each(|source| steps.push(Step::SyncCopy { engine, source }));
             }
-            if of.sync.flushing {
+            if engine_state.sync.flushing {
                 steps.push(Step::SyncFlushed { engine });
                 return;
             }
-            if of.sync.copied && !copying {
+            if engine_state.sync.copied && !copying {
                 steps.push(Step::SyncCheckpoint { engine });
             }
-            if !of.sync.need && !copying && of.proposal.stage == Asked::No {
+            if !engine_state.sync.needs_copy && !copying && engine_state.proposal.stage == ProposalStage::None
+            {
                 steps.push(Step::SyncJoint { engine });
             }
         }
         Stage::Joint => {
-            if of.sync.before == 0 {
+            if engine_state.sync.ops_to_drain == 0 {
                 steps.push(Step::SyncFlush { engine });
             }
         }
         Stage::Flushed => steps.push(Step::SyncJoin { engine }),
         Stage::Joined => {
-            let room = state.catalogue.config < model.scope.configs;
-            if of.proposal.stage == Asked::No && of.snapping == 0 && room {
+            let has_version_left = state.catalogue.config < model.scope.configs;
+            if engine_state.proposal.stage == ProposalStage::None
+                && engine_state.snapshot_stage == 0
+                && has_version_left
+            {
                 steps.push(Step::SyncPropose { engine });
             }
         }
     }
 }
 
-/// A copy excludes writes, but for those its source has: they may wait for somebody who is away, for whom the replica that
-/// catches up is to stand in.
+/// Whether a resync copy may start. A copy excludes writes, except those that its source has already
+/// completed. Such writes may be waiting for an offline replica that the resync target is meant to replace.
 fn may_copy(model: &Protocol, state: &State, engine: usize, source: usize) -> bool {
-    let of = &state.engines[engine];
+    let engine_state = &state.engines[engine];
     let passes = |op: &Op| {
-        let has = op.done & bit(source) != 0 || !model.on(Rule::PassSource);
-        op.kind == OpKind::None || (op.kind == OpKind::Write && !op.answered && has)
+        let has = op.done & bit(source) != 0 || !model.is_enabled(Rule::PassSource);
+        op.kind == OpKind::None || (op.kind == OpKind::Write && !op.acked && has)
     };
-    let free = of.ops.iter().any(|op| op.kind == OpKind::None);
-    may_lock(model, of, OpKind::Resync) || (free && of.ops.iter().all(passes))
+    let free = engine_state.ops.iter().any(|op| op.kind == OpKind::None);
+    may_lock(model, engine_state, OpKind::Resync) || (free && engine_state.ops.iter().all(passes))
 }
 
-/// All that was sent to a replica has arrived there.
-fn arrived(of: &Engine, replica: usize) -> bool {
-    of.ops
+/// Whether all requests sent to a replica have arrived.
+fn arrived(engine_state: &Engine, replica: usize) -> bool {
+    engine_state
+        .ops
         .iter()
         .all(|op| op.awaited & bit(replica) == 0 || (op.accepted | op.done) & bit(replica) != 0)
 }
@@ -95,157 +104,167 @@ fn arrived(of: &Engine, replica: usize) -> bool {
 pub(crate) fn begin(model: &Protocol, state: &mut State, engine: usize, target: usize) {
     let dirty = state.replicas[target].dirty;
     state.engines[engine].sync = Resync {
-        target: u8::try_from(target).unwrap_or(NOBODY),
-        need: dirty && model.on(Rule::OwnMap),
+        target: u8::try_from(target).unwrap_or(NO_REPLICA),
+        needs_copy: dirty && model.is_enabled(Rule::OwnMap),
         ..Resync::default()
     };
-    // What is not answered yet is sent to it too: its copy may have to pass it.
-    let of = &mut state.engines[engine];
-    for op in of
+    // Also send unacknowledged writes to the target, because the copy may have to overtake them.
+    let engine_state = &mut state.engines[engine];
+    for op in engine_state
         .ops
         .iter_mut()
-        .filter(|op| op.kind == OpKind::Write && !op.answered)
+        .filter(|op| op.kind == OpKind::Write && !op.acked)
     {
         op.awaited |= bit(target);
     }
 }
 
 pub(crate) fn missed(model: &Protocol, state: &mut State, engine: usize, source: usize) {
-    let sources = open_of(state, engine, state.engines[engine].isr);
-    let of = &mut state.engines[engine];
-    let target = usize::from(of.sync.target);
-    let since = of.since[target];
-    let knows = |replica: usize| {
+    let sources = open_replicas(state, engine, state.engines[engine].isr);
+    let engine_state = &mut state.engines[engine];
+    let target = usize::from(engine_state.sync.target);
+    let since = engine_state.since[target];
+    let has_map = |replica: usize| {
         let map = state.replicas[replica].maps[target];
-        map.since != 0 && (map.since == since || !model.on(Rule::MapConfig))
+        map.since != 0 && (map.since == since || !model.is_enabled(Rule::MapConfig))
     };
-    if knows(source) {
-        of.sync.need |= state.replicas[source].maps[target].missed;
-    } else if each(sources).any(knows) {
-        // The others are asked too.
+    if has_map(source) {
+        engine_state.sync.needs_copy |= state.replicas[source].maps[target].missed;
+    } else if each(sources).any(has_map) {
+        // The engine also asks the other replicas, and one of them has the map.
         return;
     } else {
-        of.sync.need |= model.on(Rule::NoMap);
+        engine_state.sync.needs_copy |= model.is_enabled(Rule::NoMap);
     }
-    of.sync.stage = Stage::Handing;
+    engine_state.sync.stage = Stage::TransferringMaps;
 }
 
-/// The replica takes the maps over, and marks new writes from here on (R10).
-pub(crate) fn hand(model: &Protocol, state: &mut State, engine: usize, source: usize) {
-    let of = &mut state.engines[engine];
-    of.sync.stage = Stage::Copying;
-    let (target, isr, since) = (usize::from(of.sync.target), of.isr, of.since);
+/// The target takes over the out-of-sync maps of the other absent replicas, and records new writes in them
+/// from now on (R10).
+pub(crate) fn transfer_maps(model: &Protocol, state: &mut State, engine: usize, source: usize) {
+    let engine_state = &mut state.engines[engine];
+    engine_state.sync.stage = Stage::Copying;
+    let (target, isr, since) = (
+        usize::from(engine_state.sync.target),
+        engine_state.isr,
+        engine_state.since,
+    );
     for absent in (0..state.replicas.len()).filter(|absent| *absent != target && isr & bit(*absent) == 0) {
         let map = state.replicas[source].maps[absent];
-        if model.on(Rule::MapHand) && map.since != 0 && map.since == since[absent] {
-            let kept = &mut state.replicas[target].maps[absent];
-            kept.since = map.since;
-            kept.missed |= map.missed;
-            kept.stored = kept.missed;
+        if model.is_enabled(Rule::MapTransfer) && map.since != 0 && map.since == since[absent] {
+            let target_map = &mut state.replicas[target].maps[absent];
+            target_map.since = map.since;
+            target_map.missed |= map.missed;
+            target_map.stored = target_map.missed;
         }
     }
 }
 
 pub(crate) fn copy(state: &mut State, engine: usize, source: usize) {
     let value = state.replicas[source].value;
-    let of = &mut state.engines[engine];
+    let engine_state = &mut state.engines[engine];
     let op = Op {
         kind: OpKind::Resync,
         value,
-        awaited: 1 << of.sync.target,
+        awaited: 1 << engine_state.sync.target,
         ..Op::default()
     };
-    let (covered, touched) = (of.covered, of.flush.touched);
-    begin_op(of, op);
-    // The members are not touched by it.
-    (of.covered, of.flush.touched) = (covered, touched);
+    let (covered, touched) = (engine_state.covered, engine_state.flush.touched);
+    begin_op(engine_state, op);
+    // A resync copy does not modify the in-sync replicas.
+    (engine_state.covered, engine_state.flush.touched) = (covered, touched);
 }
 
-/// What was copied is flushed there. Clients write on before the engine hears of it.
+/// The target flushes the copied data. Clients can continue to write before the engine learns of the flush.
 pub(crate) fn checkpoint(model: &Protocol, state: &mut State, engine: usize) {
-    let of = &mut state.engines[engine];
-    let at = &mut state.replicas[usize::from(of.sync.target)];
-    if model.on(Rule::MapClear) {
-        at.durable = bit(at.value.into());
+    let engine_state = &mut state.engines[engine];
+    let replica_state = &mut state.replicas[usize::from(engine_state.sync.target)];
+    if model.is_enabled(Rule::MapClear) {
+        replica_state.durable = bit(replica_state.value.into());
     }
-    of.sync.copied = false;
-    of.sync.flushing = true;
+    engine_state.sync.copied = false;
+    engine_state.sync.flushing = true;
 }
 
-/// What was copied is durable there: the members' maps let go of it, but for what was written since (R10), and
-/// the replica itself is told that the region is clean (R11).
+/// The engine learns that the copied data is durable on the target. Unless the block was written again, it
+/// has the in-sync replicas clear their out-of-sync maps (R10) and the target clear its dirty bit (R11).
 pub(crate) fn flushed(model: &Protocol, state: &mut State, engine: usize) {
-    let members = open_of(state, engine, state.engines[engine].isr);
-    let of = &mut state.engines[engine];
-    of.sync.flushing = false;
-    if !of.sync.touched {
-        of.sync.clear = members;
-        // A write that a member lacks leaves the region dirty on whoever has it.
-        let stalled = of.ops.iter().any(|op| op.kind == OpKind::Write);
-        if !stalled || !model.on(Rule::PassDirty) {
-            of.clean |= 1 << of.sync.target;
+    let members = open_replicas(state, engine, state.engines[engine].isr);
+    let engine_state = &mut state.engines[engine];
+    engine_state.sync.flushing = false;
+    if !engine_state.sync.touched {
+        engine_state.sync.clear = members;
+        // While an in-sync replica lacks a write, the region stays dirty on every replica that has the write.
+        let stalled = engine_state.ops.iter().any(|op| op.kind == OpKind::Write);
+        if !stalled || !model.is_enabled(Rule::PassDirty) {
+            engine_state.clean |= 1 << engine_state.sync.target;
         }
     }
 }
 
 pub(crate) fn clear_at(state: &mut State, engine: usize, replica: usize) {
-    let of = &mut state.engines[engine];
-    of.sync.clear &= !bit(replica);
-    let map = &mut state.replicas[replica].maps[usize::from(of.sync.target)];
+    let engine_state = &mut state.engines[engine];
+    engine_state.sync.clear &= !bit(replica);
+    let map = &mut state.replicas[replica].maps[usize::from(engine_state.sync.target)];
     map.missed = false;
     map.stored = false;
 }
 
 pub(crate) fn joint(state: &mut State, engine: usize) {
-    let of = &mut state.engines[engine];
-    of.sync.stage = Stage::Joint;
-    let target = joining(of);
-    for (op, request) in of.ops.iter().enumerate() {
+    let engine_state = &mut state.engines[engine];
+    engine_state.sync.stage = Stage::Joint;
+    let target = joining(engine_state);
+    for (op, request) in engine_state.ops.iter().enumerate() {
         if request.awaited & target & !request.done != 0 {
-            of.sync.before |= 1 << op;
+            engine_state.sync.ops_to_drain |= 1 << op;
         }
     }
 }
 
 pub(crate) fn flush(model: &Protocol, state: &mut State, engine: usize) {
-    let of = &mut state.engines[engine];
-    of.sync.stage = Stage::Flushed;
-    of.sync.copied = false;
-    let at = &mut state.replicas[usize::from(of.sync.target)];
-    if model.on(Rule::JoinFlush) {
-        at.durable = bit(at.value.into());
-        of.unflushed &= !(1 << of.sync.target);
+    let engine_state = &mut state.engines[engine];
+    engine_state.sync.stage = Stage::Flushed;
+    engine_state.sync.copied = false;
+    let replica_state = &mut state.replicas[usize::from(engine_state.sync.target)];
+    if model.is_enabled(Rule::JoinFlush) {
+        replica_state.durable = bit(replica_state.value.into());
+        engine_state.unflushed &= !(1 << engine_state.sync.target);
     }
 }
 
-/// It stores the view with itself in it: should it be added and the engine die, it vouches.
+/// The target stores a view that includes it. It can then confirm its membership if it is added and the
+/// engine crashes.
 pub(crate) fn join(state: &mut State, engine: usize) {
-    let of = &mut state.engines[engine];
-    of.sync.stage = Stage::Joined;
-    let target = usize::from(of.sync.target);
-    let (isr, mut since, config) = (of.isr | bit(target), of.since, of.config);
+    let engine_state = &mut state.engines[engine];
+    engine_state.sync.stage = Stage::Joined;
+    let target = usize::from(engine_state.sync.target);
+    let (isr, mut since, config) = (
+        engine_state.isr | bit(target),
+        engine_state.since,
+        engine_state.config,
+    );
     since[target] = 0;
-    let at = &mut state.replicas[target];
-    store_view(at, isr, since, config, true);
-    at.doubt = 0;
+    let replica_state = &mut state.replicas[target];
+    store_view(replica_state, isr, since, config, true);
+    replica_state.loss_marker = 0;
 }
 
 pub(crate) fn propose(model: &Protocol, state: &mut State, engine: usize) {
-    let of = &mut state.engines[engine];
-    of.proposal = Proposal {
-        stage: Asked::Open,
+    let engine_state = &mut state.engines[engine];
+    engine_state.proposal = Proposal {
+        stage: ProposalStage::Pending,
         add: true,
-        who: 1 << of.sync.target,
+        replicas: 1 << engine_state.sync.target,
     };
-    if model.on(Rule::UnknownWaits) {
+    if model.is_enabled(Rule::UnknownWaits) {
         decide(model, state, engine);
     }
 }
 
-/// Ends an attempt.
-pub(crate) fn give_up(of: &mut Engine) {
-    of.sync = Resync::default();
-    for op in of.ops.iter_mut().filter(|op| op.kind == OpKind::Resync) {
+/// Aborts the resync attempt.
+pub(crate) fn abort(engine_state: &mut Engine) {
+    engine_state.sync = Resync::default();
+    for op in engine_state.ops.iter_mut().filter(|op| op.kind == OpKind::Resync) {
         *op = Op::default();
     }
 }

@@ -1,144 +1,145 @@
-//! The rules, each of which can be taken out.
+//! The protocol rules that the model can disable individually.
 
-/// A rule or a part of one. The names begin with the rule's id in `docs/replication.md`.
+/// A rule of `docs/replication.md`, or a part of one. [`Rule::entry`] gives its id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum Rule {
-    /// Every member answers before the client is answered.
+    /// Every in-sync replica acknowledges before the client gets its acknowledgement.
     AllAck,
-    /// The catalogue removes a member before answers go out without it.
+    /// The catalogue commits a removal before writes are acknowledged without the removed replica.
     CommitFirst,
-    /// A change of the in-sync set names the view it presumes.
+    /// A change of the in-sync set is a compare-and-set on the view.
     Compare,
-    /// An outcome that is not known is waited for, not made up.
+    /// The engine waits for an unknown outcome and never assumes one.
     UnknownWaits,
-    /// One remaining member stores the view before answers go out under it.
+    /// One remaining replica stores the new view before writes are acknowledged under it.
     ViewStored,
-    /// A replica's answer counts from before its addition is proposed.
+    /// A joining replica's acknowledgement is required before its addition is proposed.
     Joint,
-    /// So does its lease.
+    /// A joining replica's lease is required before its addition is proposed.
     JointLease,
-    /// It is flushed before it is added.
+    /// A joining replica is flushed before it is added.
     JoinFlush,
-    /// A promise waits for older writes in the disk.
+    /// A promise waits until the disk has completed the writes of older epochs.
     Drain,
-    /// A promise waits for older leases.
+    /// A promise waits until the leases of older epochs have expired.
     LeaseWait,
-    /// A promise dies with its connection: the next one drains too.
+    /// A promise ends with its connection, and the next promise drains the disk again.
     Reopen,
-    /// Replicas refuse older epochs.
+    /// Replicas reject older epochs.
     Fence,
-    /// A new engine removes members only when leases from before it are over.
+    /// A new engine removes replicas only after all older leases have expired.
     Grace,
-    /// Reads need the leases of all members when they are answered.
+    /// A read completes only while the engine holds the leases of all in-sync replicas.
     Leases,
     /// The dirty bit is durable before the write.
     DirtyFirst,
-    /// Copies set it too.
+    /// Repair and resync copies also set the dirty bit.
     DirtyCopies,
-    /// It goes after a flush of the whole set.
+    /// A dirty bit is cleared only after a flush of the whole in-sync set.
     CleanFlushed,
-    /// It stays while members differ.
-    CleanEqual,
-    /// Unequal blocks are repaired before they are read.
+    /// A dirty bit stays set while replicas may have diverged.
+    CleanRepaired,
+    /// Divergent blocks are repaired before they are read.
     Repair,
-    /// The source is a member that lost nothing, or lost it longest ago.
+    /// The repair source is a replica that lost no writes, or else the one with the oldest loss.
     Source,
-    /// Doubt is stored, and outlives the engine.
-    Doubt,
-    /// Losses found by one engine have an order.
+    /// The lost-write marker is stored and outlives the engine.
+    LossMarker,
+    /// Losses detected by the same engine are ordered.
     LossOrder,
-    /// Flushes wait while a member is in doubt.
-    DoubtFlush,
-    /// An inherited client whose acknowledgements nobody can honour loses the device.
-    LoseDevice,
-    /// The last member that is right is waited for, not removed.
-    LastRight,
+    /// Flushes wait while an in-sync replica has unrepaired lost writes.
+    FlushWaits,
+    /// The device of an inherited client fails if no replica has all its acknowledged writes.
+    FailDevice,
+    /// The engine waits for the last intact replica instead of removing it.
+    LastIntact,
     /// The cache identity is compared on each connection.
     CacheId,
-    /// Flushes under way when a member loses its cache begin again.
-    Recall,
-    /// Writes under way then are sent to it again.
-    RecallWrites,
-    /// What a member acknowledged counts while its connection stands.
+    /// Flushes in flight are restarted when a replica loses its cache.
+    RestartFlush,
+    /// Writes in flight are resent to a replica that loses its cache.
+    ResendWrites,
+    /// A replica's acknowledgement is valid only while its connection is up.
     AckOpen,
-    /// Copies under way when a member loses its cache count for nothing.
-    RecallCopies,
-    /// The map of an absent replica begins with the dirty regions.
+    /// Repair copies in flight are discarded when a replica loses its cache.
+    DiscardCopies,
+    /// An out-of-sync map starts with the dirty regions.
     MapStart,
-    /// It grows with every write.
+    /// An out-of-sync map records every write.
     MapGrow,
-    /// What it gained is durable before a dirty bit goes.
+    /// New bits of an out-of-sync map are durable before a dirty bit is cleared.
     MapOrder,
-    /// It is cleared only of what was flushed there.
+    /// An out-of-sync bit is cleared only after the target has flushed the block.
     MapClear,
-    /// A copied block that was written since stays in it.
-    MapTouched,
-    /// A joining replica is given the maps of those that stay absent.
-    MapHand,
-    /// A returning replica's own dirty map counts.
+    /// A block that is written after it was copied stays in the out-of-sync map.
+    MapRewritten,
+    /// A joining replica receives the out-of-sync maps of the replicas that remain absent.
+    MapTransfer,
+    /// A resync includes the regions in the target's own dirty map.
     OwnMap,
-    /// A map of another config does not count.
+    /// An out-of-sync map from another membership version is ignored.
     MapConfig,
-    /// Without a map everything is copied.
+    /// Without an out-of-sync map, a resync copies everything.
     NoMap,
     /// A read waits for a write to the same bytes.
     LockRead,
-    /// A copy and a write exclude one another.
+    /// A copy and a write exclude each other.
     LockCopy,
-    /// A copy passes only writes its source has.
+    /// A copy overtakes only writes that its source has completed.
     PassSource,
-    /// A region with such a write is not called clean on the replica it is copied to.
+    /// A region with an overtaken write stays dirty on the resync target.
     PassDirty,
-    /// The lock stays until a replica that catches up has the write.
+    /// A write holds its lock until the resync target has completed it.
     LockJoining,
-    /// A replica that catches up is not read.
-    NotRead,
-    /// A superblock that does not claim membership does not count as a member.
-    Vouch,
-    /// A message that reaches another replica is refused there.
+    /// A resync target serves no reads.
+    NoTargetRead,
+    /// A replica whose superblock does not claim membership is not treated as in sync.
+    MemberClaim,
+    /// A replica rejects a message that is addressed to another replica.
     Identity,
-    /// A failed flush is final for that opening of the disk.
-    Final,
-    /// The set does not shrink below the minimum.
+    /// A failed flush is final until the disk is reopened.
+    FailureFinal,
+    /// The in-sync set does not shrink below the minimum.
     Minimum,
-    /// A replica of a later config stops an engine.
-    Behind,
-    /// No write begins while a snapshot is made.
-    SnapGate,
-    /// Writes under way end before.
+    /// An engine stops if a replica has a newer membership version than the catalogue.
+    StaleCatalogue,
+    /// No write starts while a snapshot is being created.
+    SnapBarrier,
+    /// Writes in flight complete before a snapshot is created.
     SnapDrain,
-    /// Nothing is unequal any more before.
-    SnapEqual,
-    /// All is flushed before.
+    /// Divergent blocks are repaired before a snapshot is created.
+    SnapRepaired,
+    /// All writes are flushed before a snapshot is created.
     SnapFlush,
-    /// It is ready when every member has it.
+    /// A snapshot is ready only when every in-sync replica has it.
     SnapAll,
-    /// What an engine left behind unready is deleted.
+    /// An incomplete snapshot from an earlier attempt is deleted.
     SnapDelete,
-    /// No request begins after a hand-over has.
-    HandGate,
-    /// Requests under way end before.
-    HandDrain,
-    /// All is flushed before the regions are called clean.
-    HandFlush,
+    /// No request starts after a switchover has started.
+    SwitchBarrier,
+    /// Requests in flight complete before a switchover.
+    SwitchDrain,
+    /// A switchover flushes all writes before it declares the regions clean.
+    SwitchFlush,
 }
 
-/// What is known of a rule.
+/// The description of a rule for the generated tables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Entry {
-    /// Its id in `docs/replication.md`; S and H: snapshots and hand-overs, in `docs/model.md`.
+pub struct RuleEntry {
+    /// The rule's id in `docs/replication.md`. The ids S (snapshots) and H (switchovers) are also explained
+    /// in `docs/model.md`.
     pub id: &'static str,
-    /// What it says.
-    pub words: &'static str,
-    /// The configuration in which its absence shows, or might.
+    /// A one-line statement of the rule.
+    pub description: &'static str,
+    /// The configuration in which disabling the rule causes a violation, or is most likely to.
     pub scope: &'static str,
-    /// Why it does not.
-    pub why_not: &'static str,
+    /// Why disabling the rule causes no violation. Empty if it causes one.
+    pub why_no_violation: &'static str,
 }
 
 impl Rule {
-    /// All of them.
+    /// All rules.
     pub const ALL: &'static [Self] = &[
         Self::AllAck,
         Self::CommitFirst,
@@ -157,25 +158,25 @@ impl Rule {
         Self::DirtyFirst,
         Self::DirtyCopies,
         Self::CleanFlushed,
-        Self::CleanEqual,
+        Self::CleanRepaired,
         Self::Repair,
         Self::Source,
-        Self::Doubt,
+        Self::LossMarker,
         Self::LossOrder,
-        Self::DoubtFlush,
-        Self::LoseDevice,
-        Self::LastRight,
+        Self::FlushWaits,
+        Self::FailDevice,
+        Self::LastIntact,
         Self::CacheId,
-        Self::Recall,
-        Self::RecallWrites,
+        Self::RestartFlush,
+        Self::ResendWrites,
         Self::AckOpen,
-        Self::RecallCopies,
+        Self::DiscardCopies,
         Self::MapStart,
         Self::MapGrow,
         Self::MapOrder,
         Self::MapClear,
-        Self::MapTouched,
-        Self::MapHand,
+        Self::MapRewritten,
+        Self::MapTransfer,
         Self::OwnMap,
         Self::MapConfig,
         Self::NoMap,
@@ -184,124 +185,169 @@ impl Rule {
         Self::PassSource,
         Self::PassDirty,
         Self::LockJoining,
-        Self::NotRead,
-        Self::Vouch,
+        Self::NoTargetRead,
+        Self::MemberClaim,
         Self::Identity,
-        Self::Final,
+        Self::FailureFinal,
         Self::Minimum,
-        Self::Behind,
-        Self::SnapGate,
+        Self::StaleCatalogue,
+        Self::SnapBarrier,
         Self::SnapDrain,
-        Self::SnapEqual,
+        Self::SnapRepaired,
         Self::SnapFlush,
         Self::SnapAll,
         Self::SnapDelete,
-        Self::HandGate,
-        Self::HandDrain,
-        Self::HandFlush,
+        Self::SwitchBarrier,
+        Self::SwitchDrain,
+        Self::SwitchFlush,
     ];
 
-    /// One by name.
+    /// Looks up a rule by its variant name.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|rule| format!("{rule:?}") == name)
     }
 
-    /// What is known of it.
-    pub const fn entry(self) -> Entry {
-        let (id, words, scope, why_not) = match self {
+    /// Returns the description of the rule.
+    pub const fn entry(self) -> RuleEntry {
+        let (id, description, scope, why_no_violation) = match self {
             Self::AllAck => (
                 "R1",
-                "every member answers before the client is answered",
+                "every in-sync replica acknowledges before the client gets its acknowledgement",
                 "minimum",
                 "",
             ),
             Self::CommitFirst => (
                 "R2",
-                "the catalogue removes a member before answers go out without it",
+                "the catalogue commits a removal before writes are acknowledged without the replica",
                 "power",
                 "",
             ),
             Self::Compare => (
                 "R2",
-                "a change of the in-sync set names the view it presumes",
+                "a change of the in-sync set is a compare-and-set on the view",
                 "resync-takeover",
                 "",
             ),
             Self::UnknownWaits => (
                 "R2",
-                "an outcome that is not known is waited for, not made up",
+                "the engine waits for an unknown outcome and never assumes one",
                 "takeover",
                 "",
             ),
             Self::ViewStored => (
                 "R2",
-                "one remaining member stores the view before answers go out under it",
+                "one remaining replica stores the new view before writes are acknowledged under it",
                 "restored",
                 "",
             ),
             Self::Joint => (
                 "R3",
-                "a replica's answer counts from before its addition is proposed",
+                "a joining replica's acknowledgement is required before its addition is proposed",
                 "resync-takeover",
                 "",
             ),
-            Self::JointLease => ("R3", "so does its lease", "resync-takeover", ""),
-            Self::JoinFlush => ("R3", "it is flushed before it is added", "resync-power", ""),
+            Self::JointLease => (
+                "R3",
+                "a joining replica's lease is required before its addition is proposed",
+                "resync-takeover",
+                "",
+            ),
+            Self::JoinFlush => (
+                "R3",
+                "a joining replica is flushed before it is added",
+                "resync-power",
+                "",
+            ),
             Self::Drain => (
                 "R4",
-                "a promise waits for older writes in the disk",
+                "a promise waits until the disk has completed the writes of older epochs",
                 "takeover",
                 "",
             ),
-            Self::LeaseWait => ("R4", "a promise waits for older leases", "takeover", ""),
+            Self::LeaseWait => (
+                "R4",
+                "a promise waits until the leases of older epochs have expired",
+                "takeover",
+                "",
+            ),
             Self::Reopen => (
                 "R4",
-                "a promise dies with its connection: the next one drains too",
+                "a promise ends with its connection, and the next promise drains the disk again",
                 "resync",
                 "",
             ),
-            Self::Fence => ("R5", "replicas refuse older epochs", "takeover", ""),
+            Self::Fence => ("R5", "replicas reject older epochs", "takeover", ""),
             Self::Grace => (
                 "R5",
-                "a new engine removes members only when leases from before it are over",
+                "a new engine removes replicas only after all older leases have expired",
                 "restart",
                 "",
             ),
             Self::Leases => (
                 "R6",
-                "reads need the leases of all members when they are answered",
+                "a read completes only while the engine holds the leases of all in-sync replicas",
                 "takeover",
                 "",
             ),
             Self::DirtyFirst => ("R7", "the dirty bit is durable before the write", "resync", ""),
-            Self::DirtyCopies => ("R7", "copies set it too", "inherit", ""),
-            Self::CleanFlushed => ("R7", "it goes after a flush of the whole set", "power", ""),
-            Self::CleanEqual => ("R7", "it stays while members differ", "power", ""),
+            Self::DirtyCopies => (
+                "R7",
+                "repair and resync copies also set the dirty bit",
+                "inherit",
+                "",
+            ),
+            Self::CleanFlushed => (
+                "R7",
+                "a dirty bit is cleared only after a flush of the whole in-sync set",
+                "power",
+                "",
+            ),
+            Self::CleanRepaired => (
+                "R7",
+                "a dirty bit stays set while replicas may have diverged",
+                "power",
+                "",
+            ),
             Self::Repair => (
                 "R8",
-                "unequal blocks are repaired before they are read",
+                "divergent blocks are repaired before they are read",
                 "power",
                 "",
             ),
             Self::Source => (
                 "R8",
-                "the source is a member that lost nothing, or lost it longest ago",
+                "the repair source is a replica that lost no writes, or else the one with the oldest loss",
                 "power",
                 "",
             ),
-            Self::Doubt => ("R8", "doubt is stored, and outlives the engine", "inherit", ""),
-            Self::LossOrder => ("R8", "losses found by one engine have an order", "losses", ""),
-            Self::DoubtFlush => ("R8", "flushes wait while a member is in doubt", "minimum", ""),
-            Self::LoseDevice => (
+            Self::LossMarker => (
                 "R8",
-                "an inherited client whose acknowledgements nobody can honour loses the device",
+                "the lost-write marker is stored and outlives the engine",
                 "inherit",
                 "",
             ),
-            Self::LastRight => (
+            Self::LossOrder => (
                 "R8",
-                "the last member that is right is waited for, not removed",
-                "last-right",
+                "losses detected by the same engine are ordered",
+                "losses",
+                "",
+            ),
+            Self::FlushWaits => (
+                "R8",
+                "flushes wait while an in-sync replica has unrepaired lost writes",
+                "minimum",
+                "",
+            ),
+            Self::FailDevice => (
+                "R8",
+                "the device of an inherited client fails if no replica has all its acknowledged writes",
+                "inherit",
+                "",
+            ),
+            Self::LastIntact => (
+                "R8",
+                "the engine waits for the last intact replica instead of removing it",
+                "last-intact",
                 "",
             ),
             Self::CacheId => (
@@ -310,150 +356,194 @@ impl Rule {
                 "minimum",
                 "",
             ),
-            Self::Recall => (
+            Self::RestartFlush => (
                 "R9",
-                "flushes under way when a member loses its cache begin again",
+                "flushes in flight are restarted when a replica loses its cache",
                 "minimum",
                 "",
             ),
-            Self::RecallWrites => (
+            Self::ResendWrites => (
                 "R9",
-                "writes under way when a member loses its cache are sent to it again",
+                "writes in flight are resent to a replica that loses its cache",
                 "losses",
                 "",
             ),
             Self::AckOpen => (
                 "R9",
-                "what a member acknowledged counts while its connection stands",
+                "a replica's acknowledgement is valid only while its connection is up",
                 "losses",
                 "",
             ),
-            Self::RecallCopies => (
+            Self::DiscardCopies => (
                 "R9",
-                "copies under way when a member loses its cache count for nothing",
+                "repair copies in flight are discarded when a replica loses its cache",
                 "minimum-three",
                 "",
             ),
             Self::MapStart => (
                 "R10",
-                "the map of an absent replica begins with the dirty regions",
+                "an out-of-sync map starts with the dirty regions",
                 "resync",
                 "",
             ),
-            Self::MapGrow => ("R10", "it grows with every write", "resync", ""),
+            Self::MapGrow => ("R10", "an out-of-sync map records every write", "resync", ""),
             Self::MapOrder => (
                 "R10",
-                "what it gained is durable before a dirty bit goes",
+                "new bits of an out-of-sync map are durable before a dirty bit is cleared",
                 "resync-power",
                 "",
             ),
             Self::MapClear => (
                 "R10",
-                "it is cleared only of what was flushed there",
+                "an out-of-sync bit is cleared only after the target has flushed the block",
                 "resync-power",
                 "",
             ),
-            Self::MapTouched => (
+            Self::MapRewritten => (
                 "R10",
-                "a copied block that was written since stays in it",
+                "a block that is written after it was copied stays in the out-of-sync map",
                 "resync-written",
                 "",
             ),
-            Self::MapHand => (
+            Self::MapTransfer => (
                 "R10",
-                "a joining replica is given the maps of those that stay absent",
+                "a joining replica receives the out-of-sync maps of the replicas that remain absent",
                 "three",
-                "Unknown is never clean (R11) stands for it, at the cost of a full copy",
+                "R11 covers this case: without a map, the resync copies everything",
             ),
             Self::OwnMap => (
                 "R11",
-                "a returning replica's own dirty map counts",
+                "a resync includes the regions in the target's own dirty map",
                 "resync-takeover",
                 "",
             ),
             Self::MapConfig => (
                 "R11",
-                "a map of another config does not count",
+                "an out-of-sync map from another membership version is ignored",
                 "three",
-                "A map that does not fit the roster is dropped when the view is stored, and a replica that is no member drops all of its own (R13): no map of another config is left to be asked for",
+                "Storing a view drops every map that does not match it, and a replica outside the in-sync \
+                 set drops all its maps (R13), so no map from another membership version remains",
             ),
             Self::NoMap => (
                 "R11",
-                "without a map everything is copied",
+                "without an out-of-sync map, a resync copies everything",
                 "resync-takeover",
-                "Within one block and without damage there always is a map: it begins when the removal's view is stored, and is handed on (R10)",
+                "With one block and no corruption, a map always exists: it is created when the view of the \
+                 removal is stored, and is transferred to joining replicas (R10)",
             ),
             Self::LockRead => ("R12", "a read waits for a write to the same bytes", "power", ""),
-            Self::LockCopy => ("R12", "a copy and a write exclude one another", "resync", ""),
+            Self::LockCopy => ("R12", "a copy and a write exclude each other", "resync", ""),
             Self::PassSource => (
                 "R12",
-                "a copy passes only writes its source has",
+                "a copy overtakes only writes that its source has completed",
                 "minimum-return",
                 "",
             ),
             Self::PassDirty => (
                 "R12",
-                "a region with such a write stays dirty on the replica it is copied to",
+                "a region with an overtaken write stays dirty on the resync target",
                 "minimum-return",
                 "",
             ),
             Self::LockJoining => (
                 "R12",
-                "the lock stays until a replica that catches up has the write",
+                "a write holds its lock until the resync target has completed it",
                 "resync",
                 "",
             ),
-            Self::NotRead => ("R13", "a replica that catches up is not read", "resync", ""),
-            Self::Vouch => (
+            Self::NoTargetRead => ("R13", "a resync target serves no reads", "resync", ""),
+            Self::MemberClaim => (
                 "R13",
-                "a superblock that does not claim membership does not count as a member",
+                "a replica whose superblock does not claim membership is not treated as in sync",
                 "restored",
-                "Only a catalogue or a superblock restored from a copy makes a difference; the former is noticed by the config of the others (Behind), the latter is not modelled",
+                "The rule matters only if the catalogue or a superblock is restored from a backup. A \
+                 restored catalogue is detected by the membership version of the other replicas \
+                 (StaleCatalogue), and a restored superblock is not modelled",
             ),
             Self::Identity => (
                 "R14",
-                "a message that reaches another replica is refused there",
+                "a replica rejects a message that is addressed to another replica",
                 "takeover",
                 "",
             ),
-            Self::Final => (
+            Self::FailureFinal => (
                 "R15",
-                "a failed flush is final for that opening of the disk",
+                "a failed flush is final until the disk is reopened",
                 "failure",
                 "",
             ),
-            Self::Minimum => ("R16", "the set does not shrink below the minimum", "minimum", ""),
-            Self::Behind => (
+            Self::Minimum => (
+                "R16",
+                "the in-sync set does not shrink below the minimum",
+                "minimum",
+                "",
+            ),
+            Self::StaleCatalogue => (
                 "R2",
-                "a replica of a later config stops an engine",
+                "an engine stops if a replica has a newer membership version than the catalogue",
                 "restored",
                 "",
             ),
-            Self::SnapGate => ("S1", "no write begins while a snapshot is made", "snapshot", ""),
-            Self::SnapDrain => ("S1", "writes under way end before", "snapshot", ""),
-            Self::SnapEqual => ("S3", "nothing is unequal any more before", "snapshot", ""),
-            Self::SnapFlush => ("S1", "all is flushed before", "snapshot", ""),
-            Self::SnapAll => ("S4", "it is ready when every member has it", "snapshot", ""),
-            Self::SnapDelete => (
-                "S4",
-                "what an engine left behind unready is deleted",
+            Self::SnapBarrier => (
+                "S1",
+                "no write starts while a snapshot is being created",
                 "snapshot",
                 "",
             ),
-            Self::HandGate => ("H1", "no request begins after a hand-over has", "handover", ""),
-            Self::HandDrain => ("H2", "requests under way end before", "handover", ""),
-            Self::HandFlush => (
+            Self::SnapDrain => (
+                "S1",
+                "writes in flight complete before a snapshot is created",
+                "snapshot",
+                "",
+            ),
+            Self::SnapRepaired => (
+                "S3",
+                "divergent blocks are repaired before a snapshot is created",
+                "snapshot",
+                "",
+            ),
+            Self::SnapFlush => (
+                "S1",
+                "all writes are flushed before a snapshot is created",
+                "snapshot",
+                "",
+            ),
+            Self::SnapAll => (
+                "S4",
+                "a snapshot is ready only when every in-sync replica has it",
+                "snapshot",
+                "",
+            ),
+            Self::SnapDelete => (
+                "S4",
+                "an incomplete snapshot from an earlier attempt is deleted",
+                "snapshot",
+                "",
+            ),
+            Self::SwitchBarrier => (
+                "H1",
+                "no request starts after a switchover has started",
+                "switchover",
+                "",
+            ),
+            Self::SwitchDrain => (
+                "H2",
+                "requests in flight complete before a switchover",
+                "switchover",
+                "",
+            ),
+            Self::SwitchFlush => (
                 "H3",
-                "all is flushed before the regions are called clean",
-                "handover",
+                "a switchover flushes all writes before it declares the regions clean",
+                "switchover",
                 "",
             ),
         };
-        Entry {
+        RuleEntry {
             id,
-            words,
+            description,
             scope,
-            why_not,
+            why_no_violation,
         }
     }
 }

@@ -1,43 +1,43 @@
-//! How much may happen in a history: each configuration is searched completely.
+//! Model configurations. Each one bounds the events in a trace and is searched exhaustively.
 
 use crate::state::BUDGETS;
 
-/// Bounds of one search.
+/// The bounds of one search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Scope {
-    /// Its name.
+    /// The name of the configuration.
     pub name: &'static str,
-    /// What may happen.
-    pub about: &'static str,
-    /// Replicas, all in sync at first.
+    /// A summary of the events that the configuration allows.
+    pub description: &'static str,
+    /// Number of replicas. All are in sync initially.
     pub replicas: usize,
-    /// Engines, the first of which serves at first.
+    /// Maximum number of engines. The first one is serving initially.
     pub epochs: usize,
-    /// Writes.
+    /// Maximum number of client writes.
     pub writes: u8,
-    /// The highest config: each removal and addition takes one.
+    /// The highest membership version. Each removal and each addition increments the version.
     pub configs: u8,
-    /// `min_in_sync`.
+    /// The volume's `min_in_sync`.
     pub minimum: u8,
-    /// A later engine may have a new client.
+    /// Whether a later engine may serve a new client.
     pub fresh: bool,
-    /// It may have inherited the client of the one before.
+    /// Whether a later engine may inherit the client of its predecessor.
     pub inherit: bool,
-    /// An engine goes on when the next one has a new client.
+    /// Whether an engine keeps running after an engine with a new client has superseded it.
     pub zombies: bool,
-    /// Flushes and writes may be under way together.
+    /// Whether flushes and writes may be in flight concurrently.
     pub overlap: bool,
-    /// A member that is right and away always comes back in time: no removal excuses a loss.
-    pub returns: bool,
-    /// How often each may happen: power cuts, broken connections, restarts of a replica's process, failed
-    /// flushes, snapshots, hand-overs, restored catalogues, flushes.
+    /// Whether an intact replica that is offline always returns in time. If so, no removal excuses a loss.
+    pub returns_in_time: bool,
+    /// Maximum number of each event, in this order: power losses, broken connections, restarts of a replica's
+    /// process, failed flushes, snapshots, switchovers, catalogue restores, flushes.
     pub budgets: [u8; BUDGETS],
 }
 
 impl Scope {
     const BASE: Self = Self {
         name: "",
-        about: "",
+        description: "",
         replicas: 2,
         epochs: 2,
         writes: 2,
@@ -47,29 +47,29 @@ impl Scope {
         inherit: false,
         zombies: true,
         overlap: false,
-        returns: false,
+        returns_in_time: false,
         budgets: [0; BUDGETS],
     };
 
-    /// All of them, the cheap ones first.
+    /// All configurations, the cheap ones first.
     pub const ALL: &'static [Self] = &[
         Self {
             name: "takeover",
-            about: "two engines, the older goes on, a broken connection, a flush",
+            description: "two engines, the older one keeps running, a broken connection, a flush",
             writes: 1,
             budgets: [0, 1, 0, 0, 0, 0, 0, 1],
             ..Self::BASE
         },
         Self {
             name: "power",
-            about: "two engines, two writes, a power cut, a flush",
+            description: "two engines, two writes, a power loss, a flush",
             zombies: false,
             budgets: [1, 0, 0, 0, 0, 0, 0, 1],
             ..Self::BASE
         },
         Self {
             name: "resync",
-            about: "removal and return twice, two writes, two broken connections, two flushes",
+            description: "two rounds of removal and resync, two writes, two broken connections, two flushes",
             epochs: 1,
             configs: 4,
             budgets: [0, 2, 0, 0, 0, 0, 0, 2],
@@ -77,7 +77,7 @@ impl Scope {
         },
         Self {
             name: "resync-power",
-            about: "removal and return, a power cut, a broken connection, a flush",
+            description: "removal and resync, a power loss, a broken connection, a flush",
             epochs: 1,
             configs: 4,
             writes: 1,
@@ -86,7 +86,7 @@ impl Scope {
         },
         Self {
             name: "resync-written",
-            about: "removal and return, two writes, a power cut, a broken connection",
+            description: "removal and resync, two writes, a power loss, a broken connection",
             epochs: 1,
             configs: 3,
             budgets: [1, 1, 0, 0, 0, 0, 0, 0],
@@ -94,7 +94,7 @@ impl Scope {
         },
         Self {
             name: "resync-takeover",
-            about: "removal and return, two engines, the older goes on, a broken connection, a flush",
+            description: "removal and resync, two engines, the older one keeps running, a broken connection, a flush",
             configs: 4,
             writes: 1,
             budgets: [0, 1, 0, 0, 0, 0, 0, 1],
@@ -102,7 +102,7 @@ impl Scope {
         },
         Self {
             name: "inherit",
-            about: "three engines, the client new or inherited, a power cut, a flush",
+            description: "three engines with a new or inherited client, a power loss, a flush",
             epochs: 3,
             writes: 1,
             zombies: false,
@@ -111,17 +111,17 @@ impl Scope {
             ..Self::BASE
         },
         Self {
-            name: "last-right",
-            about: "two engines, a power cut, a broken connection; who is right comes back before the 30 s are over",
+            name: "last-intact",
+            description: "two engines, a power loss, a broken connection; the intact replica returns within 30 s",
             zombies: false,
             writes: 1,
-            returns: true,
+            returns_in_time: true,
             budgets: [1, 1, 0, 0, 0, 0, 0, 0],
             ..Self::BASE
         },
         Self {
             name: "minimum",
-            about: "a set that may not shrink, two power cuts, flushes and writes together",
+            description: "an in-sync set that may not shrink, two power losses, concurrent flushes and writes",
             epochs: 1,
             minimum: 2,
             overlap: true,
@@ -130,7 +130,7 @@ impl Scope {
         },
         Self {
             name: "losses",
-            about: "a set that may not shrink, two engines, two power cuts",
+            description: "an in-sync set that may not shrink, two engines, two power losses",
             zombies: false,
             minimum: 2,
             writes: 2,
@@ -139,7 +139,7 @@ impl Scope {
         },
         Self {
             name: "minimum-three",
-            about: "three replicas, none of which may be removed, two engines, a power cut",
+            description: "three replicas, none of which may be removed, two engines, a power loss",
             replicas: 3,
             zombies: false,
             minimum: 3,
@@ -149,7 +149,8 @@ impl Scope {
         },
         Self {
             name: "minimum-return",
-            about: "three replicas, two of which must be in sync; one is away, another returns, two broken connections",
+            description: "three replicas, two of which must be in sync; one is offline, another is resynced, two \
+                 broken connections",
             replicas: 3,
             epochs: 1,
             minimum: 2,
@@ -160,29 +161,29 @@ impl Scope {
         },
         Self {
             name: "failure",
-            about: "a flush that fails, two writes",
+            description: "a failed flush, two writes",
             epochs: 1,
             budgets: [0, 0, 0, 1, 0, 0, 0, 2],
             ..Self::BASE
         },
         Self {
             name: "restart",
-            about: "two engines, the older goes on, a replica's process restarts",
+            description: "two engines, the older one keeps running, a replica's process restarts",
             writes: 1,
             budgets: [0, 0, 1, 0, 0, 0, 0, 0],
             ..Self::BASE
         },
         Self {
             name: "snapshot",
-            about: "two snapshots, two engines",
+            description: "two snapshots, two engines",
             zombies: false,
             writes: 1,
             budgets: [0, 0, 0, 0, 2, 0, 0, 2],
             ..Self::BASE
         },
         Self {
-            name: "handover",
-            about: "a hand-over, a power cut, a flush",
+            name: "switchover",
+            description: "a switchover, a power loss, a flush",
             fresh: false,
             zombies: false,
             writes: 1,
@@ -191,14 +192,14 @@ impl Scope {
         },
         Self {
             name: "restored",
-            about: "the catalogue is restored from its first copy, a broken connection",
+            description: "the catalogue is restored to its initial state, a broken connection",
             writes: 1,
             budgets: [0, 1, 0, 0, 0, 0, 1, 1],
             ..Self::BASE
         },
         Self {
             name: "three",
-            about: "three replicas, two removals, returns, two broken connections",
+            description: "three replicas, two removals, resyncs, two broken connections",
             replicas: 3,
             epochs: 1,
             configs: 4,
@@ -208,7 +209,7 @@ impl Scope {
         },
     ];
 
-    /// One by name.
+    /// Looks up a configuration by name.
     pub fn named(name: &str) -> Option<&'static Self> {
         Self::ALL.iter().find(|scope| scope.name == name)
     }

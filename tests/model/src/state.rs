@@ -1,16 +1,18 @@
-//! What the model remembers: replicas, engines, the catalogue, and what the clients were told.
+//! The model state: replicas, engines, the catalogue, and what the clients have observed.
 //!
-//! One block of one volume. Values are numbers of writes: a later write has a higher one, 0 is what was there
-//! at first. Sets of replicas are bit masks. Everything is small and `Copy`: a run visits millions of states.
+//! The model covers one block of one volume. A value is the number of a write: later writes have higher
+//! numbers, and 0 is the initial content. Sets of replicas are bit masks. All types are small and `Copy`,
+//! because a search visits millions of states.
 
-/// The most replicas.
+/// Maximum number of replicas.
 pub const REPLICAS: usize = 3;
-/// The most engines in one history.
+/// Maximum number of engines in one trace.
 pub const ENGINES: usize = 3;
-/// Writes an engine may have under way; more than one only when a rule about locks is out.
+/// Maximum number of writes that an engine has in flight. It has more than one only if a locking rule is
+/// disabled.
 pub const OPS: usize = 2;
-/// No replica.
-pub const NOBODY: u8 = 7;
+/// Replica index that stands for no replica.
+pub const NO_REPLICA: u8 = 7;
 
 /// A set of replicas.
 pub type Mask = u8;
@@ -20,403 +22,413 @@ pub fn bit(replica: usize) -> Mask {
     1 << replica
 }
 
-/// The replicas of a mask.
+/// Iterates over the replicas in a mask.
 pub fn each(mask: Mask) -> impl Iterator<Item = usize> + Clone {
     (0..REPLICAS).filter(move |replica| mask & bit(*replica) != 0)
 }
 
-/// A replica of the volume: stored, unless the field says otherwise.
+/// A replica of the volume. A field is persistent unless its comment says otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Replica {
-    /// Older epochs are refused.
+    /// The replica rejects epochs below this fence.
     pub fence: u8,
-    /// Epoch of the engine it promised to serve on the present connection; 0: none. Not stored.
+    /// The epoch that the replica promised to serve on the current connection, or 0. Not persistent.
     pub session: u8,
-    /// What a read gives. Not stored: a volatile cache is below.
+    /// The value that a read returns. Not persistent, because it may be in a volatile cache only.
     pub value: u8,
-    /// Which values a power cut may leave, as a set.
+    /// The set of values that the block may hold after a power loss, as a bit mask.
     pub durable: u8,
     /// The region's dirty bit.
     pub dirty: bool,
-    /// The stored cache identity is the present one.
-    pub kept: bool,
-    /// Its place among the losses of acknowledged writes found so far, the oldest first; 0: it lost none.
-    pub doubt: u8,
-    /// It kept power since it got its value. Not part of the protocol: for the properties.
-    pub solid: bool,
-    /// The config of the stored view.
+    /// Whether the stored cache identity matches the current one.
+    pub cache_intact: bool,
+    /// The lost-write marker: the position of this replica's loss among all losses detected so far, oldest
+    /// first. 0 if it lost no acknowledged writes.
+    pub loss_marker: u8,
+    /// Whether the replica has kept power since it received its value. Used only by the properties, not by
+    /// the protocol.
+    pub kept_power: bool,
+    /// The membership version of the stored view.
     pub config: u8,
     /// The in-sync set of the stored view.
     pub members: Mask,
-    /// What absent replicas missed.
-    pub maps: [AbsentMap; REPLICAS],
-    /// Writes in the disk. Not stored.
+    /// The out-of-sync maps of absent replicas.
+    pub maps: [OutOfSyncMap; REPLICAS],
+    /// Writes in flight on the disk. Not persistent.
     pub disk: [Pending; 2],
-    /// Its process began after the fence was raised: it takes a lease granted before for its own epoch's.
-    pub blind: bool,
-    /// Its disk failed.
+    /// Whether the process restarted after the fence was raised. It then mistakes an earlier lease for a
+    /// lease of the fence's epoch.
+    pub lease_forgotten: bool,
+    /// Whether the disk has failed.
     pub failed: bool,
-    /// Its snapshot holds this value, plus one; 0: no snapshot.
+    /// The value in the replica's snapshot plus one, or 0 if it has no snapshot.
     pub snapshot: u8,
 }
 
 /// The out-of-sync map of one absent replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct AbsentMap {
-    /// The config that removed it; 0: no map.
+pub struct OutOfSyncMap {
+    /// The membership version that removed the replica, or 0 if there is no map.
     pub since: u8,
-    /// It missed something.
+    /// Whether the replica has missed a write.
     pub missed: bool,
-    /// The same, as it is on the disk.
+    /// The on-disk value of `missed`.
     pub stored: bool,
 }
 
-/// A write in a replica's disk.
+/// A write in flight on a replica's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Pending {
-    /// There is one.
+    /// Whether this slot is in use.
     pub busy: bool,
-    /// What it writes.
+    /// The value being written.
     pub value: u8,
-    /// Of which engine.
+    /// The epoch of the engine that sent the write.
     pub epoch: u8,
-    /// And which of its requests.
+    /// The index of the request in that engine.
     pub op: u8,
-    /// Its connection is gone: nobody will be told.
+    /// Whether its connection has closed, so that the write will not be acknowledged.
     pub orphan: bool,
-    /// A copy.
+    /// Whether this is a repair or resync copy instead of a client write.
     pub copy: bool,
 }
 
-/// Where an engine stands.
+/// The life-cycle phase of an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
 pub enum Phase {
-    /// There is none.
+    /// The engine has not been started.
     #[default]
     None,
-    /// Waits for promises.
+    /// The engine waits for promises.
     Starting,
-    /// Serves.
+    /// The engine serves I/O.
     Active,
-    /// Takes no more requests, ends in order.
+    /// The engine accepts no new requests and stops gracefully.
     Stopping,
-    /// All is flushed; the members are told so.
+    /// All writes are flushed, and the engine is declaring the region clean on the replicas.
     Closing,
-    /// Ended, or knows that it is superseded.
+    /// The engine has exited, or knows that it is superseded.
     Ended,
-    /// The device is lost until it is attached anew.
+    /// The device has failed until it is attached again.
     Failed,
 }
 
 /// A request to write the block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Op {
-    /// What for.
+    /// The purpose of the request.
     pub kind: OpKind,
-    /// What it writes.
+    /// The value being written.
     pub value: u8,
-    /// Replicas it was sent to, but for those that owe it no more.
+    /// The replicas that the request was sent to, except those that the engine no longer waits for.
     pub awaited: Mask,
-    /// Replicas whose disk has it, on the present connection.
+    /// The replicas that have submitted the request to their disk on the current connection.
     pub accepted: Mask,
-    /// Replicas that answered.
+    /// The replicas that have acknowledged the request.
     pub done: Mask,
-    /// The client has its answer.
-    pub answered: bool,
-    /// A newer engine had answered something before this began.
+    /// Whether the request has been acknowledged to the client.
+    pub acked: bool,
+    /// Whether a newer engine had already responded to a client when this request started.
     pub late: bool,
-    /// A copy, and a member lost its cache meanwhile.
+    /// Whether this is a copy during which an in-sync replica lost its cache.
     pub stale: bool,
 }
 
-/// What a request is for.
+/// The purpose of a write request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
 pub enum OpKind {
-    /// There is none.
+    /// The slot is unused.
     #[default]
     None,
     /// A client's write.
     Write,
-    /// A copy that makes the members equal.
+    /// A copy that repairs divergent in-sync replicas.
     Repair,
     /// A copy for a replica that missed writes.
     Resync,
 }
 
-/// A flush under way.
+/// A flush in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Flush {
-    /// There is one.
-    pub on: bool,
-    /// Replicas that answered.
+    /// Whether a flush is in flight.
+    pub in_flight: bool,
+    /// The replicas that have acknowledged the flush.
     pub done: Mask,
-    /// Members that acknowledged a write since it began: it does not speak for that.
-    pub since: Mask,
-    /// What the client knew to be written when it began.
+    /// The in-sync replicas that acknowledged a write after the flush started. The flush does not cover such
+    /// a write.
+    pub written_since: Mask,
+    /// The newest value that the client knew to be written when the flush started.
     pub covers: u8,
-    /// A write began or ended since.
+    /// Whether a write has started or completed since the flush started.
     pub touched: bool,
 }
 
-/// A change the engine asked the catalogue for.
+/// A change of the in-sync set that the engine has proposed to the catalogue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Proposal {
-    /// Stage.
-    pub stage: Asked,
-    /// A replica is added, not removed.
+    /// The progress of the proposal.
+    pub stage: ProposalStage,
+    /// `true` for an addition, `false` for a removal.
     pub add: bool,
-    /// Which.
-    pub who: Mask,
+    /// The replicas to add or remove.
+    pub replicas: Mask,
 }
 
-/// Stage of a proposal.
+/// The progress of a proposal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
-pub enum Asked {
-    /// There is none.
+pub enum ProposalStage {
+    /// No proposal exists.
     #[default]
-    No,
-    /// The outcome is open.
-    Open,
-    /// Made, the engine does not know.
-    Made,
-    /// Refused, the engine does not know.
-    Refused,
+    None,
+    /// The catalogue has not decided yet.
+    Pending,
+    /// The change is committed, but the engine does not know that yet.
+    Committed,
+    /// The change is rejected, but the engine does not know that yet.
+    Rejected,
 }
 
-/// Bringing a replica up to date.
+/// The state of a resync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Resync {
-    /// Which one; [`NOBODY`].
+    /// The replica being resynced, or [`NO_REPLICA`].
     pub target: u8,
-    /// Stage.
+    /// The progress of the resync.
     pub stage: Stage,
-    /// It lacks the block.
-    pub need: bool,
-    /// The block was copied, not yet flushed.
+    /// Whether the block must be copied to the target.
+    pub needs_copy: bool,
+    /// Whether the block has been copied but not yet flushed.
     pub copied: bool,
-    /// It was flushed there; the engine has not heard so yet.
+    /// Whether the target has flushed the copy and the engine has not yet learned of it.
     pub flushing: bool,
-    /// A client wrote the block after it was copied.
+    /// Whether a client wrote the block after it was copied.
     pub touched: bool,
-    /// Requests that must have reached it before it is flushed.
-    pub before: u8,
-    /// Members that are being told to clear their map of it.
+    /// The requests that the target must complete before it is flushed, as a bit mask.
+    pub ops_to_drain: u8,
+    /// The in-sync replicas with a pending request to clear their out-of-sync map for the target.
     pub clear: Mask,
 }
 
 impl Default for Resync {
     fn default() -> Self {
         Self {
-            target: NOBODY,
-            stage: Stage::Missed,
-            need: false,
+            target: NO_REPLICA,
+            stage: Stage::FetchingMap,
+            needs_copy: false,
             copied: false,
             flushing: false,
             touched: false,
-            before: 0,
+            ops_to_drain: 0,
             clear: 0,
         }
     }
 }
 
-/// Stage of a resync.
+/// The progress of a resync.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[repr(u8)]
 pub enum Stage {
-    /// A member is asked what it missed. From here on it gets clients' writes.
+    /// The engine requests the target's out-of-sync map from an in-sync replica. From now on the target
+    /// receives client writes.
     #[default]
-    Missed,
-    /// It is given the maps of those that stay absent.
-    Handing,
-    /// Copies.
+    FetchingMap,
+    /// The target receives the out-of-sync maps of the replicas that remain absent.
+    TransferringMaps,
+    /// The engine copies the out-of-sync data.
     Copying,
-    /// Its answer counts; what was sent before must reach it.
+    /// The target's acknowledgement is required. It must complete all requests that were sent earlier.
     Joint,
-    /// It was flushed.
+    /// The target has been flushed.
     Flushed,
-    /// It stored the view, as a member.
+    /// The target has stored a view in which it is in sync.
     Joined,
 }
 
-/// An engine.
+/// The state of one engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Engine {
-    /// Phase.
+    /// The life-cycle phase.
     pub phase: Phase,
-    /// Its epoch.
+    /// The engine's epoch.
     pub epoch: u8,
-    /// The config it knows.
+    /// The membership version that the engine knows.
     pub config: u8,
-    /// The in-sync set it knows.
+    /// The in-sync set that the engine knows.
     pub isr: Mask,
-    /// The configs that removed the absent ones.
+    /// For each absent replica, the membership version that removed it.
     pub since: [u8; REPLICAS],
-    /// Which client it serves.
+    /// The client that the engine serves.
     pub client: u8,
-    /// Its client is older than it.
+    /// Whether the client was inherited from an earlier engine.
     pub inherited: bool,
-    /// Replicas whose cache identity it knows.
+    /// The replicas whose cache identity the engine knows.
     pub reached: Mask,
-    /// Of these: it is another one now.
+    /// The replicas in `reached` whose cache identity has changed since.
     pub changed: Mask,
-    /// Replicas that acknowledged writes it has not flushed there.
+    /// The replicas that have acknowledged writes and have not flushed them.
     pub unflushed: Mask,
-    /// Members that lost acknowledged writes of this epoch.
+    /// The in-sync replicas that lost acknowledged writes of this epoch.
     pub lost: Mask,
-    /// Members that must be removed.
+    /// The in-sync replicas that must be removed.
     pub fault: Mask,
-    /// [`Replica::doubt`] of each as it said at the promise; [`UNKNOWN`]: it was not heard.
+    /// The [`Replica::loss_marker`] that each replica reported with its promise, or [`UNKNOWN`] if it has not
+    /// reported.
     pub loss: [u8; REPLICAS],
-    /// The view is on its way to it: 1, and 2 with the word that what it holds is right.
-    pub tell: [u8; REPLICAS],
-    /// The word that the region is clean is on its way to it.
+    /// The view message in flight to each replica: 0 for none, 1 for the view, 2 for the view with the
+    /// authoritative flag.
+    pub pending_view: [u8; REPLICAS],
+    /// The replicas with a pending request to clear the dirty bit.
     pub clean: Mask,
-    /// Its lease holds.
+    /// The replicas whose lease is valid.
     pub leased: Mask,
-    /// Answers wait until a member has stored the view.
-    pub gate: bool,
-    /// Proposal.
+    /// Whether acknowledgements wait until an in-sync replica has stored the view.
+    pub awaiting_view: bool,
+    /// The pending change of the in-sync set.
     pub proposal: Proposal,
-    /// The region is dirty.
+    /// Whether the engine tracks the region as dirty.
     pub tracked: bool,
-    /// A flush of the whole set covers the last write.
+    /// Whether a flush of the whole in-sync set covers the last write.
     pub covered: bool,
-    /// Members may differ.
-    pub unequal: bool,
-    /// Who is right then; [`NOBODY`].
+    /// Whether the in-sync replicas may have diverged.
+    pub divergent: bool,
+    /// The authoritative replica while the replicas may have diverged, or [`NO_REPLICA`].
     pub source: u8,
-    /// Writes and copies.
+    /// The writes and copies in flight.
     pub ops: [Op; OPS],
-    /// Flush.
+    /// The flush in flight.
     pub flush: Flush,
-    /// Resync.
+    /// The resync in progress.
     pub sync: Resync,
-    /// Stage of a snapshot: 0 none, 1 gate closed, 2 flush under way, 3 flushed.
-    pub snapping: u8,
-    /// Members that have it.
+    /// The progress of a snapshot: 0 for none, 1 when writes are blocked, 2 while flushing, 3 when flushed. A
+    /// stopping engine sets 4 after its final flush.
+    pub snapshot_stage: u8,
+    /// The in-sync replicas that have created the snapshot.
     pub snapped: Mask,
 }
 
-/// A replica was not heard, or just lost acknowledged writes.
+/// Lost-write marker for a replica that has not reported, or that has just lost acknowledged writes.
 pub const UNKNOWN: u8 = 15;
 
-/// The catalogue's row.
+/// The volume's row in the catalogue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Catalogue {
-    /// Of the newest engine.
+    /// The epoch of the newest engine.
     pub epoch: u8,
-    /// Of the in-sync set.
+    /// The membership version of the in-sync set.
     pub config: u8,
     /// The in-sync set.
     pub isr: Mask,
-    /// The configs that removed the absent ones.
+    /// For each absent replica, the membership version that removed it.
     pub since: [u8; REPLICAS],
-    /// Replicas that have the snapshot, once it is ready.
+    /// The replicas that have the snapshot, once it is ready.
     pub snapshot: Mask,
-    /// It was restored from an older copy.
+    /// Whether the catalogue was restored from an older backup.
     pub restored: bool,
 }
 
-/// What clients were told, and what may still happen.
+/// Ghost state, which is not part of the protocol: what clients have observed, and the remaining event
+/// budgets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Ghost {
     /// The next write's number.
     pub next: u8,
-    /// The highest write that was answered.
+    /// The highest value whose write was acknowledged.
     pub acked: u8,
     /// The highest value that was read.
-    pub seen: u8,
-    /// The highest value a flush was answered for.
+    pub max_read: u8,
+    /// The highest value that an acknowledged flush covered.
     pub flushed: u8,
     /// The newest client.
     pub client: u8,
-    /// The newest client that was told of `acked` or `seen`.
-    pub told: u8,
-    /// Every in-sync replica that held it lost power or was removed: a newer client may find an older value.
+    /// The newest client that has observed `acked` or `max_read`.
+    pub last_observer: u8,
+    /// Whether every in-sync replica that held the observed value lost power or was removed. A newer client
+    /// may then read an older value.
     pub excused: bool,
-    /// The highest epoch that answered.
-    pub top: u8,
-    /// What a snapshot must hold.
+    /// The highest epoch that has responded to a client.
+    pub max_epoch: u8,
+    /// The minimum value that a snapshot must hold.
     pub snapshot: u8,
-    /// What may still happen, by [`Budget`].
-    pub left: [u8; BUDGETS],
-    /// Which property the last step broke.
-    pub bad: Bad,
+    /// The remaining number of events, indexed by [`Budget`].
+    pub budgets: [u8; BUDGETS],
+    /// The property that the last step violated.
+    pub violation: Violation,
 }
 
-/// Budgets in [`Ghost::left`].
+/// The kinds of event that have a budget in [`Ghost::budgets`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Budget {
-    /// Power cuts.
+    /// Power losses.
     Power,
     /// Broken connections.
     Break,
     /// Restarts of a replica's process.
     Restart,
-    /// Flushes that fail.
+    /// Failed flushes.
     Failure,
     /// Snapshots.
     Snapshot,
-    /// Hand-overs.
-    HandOver,
-    /// Catalogues restored from an older copy.
+    /// Switchovers.
+    Switchover,
+    /// Restores of the catalogue from an older backup.
     Restore,
-    /// Flushes that begin.
+    /// Started flushes.
     Flush,
 }
 
-/// How many budgets there are.
+/// Number of [`Budget`] variants.
 pub const BUDGETS: usize = 8;
 
 impl Ghost {
-    /// What is left of a budget.
-    pub fn left(&self, budget: Budget) -> u8 {
-        self.left[budget as usize]
+    /// Returns the remaining number of events in a budget.
+    pub fn remaining(&self, budget: Budget) -> u8 {
+        self.budgets[budget as usize]
     }
 
-    /// Takes one.
+    /// Consumes one event of a budget.
     pub fn spend(&mut self, budget: Budget) {
-        self.left[budget as usize] -= 1;
+        self.budgets[budget as usize] -= 1;
     }
 
-    /// The least value a reader may see.
+    /// Returns the lowest value that a read may return.
     pub fn floor(&self) -> u8 {
-        self.acked.max(self.seen)
+        self.acked.max(self.max_read)
     }
 }
 
-/// A property, broken.
+/// A violated safety property.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
-pub enum Bad {
-    /// None.
+pub enum Violation {
+    /// No property is violated.
     #[default]
-    No,
-    /// Acknowledged and flushed, and lost.
+    None,
+    /// An acknowledged and flushed write was lost.
     FlushedLost,
-    /// Acknowledged, and lost though an in-sync member kept power.
+    /// An acknowledged write was lost although an in-sync replica kept power.
     AckedLost,
-    /// A read went back.
-    ReadWentBack,
-    /// Two epochs answer.
+    /// A read returned older data than an earlier read.
+    NonMonotonicRead,
+    /// An older epoch responded after a newer epoch.
     TwoEpochs,
-    /// Answered with fewer copies than the minimum.
-    TooFewCopies,
+    /// A write was acknowledged with fewer replicas than the minimum.
+    TooFewReplicas,
 }
 
-/// Everything.
+/// The complete state of the model.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct State {
-    /// Replicas.
+    /// The volume's replicas.
     pub replicas: [Replica; REPLICAS],
     /// Engines, oldest first.
     pub engines: [Engine; ENGINES],
-    /// Catalogue.
+    /// The volume's row in the catalogue.
     pub catalogue: Catalogue,
-    /// Clients.
+    /// The clients' observations and the event budgets.
     pub ghost: Ghost,
 }

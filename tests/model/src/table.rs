@@ -1,4 +1,4 @@
-//! The tables of `docs/model.md`, and `docs/histories.md`.
+//! Generator for the tables in `docs/model.md` and the counterexamples in `docs/histories.md`.
 
 use std::fmt::Write;
 
@@ -6,168 +6,192 @@ use crate::check::{Outcome, search};
 use crate::rules::Rule;
 use crate::scope::Scope;
 
-/// Every configuration with all rules on.
+/// Checks every configuration with all rules enabled, and returns the results as a table.
 pub fn configurations() -> String {
-    let mut text = String::from("| configuration | histories with | states | |\n|---|---|---|---|\n");
+    let mut text = String::from("| configuration | events | states | |\n|---|---|---|---|\n");
     for scope in Scope::ALL {
         let outcome = search(scope, &[]);
-        let verdict = if outcome.bad.is_some() {
-            "**broken**"
+        let verdict = if outcome.counterexample.is_some() {
+            "**violated**"
         } else {
             "holds"
         };
         let line = format!(
             "| {} | {} | {} | {verdict} |",
-            scope.name, scope.about, outcome.states
+            scope.name, scope.description, outcome.states
         );
         append(&mut text, &line);
     }
     text
 }
 
-/// Rules the model has nothing to take out for: id, words, why.
-pub const OUTSIDE: &[(&str, &str, &str)] = &[
+/// The rules that the model does not cover: id, description and reason.
+pub const NOT_MODELLED: &[(&str, &str, &str)] = &[
     (
         "S2",
-        "a copy is made of an idle disk",
-        "A copy is one step here, and what it meets in a disk would have to come past S1 and R4",
+        "a snapshot replica is created from an idle disk",
+        "Creating it is one step in the model, and S1 and R4 already exclude writes in flight on the disk",
     ),
     (
         "S5",
-        "the gate opens",
-        "It is a deadline, and there is no time; the catalogue's word on a snapshot is one step, so that none is \
-         given up that may be ready",
+        "the write barrier is always released",
+        "This is a timeout, and the model has no time. The catalogue decides on a snapshot in one step, so \
+         a snapshot that may be ready is never aborted",
     ),
     (
         "S6",
-        "copies are made anew of whole ones",
-        "What a snapshot holds never changes: copying it once more races with nothing of the protocol",
+        "snapshot replicas are rebuilt from complete ones",
+        "The content of a snapshot never changes, so a rebuild cannot race with the protocol",
     ),
     (
         "S7",
-        "the last copy does not go with its replica",
-        "The volume has the same replicas from beginning to end",
+        "the last snapshot replica is not removed with its volume replica",
+        "The model never adds or deletes replicas of the volume",
     ),
     (
         "G1",
-        "holes stay holes",
-        "How a copy travels, not what it says; the lock it needs is R12's line",
+        "a resync preserves holes",
+        "The rule affects how data is transferred, not its content. The R12 rows cover the lock that it \
+         needs",
     ),
     (
         "G2",
-        "members leave when nothing is lost by it",
-        "The volume has the same replicas from beginning to end; the removal itself is R2's and R8's",
+        "a replica is removed only when no data is lost",
+        "The model never adds or deletes replicas of the volume. R2 and R8 cover the removal from the \
+         in-sync set",
     ),
     (
         "G3",
         "replicas grow before the volume",
-        "There is one block, and never another",
+        "The model has exactly one block",
     ),
     (
         "H4",
-        "the next is one of those who have it",
-        "Who asks for the next epoch is the catalogue's to say, and makes no difference here; that there is one, and \
-         one only, are R4's and R5's lines",
+        "the next primary is one of the secondaries",
+        "The catalogue chooses the node for the next epoch, and the choice does not affect the model. The \
+         R4 and R5 rows show that only one engine serves",
     ),
     (
         "H5",
-        "asked again is not done again",
-        "There is no network between clients and their engine",
+        "a retried request is not executed twice",
+        "The model has no network between clients and their engine",
     ),
     (
         "H6",
-        "a guest's device lives as long as its attachment",
-        "There are no devices",
+        "a secondary's device exists as long as its attachment",
+        "The model has no devices",
     ),
     (
         "H7",
-        "who was cut off writes no more",
-        "There is no network between clients and their engine",
+        "a fenced node can no longer write",
+        "The model has no network between clients and their engine",
     ),
     (
         "C1",
-        "copies are compared at rest",
-        "Nothing rots here: there is no difference to find but those the other rules are about",
+        "a scrub compares replicas while no write is in flight",
+        "The model has no data corruption, so the only differences are those that the other rules cover",
     ),
-    ("C2", "what most hold is right", "Nothing rots here"),
+    (
+        "C2",
+        "the majority of replicas is authoritative",
+        "The model has no data corruption",
+    ),
     (
         "C3",
-        "a mend is a write",
-        "Nothing rots here; what holds for copies are the lines of R7, R8 and R12",
+        "a repair follows the rules for writes",
+        "The model has no data corruption. The R7, R8 and R12 rows cover copies",
     ),
-    ("C4", "told before it is mended", "Nothing rots here"),
-    ("C5", "clients first", "It is a pace, and there is no time"),
+    (
+        "C4",
+        "a mismatch is reported before it is repaired",
+        "The model has no data corruption",
+    ),
+    (
+        "C5",
+        "client I/O has priority over a scrub",
+        "This is a rate limit, and the model has no time",
+    ),
 ];
 
-/// Every rule, taken out: the table, and the histories it ends with.
+/// Disables each rule in turn. Returns the table of results and the page of counterexamples.
 pub fn rules() -> (String, String) {
-    let mut table = String::from("| taken out | configuration | steps | what happens |\n|---|---|---|---|\n");
-    let mut histories = String::from(HEAD);
+    let mut table = String::from("| disabled rule | configuration | steps | result |\n|---|---|---|---|\n");
+    let mut counterexamples = String::from(COUNTEREXAMPLES_HEADER);
     for rule in Rule::ALL {
-        let out = Out::of(*rule);
-        append(&mut table, &out.line);
-        histories.push_str(&out.history);
+        let result = RuleResult::of(*rule);
+        append(&mut table, &result.line);
+        counterexamples.push_str(&result.counterexample);
     }
-    for (id, words, why) in OUTSIDE {
-        append(&mut table, &format!("| {id} {words} | - | - | {why} |"));
+    for (id, description, reason) in NOT_MODELLED {
+        append(&mut table, &format!("| {id} {description} | - | - | {reason} |"));
     }
-    (table, histories)
+    (table, counterexamples)
 }
 
-const HEAD: &str = "# Bad histories
+const COUNTEREXAMPLES_HEADER: &str = "# Counterexamples\n\nFor each rule of [replication.md](replication.md), this page shows the shortest \
+     trace that violates a property\nwhen only that rule is disabled. [The model checker](model.md) \
+     generates it:\n`cargo run --release -p stor-model -- table --write docs`.\n";
 
-For each rule of [replication.md](replication.md) the shortest history that goes wrong when it alone is taken out, as
-[the model](model.md) finds it. Made by `cargo run --release -p stor-model -- table --write docs`.
-";
-
-/// What comes of it when a rule is taken out.
+/// The result of a search with one rule disabled.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Out {
-    /// Its line in the table.
+pub struct RuleResult {
+    /// The rule's row in the table.
     pub line: String,
-    /// The history step by step; empty if none is bad.
-    pub history: String,
+    /// The counterexample, step by step. Empty if no property is violated.
+    pub counterexample: String,
 }
 
-impl Out {
-    /// Searches.
+impl RuleResult {
+    /// Searches the rule's configuration with the rule disabled.
     pub fn of(rule: Rule) -> Self {
         let entry = rule.entry();
         let Some(scope) = Scope::named(entry.scope) else {
             return Self {
-                line: format!("| {rule:?} | no configuration {} | - | - |", entry.scope),
-                history: String::new(),
+                line: format!("| {rule:?} | configuration {} not found | - | - |", entry.scope),
+                counterexample: String::new(),
             };
         };
-        let Outcome { states, bad } = search(scope, &[rule]);
-        let history = bad.as_ref().map_or_else(String::new, |bad| {
-            format!(
-                "\n## {}: {} (`{rule:?}`)\n\n```text\n{}```\n",
-                entry.id,
-                entry.words,
-                numbered(&bad.lines)
-            )
-        });
-        let (steps, what) = match &bad {
-            // The last line says what is broken.
-            Some(bad) => (
-                (bad.lines.len() - 1).to_string(),
-                format!("{}: {}", bad.broken, last_words(&bad.lines)),
+        let Outcome {
+            states,
+            counterexample,
+        } = search(scope, &[rule]);
+        let section = counterexample
+            .as_ref()
+            .map_or_else(String::new, |counterexample| {
+                format!(
+                    "\n## {}: {} (`{rule:?}`)\n\n```text\n{}```\n",
+                    entry.id,
+                    entry.description,
+                    numbered(&counterexample.lines)
+                )
+            });
+        let (steps, result) = match &counterexample {
+            // The last line names the violated property and is not a step.
+            Some(counterexample) => (
+                (counterexample.lines.len() - 1).to_string(),
+                format!(
+                    "{}: {}",
+                    counterexample.violation,
+                    last_step(&counterexample.lines)
+                ),
             ),
             None => (
                 "-".to_owned(),
-                format!("holds, {states} states. {}", entry.why_not),
+                format!("holds, {states} states. {}", entry.why_no_violation),
             ),
         };
         let line = format!(
-            "| {} {} (`{rule:?}`) | {} | {steps} | {what} |",
-            entry.id, entry.words, scope.name
+            "| {} {} (`{rule:?}`) | {} | {steps} | {result} |",
+            entry.id, entry.description, scope.name
         );
-        Self { line, history }
+        Self {
+            line,
+            counterexample: section,
+        }
     }
 }
 
-/// A history for people, a step in each line.
+/// Formats a trace with one numbered step on each line.
 pub fn numbered(lines: &[String]) -> String {
     let mut text = String::new();
     for (number, line) in (1..).zip(lines) {
@@ -180,17 +204,17 @@ pub fn numbered(lines: &[String]) -> String {
     text
 }
 
-/// The step that breaks it.
-fn last_words(lines: &[String]) -> &str {
+/// Returns the step that causes the violation.
+fn last_step(lines: &[String]) -> &str {
     lines.iter().rev().nth(1).map_or("", String::as_str)
 }
 
 fn append(text: &mut String, line: &str) {
-    // Writing into a string can't fail.
+    // Writing to a string cannot fail.
     let _ok = writeln!(text, "{line}").is_ok();
 }
 
-/// Puts a table between the markers of that name.
+/// Replaces the text between the named markers with `table`. Returns `None` if a marker is missing.
 pub fn replace(text: &str, name: &str, table: &str) -> Option<String> {
     let (begin, end) = (
         format!("<!-- {name}: begin -->\n"),

@@ -1,47 +1,51 @@
-//! The committed tables are what the model says: all configurations are searched again, the bad
-//! histories are found again, every rule has a line, every property is broken by some rule's absence.
+//! Checks that the committed tables match the model. The tests search all configurations again, reproduce all
+//! counterexamples, and check that every rule has a row and that disabling some rule violates each property.
 #![expect(
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
-    reason = "a test"
+    reason = "test code"
 )]
 
 use stor_model::check::search;
 use stor_model::rules::Rule;
 use stor_model::scope::Scope;
-use stor_model::table::{OUTSIDE, Out};
+use stor_model::table::{NOT_MODELLED, RuleResult};
 
 const DOCUMENT: &str = include_str!("../../../docs/model.md");
-const HISTORIES: &str = include_str!("../../../docs/histories.md");
+const COUNTEREXAMPLES: &str = include_str!("../../../docs/histories.md");
 const RULES: &str = include_str!("../../../docs/replication.md");
 
-/// What can be broken.
+/// The descriptions of the property violations.
 const PROPERTIES: &[&str] = &[
     "a flushed write is not on every in-sync disk",
     "an acknowledged write is lost",
-    "a read goes back behind another",
-    "an older epoch answers after a newer",
-    "answered with fewer copies than the minimum",
-    "in-sync members differ where clean",
-    "a ready snapshot differs between members or lacks a write",
+    "a read returns older data than an earlier read",
+    "an older epoch responds after a newer epoch",
+    "a write is acknowledged with fewer replicas than the minimum",
+    "in-sync replicas differ in a clean region",
+    "a ready snapshot differs between replicas or lacks a write",
 ];
 
 fn table(name: &str) -> Vec<&'static str> {
     let begin = format!("<!-- {name}: begin -->\n");
     let end = format!("<!-- {name}: end -->");
-    let (_, rest) = DOCUMENT.split_once(&begin).expect("the table begins");
-    let (lines, _) = rest.split_once(&end).expect("the table ends");
+    let (_, rest) = DOCUMENT
+        .split_once(&begin)
+        .expect("the table has no begin marker");
+    let (lines, _) = rest.split_once(&end).expect("the table has no end marker");
     lines.lines().skip(2).collect()
 }
 
 fn line_of(rule: Rule) -> &'static str {
     let name = format!("(`{rule:?}`)");
     let found = table("rules").into_iter().find(|line| line.contains(&name));
-    found.unwrap_or_else(|| panic!("{rule:?} has no line in docs/model.md: `stor-model table --write docs`"))
+    found.unwrap_or_else(|| {
+        panic!("{rule:?} has no row in docs/model.md; run `stor-model table --write docs`")
+    })
 }
 
-/// The ids in the headings of the rules: a letter and a number.
+/// Returns the rule ids from the headings of `docs/replication.md`. An id is a letter and a number.
 fn ids() -> Vec<&'static str> {
     let headings = RULES.lines().filter_map(|line| line.strip_prefix("### "));
     let ids = headings.filter_map(|heading| Some(heading.split_once(". ")?.0));
@@ -54,27 +58,35 @@ fn cells(line: &str) -> Vec<&str> {
 }
 
 #[test]
-fn every_rule_has_a_line_and_it_breaks_or_says_why_not() {
+fn every_rule_has_counterexample_or_explanation() {
     for rule in Rule::ALL {
         let entry = rule.entry();
         let cells = cells(line_of(*rule));
         assert!(
-            cells[1].starts_with(&format!("{} {}", entry.id, entry.words)),
+            cells[1].starts_with(&format!("{} {}", entry.id, entry.description)),
             "{rule:?}: {cells:?}"
         );
         assert_eq!(cells[2], entry.scope, "{rule:?}");
-        let breaks = cells[3].parse::<usize>().is_ok();
-        assert_eq!(breaks, entry.why_not.is_empty(), "{rule:?}: {cells:?}");
+        let has_counterexample = cells[3].parse::<usize>().is_ok();
+        assert_eq!(
+            has_counterexample,
+            entry.why_no_violation.is_empty(),
+            "{rule:?}: {cells:?}"
+        );
     }
-    assert!(ids().len() >= 31, "rules of docs/replication.md: {:?}", ids());
+    assert!(
+        ids().len() >= 31,
+        "too few rules found in docs/replication.md: {:?}",
+        ids()
+    );
     for id in ids() {
         let begin = format!("| {id} ");
         assert!(
             table("rules").iter().any(|line| line.starts_with(&begin)),
-            "{id} has no line, and `OUTSIDE` does not say why"
+            "{id} has no row in the table and no explanation in `NOT_MODELLED`"
         );
     }
-    assert_eq!(table("rules").len(), Rule::ALL.len() + OUTSIDE.len());
+    assert_eq!(table("rules").len(), Rule::ALL.len() + NOT_MODELLED.len());
 }
 
 /// Whether a configuration is searched in a few seconds, by its number of states in the committed table.
@@ -91,26 +103,26 @@ fn is_small(scope: &str) -> bool {
 }
 
 #[test]
-fn bad_histories_of_small_configurations_are_as_committed() {
-    bad_histories_are_as_committed(is_small);
+fn counterexamples_of_small_configurations_match_docs() {
+    assert_counterexamples_match_docs(is_small);
 }
 
 #[test]
-fn bad_histories_of_large_configurations_are_as_committed() {
-    bad_histories_are_as_committed(|scope| !is_small(scope));
+fn counterexamples_of_large_configurations_match_docs() {
+    assert_counterexamples_match_docs(|scope| !is_small(scope));
 }
 
-fn bad_histories_are_as_committed(is_chosen: fn(&str) -> bool) {
-    let short = |rule: &Rule| cells(line_of(*rule))[3].parse::<usize>().is_ok();
-    let rules: Vec<Rule> = Rule::ALL.iter().copied().filter(short).collect();
-    assert!(rules.len() > 15, "few rules are checked: {rules:?}");
+fn assert_counterexamples_match_docs(is_chosen: fn(&str) -> bool) {
+    let has_counterexample = |rule: &Rule| cells(line_of(*rule))[3].parse::<usize>().is_ok();
+    let rules: Vec<Rule> = Rule::ALL.iter().copied().filter(has_counterexample).collect();
+    assert!(rules.len() > 15, "too few rules are checked: {rules:?}");
     for rule in rules.into_iter().filter(|rule| is_chosen(rule.entry().scope)) {
-        let out = Out::of(rule);
-        assert_eq!(out.line, line_of(rule));
+        let result = RuleResult::of(rule);
+        assert_eq!(result.line, line_of(rule));
         assert!(
-            !out.history.is_empty() && HISTORIES.contains(&out.history),
-            "not in docs/histories.md: {}",
-            out.history
+            !result.counterexample.is_empty() && COUNTEREXAMPLES.contains(&result.counterexample),
+            "counterexample not found in docs/histories.md: {}",
+            result.counterexample
         );
     }
 }
@@ -128,24 +140,24 @@ fn large_configurations_hold() {
 fn configurations_hold(is_chosen: fn(&str) -> bool) {
     for scope in Scope::ALL.iter().filter(|scope| is_chosen(scope.name)) {
         let outcome = search(scope, &[]);
-        assert_eq!(outcome.bad, None, "{}", scope.name);
+        assert_eq!(outcome.counterexample, None, "{}", scope.name);
         let line = format!(
             "| {} | {} | {} | holds |",
-            scope.name, scope.about, outcome.states
+            scope.name, scope.description, outcome.states
         );
         assert!(
             table("configurations").contains(&line.as_str()),
-            "not in docs/model.md: {line}"
+            "row not found in docs/model.md: {line}"
         );
     }
 }
 
 #[test]
-fn every_property_is_broken_by_some_absence() {
+fn every_property_is_violated_when_some_rule_is_disabled() {
     for property in PROPERTIES {
         assert!(
             table("rules").iter().any(|line| line.contains(property)),
-            "nothing breaks: {property}"
+            "no disabled rule causes this violation: {property}"
         );
     }
 }
@@ -156,7 +168,7 @@ fn all_configurations_are_in_the_table() {
     assert_eq!(lines.len(), Scope::ALL.len());
     for (scope, line) in Scope::ALL.iter().zip(lines) {
         assert!(
-            line.starts_with(&format!("| {} | {} |", scope.name, scope.about)),
+            line.starts_with(&format!("| {} | {} |", scope.name, scope.description)),
             "{line}"
         );
         assert!(line.ends_with("| holds |"), "{line}");

@@ -1,6 +1,6 @@
-//! A cluster on machines of its own: `n1 n2 n3` with a controller and a storage node each, and the clients `k1`
-//! and `k2`, every one a network namespace with an address. The pool of a storage node is a small file system, so
-//! that it can be filled, and the wall clock of each daemon can be set.
+//! Test cluster on simulated machines, each a network namespace with its own address. `n1 n2 n3` run a
+//! controller and a storage node each, and `k1` and `k2` are clients. Each storage pool is a small file
+//! system that a test can fill up, and each daemon's wall clock can be set.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -12,18 +12,18 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::process::Signal;
 use stor_api::objects::{ControllerRole, MemberRole, NodeKind, NodeSpec, NodeState, PoolSpec, PoolState};
 
-use super::{CLIENT, CONTROLLERS, Cluster, POOL, STORAGE, Setup, api, put_programs, runtime};
+use super::{CLIENT, CONTROLLERS, Cluster, POOL, STORAGE, Setup, api, install_binaries, runtime};
 use crate::network::{API_PORT, DATA_PORT, Network, PEER_PORT};
 use crate::ports::Ports;
 use crate::{leftovers, process, wait};
 
 /// The second diskless node.
-pub const SECOND: &str = "k2";
-/// Size of a storage node's disk, MiB: a volume of the tests and what it loses to a file system.
-const DISK: u32 = 400;
-/// What fills a disk up.
+pub const SECOND_CLIENT: &str = "k2";
+/// Size of a storage node's disk in MiB. It fits a test volume plus the file system's overhead.
+const DISK_SIZE_MIB: u32 = 400;
+/// Name of the file that fills up a disk.
 const BALLAST: &str = "ballast";
-/// Where Debian's package has it.
+/// Path of libfaketime in Debian's package.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 /// The machine on which a daemon runs.
@@ -35,15 +35,15 @@ pub fn machine_of(daemon: &str) -> String {
 }
 
 impl Cluster {
-    /// Starts one on machines and waits until it is healthy.
+    /// Starts a cluster on simulated machines and waits until it is healthy.
     pub fn start_on_machines() -> anyhow::Result<Self> {
         leftovers::sweep();
-        let ports = Ports::take()?;
-        let network = Network::make(Some(ports.block()), &["n1", "n2", "n3", CLIENT, SECOND])?;
+        let ports = Ports::reserve()?;
+        let network = Network::create(Some(ports.block()), &["n1", "n2", "n3", CLIENT, SECOND_CLIENT])?;
         let root = leftovers::new_root()?;
-        let made = Self::prepare(root.clone(), ports, network);
-        // From here on it removes itself.
-        let cluster = made.inspect_err(|_| leftovers::remove(&root))?;
+        let prepared = Self::prepare(root.clone(), ports, network);
+        // From here on, dropping the cluster cleans up.
+        let cluster = prepared.inspect_err(|_| leftovers::remove(&root))?;
         if let Err(error) = cluster.set_up() {
             cluster.keep_logs();
             return Err(error);
@@ -52,7 +52,7 @@ impl Cluster {
     }
 
     fn prepare(root: PathBuf, ports: Ports, network: Network) -> anyhow::Result<Self> {
-        let dir = put_programs(&root)?;
+        let dir = install_binaries(&root)?;
         for part in ["run", "log"] {
             fs::create_dir(dir.join(part))?;
         }
@@ -64,13 +64,13 @@ impl Cluster {
             quickstart: None,
             network: Some(network),
             ports,
-            given_up: false,
+            skips_orphan_check: false,
         };
         for name in CONTROLLERS {
-            let at = dir.join(name).display().to_string();
-            cluster.write_script(name, "stor-controller", &["run", "--dir", &at])?;
+            let controller_dir = dir.join(name).display().to_string();
+            cluster.write_script(name, "stor-controller", &["run", "--dir", &controller_dir])?;
         }
-        for name in STORAGE.into_iter().chain([CLIENT, SECOND]) {
+        for name in STORAGE.into_iter().chain([CLIENT, SECOND_CLIENT]) {
             cluster.write_satellite(name)?;
         }
         Ok(cluster)
@@ -78,7 +78,7 @@ impl Cluster {
 
     fn write_satellite(&self, name: &str) -> anyhow::Result<()> {
         let state = self.dir().join(name);
-        let mut words = vec![
+        let mut args = vec![
             "run".to_owned(),
             "--node".to_owned(),
             name.to_owned(),
@@ -91,21 +91,22 @@ impl Cluster {
         ];
         for controller in CONTROLLERS {
             let address = self.address(controller)?;
-            words.extend([
+            args.extend([
                 "--controller".to_owned(),
                 format!("https://{address}:{PEER_PORT}"),
             ]);
         }
         if STORAGE.contains(&name) {
             let data = format!("{}:{DATA_PORT}", self.address(name)?);
-            words.extend(["--data-listen".to_owned(), data]);
+            args.extend(["--data-listen".to_owned(), data]);
         }
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        self.write_script(name, "stor-satellite", &words)
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        self.write_script(name, "stor-satellite", &args)
     }
 
-    /// The only way a daemon is started. `STOR_TESTS_SHIFT` sets the clocks that never jump, from boot on, to
-    /// others than the machine's, for they can't be set later; the wall clock is read from a file.
+    /// Writes a daemon's start script, which is the only way to start it. `STOR_TESTS_SHIFT` offsets the
+    /// monotonic and boot-time clocks at the start, because they cannot be changed later. The wall clock
+    /// offset is read from a file.
     fn write_script(&self, name: &str, program: &str, words: &[&str]) -> anyhow::Result<()> {
         let dir = self.dir();
         let namespace = self.network()?.namespace(&machine_of(name));
@@ -140,7 +141,7 @@ impl Cluster {
             pid = pid.display(),
         );
         let script = dir.join("run").join(format!("{name}.start"));
-        fs::write(&script, text).with_context(|| format!("writing {}", script.display()))?;
+        fs::write(&script, text).with_context(|| format!("cannot write {}", script.display()))?;
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
         self.set_wall_clock(name, 0)
     }
@@ -152,14 +153,14 @@ impl Cluster {
             let (peer, api) = (format!("{address}:{PEER_PORT}"), format!("{address}:{API_PORT}"));
             let dir = self.dir().join(name).display().to_string();
             let verb = if seed.is_some() { "join" } else { "init" };
-            let mut words = vec![verb, "--run", "--dir", &dir, "--name", name];
-            words.extend(["--peer-listen", &peer, "--api-listen", &api]);
+            let mut args = vec![verb, "--run", "--dir", &dir, "--name", name];
+            args.extend(["--peer-listen", &peer, "--api-listen", &api]);
             let token = self.token_file(name).display().to_string();
             if let Some(seed) = seed.as_deref() {
                 self.write_token(MemberRole::Controller, name)?;
-                words.extend(["--seed", seed, "--join-token-file", &token]);
+                args.extend(["--seed", seed, "--join-token-file", &token]);
             }
-            self.run_script(name, &words, None)?;
+            self.run_script(name, &args, None)?;
             wait::that(wait::LONG, &format!("controller {name} is a voter"), || {
                 Ok(match self.run(self.client.controllers()) {
                     Ok(all) => all
@@ -172,7 +173,7 @@ impl Cluster {
             })?;
             seed.get_or_insert(format!("https://{peer}"));
         }
-        for name in STORAGE.into_iter().chain([CLIENT, SECOND]) {
+        for name in STORAGE.into_iter().chain([CLIENT, SECOND_CLIENT]) {
             self.add_node(name)?;
         }
         self.wait_healthy()
@@ -194,7 +195,7 @@ impl Cluster {
         self.run(self.client.create_node(&spec))?;
         self.write_token(MemberRole::Node, name)?;
         if storage {
-            self.make_disk(name)?;
+            self.create_disk(name)?;
         }
         self.start_again(&[name])?;
         self.wait_node(name, NodeState::Online)?;
@@ -218,51 +219,54 @@ impl Cluster {
         })
     }
 
-    /// Where a storage node's disk is mounted.
+    /// Returns the mount point of a storage node's disk.
     fn disk(&self, node: &str) -> PathBuf {
         self.dir().join(node).join("pool")
     }
 
-    fn make_disk(&self, node: &str) -> anyhow::Result<()> {
-        let (image, place) = (self.root.join(format!("{node}.img")), self.disk(node));
-        fs::create_dir_all(&place)?;
-        let (image, place) = (image.display().to_string(), place.display().to_string());
-        tool("truncate", &["-s", &format!("{DISK}M"), &image])?;
+    fn create_disk(&self, node: &str) -> anyhow::Result<()> {
+        let (image, mount_point) = (self.root.join(format!("{node}.img")), self.disk(node));
+        fs::create_dir_all(&mount_point)?;
+        let (image, mount_point) = (image.display().to_string(), mount_point.display().to_string());
+        tool("truncate", &["-s", &format!("{DISK_SIZE_MIB}M"), &image])?;
         tool("mkfs.ext4", &["-q", "-m", "0", &image])?;
-        tool("mount", &["-o", "loop", &image, &place])
+        tool("mount", &["-o", "loop", &image, &mount_point])
     }
 
-    /// Fills a storage node's disk up to the last block.
+    /// Fills a storage node's disk completely.
     pub fn fill_disk(&self, node: &str) -> anyhow::Result<()> {
         let path = self.disk(node).join(BALLAST);
-        let mut file = File::create(&path).with_context(|| format!("making {}", path.display()))?;
+        let mut file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let block = vec![0xb5_u8; 1 << 20];
-        // By halves, from a MiB down to a sector: what is left does not hold a block of a volume.
+        // Halve the write size from 1 MiB down to one sector, so that the remaining space cannot hold a
+        // volume block.
         let mut size = block.len();
         while size >= 512 {
             match file.write_all(block.get(..size).unwrap_or_default()) {
                 Ok(()) => {}
                 Err(error) if error.kind() == std::io::ErrorKind::StorageFull => size /= 2,
-                Err(error) => return Err(error).context("filling a disk"),
+                Err(error) => return Err(error).context("cannot fill the disk"),
             }
         }
         Ok(())
     }
 
-    /// Makes room again.
+    /// Frees the space that [`Cluster::fill_disk`] used.
     pub fn free_disk(&self, node: &str) -> anyhow::Result<()> {
         let path = self.disk(node).join(BALLAST);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(error).with_context(|| format!("removing {}", path.display()))
+                Err(error).with_context(|| format!("cannot remove {}", path.display()))
             }
             _ => Ok(()),
         }
     }
 
-    /// The network of its machines.
+    /// Returns the network between the simulated machines.
     pub fn network(&self) -> anyhow::Result<&Network> {
-        self.network.as_ref().context("the cluster is on loopback")
+        self.network
+            .as_ref()
+            .context("the cluster runs on loopback, not on simulated machines")
     }
 
     fn address(&self, daemon: &str) -> anyhow::Result<String> {
@@ -273,58 +277,59 @@ impl Cluster {
         self.dir().join("run").join(format!("{name}.clock"))
     }
 
-    /// Why wall clocks can't be set here; `None` when they can.
-    pub fn without_clocks() -> Option<String> {
+    /// Returns the missing prerequisite for setting wall clocks, or `None` if they can be set.
+    pub fn missing_faketime() -> Option<String> {
         let missing = !Path::new(FAKETIME).exists();
         missing.then(|| format!("{FAKETIME} (package faketime)"))
     }
 
-    /// Puts the wall clock of a daemon, and of the engines it starts, so many seconds beside the machine's. They
-    /// notice within a second.
+    /// Offsets the wall clock of a daemon, and of the engines that it starts, by `seconds`. The change takes
+    /// effect within a second.
     pub fn set_wall_clock(&self, name: &str, seconds: i64) -> anyhow::Result<()> {
         let path = self.clock_file(name);
         let new = path.with_extension("new");
-        fs::write(&new, format!("{seconds:+}\n")).with_context(|| format!("writing {}", new.display()))?;
-        fs::rename(&new, &path).with_context(|| format!("writing {}", path.display()))
+        fs::write(&new, format!("{seconds:+}\n"))
+            .with_context(|| format!("cannot write {}", new.display()))?;
+        fs::rename(&new, &path).with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Starts a daemon with boot-time and monotonic clocks so many seconds beside the machine's.
+    /// Starts a daemon with its boot-time and monotonic clocks offset by `seconds`.
     pub fn start_shifted(&self, name: &str, seconds: i64) -> anyhow::Result<()> {
         self.run_script(name, &[], Some(seconds))
     }
 
-    fn run_script(&self, name: &str, words: &[&str], shift: Option<i64>) -> anyhow::Result<()> {
+    fn run_script(&self, name: &str, args: &[&str], shift: Option<i64>) -> anyhow::Result<()> {
         let script = self.dir().join("run").join(format!("{name}.start"));
         let mut command = Command::new(&script);
-        command.args(words).stdin(Stdio::null());
+        command.args(args).stdin(Stdio::null());
         if let Some(seconds) = shift {
             command.env("STOR_TESTS_SHIFT", seconds.to_string());
         }
         let output = command
             .output()
-            .with_context(|| format!("running {}", script.display()))?;
+            .with_context(|| format!("cannot run {}", script.display()))?;
         ensure!(output.status.success(), "{} failed: {output:?}", script.display());
-        wait::until(wait::LONG, &format!("{name} runs"), || {
+        wait::until(wait::LONG, &format!("{name} is running"), || {
             Ok(self.pid(name).is_some())
         })
     }
 
-    /// Ends a daemon as an upgrade does, and waits until it is gone.
+    /// Stops a daemon with SIGTERM, as an upgrade does, and waits until it has exited.
     pub fn terminate(&self, name: &str) -> anyhow::Result<()> {
-        let pid = self.pid(name).with_context(|| format!("{name} does not run"))?;
+        let pid = self.pid(name).with_context(|| format!("{name} is not running"))?;
         process::signal(pid, Signal::TERM, &self.root)?;
-        wait::until(wait::LONG, &format!("{name} has ended"), || {
-            Ok(process::is_gone(pid))
+        wait::until(wait::LONG, &format!("{name} has exited"), || {
+            Ok(process::has_exited(pid))
         })
     }
 }
 
-fn tool(program: &str, words: &[&str]) -> anyhow::Result<()> {
-    let output = Command::new(program).args(words).stdin(Stdio::null()).output();
-    let output = output.with_context(|| format!("running {program}"))?;
+fn tool(program: &str, args: &[&str]) -> anyhow::Result<()> {
+    let output = Command::new(program).args(args).stdin(Stdio::null()).output();
+    let output = output.with_context(|| format!("cannot run {program}"))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("{program} {}: {}", words.join(" "), said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("{program} {}: {}", args.join(" "), stderr.trim());
     }
     Ok(())
 }

@@ -1,7 +1,9 @@
-//! Databases on a volume, used through their own command-line clients: sessions that insert row after row and note
-//! what was committed outside of the volume, and the check that all of it is there, whole, and nothing else.
+//! Database workloads on a volume, driven through each database's command-line client. Sessions insert rows
+//! and record the commits outside the volume. A check then verifies that exactly those rows exist and are
+//! intact.
 //!
-//! Each transaction inserts a row and counts it in another table: half of one would be seen.
+//! Each transaction inserts a row and updates a counter in another table, so a partial transaction is
+//! detected.
 
 mod postgres;
 mod session;
@@ -15,59 +17,66 @@ pub use postgres::Postgres;
 pub use session::{Committed, Sessions};
 pub use sqlite::Sqlite;
 
-/// A database program.
+/// A database system under test.
 pub trait Database {
-    /// What this machine lacks for it; `None` when it lacks nothing.
+    /// Returns the prerequisite that this machine lacks, or `None` if the database can run.
     fn missing() -> Option<String>
     where
         Self: Sized;
 
-    /// Makes an empty one in `tree`, and starts it.
-    fn make(tree: &Path) -> anyhow::Result<Self>
+    /// Creates an empty database in `tree` and starts it.
+    fn create(tree: &Path) -> anyhow::Result<Self>
     where
         Self: Sized;
 
-    /// Starts it where it was made; after a crash it recovers first.
+    /// Starts the existing database. After a crash it runs recovery first.
     fn start(&mut self) -> anyhow::Result<()>;
 
-    /// Ends it in order.
+    /// Stops the database gracefully.
     fn stop(&mut self) -> anyhow::Result<()>;
 
-    /// Ends it as a power cut does.
+    /// Kills the database, as a power loss would.
     fn kill(&mut self);
 
-    /// A client that reads statements from its input, one on a line, and says what comes of them line by line.
+    /// Returns the command for a client that reads statements from standard input, line by line, and prints
+    /// line-buffered results.
     fn client(&self) -> std::process::Command;
 
-    /// Its own check of all it holds, while it runs.
+    /// Runs the database's own integrity check while it is running.
     fn check(&self) -> anyhow::Result<()>;
 }
 
-/// Writers of a database.
+/// Number of concurrent writers.
 pub const WRITERS: usize = 3;
 
-/// Words of the tables, the same for all.
+/// The schema, which is the same for all databases.
 const TABLES: &str = "create table rows (writer int, number int, body text, primary key (writer, number)); \
                       create table tally (writer int primary key, number int);";
 
-/// Runs statements in a client of their own and returns what it says. An error when the client fails.
-fn ask(database: &dyn Database, statements: &str) -> anyhow::Result<String> {
+/// Runs statements in a new client and returns its output. Fails if the client fails.
+fn query(database: &dyn Database, statements: &str) -> anyhow::Result<String> {
     let mut client = database.client();
     client
         .stdin(std::process::Stdio::piped())
         .stdout(std::process::Stdio::piped())
         .stderr(std::process::Stdio::piped());
-    let mut child = client.spawn().context("starting the database's client")?;
-    let mut stdin = child.stdin.take().context("the client takes no input")?;
+    let mut child = client.spawn().context("cannot start the database client")?;
+    let mut stdin = child
+        .stdin
+        .take()
+        .context("the database client has no standard input")?;
     std::io::Write::write_all(&mut stdin, format!("{statements}\n").as_bytes())?;
     drop(stdin);
     let output = child.wait_with_output()?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success() && said.is_empty(), "{statements}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(
+        output.status.success() && stderr.is_empty(),
+        "{statements}: {stderr}"
+    );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// What a row must hold: some fit many on a page, some take pages of their own.
+/// Returns the expected body of a row. Some bodies are small, and others need pages of their own.
 fn body(writer: usize, number: u64) -> String {
     let words = if number.is_multiple_of(16) {
         180
@@ -86,37 +95,41 @@ fn body(writer: usize, number: u64) -> String {
     (0..words).map(|_| word()).collect()
 }
 
-/// Checks that the database holds every row that was committed, whole, and of those whose commit was never answered
-/// all or nothing. From then on they are known.
-pub fn holds(database: &dyn Database, committed: &mut [Committed]) -> anyhow::Result<()> {
+/// Checks that the database contains every committed row intact, and that each transaction with an unknown
+/// outcome is either complete or absent. Updates `committed` with the outcomes.
+pub fn verify(database: &dyn Database, committed: &mut [Committed]) -> anyhow::Result<()> {
     for (writer, known) in committed.iter_mut().enumerate() {
-        let rows = ask(
+        let rows = query(
             database,
             &format!("select number || ' ' || body from rows where writer = {writer} order by number;"),
         )?;
         let mut last = 0;
         for line in rows.lines().filter(|line| !line.is_empty()) {
-            let (number, text) = line.split_once(' ').with_context(|| format!("a row {line:?}"))?;
-            let number: u64 = number.parse().with_context(|| format!("a row {line:?}"))?;
+            let (number, text) = line
+                .split_once(' ')
+                .with_context(|| format!("cannot parse row {line:?}"))?;
+            let number: u64 = number
+                .parse()
+                .with_context(|| format!("cannot parse row {line:?}"))?;
             ensure!(
                 number == last + 1,
                 "writer {writer}: row {number} follows row {last}"
             );
             ensure!(
                 text == body(writer, number),
-                "writer {writer}: row {number} holds {text:?}"
+                "writer {writer}: row {number} has unexpected content {text:?}"
             );
             last = number;
         }
-        let tally = ask(
+        let tally = query(
             database,
             &format!("select number from tally where writer = {writer};"),
         )?;
         ensure!(
             tally.trim() == last.to_string(),
-            "writer {writer}: {last} rows, and {tally:?} counted"
+            "writer {writer}: found {last} rows, but the counter is {tally:?}"
         );
-        known.settle(last).with_context(|| format!("writer {writer}"))?;
+        known.confirm(last).with_context(|| format!("writer {writer}"))?;
     }
     database.check()
 }

@@ -7,26 +7,27 @@ use std::time::Instant;
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Database, TABLES, ask};
+use super::{Database, TABLES, query};
 use crate::wait;
 
-/// Where Debian puts the programs of each version.
-const PLACE: &str = "/usr/lib/postgresql";
-/// It refuses to run as root.
+/// The directory in which Debian installs the binaries of each version.
+const INSTALL_DIR: &str = "/usr/lib/postgresql";
+/// The user that runs PostgreSQL, which refuses to run as root.
 const USER: &str = "postgres";
 
-/// See the module.
+/// A PostgreSQL instance with its data directory on the volume.
 #[derive(Debug)]
 pub struct Postgres {
     data: PathBuf,
-    /// Of its socket, not on the volume.
+    /// The directory of the server's socket. It is not on the volume.
     sockets: tempfile::TempDir,
     server: Option<Child>,
 }
 
 impl Postgres {
-    fn programs() -> anyhow::Result<PathBuf> {
-        let versions = std::fs::read_dir(PLACE).with_context(|| format!("looking into {PLACE}"))?;
+    fn bin_dir() -> anyhow::Result<PathBuf> {
+        let versions =
+            std::fs::read_dir(INSTALL_DIR).with_context(|| format!("cannot read directory {INSTALL_DIR}"))?;
         let mut found: Vec<PathBuf> = versions
             .flatten()
             .map(|entry| entry.path().join("bin"))
@@ -35,10 +36,10 @@ impl Postgres {
         found.sort();
         found
             .pop()
-            .with_context(|| format!("no version in {PLACE} has initdb and pg_amcheck"))
+            .with_context(|| format!("no version in {INSTALL_DIR} has initdb and pg_amcheck"))
     }
 
-    /// One of its programs, as its user.
+    /// Returns a command that runs a PostgreSQL binary as the database user.
     fn program(name: &str) -> anyhow::Result<Command> {
         let mut command = Command::new("setpriv");
         command.args([
@@ -47,18 +48,18 @@ impl Postgres {
             "--clear-groups",
         ]);
         command
-            .arg(Self::programs()?.join(name))
+            .arg(Self::bin_dir()?.join(name))
             .stdin(Stdio::null())
             .current_dir("/");
         Ok(command)
     }
 
-    fn run(name: &str, words: &[&str]) -> anyhow::Result<()> {
-        let output = Self::program(name)?.args(words).output()?;
+    fn run(name: &str, args: &[&str]) -> anyhow::Result<()> {
+        let output = Self::program(name)?.args(args).output()?;
         ensure!(
             output.status.success(),
             "{name} {}: {}{}",
-            words.join(" "),
+            args.join(" "),
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr)
         );
@@ -69,7 +70,7 @@ impl Postgres {
         self.sockets.path().display().to_string()
     }
 
-    /// Every process of the server: they work in its directory.
+    /// Returns all server processes. They are identified by their working directory.
     fn processes(&self) -> Vec<i32> {
         let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         entries
@@ -93,12 +94,12 @@ impl Database for Postgres {
         if !user.is_ok_and(|status| status.success()) {
             return Some(format!("a user {USER} (package postgresql)"));
         }
-        Self::programs()
+        Self::bin_dir()
             .err()
             .map(|error| format!("{error:#} (package postgresql)"))
     }
 
-    fn make(tree: &Path) -> anyhow::Result<Self> {
+    fn create(tree: &Path) -> anyhow::Result<Self> {
         let data = tree.join("data");
         std::fs::create_dir(&data)?;
         let sockets = tempfile::Builder::new()
@@ -108,23 +109,24 @@ impl Database for Postgres {
             let output = Command::new("chown").arg(USER).arg(path).output()?;
             ensure!(output.status.success(), "chown: {output:?}");
         }
-        let at = data.display().to_string();
-        // It syncs what it makes: an unmount may not, when another mount namespace has the file system too.
-        let words = "--data-checksums --no-locale -E UTF8 -A trust -D";
-        let words: Vec<&str> = words.split(' ').chain([at.as_str()]).collect();
-        Self::run("initdb", &words)?;
-        let mut made = Self {
+        let data_dir = data.display().to_string();
+        // Let initdb sync its files. An unmount may not sync them if the file system is also mounted in
+        // another mount namespace.
+        let args = "--data-checksums --no-locale -E UTF8 -A trust -D";
+        let args: Vec<&str> = args.split(' ').chain([data_dir.as_str()]).collect();
+        Self::run("initdb", &args)?;
+        let mut database = Self {
             data,
             sockets,
             server: None,
         };
-        made.start()?;
-        ask(&made, TABLES)?;
-        ask(&made, "create extension amcheck;")?;
+        database.start()?;
+        query(&database, TABLES)?;
+        query(&database, "create extension amcheck;")?;
         for writer in 0..super::WRITERS {
-            ask(&made, &format!("insert into tally values ({writer}, 0);"))?;
+            query(&database, &format!("insert into tally values ({writer}, 0);"))?;
         }
-        Ok(made)
+        Ok(database)
     }
 
     fn start(&mut self) -> anyhow::Result<()> {
@@ -145,33 +147,36 @@ impl Database for Postgres {
             command.args(["-c", setting]);
         }
         command.stdout(log.try_clone()?).stderr(log);
-        self.server = Some(command.spawn().context("starting postgres")?);
-        wait::that(wait::LONG, "postgres answers", || {
+        self.server = Some(command.spawn().context("cannot start postgres")?);
+        wait::that(wait::LONG, "postgres accepts queries", || {
             if let Some(server) = &mut self.server
                 && let Some(status) = server.try_wait()?
             {
                 anyhow::bail!(
-                    "postgres ended with {status}:\n{}",
+                    "postgres exited with {status}:\n{}",
                     std::fs::read_to_string(self.log()).unwrap_or_default()
                 );
             }
-            Ok(ask(self, "select 1;")
+            Ok(query(self, "select 1;")
                 .map(drop)
                 .map_err(|error| error.to_string()))
         })
     }
 
     fn stop(&mut self) -> anyhow::Result<()> {
-        let mut server = self.server.take().context("postgres does not run")?;
+        let mut server = self.server.take().context("postgres is not running")?;
         let pid = i32::try_from(server.id())
             .ok()
             .and_then(Pid::from_raw)
-            .context("no pid")?;
-        // "Fast": open sessions are ended, all is written.
+            .context("invalid process id")?;
+        // SIGINT requests a fast shutdown, which terminates open sessions and writes all data.
         kill_process(pid, Signal::INT)?;
         let start = Instant::now();
         while server.try_wait()?.is_none() {
-            ensure!(start.elapsed() < wait::LONG, "postgres does not end");
+            ensure!(
+                start.elapsed() < wait::LONG,
+                "timed out waiting for postgres to exit"
+            );
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
         Self::run(
@@ -184,16 +189,17 @@ impl Database for Postgres {
         let Some(mut server) = self.server.take() else {
             return;
         };
-        // Gone already is as good. Its backends have sessions of their own, and one that waits for a lock of another
-        // does not notice that the server is gone.
+        // Ignore errors, because the server may have exited already. Its backends must be killed separately:
+        // they run in their own sessions, and a backend that waits for another's lock does not notice that
+        // the server has exited.
         _ = server.kill();
         _ = server.wait();
         let start = Instant::now();
-        while let left = self.processes()
-            && !left.is_empty()
+        while let remaining = self.processes()
+            && !remaining.is_empty()
             && start.elapsed() < wait::LONG
         {
-            for pid in left.into_iter().filter_map(Pid::from_raw) {
+            for pid in remaining.into_iter().filter_map(Pid::from_raw) {
                 _ = kill_process(pid, Signal::KILL);
             }
             std::thread::sleep(std::time::Duration::from_millis(20));

@@ -1,4 +1,4 @@
-//! Sessions that insert row after row, each in a transaction of its own.
+//! Database sessions that insert rows continuously, one row in each transaction.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
@@ -11,34 +11,34 @@ use anyhow::{Context as _, ensure};
 use super::{Database, body};
 use crate::wait;
 
-/// What is known of one writer's rows, numbered from 1.
+/// The commit progress of one writer. Rows are numbered from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Committed {
-    /// The last whose commit was answered.
-    known: u64,
-    /// The last that was sent.
+    /// The last row whose commit was acknowledged.
+    acked: u64,
+    /// The last row that was sent.
     sent: u64,
 }
 
 impl Committed {
-    /// The database shows so many rows.
-    pub(super) fn settle(&mut self, shown: u64) -> anyhow::Result<()> {
+    /// Checks the number of rows found in the database, and records it as the committed count.
+    pub(super) fn confirm(&mut self, found: u64) -> anyhow::Result<()> {
         ensure!(
-            shown >= self.known,
-            "{} rows were committed and {shown} are there",
-            self.known
+            found >= self.acked,
+            "{} rows were committed, but only {found} were found",
+            self.acked
         );
         ensure!(
-            shown <= self.sent,
-            "{} rows were sent and {shown} are there",
+            found <= self.sent,
+            "only {} rows were sent, but {found} were found",
             self.sent
         );
-        (self.known, self.sent) = (shown, shown);
+        (self.acked, self.sent) = (found, found);
         Ok(())
     }
 }
 
-/// Sessions that run.
+/// A set of running sessions.
 #[derive(Debug)]
 pub struct Sessions {
     stop: Arc<AtomicBool>,
@@ -47,7 +47,7 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// One for each writer, from where it was.
+    /// Starts one session for each writer. Each continues after its last committed row.
     pub fn start(database: &dyn Database, committed: &[Committed]) -> anyhow::Result<Self> {
         let mut sessions = Self {
             stop: Arc::default(),
@@ -60,11 +60,19 @@ impl Sessions {
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .stderr(Stdio::null());
-            let mut child = client.spawn().context("starting the database's client")?;
+            let mut child = client.spawn().context("cannot start the database client")?;
             let session = Session {
                 writer,
-                input: child.stdin.take().context("the client takes no input")?,
-                output: BufReader::new(child.stdout.take().context("the client says nothing")?),
+                input: child
+                    .stdin
+                    .take()
+                    .context("the database client has no standard input")?,
+                output: BufReader::new(
+                    child
+                        .stdout
+                        .take()
+                        .context("the database client has no standard output")?,
+                ),
                 child,
                 committed: *known,
             };
@@ -76,7 +84,7 @@ impl Sessions {
         Ok(sessions)
     }
 
-    /// Waits for `more` commits from now on.
+    /// Waits for `more` additional commits.
     pub fn wait_for(&self, more: u64) -> anyhow::Result<()> {
         let goal = self.commits.load(Ordering::SeqCst) + more;
         wait::until(
@@ -85,26 +93,29 @@ impl Sessions {
             || {
                 ensure!(
                     !self.threads.iter().any(JoinHandle::is_finished),
-                    "a session was ended by its database"
+                    "the database terminated a session"
                 );
                 Ok(self.commits.load(Ordering::SeqCst) >= goal)
             },
         )
     }
 
-    /// Ends them after the transactions under way; of a database that was killed, as they find out.
+    /// Stops the sessions after their current transactions. If the database was killed, each session stops
+    /// when it detects that.
     pub fn stop(self) -> anyhow::Result<Vec<Committed>> {
         self.stop.store(true, Ordering::SeqCst);
-        wait::until(wait::LONG, "the sessions' last transactions are over", || {
-            Ok(self.threads.iter().all(JoinHandle::is_finished))
-        })?;
+        wait::until(
+            wait::LONG,
+            "the sessions have finished their last transactions",
+            || Ok(self.threads.iter().all(JoinHandle::is_finished)),
+        )?;
         let commits = self.commits.load(Ordering::SeqCst);
         println!("{commits} transactions were committed");
-        let ended = self
+        let results = self
             .threads
             .into_iter()
             .map(|thread| thread.join().ok().context("a session panicked"));
-        ended.collect()
+        results.collect()
     }
 }
 
@@ -119,27 +130,28 @@ struct Session {
 impl Session {
     fn run(mut self, stop: &AtomicBool, commits: &AtomicU64) -> Committed {
         while !stop.load(Ordering::SeqCst) {
-            // The client's end of the line is the database's: what was under way stays unknown.
+            // The connection to the database is lost. The outcome of the current transaction stays unknown.
             if self.transaction().is_err() {
                 break;
             }
             commits.fetch_add(1, Ordering::SeqCst);
         }
         drop(self.input);
-        // Killed with its database, perhaps.
+        // The client may already have exited with its database.
         _ = self.child.kill();
         _ = self.child.wait();
         self.committed
     }
 
     fn transaction(&mut self) -> anyhow::Result<()> {
-        let (writer, number) = (self.writer, self.committed.known + 1);
+        let (writer, number) = (self.writer, self.committed.acked + 1);
         ensure!(
             self.committed.sent < number,
-            "what became of row {number} is not known"
+            "the outcome of row {number} is unknown"
         );
         self.committed.sent = number;
-        // Asked after the commit, in a statement of its own: an answer to the insert would come before it.
+        // Confirm with a separate query after the commit. A result of the insert itself would arrive before
+        // the commit.
         writeln!(
             self.input,
             "begin; insert into rows values ({writer}, {number}, '{}'); update tally set number = {number} where \
@@ -157,7 +169,7 @@ impl Session {
                 "{line}"
             );
         }
-        self.committed.known = number;
+        self.committed.acked = number;
         Ok(())
     }
 }

@@ -1,17 +1,17 @@
-//! SQLite by its shell, with a write-ahead log and every commit synced.
+//! SQLite through its command-line shell, with a write-ahead log and a sync on every commit.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::ensure;
 
-use super::{Database, TABLES, ask};
+use super::{Database, TABLES, query};
 
-/// See the module. There is no server: its sessions are the database.
+/// A SQLite database on the volume. It has no server: the sessions access the file directly.
 #[derive(Debug)]
 pub struct Sqlite {
     file: PathBuf,
-    /// Read by each client first.
+    /// The init file that each client reads first.
     settings: PathBuf,
 }
 
@@ -24,19 +24,22 @@ impl Database for Sqlite {
         found.err().map(|_| "sqlite3 (package sqlite3)".to_owned())
     }
 
-    fn make(tree: &Path) -> anyhow::Result<Self> {
-        let made = Self {
+    fn create(tree: &Path) -> anyhow::Result<Self> {
+        let database = Self {
             file: tree.join("rows.db"),
             settings: tree.join("settings"),
         };
-        std::fs::write(&made.settings, ".timeout 120000\npragma synchronous = full;\n")?;
-        let mode = ask(&made, "pragma journal_mode = wal;")?;
-        ensure!(mode.trim() == "wal", "the journal is {mode}");
-        ask(&made, TABLES)?;
+        std::fs::write(
+            &database.settings,
+            ".timeout 120000\npragma synchronous = full;\n",
+        )?;
+        let mode = query(&database, "pragma journal_mode = wal;")?;
+        ensure!(mode.trim() == "wal", "the journal mode is {mode}, expected wal");
+        query(&database, TABLES)?;
         for writer in 0..super::WRITERS {
-            ask(&made, &format!("insert into tally values ({writer}, 0);"))?;
+            query(&database, &format!("insert into tally values ({writer}, 0);"))?;
         }
-        Ok(made)
+        Ok(database)
     }
 
     fn start(&mut self) -> anyhow::Result<()> {
@@ -50,7 +53,7 @@ impl Database for Sqlite {
     fn kill(&mut self) {}
 
     fn client(&self) -> Command {
-        // Into a pipe it would speak by pages, not by lines.
+        // Force line buffering. Output to a pipe is block-buffered by default.
         let mut client = Command::new("stdbuf");
         client.args(["-oL", "sqlite3", "-batch", "-bail", "-init"]);
         client.arg(&self.settings).arg(&self.file);
@@ -58,8 +61,8 @@ impl Database for Sqlite {
     }
 
     fn check(&self) -> anyhow::Result<()> {
-        let said = ask(self, "pragma integrity_check;")?;
-        ensure!(said.trim() == "ok", "integrity_check: {said}");
+        let output = query(self, "pragma integrity_check;")?;
+        ensure!(output.trim() == "ok", "integrity_check: {output}");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! How a claim is to be used.
+//! The access type and access mode of a claim.
 
 use stor_proto::csi;
 use stor_proto::csi::volume_capability::access_mode::Mode;
@@ -7,9 +7,9 @@ use stor_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, Mo
 /// A PersistentVolumeClaim's `volumeMode` and `accessModes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Access {
-    /// The file system; `None`: a block device.
+    /// The file system type, or `None` for a block device.
     pub file_system: Option<&'static str>,
-    /// As Kubernetes translates it.
+    /// The CSI access mode to which Kubernetes translates `accessModes`.
     pub mode: Mode,
     /// `mountOptions`.
     pub options: &'static [&'static str],
@@ -34,19 +34,19 @@ impl Access {
         }
     }
 
-    /// The same in another mode.
+    /// Returns this access with a different mode.
     #[must_use]
     pub fn mode(self, mode: Mode) -> Self {
         Self { mode, ..self }
     }
 
-    /// The same, mounted so.
+    /// Returns this access with the given mount options.
     #[must_use]
     pub fn options(self, options: &'static [&'static str]) -> Self {
         Self { options, ..self }
     }
 
-    /// As the interface has it.
+    /// Converts this access to a CSI volume capability.
     pub fn capability(self) -> csi::VolumeCapability {
         let access_type = match self.file_system {
             None => AccessType::Block(BlockVolume {}),

@@ -1,4 +1,5 @@
-//! A claim: the calls of sidecars in their order, repeated where the answer says so.
+//! Simulated PersistentVolumeClaims. Makes the CSI calls of the sidecars in the order that they use, and
+//! retries on retryable errors.
 
 use std::collections::HashMap;
 use std::fs;
@@ -17,50 +18,51 @@ use crate::wait;
 #[derive(Debug)]
 pub struct Claim<'a> {
     pub(super) kubernetes: &'a Kubernetes<'a>,
-    /// The name its volume was asked for by.
+    /// The name with which the volume was requested.
     pub name: String,
     /// The volume.
     pub volume: csi::Volume,
-    /// How it is used.
+    /// The access type and mode.
     pub access: Access,
 }
 
-/// What says "ask again" to Kubernetes.
-fn again(status: &Status) -> bool {
-    // A driver that dies in the midst of a call.
-    let cut = status.code() == Code::Unknown && std::error::Error::source(status).is_some();
-    cut || matches!(
-        status.code(),
-        Code::Aborted | Code::DeadlineExceeded | Code::Unavailable | Code::Cancelled
-    )
+/// Whether Kubernetes retries a call that failed with this status.
+fn is_retryable(status: &Status) -> bool {
+    // The driver crashed during the call.
+    let interrupted = status.code() == Code::Unknown && std::error::Error::source(status).is_some();
+    interrupted
+        || matches!(
+            status.code(),
+            Code::Aborted | Code::DeadlineExceeded | Code::Unavailable | Code::Cancelled
+        )
 }
 
 impl<'a> Kubernetes<'a> {
-    /// Calls until there is an answer that is one.
-    pub fn insist<T>(
+    /// Retries a call until it succeeds, fails with a non-retryable error, or times out.
+    pub fn call_with_retry<T>(
         &self,
-        what: &str,
+        operation: &str,
         mut call: impl AsyncFnMut() -> Result<Response<T>, Status>,
     ) -> anyhow::Result<T> {
         let start = Instant::now();
         loop {
             match self.cluster.run(call()) {
-                Ok(answer) => return Ok(answer.into_inner()),
-                Err(status) if again(&status) && start.elapsed() < wait::LONG => {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(status) if is_retryable(&status) && start.elapsed() < wait::LONG => {
                     std::thread::sleep(Duration::from_millis(100));
                 }
-                Err(status) => bail!("{what}: {status:?}"),
+                Err(status) => bail!("cannot {operation}: {status:?}"),
             }
         }
     }
 
-    /// Makes a claim's volume.
+    /// Creates the volume for a claim.
     pub fn claim(&'a self, name: &str, bytes: i64, access: Access) -> anyhow::Result<Claim<'a>> {
-        self.claim_of(name, bytes, access, None)
+        self.claim_from_source(name, bytes, access, None)
     }
 
-    /// The same of a snapshot or another volume.
-    pub fn claim_of(
+    /// Creates the volume for a claim, optionally from a snapshot or another volume.
+    pub fn claim_from_source(
         &'a self,
         name: &str,
         bytes: i64,
@@ -71,10 +73,10 @@ impl<'a> Kubernetes<'a> {
             volume_content_source: source.map(|source| csi::VolumeContentSource { r#type: Some(source) }),
             ..Self::request(name, bytes, access)
         };
-        self.claim_as(request, access)
+        self.claim_from_request(request, access)
     }
 
-    /// What is asked for a claim of a StorageClass that says nothing.
+    /// Returns the request for a claim whose StorageClass has no parameters.
     pub fn request(name: &str, bytes: i64, access: Access) -> csi::CreateVolumeRequest {
         csi::CreateVolumeRequest {
             name: name.to_owned(),
@@ -91,25 +93,25 @@ impl<'a> Kubernetes<'a> {
         }
     }
 
-    /// Makes a claim's volume as the request says.
-    pub fn claim_as(
+    /// Creates the volume for a claim from the given request.
+    pub fn claim_from_request(
         &'a self,
         request: csi::CreateVolumeRequest,
         access: Access,
     ) -> anyhow::Result<Claim<'a>> {
         let client = self.controller();
-        let made = self.insist("making a volume", async || {
+        let response = self.call_with_retry("create the volume", async || {
             client.clone().create_volume(request.clone()).await
         })?;
         Ok(Claim {
             kubernetes: self,
             name: request.name,
-            volume: made.volume.context("the answer has no volume")?,
+            volume: response.volume.context("the response contains no volume")?,
             access,
         })
     }
 
-    /// Deletes what [`Claim::snapshot`] made.
+    /// Deletes a snapshot that [`Claim::snapshot`] created.
     pub fn delete_snapshot(&self, snapshot_id: String) -> anyhow::Result<()> {
         let request = csi::DeleteSnapshotRequest {
             snapshot_id,
@@ -117,22 +119,22 @@ impl<'a> Kubernetes<'a> {
         };
         let client = self.controller();
         let call = async || client.clone().delete_snapshot(request.clone()).await;
-        self.insist("deleting a snapshot", call).map(drop)
+        self.call_with_retry("delete the snapshot", call).map(drop)
     }
 }
 
 impl Claim<'_> {
-    /// Whose it is.
+    /// Returns the cluster that the claim belongs to.
     pub fn kubernetes(&self) -> &Kubernetes<'_> {
         self.kubernetes
     }
 
-    /// By what Kubernetes knows the volume.
+    /// Returns the CSI volume id.
     pub fn id(&self) -> &str {
         &self.volume.volume_id
     }
 
-    /// Gives it to a node.
+    /// Attaches the volume to a node.
     pub fn attach(&self, node: usize, read_only: bool) -> anyhow::Result<()> {
         let request = csi::ControllerPublishVolumeRequest {
             volume_id: self.id().to_owned(),
@@ -144,11 +146,14 @@ impl Claim<'_> {
         };
         let client = self.kubernetes.controller();
         let call = async || client.clone().controller_publish_volume(request.clone()).await;
-        self.kubernetes.insist("attaching", call).map(drop)
+        self.kubernetes
+            .call_with_retry("attach the volume", call)
+            .map(drop)
     }
 
-    /// That it can't be attached on a node because it is used elsewhere, and that the answer has these words.
-    pub fn is_refused_on(&self, node: usize, words: &[&str]) -> anyhow::Result<()> {
+    /// Checks that attaching the volume to a node fails because it is in use elsewhere, and that the error
+    /// message contains all of `fragments`.
+    pub fn expect_attach_rejected(&self, node: usize, fragments: &[&str]) -> anyhow::Result<()> {
         let request = csi::ControllerPublishVolumeRequest {
             volume_id: self.id().to_owned(),
             node_id: self.kubernetes().node(node)?.name.clone(),
@@ -156,17 +161,17 @@ impl Claim<'_> {
             ..csi::ControllerPublishVolumeRequest::default()
         };
         let mut client = self.kubernetes().controller();
-        let asked = client.controller_publish_volume(request);
-        let refused = self.kubernetes().cluster().run(asked);
-        let refused = refused.err().context("a volume was attached twice")?;
-        ensure!(refused.code() == Code::FailedPrecondition, "{refused:?}");
-        for word in words {
-            ensure!(refused.message().contains(word), "{refused:?}");
+        let call = client.controller_publish_volume(request);
+        let rejection = self.kubernetes().cluster().run(call);
+        let rejection = rejection.err().context("the volume was attached twice")?;
+        ensure!(rejection.code() == Code::FailedPrecondition, "{rejection:?}");
+        for fragment in fragments {
+            ensure!(rejection.message().contains(fragment), "{rejection:?}");
         }
         Ok(())
     }
 
-    /// Takes it from a node.
+    /// Detaches the volume from a node.
     pub fn detach(&self, node: usize) -> anyhow::Result<()> {
         let request = csi::ControllerUnpublishVolumeRequest {
             volume_id: self.id().to_owned(),
@@ -175,50 +180,53 @@ impl Claim<'_> {
         };
         let client = self.kubernetes.controller();
         let call = async || client.clone().controller_unpublish_volume(request.clone()).await;
-        self.kubernetes.insist("detaching", call).map(drop)
+        self.kubernetes
+            .call_with_retry("detach the volume", call)
+            .map(drop)
     }
 
-    /// As long as a kubelet's paths, which have hashes and numbers of 36 digits in them.
-    fn place(&self, node: usize, what: &str) -> PathBuf {
+    /// Returns a path as long as a real kubelet's, which contains hashes and 36-character UUIDs.
+    fn kubelet_path(&self, node: usize, subdir: &str) -> PathBuf {
         self.kubernetes
             .dir()
             .join(format!("kubelet{}", node + 1))
-            .join(what)
+            .join(subdir)
             .join("5f".repeat(64))
             .join(&self.name)
     }
 
-    /// Starts a pod with it.
+    /// Starts a pod that uses the claim.
     pub fn pod(&self, node: usize, name: &str) -> anyhow::Result<Pod<'_>> {
         self.pod_with(node, name, false)
     }
 
-    /// The same; it may read only.
+    /// Like [`Claim::pod`], optionally with read-only access.
     pub fn pod_with(&self, node: usize, name: &str, read_only: bool) -> anyhow::Result<Pod<'_>> {
         self.attach(node, read_only)?;
         let pod = Pod {
             read_only,
-            ..self.pod_to_be(node, name)?
+            ..self.pending_pod(node, name)?
         };
         pod.stage()?;
         pod.publish()?;
         Ok(pod)
     }
 
-    /// One that has nothing yet, on a node that the volume is attached on; the kubelet's directories are there.
-    pub fn pod_to_be(&self, node: usize, name: &str) -> anyhow::Result<Pod<'_>> {
+    /// Returns a pod that is neither staged nor published, on a node to which the volume is attached. Creates
+    /// the kubelet's directories.
+    pub fn pending_pod(&self, node: usize, name: &str) -> anyhow::Result<Pod<'_>> {
         let pod = Pod {
             claim: self,
             node,
-            staging: self.place(node, "staging"),
-            path: self.place(node, name),
+            staging: self.kubelet_path(node, "staging"),
+            path: self.kubelet_path(node, name),
             read_only: false,
         };
         fs::create_dir_all(&pod.staging)?;
         Ok(pod)
     }
 
-    /// As a VolumeAttributesClass changes it.
+    /// Modifies the volume as a change of its VolumeAttributesClass does.
     pub fn modify(&self, parameters: &[(&str, &str)]) -> anyhow::Result<()> {
         let parameters = parameters
             .iter()
@@ -230,10 +238,12 @@ impl Claim<'_> {
         };
         let client = self.kubernetes.controller();
         let call = async || client.clone().controller_modify_volume(request.clone()).await;
-        self.kubernetes.insist("changing", call).map(drop)
+        self.kubernetes
+            .call_with_retry("modify the volume", call)
+            .map(drop)
     }
 
-    /// Makes it larger, all but its file system.
+    /// Expands the volume, but not its file system.
     pub fn expand(&self, bytes: i64) -> anyhow::Result<csi::ControllerExpandVolumeResponse> {
         let request = csi::ControllerExpandVolumeRequest {
             volume_id: self.id().to_owned(),
@@ -246,10 +256,10 @@ impl Claim<'_> {
         };
         let client = self.kubernetes.controller();
         let call = async || client.clone().controller_expand_volume(request.clone()).await;
-        self.kubernetes.insist("growing", call)
+        self.kubernetes.call_with_retry("expand the volume", call)
     }
 
-    /// Keeps what it holds now.
+    /// Creates a snapshot of the volume.
     pub fn snapshot(&self, name: &str) -> anyhow::Result<csi::Snapshot> {
         let request = csi::CreateSnapshotRequest {
             source_volume_id: self.id().to_owned(),
@@ -258,8 +268,8 @@ impl Claim<'_> {
         };
         let client = self.kubernetes.controller();
         let call = async || client.clone().create_snapshot(request.clone()).await;
-        let made = self.kubernetes.insist("taking a snapshot", call)?;
-        made.snapshot.context("the answer has no snapshot")
+        let response = self.kubernetes.call_with_retry("create the snapshot", call)?;
+        response.snapshot.context("the response contains no snapshot")
     }
 
     /// Deletes the volume.
@@ -270,6 +280,8 @@ impl Claim<'_> {
         };
         let client = self.kubernetes.controller();
         let call = async || client.clone().delete_volume(request.clone()).await;
-        self.kubernetes.insist("deleting", call).map(drop)
+        self.kubernetes
+            .call_with_retry("delete the volume", call)
+            .map(drop)
     }
 }

@@ -1,4 +1,4 @@
-//! The driver's processes, and satellites of its nodes.
+//! Process management for the CSI driver and the satellites of the Kubernetes nodes.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -36,19 +36,21 @@ impl Daemon {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
-            .with_context(|| format!("starting {}", self.program.display()))?;
+            .with_context(|| format!("cannot start {}", self.program.display()))?;
         *self.child.lock().unwrap_or_else(PoisonError::into_inner) = Some(child);
         Ok(())
     }
 
     pub(super) fn pid(&self) -> anyhow::Result<i32> {
         let child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(i32::try_from(child.as_ref().context("it does not run")?.id())?)
+        Ok(i32::try_from(
+            child.as_ref().context("the daemon is not running")?.id(),
+        )?)
     }
 
     pub(super) fn kill(&self) -> anyhow::Result<()> {
         let child = self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let mut child = child.context("it does not run")?;
+        let mut child = child.context("the daemon is not running")?;
         child.kill()?;
         child.wait()?;
         Ok(())
@@ -57,7 +59,7 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         _ = self.kill();
     }
 }

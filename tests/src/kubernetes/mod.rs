@@ -1,13 +1,13 @@
-//! A Kubernetes cluster as a storage driver sees it: the driver's processes, nodes with satellites of their own, and calls in
-//! the order in which Kubernetes makes them.
+//! Simulated Kubernetes cluster as a CSI driver sees it: the driver's processes, nodes with their own
+//! satellites, and CSI calls in the order that Kubernetes makes them.
 //!
-//! There is no Kubernetes in it: what sidecars and kubelets ask, the test asks. Everything is in the directory of the Stor
-//! cluster that it uses, and ends with that.
+//! No Kubernetes component runs. The test makes the calls of the sidecars and kubelets. All files are in the
+//! directory of the Stor cluster and are removed with it.
 
 mod access;
 mod claim;
 mod daemon;
-mod diary;
+mod line_writer;
 mod pod;
 
 use std::fs;
@@ -30,17 +30,17 @@ use crate::{process, wait};
 
 pub use access::Access;
 pub use claim::Claim;
-pub use diary::Diary;
+pub use line_writer::LineWriter;
 pub use pod::Pod;
 
 use daemon::Daemon;
 
-/// The driver's program.
+/// Name of the driver's binary.
 pub const PROGRAM: &str = "stor-csi";
-/// Volumes that a node may have.
-pub const MOST_VOLUMES: usize = 4;
+/// Maximum number of volumes on one node.
+pub const MAX_VOLUMES: usize = 4;
 
-/// See the module.
+/// A simulated Kubernetes cluster that uses a Stor cluster as one tenant.
 #[derive(Debug)]
 pub struct Kubernetes<'a> {
     cluster: &'a Cluster,
@@ -51,7 +51,7 @@ pub struct Kubernetes<'a> {
     nodes: Vec<KubeNode>,
 }
 
-/// What the chart can be told, where it is not what most tests want.
+/// Helm chart values for tests that do not use the defaults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Settings {
     /// `node.transports`.
@@ -62,24 +62,24 @@ pub struct Settings {
     pub cut_off_seconds: Option<u32>,
 }
 
-/// A node of it: its satellite, and the node's side of the driver.
+/// A Kubernetes node: its satellite and the driver's node plugin.
 #[derive(Debug)]
 pub struct KubeNode {
-    /// As Stor knows it.
+    /// The node's name in Stor.
     pub name: String,
-    /// Its satellite's directory.
+    /// The state directory of the satellite.
     pub state: PathBuf,
     satellite: Daemon,
     driver: Daemon,
 }
 
 impl<'a> Kubernetes<'a> {
-    /// Makes the tenant, and starts the driver with so many nodes.
+    /// Creates the tenant and starts the driver with `nodes` nodes.
     pub fn start(cluster: &'a Cluster, spec: &TenantSpec, nodes: usize) -> anyhow::Result<Self> {
         Self::start_with(cluster, spec, nodes, Settings::default())
     }
 
-    /// The same with other settings.
+    /// Like [`Kubernetes::start`], with custom settings.
     pub fn start_with(
         cluster: &'a Cluster,
         spec: &TenantSpec,
@@ -87,7 +87,7 @@ impl<'a> Kubernetes<'a> {
         settings: Settings,
     ) -> anyhow::Result<Self> {
         let tenant = spec.name.clone();
-        // Paths of sockets have 107 characters at most.
+        // A socket path is limited to 107 characters.
         let dir = cluster.dir().join(tenant.get(..8).unwrap_or(&tenant));
         fs::create_dir_all(dir.join("log"))?;
         let client = cluster.client();
@@ -110,17 +110,17 @@ impl<'a> Kubernetes<'a> {
                 format!("https://127.0.0.1:{}", cluster.port(name)?),
             ]);
         }
-        arguments.extend(words(&[
+        arguments.extend(flag_args(&[
             ("--token-file", &token_file.display()),
             ("--tenant", &tenant),
             ("--endpoint", &format!("unix://{}", dir.join("c.sock").display())),
         ]));
-        arguments.extend(words(&[("--max-volumes", &MOST_VOLUMES)]));
+        arguments.extend(flag_args(&[("--max-volumes", &MAX_VOLUMES)]));
         if settings.zone.is_some() {
             arguments.push("--topology".to_owned());
         }
         if let Some(seconds) = settings.cut_off_seconds {
-            arguments.extend(words(&[("--cut-off-seconds", &seconds)]));
+            arguments.extend(flag_args(&[("--cut-off-seconds", &seconds)]));
         }
         let program = built(PROGRAM)?;
         let controller = Daemon::start(&program, arguments, dir.join("log/controller.log"))?;
@@ -149,16 +149,16 @@ impl<'a> Kubernetes<'a> {
             let address = format!("https://127.0.0.1:{}", self.cluster.peer_port(controller)?);
             arguments.extend(["--controller".to_owned(), address]);
         }
-        arguments.extend(words(&[
+        arguments.extend(flag_args(&[
             ("--node", &machine),
             ("--state-dir", &state.display()),
             ("--device-dir", &self.dir.join(format!("dev{number}")).display()),
             ("--join-token-file", &join.display()),
         ]));
         if let Some(transports) = self.settings.transports {
-            arguments.extend(words(&[("--transports", &transports)]));
+            arguments.extend(flag_args(&[("--transports", &transports)]));
         }
-        let log = |what: &str| self.dir.join("log").join(format!("{what}{number}.log"));
+        let log = |component: &str| self.dir.join("log").join(format!("{component}{number}.log"));
         let satellite = Daemon::start(
             &self.cluster.program("stor-satellite"),
             arguments,
@@ -166,17 +166,17 @@ impl<'a> Kubernetes<'a> {
         )?;
         self.cluster.wait_node(&name, NodeState::Online)?;
         let mut arguments = vec!["node".to_owned()];
-        arguments.extend(words(&[
+        arguments.extend(flag_args(&[
             ("--satellite", &state.join("local.sock").display()),
             (
                 "--endpoint",
                 &format!("unix://{}", self.dir.join(format!("n{number}.sock")).display()),
             ),
             ("--unmount-seconds", &2),
-            ("--max-volumes", &MOST_VOLUMES),
+            ("--max-volumes", &MAX_VOLUMES),
         ]));
         if let Some(zone) = self.settings.zone {
-            arguments.extend(words(&[("--zone", &zone)]));
+            arguments.extend(flag_args(&[("--zone", &zone)]));
         }
         let driver = Daemon::start(&built(PROGRAM)?, arguments, log("driver"))?;
         self.nodes.push(KubeNode {
@@ -188,15 +188,15 @@ impl<'a> Kubernetes<'a> {
         Ok(())
     }
 
-    /// Waits until every part of the driver says that it is well.
+    /// Waits until every driver process responds to `Probe`.
     pub fn ready(&self) -> anyhow::Result<()> {
         let sockets =
             std::iter::once("c.sock".to_owned()).chain((1..=self.nodes.len()).map(|n| format!("n{n}.sock")));
         for socket in sockets {
             let mut client = IdentityClient::new(self.channel(&socket));
             wait::that(wait::LONG, &format!("{socket} is ready"), || {
-                let answer = self.cluster.run(client.probe(stor_proto::csi::ProbeRequest {}));
-                Ok(answer.map(drop).map_err(|status| status.to_string()))
+                let response = self.cluster.run(client.probe(stor_proto::csi::ProbeRequest {}));
+                Ok(response.map(drop).map_err(|status| status.to_string()))
             })?;
         }
         Ok(())
@@ -209,7 +209,7 @@ impl<'a> Kubernetes<'a> {
             async move { UnixStream::connect(path).await.map(TokioIo::new) }
         });
         let endpoint = Endpoint::from_static("http://driver");
-        // A channel needs a runtime to be made in.
+        // A channel must be created inside a runtime.
         self.cluster
             .run(async { endpoint.connect_with_connector_lazy(connector) })
     }
@@ -229,47 +229,48 @@ impl<'a> Kubernetes<'a> {
         &self.dir
     }
 
-    /// A node by its number, from 0.
+    /// Returns a node by its zero-based index.
     pub fn node(&self, number: usize) -> anyhow::Result<&KubeNode> {
         self.nodes
             .get(number)
-            .with_context(|| format!("there is no node {number}"))
+            .with_context(|| format!("node {number} not found"))
     }
 
-    /// What sidecars ask.
+    /// Returns a client for the controller service, which the sidecars call.
     pub fn controller(&self) -> ControllerClient<Channel> {
         ControllerClient::new(self.channel("c.sock"))
     }
 
-    /// What the snapshot sidecar asks about groups.
+    /// Returns a client for the group controller service, which the snapshot sidecar calls.
     pub fn groups(&self) -> GroupControllerClient<Channel> {
         GroupControllerClient::new(self.channel("c.sock"))
     }
 
-    /// What backups ask about blocks of snapshots.
+    /// Returns a client for the snapshot metadata service, which backup tools call.
     pub fn metadata(&self) -> SnapshotMetadataClient<Channel> {
         SnapshotMetadataClient::new(self.channel("c.sock"))
     }
 
-    /// Who the driver is, by the socket of its controller's side, or of a node.
+    /// Returns a client for the identity service of a node plugin, or of the controller plugin if `node` is
+    /// `None`.
     pub fn identity(&self, node: Option<usize>) -> IdentityClient<Channel> {
         let socket = node.map_or_else(|| "c.sock".to_owned(), |number| format!("n{}.sock", number + 1));
         IdentityClient::new(self.channel(&socket))
     }
 
-    /// What a kubelet asks.
+    /// Returns a client for the node service, which a kubelet calls.
     pub fn kubelet(&self, node: usize) -> anyhow::Result<NodeClient<Channel>> {
         self.node(node)?;
         Ok(NodeClient::new(self.channel(&format!("n{}.sock", node + 1))))
     }
 
-    /// Kills the driver's process that runs once, and starts it again.
+    /// Kills and restarts the driver's controller plugin.
     pub fn restart_controller(&self) -> anyhow::Result<()> {
         self.controller.kill()?;
         self.controller.run()
     }
 
-    /// Kills the driver's process on a node, and starts it again.
+    /// Kills and restarts the driver's plugin on a node.
     pub fn restart_driver(&self, node: usize) -> anyhow::Result<()> {
         let driver = &self.node(node)?.driver;
         driver.kill()?;
@@ -282,30 +283,32 @@ impl<'a> Kubernetes<'a> {
         self.start_satellite(node)
     }
 
-    /// Kills a node's satellite; its engines go on.
+    /// Kills a node's satellite. Its engines keep running.
     pub fn kill_satellite(&self, node: usize) -> anyhow::Result<()> {
         self.node(node)?.satellite.kill()
     }
 
-    /// The process of a node's satellite.
+    /// Returns the process id of a node's satellite.
     pub fn satellite(&self, node: usize) -> anyhow::Result<i32> {
         self.node(node)?.satellite.pid()
     }
 
-    /// Starts it again.
+    /// Starts a node's satellite again, and waits until it has taken over the FUSE connections.
     pub fn start_satellite(&self, node: usize) -> anyhow::Result<()> {
         let satellite = &self.node(node)?.satellite;
         satellite.run()?;
-        // Until its engine has given it a FUSE device's connection, the engine is the only one who holds it. Others are held by
-        // the kernel.
+        // The engine is the only holder of a FUSE connection until it passes the connection to the new
+        // satellite. The kernel holds the other device types.
         let holds = |pid: i32| process::has_open(pid, Path::new("/dev/fuse"));
         let pid = satellite.pid()?;
-        wait::until(wait::LONG, "the satellite has the devices back", || {
-            Ok(holds(pid) || !self.engines(node).into_iter().any(holds))
-        })
+        wait::until(
+            wait::LONG,
+            "the satellite holds the FUSE connections again",
+            || Ok(holds(pid) || !self.engines(node).into_iter().any(holds)),
+        )
     }
 
-    /// Ends a node as a power cut would, so far as its processes go: satellite, driver, engines.
+    /// Kills all processes of a node, as a power loss would: the satellite, the driver and the engines.
     pub fn kill_node(&self, node: usize) -> anyhow::Result<()> {
         let found = self.node(node)?;
         found.driver.kill()?;
@@ -317,7 +320,7 @@ impl<'a> Kubernetes<'a> {
         Ok(())
     }
 
-    /// Starts it again.
+    /// Starts a killed node again.
     pub fn start_node(&self, node: usize) -> anyhow::Result<()> {
         let found = self.node(node)?;
         found.satellite.run()?;
@@ -325,20 +328,20 @@ impl<'a> Kubernetes<'a> {
         self.cluster.wait_node(&found.name, NodeState::Online)
     }
 
-    /// Ends a node and starts it again: nothing is mounted any more.
+    /// Kills a node, removes its mounts, and starts it again.
     pub fn reboot(&self, node: usize) -> anyhow::Result<()> {
         self.kill_node(node)?;
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let kubelet = self.dir.join(format!("kubelet{}", node + 1));
-        let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-        for place in places.filter(|place| Path::new(place).starts_with(&kubelet)) {
-            unmount(place, UnmountFlags::DETACH)?;
+        let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+        for mount_point in mount_points.filter(|mount_point| Path::new(mount_point).starts_with(&kubelet)) {
+            unmount(mount_point, UnmountFlags::DETACH)?;
         }
         self.start_node(node)?;
         self.ready()
     }
 
-    /// Engines on a node.
+    /// Returns the process ids of the engines on a node.
     pub fn engines(&self, node: usize) -> Vec<i32> {
         let state = self.dir.join(format!("w{}", node + 1));
         let is_engine = |pid: &i32| {
@@ -349,14 +352,18 @@ impl<'a> Kubernetes<'a> {
         process::all_of(&state).into_iter().filter(is_engine).collect()
     }
 
-    /// Kills a volume's engine on a node; the satellite starts another.
+    /// Kills the engines on a node. The satellite starts new ones.
     pub fn kill_engines(&self, node: usize) -> anyhow::Result<()> {
-        let engines = wait::that(wait::LONG, &format!("an engine runs on node {node}"), || {
-            Ok(match self.engines(node) {
-                none if none.is_empty() => Err("there is none".to_owned()),
-                engines => Ok(engines),
-            })
-        })?;
+        let engines = wait::that(
+            wait::LONG,
+            &format!("an engine is running on node {node}"),
+            || {
+                Ok(match self.engines(node) {
+                    none if none.is_empty() => Err("no engine is running".to_owned()),
+                    engines => Ok(engines),
+                })
+            },
+        )?;
         for pid in engines {
             process::kill(pid, &self.dir)?;
         }
@@ -364,7 +371,7 @@ impl<'a> Kubernetes<'a> {
     }
 }
 
-fn words(pairs: &[(&str, &dyn std::fmt::Display)]) -> Vec<String> {
+fn flag_args(pairs: &[(&str, &dyn std::fmt::Display)]) -> Vec<String> {
     pairs
         .iter()
         .flat_map(|(flag, value)| [(*flag).to_owned(), value.to_string()])

@@ -1,4 +1,4 @@
-//! A pod that uses a claim: the calls of its node's kubelet.
+//! Simulated pod that uses a claim. Makes the CSI calls of its node's kubelet.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,54 +11,57 @@ use tonic::Request;
 use super::Claim;
 use crate::wait;
 
-/// A pod on a node that has the claim's volume.
+/// A pod on a node to which the claim's volume is attached.
 #[derive(Debug)]
 pub struct Pod<'a> {
     pub(super) claim: &'a Claim<'a>,
     pub(super) node: usize,
     pub(super) staging: PathBuf,
-    /// Where the pod finds it: a directory, or the device.
+    /// The path of the volume in the pod: a directory or a device.
     pub path: PathBuf,
     pub(super) read_only: bool,
 }
 
 impl Pod<'_> {
-    /// Whose volume it has.
+    /// Returns the claim that the pod uses.
     pub fn claim(&self) -> &Claim<'_> {
         self.claim
     }
 
-    /// Where it runs.
+    /// Returns the index of the pod's node.
     pub fn node(&self) -> usize {
         self.node
     }
 
-    /// Makes the node ready to give the volume to pods. The directory is made by the kubelet.
+    /// Stages the volume on the node. Like the kubelet, creates the staging directory first.
     pub fn stage(&self) -> anyhow::Result<()> {
         fs::create_dir_all(&self.staging)?;
         let request = self.stage_request();
         let client = self.claim.kubernetes.kubelet(self.node)?;
         let call = async || client.clone().node_stage_volume(request.clone()).await;
-        self.claim.kubernetes.insist("staging", call).map(drop)
+        self.claim
+            .kubernetes
+            .call_with_retry("stage the volume", call)
+            .map(drop)
     }
 
-    /// The request that makes the node ready.
+    /// Returns the `NodeStageVolume` request.
     pub fn stage_request(&self) -> csi::NodeStageVolumeRequest {
         csi::NodeStageVolumeRequest {
             volume_id: self.claim.id().to_owned(),
-            staging_target_path: text(&self.staging),
+            staging_target_path: path_string(&self.staging),
             volume_capability: Some(self.claim.access.capability()),
             volume_context: self.claim.volume.volume_context.clone(),
             ..csi::NodeStageVolumeRequest::default()
         }
     }
 
-    /// The request that gives it to the pod.
+    /// Returns the `NodePublishVolume` request.
     pub fn publish_request(&self) -> csi::NodePublishVolumeRequest {
         csi::NodePublishVolumeRequest {
             volume_id: self.claim.id().to_owned(),
-            staging_target_path: text(&self.staging),
-            target_path: text(&self.path),
+            staging_target_path: path_string(&self.staging),
+            target_path: path_string(&self.path),
             volume_capability: Some(self.claim.access.capability()),
             readonly: self.read_only,
             volume_context: self.claim.volume.volume_context.clone(),
@@ -66,21 +69,28 @@ impl Pod<'_> {
         }
     }
 
-    /// Gives it to the pod. What the path is in is made by the kubelet.
+    /// Publishes the volume to the pod. Like the kubelet, creates the parent directory first.
     pub fn publish(&self) -> anyhow::Result<()> {
-        fs::create_dir_all(self.path.parent().context("a pod at the root")?)?;
+        fs::create_dir_all(
+            self.path
+                .parent()
+                .context("the pod's path has no parent directory")?,
+        )?;
         let request = self.publish_request();
         let client = self.claim.kubernetes.kubelet(self.node)?;
         let call = async || client.clone().node_publish_volume(request.clone()).await;
-        self.claim.kubernetes.insist("publishing", call).map(drop)
+        self.claim
+            .kubernetes
+            .call_with_retry("publish the volume", call)
+            .map(drop)
     }
 
-    /// The request that grows what is on the volume, which has so many bytes now.
+    /// Returns the `NodeExpandVolume` request for a volume that has grown to `bytes`.
     pub fn expand_request(&self, bytes: i64) -> csi::NodeExpandVolumeRequest {
         csi::NodeExpandVolumeRequest {
             volume_id: self.claim.id().to_owned(),
-            volume_path: text(&self.path),
-            staging_target_path: text(&self.staging),
+            volume_path: path_string(&self.path),
+            staging_target_path: path_string(&self.staging),
             volume_capability: Some(self.claim.access.capability()),
             capacity_range: Some(csi::CapacityRange {
                 required_bytes: bytes,
@@ -90,69 +100,80 @@ impl Pod<'_> {
         }
     }
 
-    /// Grows what is on the volume.
+    /// Expands the volume's file system on the node, and returns the new capacity.
     pub fn expand(&self, bytes: i64) -> anyhow::Result<i64> {
         let request = self.expand_request(bytes);
         let client = self.claim.kubernetes.kubelet(self.node)?;
         let call = async || client.clone().node_expand_volume(request.clone()).await;
-        let grown = self.claim.kubernetes.insist("growing on the node", call)?;
+        let grown = self
+            .claim
+            .kubernetes
+            .call_with_retry("expand the volume on the node", call)?;
         Ok(grown.capacity_bytes)
     }
 
-    /// How full it is.
+    /// Returns the volume's usage statistics.
     pub fn stats(&self) -> anyhow::Result<csi::NodeGetVolumeStatsResponse> {
         let request = csi::NodeGetVolumeStatsRequest {
             volume_id: self.claim.id().to_owned(),
-            volume_path: text(&self.path),
-            staging_target_path: text(&self.staging),
+            volume_path: path_string(&self.path),
+            staging_target_path: path_string(&self.staging),
         };
         let client = self.claim.kubernetes.kubelet(self.node)?;
         let call = async || client.clone().node_get_volume_stats(request.clone()).await;
-        self.claim.kubernetes.insist("asking how full it is", call)
+        self.claim
+            .kubernetes
+            .call_with_retry("get the volume statistics", call)
     }
 
-    /// Takes it from the pod.
+    /// Unpublishes the volume from the pod.
     pub fn unpublish(&self) -> anyhow::Result<()> {
         let request = csi::NodeUnpublishVolumeRequest {
             volume_id: self.claim.id().to_owned(),
-            target_path: text(&self.path),
+            target_path: path_string(&self.path),
         };
         let client = self.claim.kubernetes.kubelet(self.node)?;
         let call = async || client.clone().node_unpublish_volume(request.clone()).await;
-        self.claim.kubernetes.insist("unpublishing", call).map(drop)
+        self.claim
+            .kubernetes
+            .call_with_retry("unpublish the volume", call)
+            .map(drop)
     }
 
-    /// Ends the pod; nobody else on the node has the volume, which is detached.
-    pub fn end(self) -> anyhow::Result<()> {
+    /// Stops the pod as the last user of the volume on its node: unpublishes, unstages and detaches the
+    /// volume.
+    pub fn stop(self) -> anyhow::Result<()> {
         self.unpublish()?;
         self.unstage()?;
         self.claim.detach(self.node)
     }
 
-    /// The node does not need the volume any more.
+    /// Unstages the volume from the node.
     pub fn unstage(&self) -> anyhow::Result<()> {
         self.unstage_within(wait::LONG).map(drop)
     }
 
-    /// The same by one who waits so long for each answer, and asks again; returns how often that was.
-    pub fn unstage_within(&self, each: Duration) -> anyhow::Result<u32> {
+    /// Like [`Pod::unstage`], with a timeout for each attempt. Returns the number of attempts.
+    pub fn unstage_within(&self, timeout: Duration) -> anyhow::Result<u32> {
         let request = csi::NodeUnstageVolumeRequest {
             volume_id: self.claim.id().to_owned(),
-            staging_target_path: text(&self.staging),
+            staging_target_path: path_string(&self.staging),
         };
         let client = self.claim.kubernetes.kubelet(self.node)?;
-        let mut asked = 0;
+        let mut attempts = 0;
         let call = async || {
-            asked += 1;
+            attempts += 1;
             let mut request = Request::new(request.clone());
-            request.set_timeout(each);
+            request.set_timeout(timeout);
             client.clone().node_unstage_volume(request).await
         };
-        self.claim.kubernetes.insist("unstaging", call)?;
-        Ok(asked)
+        self.claim
+            .kubernetes
+            .call_with_retry("unstage the volume", call)?;
+        Ok(attempts)
     }
 }
 
-fn text(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.display().to_string()
 }

@@ -1,12 +1,12 @@
-//! Faults of many kinds, one after the other and on top of each other, on a cluster that is in use.
+//! Nemesis: injects many kinds of faults, sequential and overlapping, into a cluster under load.
 //!
-//! [`schedule`] says from a seed what is broken when; [`Hand`] breaks it and makes it good again. The same seed
-//! gives the same schedule; what real processes make of it differs from run to run.
+//! [`schedule`] derives the faults and their timing from a seed. [`FaultInjector`] injects and reverts them.
+//! The same seed gives the same schedule, but the behaviour of the real processes differs from run to run.
 
-mod hand;
+mod injector;
 mod round;
 mod schedule;
 
-pub use hand::{Hand, cuts};
-pub use round::{Report, Round, Stage};
+pub use injector::{FaultInjector, cuts};
+pub use round::{Report, Round, Scenario};
 pub use schedule::{Fault, Partition, Step, Victim, schedule};

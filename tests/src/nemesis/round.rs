@@ -1,5 +1,5 @@
-//! A stage: a volume of its own with a crowd on it, and the judgement at its end. A round: faults on a stage by a
-//! schedule.
+//! Nemesis rounds. A [`Scenario`] is a dedicated volume with a running workload and a final verification. A
+//! [`Round`] applies a fault schedule to a scenario.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,109 +9,112 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 
-use super::hand::Hand;
+use super::injector::FaultInjector;
 use super::schedule::schedule;
 use crate::cluster::{Cluster, STORAGE};
-use crate::registers::{Crowd, Done};
+use crate::registers::{RegisterWorkload, WorkloadResult};
 use crate::volume::Volume;
 
-/// Bytes of a round's volume: a disk holds two, for the next is made while the last is being removed.
+/// Size of a round's volume in bytes. A disk fits two, because the next volume is created while the previous
+/// one is being deleted.
 const SIZE: u64 = 96 << 20;
-/// Requests that show that the volume is served again.
-const SOME: u64 = 300;
-/// Clients that are no client: the last look through the volume, and the replicas' own files.
-const LAST_LOOK: u16 = 60_000;
+/// Number of completed requests that prove that the volume is being served.
+const PROGRESS_REQUESTS: u64 = 300;
+/// First client id for the final verification reads, which go through the volume and then directly to each
+/// replica's file.
+const VERIFIER_CLIENT_ID: u16 = 60_000;
 
-/// What a round is made of.
+/// The parameters of one round.
 #[derive(Clone, Copy, Debug)]
 pub struct Round {
-    /// Of its schedule.
+    /// The seed of the schedule.
     pub seed: u64,
-    /// Of its faults.
+    /// How long faults are injected.
     pub length: Duration,
-    /// Its place among the rounds on one cluster.
+    /// The index of the round on its cluster.
     pub number: u16,
 }
 
-/// What a round came to.
+/// The statistics of a completed round.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Faults done.
+    /// Number of injected faults.
     pub faults: u32,
-    /// Take-overs by force among them.
+    /// Number of forced takeovers among the faults.
     pub taken_over: u32,
-    /// Requests answered to clients.
-    pub answered: u64,
-    /// Operations on blocks, those whose fate stays unknown, the most on one block.
+    /// Number of completed client requests.
+    pub completed: u64,
+    /// Block operations: the total, the number with an unknown outcome, and the maximum on one block.
     pub operations: (usize, usize, usize),
-    /// Connections made again.
+    /// Number of client reconnects.
     pub reconnects: u64,
-    /// The longest wait for an answer.
-    pub longest: Duration,
-    /// Replicas that left the in-sync set, by reason.
+    /// The longest request latency.
+    pub max_latency: Duration,
+    /// Number of removals from the in-sync set, by reason.
     pub removals: BTreeMap<String, u32>,
-    /// From the end of the faults until every replica was in sync.
-    pub healed: Duration,
+    /// Time from the end of the faults until every replica was in sync.
+    pub recovery_time: Duration,
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (operations, unknown, most) = self.operations;
+        let (operations, unknown, max_per_block) = self.operations;
         write!(
             f,
-            "{} faults, {} take-overs; {} requests answered, {} reconnects, longest wait {:.1} s; {operations} operations \
-             on blocks ({unknown} of unknown fate, at most {most} on one), all linearizable; replicas removed {:?}; in \
-             sync {:.1} s after the last fault, copies equal",
+            "{} faults, {} takeovers; {} requests completed, {} reconnects, maximum latency {:.1} s; \
+             {operations} block operations ({unknown} with unknown outcome, at most {max_per_block} on one block), \
+             all linearizable; replicas removed {:?}; in sync {:.1} s after the last fault, replicas \
+             identical",
             self.faults,
             self.taken_over,
-            self.answered,
+            self.completed,
             self.reconnects,
-            self.longest.as_secs_f32(),
+            self.max_latency.as_secs_f32(),
             self.removals,
-            self.healed.as_secs_f32()
+            self.recovery_time.as_secs_f32()
         )
     }
 }
 
 impl Round {
-    /// Plays it. The error says what was wrong; the seed is printed before.
-    pub fn play(self, cluster: &Cluster) -> anyhow::Result<Report> {
+    /// Runs the round. Prints the seed first, so that a failure can be reproduced.
+    pub fn run(self, cluster: &Cluster) -> anyhow::Result<Report> {
         let steps = schedule(self.seed, self.length);
         println!("seed {}, {} faults:", self.seed, steps.len());
         for step in &steps {
             println!("  {step}");
         }
-        // Three copies, or two that must do with one.
+        // Use three replicas, or two replicas with a minimum of one in sync.
         let nodes: &[&str] = match self.seed % 3 {
             0 => &STORAGE,
             1 => &["s1", "s2"],
             _ => &["s2", "s3"],
         };
-        let stage = Stage::set(cluster, self.number, nodes)?;
-        let mut hand = Hand::new(cluster, stage.volume(), &stage.crowd)?;
-        hand.play(&steps)?;
-        let healed = Instant::now();
-        stage.volume().wait_in_sync()?;
-        let healed = healed.elapsed();
-        let done = stage
-            .end(hand.node())
+        let scenario = Scenario::start(cluster, self.number, nodes)?;
+        let mut injector = FaultInjector::new(cluster, scenario.volume(), &scenario.workload)?;
+        injector.run(&steps)?;
+        let recovery_time = Instant::now();
+        scenario.volume().wait_in_sync()?;
+        let recovery_time = recovery_time.elapsed();
+        let result = scenario
+            .finish(injector.node())
             .with_context(|| format!("seed {}", self.seed))?;
-        let removals = removals(cluster, &stage.name)?;
-        cluster.run(cluster.client().delete_volume(&stage.name, false))?;
+        let removals = removals(cluster, &scenario.name)?;
+        cluster.run(cluster.client().delete_volume(&scenario.name, false))?;
         Ok(Report {
-            faults: hand.faults,
-            taken_over: hand.taken_over,
-            answered: done.answered,
-            operations: done.record.counts(),
-            reconnects: done.reconnects,
-            longest: done.longest,
+            faults: injector.faults,
+            taken_over: injector.taken_over,
+            completed: result.completed,
+            operations: result.record.counts(),
+            reconnects: result.reconnects,
+            max_latency: result.max_latency,
             removals,
-            healed,
+            recovery_time,
         })
     }
 }
 
-/// Why replicas of a volume left its in-sync set, and how often.
+/// Counts a volume's removals from the in-sync set by reason.
 fn removals(cluster: &Cluster, name: &str) -> anyhow::Result<BTreeMap<String, u32>> {
     let mut reasons = BTreeMap::new();
     let object = format!("volume/{name}");
@@ -126,24 +129,28 @@ fn removals(cluster: &Cluster, name: &str) -> anyhow::Result<BTreeMap<String, u3
     Ok(reasons)
 }
 
-/// A volume that is used by a crowd.
+/// A volume with a running workload.
 #[derive(Debug)]
-pub struct Stage<'a> {
+pub struct Scenario<'a> {
     cluster: &'a Cluster,
     name: String,
-    /// Its users.
-    pub crowd: Crowd,
+    /// The clients that use the volume.
+    pub workload: RegisterWorkload,
 }
 
-impl<'a> Stage<'a> {
-    /// Makes the volume on these nodes, attaches it on the first client, and lets the crowd begin.
-    pub fn set(cluster: &'a Cluster, number: u16, nodes: &[&str]) -> anyhow::Result<Self> {
+impl<'a> Scenario<'a> {
+    /// Creates the volume on these nodes, attaches it to the first client node, and starts the workload.
+    pub fn start(cluster: &'a Cluster, number: u16, nodes: &[&str]) -> anyhow::Result<Self> {
         let name = format!("r{number}");
         let volume = Volume::create(cluster, &name, SIZE, nodes)?;
-        let crowd = Crowd::new(number + 1, SIZE);
-        crowd.serve(&volume.attach_socket()?)?;
-        crowd.wait_for(SOME)?;
-        Ok(Self { cluster, name, crowd })
+        let workload = RegisterWorkload::new(number + 1, SIZE);
+        workload.start_clients(&volume.attach_socket()?)?;
+        workload.wait_for(PROGRESS_REQUESTS)?;
+        Ok(Self {
+            cluster,
+            name,
+            workload,
+        })
     }
 
     /// The volume.
@@ -151,37 +158,41 @@ impl<'a> Stage<'a> {
         Volume::of(self.cluster, &self.name)
     }
 
-    /// Everything is good again, and the volume used on `node`: it has to serve and come in sync, and what it
-    /// shows, what each copy's file holds and all that was ever answered have to be of one history.
-    pub fn end(&self, node: &str) -> anyhow::Result<Done> {
+    /// Runs the final verification. All faults must be reverted, and the volume must be attached to `node`.
+    /// The volume must serve I/O and get in sync. Its content, each replica's file and all completed requests
+    /// must form one linearizable history.
+    pub fn finish(&self, node: &str) -> anyhow::Result<WorkloadResult> {
         let volume = self.volume();
         volume.wait_in_sync()?;
-        self.crowd.wait_for(SOME)?;
-        let mut done = self.crowd.stop()?;
-        let (crowd, record) = (&self.crowd, &mut done.record);
-        let mut open = volume.medium(&volume.wait_attached(node)?)?.open()?;
-        crowd.read_all(record, LAST_LOOK, |offset, into| Ok(open.read(offset, into)?))?;
-        drop(open);
+        self.workload.wait_for(PROGRESS_REQUESTS)?;
+        let mut done = self.workload.stop()?;
+        let (workload, record) = (&self.workload, &mut done.record);
+        let mut handle = volume.medium(&volume.wait_attached(node)?)?.open()?;
+        workload.read_all(record, VERIFIER_CLIENT_ID, |offset, into| {
+            Ok(handle.read(offset, into)?)
+        })?;
+        drop(handle);
         volume.detach(node)?;
-        // A removal that was asked for while nobody led may have been decided only now: then it comes back first.
+        // A removal that was proposed while the cluster had no leader may have been committed only now. Wait
+        // until that replica has rejoined.
         volume.wait_in_sync()?;
-        for (client, replica) in (LAST_LOOK + 1..).zip(volume.shown()?.replicas) {
+        for (client, replica) in (VERIFIER_CLIENT_ID + 1..).zip(volume.get()?.replicas) {
             let (data, _) = volume.files(&replica.node)?;
             let file = File::open(&data)?;
             let length = file.metadata()?.len();
             let read = |offset: u64, into: &mut [u8]| {
-                let left = usize::try_from(length.saturating_sub(offset))?.min(into.len());
-                Ok(file.read_exact_at(into.get_mut(..left).unwrap_or_default(), offset)?)
+                let available = usize::try_from(length.saturating_sub(offset))?.min(into.len());
+                Ok(file.read_exact_at(into.get_mut(..available).unwrap_or_default(), offset)?)
             };
-            crowd
+            workload
                 .read_all(record, client, read)
-                .with_context(|| format!("the copy on {}", replica.node))?;
+                .with_context(|| format!("cannot verify the replica on {}", replica.node))?;
         }
         let file = format!("stor-tests-history-{}-{}", std::process::id(), self.name);
         let (operations, ..) = record.counts();
-        ensure!(operations > 0, "nothing was done");
+        ensure!(operations > 0, "no operations were recorded");
         record.check(&std::env::temp_dir().join(file))?;
-        volume.copies_are_equal()?;
+        volume.check_replicas_identical()?;
         self.cluster.wait_healthy()?;
         Ok(done)
     }

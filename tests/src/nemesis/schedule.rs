@@ -1,81 +1,82 @@
-//! Which fault comes when, from a seed.
+//! Seeded fault schedules.
 //!
-//! Kinds are dealt as from a deck of cards, so that each has come once before any comes twice, and a run of a minute
-//! has seen most of them. A fault begins before the one before it is over as often as not.
+//! Fault kinds are drawn from a shuffled deck, so every kind occurs once before any repeats, and a run of one
+//! minute covers most of them. About half of the faults start before the previous one has ended.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::network::Traffic;
 
-/// What is killed or stopped.
+/// The process to kill or pause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
-    /// Satellite of storage node `s1` to `s3`: its agent and its replicas.
+    /// The satellite of storage node `s1` to `s3`, including its agent and its replicas.
     Storage(u8),
     /// Controller `c1` to `c3`.
     Controller(u8),
-    /// The controller that leads.
+    /// The current leader.
     Leader,
     /// All daemons of machine `n1` to `n3`.
     Machine(u8),
-    /// The agent of the node where the volume is used.
+    /// The agent of the node to which the volume is attached.
     Agent,
     /// The engine.
     Engine,
 }
 
-/// Where the network is cut. A client is the node where the volume is used.
+/// A network partition. The client is the node to which the volume is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Partition {
-    /// A machine from all others.
+    /// One machine is isolated from all others.
     Machine(u8),
-    /// The client from all others.
+    /// The client is isolated from all others.
     Client,
-    /// What the client sends to a machine, or what that sends to the client, is lost.
+    /// Traffic between the client and one machine is dropped in one direction.
     OneWay {
         /// The machine.
         machine: u8,
-        /// From the client.
+        /// `true` drops the traffic from the client, and `false` the traffic to it.
         outward: bool,
-        /// What is lost.
+        /// The kind of traffic to drop.
         traffic: Traffic,
     },
-    /// What a machine's controller and satellite have with controllers elsewhere.
+    /// One machine's control-plane traffic with all other machines is dropped.
     Control(u8),
-    /// The client hears of no controller, the replicas it reaches.
+    /// The client reaches the replicas but no controller.
     ClientControl,
-    /// The client from one machine's replicas.
+    /// The client cannot reach one machine's replicas.
     Data(u8),
-    /// No machine's controller reaches another.
+    /// The controllers cannot reach each other.
     Controllers,
-    /// One machine and the client reach each other and nobody else.
+    /// One machine and the client can reach only each other.
     Halves(u8),
 }
 
 /// One fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL; started again at the end (the engine by its agent).
+    /// SIGKILL. The process is restarted when the fault ends; an engine is restarted by its agent.
     Kill(Victim),
-    /// SIGSTOP; SIGCONT at the end.
+    /// SIGSTOP, followed by SIGCONT when the fault ends.
     Pause(Victim),
-    /// The network is cut.
+    /// The network is partitioned.
     Cut(Partition),
     /// The disk of a storage node is filled up.
     FullDisk(u8),
-    /// The wall clocks of a machine jump by so many seconds, and back at the end.
+    /// The wall clocks of a machine jump by this number of seconds, and jump back when the fault ends.
     WallClock(u8, i64),
-    /// A storage node is killed and started with boot-time and monotonic clocks that far beside the others'.
+    /// A storage node is killed and restarted with its boot-time and monotonic clocks offset by this number
+    /// of seconds.
     BootClock(u8, i64),
-    /// Every storage satellite is ended and started, one by one, then every controller.
+    /// Rolling restart of all storage satellites, then of all controllers.
     Rolling,
-    /// Another node takes the volume by force, while its node is cut off from all others.
+    /// Another node takes over the volume by force while the current node is isolated.
     TakeOver,
-    /// Another node takes the volume by force, while its engine and agent are stopped.
+    /// Another node takes over the volume by force while the current engine and agent are paused.
     TakeOverAsleep,
-    /// Another node takes the volume by force, while its node and one machine reach each other and nobody else. It
-    /// lasts until the new engine does without that machine's replica.
+    /// Another node takes over the volume by force while the current node and one machine can reach only each
+    /// other. The fault lasts until the new engine has removed that machine's replica.
     TakeOverSplit(u8),
 }
 
@@ -85,14 +86,14 @@ impl fmt::Display for Fault {
     }
 }
 
-/// A fault and its time.
+/// A fault and its timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// After the beginning of the round.
+    /// Start time, relative to the start of the round.
     pub at: Duration,
-    /// Until it is made good.
+    /// Time until the fault is reverted.
     pub lasts: Duration,
-    /// What.
+    /// The fault to inject.
     pub fault: Fault,
 }
 
@@ -103,41 +104,41 @@ impl fmt::Display for Step {
     }
 }
 
-/// Kinds of a deck.
+/// Number of fault kinds in a deck.
 const KINDS: u64 = 23;
-/// The last of them.
+/// The last kind, [`Fault::TakeOverSplit`].
 const SPLIT: u64 = KINDS - 1;
-/// A new engine waits half a minute for replicas that may have what nobody else has.
-const SPLIT_LASTS: Duration = Duration::from_secs(38);
+/// Longer than the 30 s that a new engine waits for replicas that may hold the only copy of some data.
+const SPLIT_DURATION: Duration = Duration::from_secs(38);
 
-/// Faults for `length`, from a seed.
+/// Generates a schedule of faults that start within `length`.
 pub fn schedule(seed: u64, length: Duration) -> Vec<Step> {
-    let mut dice = Dice(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+    let mut rng = Rng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
     let mut steps = Vec::new();
     let mut deck: Vec<u64> = Vec::new();
     let mut at = Duration::from_secs(1);
     while at < length {
         let Some(kind) = deck.pop() else {
-            deck = dice.shuffled(KINDS);
+            deck = rng.shuffled(KINDS);
             continue;
         };
-        if kind == SPLIT && length.saturating_sub(at) < 2 * SPLIT_LASTS {
+        if kind == SPLIT && length.saturating_sub(at) < 2 * SPLIT_DURATION {
             continue;
         }
         let lasts = match kind {
-            SPLIT => SPLIT_LASTS,
-            _ => Duration::from_millis(1500 + dice.roll(5000)),
+            SPLIT => SPLIT_DURATION,
+            _ => Duration::from_millis(1500 + rng.below(5000)),
         };
-        let fault = fault(kind, &mut dice);
+        let fault = fault(kind, &mut rng);
         steps.push(Step { at, lasts, fault });
-        at += Duration::from_millis(800 + dice.roll(4200));
+        at += Duration::from_millis(800 + rng.below(4200));
     }
     steps
 }
 
-fn fault(kind: u64, dice: &mut Dice) -> Fault {
-    let machine = dice.one_of_three();
-    let outward = dice.roll(2) == 0;
+fn fault(kind: u64, rng: &mut Rng) -> Fault {
+    let machine = rng.one_of_three();
+    let outward = rng.below(2) == 0;
     let one_way = |traffic| Partition::OneWay {
         machine,
         outward,
@@ -166,8 +167,8 @@ fn fault(kind: u64, dice: &mut Dice) -> Fault {
             Partition::Halves(machine)
         }),
         17 => Fault::FullDisk(machine),
-        18 => Fault::WallClock(machine, dice.jump()),
-        19 => Fault::BootClock(machine, dice.jump().abs()),
+        18 => Fault::WallClock(machine, rng.jump()),
+        19 => Fault::BootClock(machine, rng.jump().abs()),
         20 => Fault::Rolling,
         SPLIT => Fault::TakeOverSplit(machine),
         _ if outward => Fault::TakeOver,
@@ -175,35 +176,35 @@ fn fault(kind: u64, dice: &mut Dice) -> Fault {
     }
 }
 
-/// Numbers from a seed.
-struct Dice(u64);
+/// A seeded xorshift generator.
+struct Rng(u64);
 
-impl Dice {
-    fn roll(&mut self, below: u64) -> u64 {
+impl Rng {
+    fn below(&mut self, limit: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        (self.0 >> 9) % below.max(1)
+        (self.0 >> 9) % limit.max(1)
     }
 
     fn one_of_three(&mut self) -> u8 {
-        u8::try_from(self.roll(3)).unwrap_or(0) + 1
+        u8::try_from(self.below(3)).unwrap_or(0) + 1
     }
 
-    /// Seconds by which a clock jumps: a leap, an hour, a day.
+    /// Returns a clock jump in seconds: a leap second, an hour or a day, in either direction.
     fn jump(&mut self) -> i64 {
-        let size = match self.roll(3) {
+        let size = match self.below(3) {
             0 => 1,
             1 => 3600,
             _ => 86_400,
         };
-        if self.roll(2) == 0 { size } else { -size }
+        if self.below(2) == 0 { size } else { -size }
     }
 
     fn shuffled(&mut self, count: u64) -> Vec<u64> {
         let mut cards: Vec<u64> = (0..count).collect();
         for index in (1..cards.len()).rev() {
-            cards.swap(index, usize::try_from(self.roll(index as u64 + 1)).unwrap_or(0));
+            cards.swap(index, usize::try_from(self.below(index as u64 + 1)).unwrap_or(0));
         }
         cards
     }
@@ -218,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_schedule_and_another_another() {
+    fn schedule_is_determined_by_seed_and_has_overlapping_faults() {
         let length = Duration::from_mins(3);
         assert_eq!(schedule(7, length), schedule(7, length));
         assert_ne!(schedule(7, length), schedule(8, length));
@@ -232,15 +233,19 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_comes_before_any_comes_twice() {
+    fn deck_contains_every_fault_kind_once() {
         for seed in 0..50 {
-            let mut dice = Dice(seed * 2 + 1);
-            let kinds: BTreeSet<String> = dice
+            let mut rng = Rng(seed * 2 + 1);
+            let kinds: BTreeSet<String> = rng
                 .shuffled(KINDS)
                 .into_iter()
-                .map(|kind| format!("{}", fault(kind, &mut Dice(1))))
+                .map(|kind| format!("{}", fault(kind, &mut Rng(1))))
                 .collect();
-            assert_eq!(kinds.len() as u64, KINDS, "two numbers for one kind");
+            assert_eq!(
+                kinds.len() as u64,
+                KINDS,
+                "two kind numbers map to the same fault"
+            );
         }
     }
 }

@@ -1,76 +1,82 @@
-//! Whether the history of one register is linearizable: whether there is an order of its operations in which each
-//! takes effect at one moment between its beginning and its end, and every read shows the latest write.
+//! Linearizability checker for the history of one register. A history is linearizable if its operations can
+//! be ordered so that each takes effect at one instant between its start and its end, and every read returns
+//! the latest write.
 //!
-//! Every write has a value of its own, so that each read tells which write it saw; this makes the question easy
-//! (P. B. Gibbons, E. Korach, "Testing Shared Memories", SIAM J. Comput. 26, 1997). All that has to do with a value is
-//! its cluster: the write and the reads of it. From the first end of one of its operations to the last beginning
-//! of one the register must have held the value all along, if that is later (a *solid* cluster); else there is
-//! only a span in which it must have held it at some moment (a *loose* one). The history is linearizable exactly if
-//! nothing is read before it was begun to be written, no two solid spans overlap, and no loose one lies within a
-//! solid one.
+//! Every write has a unique value, so each read identifies the write that it observed. This makes the problem
+//! easy (P. B. Gibbons, E. Korach, "Testing Shared Memories", SIAM J. Comput. 26, 1997). The *cluster* of a
+//! value consists of its write and all reads of it. If the earliest end of these operations precedes their
+//! latest start, the register must have held the value throughout that interval (a *forward* cluster).
+//! Otherwise it must have held the value at some instant between the two times (a *backward* cluster). The
+//! history is linearizable if and only if no value is read before its write starts, no two forward intervals
+//! overlap, and no backward interval lies within a forward one.
 //!
-//! A write without an answer may take effect at any time after it was sent, or never: if somebody read it, it has
-//! no end, else it is left out. A read without an answer says nothing.
+//! An unacknowledged write may take effect at any time after it was sent, or never. If a client read its
+//! value, the write is treated as having no end; otherwise it is ignored. A read without a response is
+//! ignored.
 //!
-//! That "any time" ends when the volume is taken over: a write through the old engine takes effect before the newer
-//! one's first answer, or never (`closed`). Else a write that one replica alone had, cut off during the take-over,
-//! could surface over newer ones and pass for one that took its time. The rules of `docs/replication.md` imply it:
+//! A takeover of the volume limits that time: a write through the old engine takes effect before the new
+//! engine's first response (`fenced_at`), or never. Without this limit, a write that reached only one
+//! replica, which was disconnected during the takeover, could later replace newer writes and be accepted as a
+//! slow write. The rules in `docs/replication.md` imply the limit:
 //!
-//! * What the newer engine answers, every member has answered, or leased, under its epoch (R1, R6), and a member does
-//!   so only once its fence is durable and everything older in its disk is over (R4). Older engines are refused
-//!   there for good (R5), over restarts too. So from the first answer on no write of an older engine reaches
-//!   the disk of a member.
-//! * Nor does the older engine answer one that came later: it needs all members it knew, and one of them at least is
-//!   a member still, for the catalogue changes the set only under the newer epoch (R2, R5).
-//! * A replica that was no member then may still take old writes. It is not read (R13), and comes back only when its own
-//!   dirty map was copied over (R11).
-//! * What some members had by then and others not is made equal before anybody reads it (R8). Whichever way that
-//!   goes, nobody has seen otherwise since the fence: it is as if it was so all along.
+//! * The new engine responds only after every in-sync replica has acknowledged the request, or granted a
+//!   lease, under its epoch (R1, R6). A replica does so only once its fence is durable and all older disk I/O
+//!   has completed (R4). It then rejects older engines permanently (R5), also across restarts. So after the
+//!   first response, no write of an older engine reaches the disk of an in-sync replica.
+//! * The old engine cannot acknowledge a later write either. It needs all in-sync replicas that it knew, and
+//!   at least one of them is still in sync, because the catalogue changes the set only under the new epoch
+//!   (R2, R5).
+//! * A replica that was out of sync at the takeover may still accept old writes. It is not read (R13), and it
+//!   rejoins only after the regions in its own dirty map have been resynced (R11).
+//! * A write that reached only some in-sync replicas is reconciled before any client reads the range (R8).
+//!   Whichever version wins, no client has read the other since the fence, so the result is the same as if it
+//!   had been there all the time.
 //!
-//! An answer may come later than that: every member had the write, and the old engine was slow to say so.
+//! The acknowledgement of an old write may arrive after that limit: every in-sync replica had the write, and
+//! the old engine was slow to respond.
 //!
-//! A block may be zeroed once, and then shows again what it showed before it was ever written. Reads of zeroes are
-//! shared out between the two: if there is any right way, there is one in which those that began first saw the block
-//! unwritten, so trying every number of them tries enough.
+//! A block may be zeroed once, after which it reads the same as before its first write. Each read of zeroes
+//! must be assigned to one of these two states. If any valid assignment exists, there is one in which the
+//! reads that started first saw the unwritten block, so it is enough to try every split point.
 
 use std::collections::BTreeMap;
 
 use super::record::{Kind, Operation};
 
-/// The value of a register never written.
+/// The value of a register that has never been written.
 const UNWRITTEN: u64 = 0;
-/// What the one write that zeroes a block is said to write. Reads of it show [`UNWRITTEN`].
+/// The value recorded for the single write that zeroes a block. Reads of it return [`UNWRITTEN`].
 pub const ZEROED: u64 = u64::MAX;
 
-/// Why a history is not linearizable, with the operations that show it, in the order of their beginnings.
+/// A linearizability violation, with the operations that prove it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wrong {
-    /// In words.
-    pub what: String,
-    /// The proof.
+pub struct Violation {
+    /// Human-readable description.
+    pub message: String,
+    /// The conflicting operations.
     pub proof: Vec<Operation>,
 }
 
-/// All that has to do with one value.
+/// The write of one value and all reads of that value.
 #[derive(Clone, Debug)]
 struct Cluster {
     value: u64,
     operations: Vec<Operation>,
-    /// First end.
+    /// The earliest end time of the operations.
     ended: u64,
-    /// Last beginning.
+    /// The latest start time of the operations.
     begun: u64,
 }
 
 impl Cluster {
-    fn solid(&self) -> bool {
+    fn is_forward(&self) -> bool {
         self.ended < self.begun
     }
 }
 
-/// Checks what was noted of one register. Of two writes of one value in a history that is linearizable it says
-/// that it is not: the caller makes values unique.
-pub fn check(operations: &[Operation]) -> Result<(), Wrong> {
+/// Checks the recorded history of one register. The caller must make written values unique: a history with
+/// two writes of the same value is rejected even if it is linearizable.
+pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     if !operations.iter().any(|operation| operation.value == ZEROED) {
         return check_unique(operations);
     }
@@ -80,11 +86,11 @@ pub fn check(operations: &[Operation]) -> Result<(), Wrong> {
     let others: Vec<Operation> = operations.iter().copied().filter(|o| !is_zero(o)).collect();
     let mut result = Ok(());
     for unwritten in 0..=zeroes.len() {
-        let shared_out = zeroes.iter().enumerate().map(|(place, read)| Operation {
-            value: if place < unwritten { UNWRITTEN } else { ZEROED },
+        let assigned = zeroes.iter().enumerate().map(|(index, read)| Operation {
+            value: if index < unwritten { UNWRITTEN } else { ZEROED },
             ..*read
         });
-        let history: Vec<Operation> = others.iter().copied().chain(shared_out).collect();
+        let history: Vec<Operation> = others.iter().copied().chain(assigned).collect();
         result = check_unique(&history);
         if result.is_ok() {
             break;
@@ -93,51 +99,52 @@ pub fn check(operations: &[Operation]) -> Result<(), Wrong> {
     result
 }
 
-/// [`check`], where every value is written once.
-fn check_unique(operations: &[Operation]) -> Result<(), Wrong> {
+/// Like [`check`], for a history in which every value is written only once.
+fn check_unique(operations: &[Operation]) -> Result<(), Violation> {
     let clusters = clusters(operations)?;
-    let mut solid: Vec<&Cluster> = clusters.iter().filter(|c| c.solid()).collect();
-    solid.sort_by_key(|c| c.ended);
-    for pair in solid.windows(2) {
+    let mut forward: Vec<&Cluster> = clusters.iter().filter(|c| c.is_forward()).collect();
+    forward.sort_by_key(|c| c.ended);
+    for pair in forward.windows(2) {
         if let [one, other] = pair
             && other.ended < one.begun
         {
-            return Err(wrong(
+            return Err(violation(
                 format!(
-                    "{:#x} and {:#x} were both there for a time that overlaps",
+                    "the register held both {:#x} and {:#x} during overlapping intervals",
                     one.value, other.value
                 ),
                 &[one, other],
             ));
         }
     }
-    for loose in clusters.iter().filter(|c| !c.solid()) {
-        // The last solid span that begins before it: solid spans are in order and apart.
-        let before = solid.partition_point(|c| c.ended < loose.begun);
-        if let Some(around) = before.checked_sub(1).and_then(|last| solid.get(last))
-            && loose.ended < around.begun
+    for backward in clusters.iter().filter(|c| !c.is_forward()) {
+        // Find the last forward interval that starts before the backward one. Forward intervals are sorted
+        // and disjoint.
+        let before = forward.partition_point(|c| c.ended < backward.begun);
+        if let Some(enclosing) = before.checked_sub(1).and_then(|last| forward.get(last))
+            && backward.ended < enclosing.begun
         {
-            return Err(wrong(
+            return Err(violation(
                 format!(
-                    "{:#x} was there, while {:#x} was all along",
-                    loose.value, around.value
+                    "{:#x} took effect while the register continuously held {:#x}",
+                    backward.value, enclosing.value
                 ),
-                &[loose, around],
+                &[backward, enclosing],
             ));
         }
     }
     Ok(())
 }
 
-fn clusters(operations: &[Operation]) -> Result<Vec<Cluster>, Wrong> {
+fn clusters(operations: &[Operation]) -> Result<Vec<Cluster>, Violation> {
     let mut by_value: BTreeMap<u64, Vec<Operation>> = BTreeMap::new();
-    // Written before all times.
+    // The initial value is modelled as a write that precedes all other operations.
     let first = Operation {
         kind: Kind::Write,
         value: UNWRITTEN,
         begun: 0,
         ended: Some(0),
-        closed: None,
+        fenced_at: None,
         client: 0,
     };
     by_value.entry(UNWRITTEN).or_default().push(first);
@@ -150,12 +157,12 @@ fn clusters(operations: &[Operation]) -> Result<Vec<Cluster>, Wrong> {
     for (value, operations) in by_value {
         let writes: Vec<&Operation> = operations.iter().filter(|o| o.kind == Kind::Write).collect();
         let [write] = writes.as_slice() else {
-            let what = match writes.len() {
-                0 => format!("{value:#x} was read and never written"),
+            let message = match writes.len() {
+                0 => format!("{value:#x} was read but never written"),
                 count => format!("{value:#x} was written {count} times"),
             };
-            return Err(Wrong {
-                what,
+            return Err(Violation {
+                message,
                 proof: operations,
             });
         };
@@ -163,19 +170,20 @@ fn clusters(operations: &[Operation]) -> Result<Vec<Cluster>, Wrong> {
         if operations.len() == 1 && write.ended.is_none() {
             continue;
         }
-        // Somebody saw it, or was told that it is there: so it was when the newer engine answered.
-        if write.closed.is_some_and(|closed| closed < write.begun) {
-            return Err(Wrong {
-                what: format!("{value:#x} was written through an engine that was out"),
+        // The write was read or acknowledged, so it must have taken effect before the new engine's first
+        // response.
+        if write.fenced_at.is_some_and(|fenced_at| fenced_at < write.begun) {
+            return Err(Violation {
+                message: format!("{value:#x} was written through a fenced engine"),
                 proof: operations,
             });
         }
         let ends = operations.iter().filter_map(|o| o.ended);
-        let ended = ends.chain(write.closed).min().unwrap_or(u64::MAX);
+        let ended = ends.chain(write.fenced_at).min().unwrap_or(u64::MAX);
         let begun = operations.iter().map(|o| o.begun).max().unwrap_or(0);
         if ended < write.begun {
-            return Err(Wrong {
-                what: format!("{value:#x} was read before it was written"),
+            return Err(Violation {
+                message: format!("{value:#x} was read before it was written"),
                 proof: operations,
             });
         }
@@ -189,10 +197,10 @@ fn clusters(operations: &[Operation]) -> Result<Vec<Cluster>, Wrong> {
     Ok(clusters)
 }
 
-fn wrong(what: String, clusters: &[&Cluster]) -> Wrong {
+fn violation(message: String, clusters: &[&Cluster]) -> Violation {
     let mut proof: Vec<Operation> = clusters.iter().flat_map(|c| c.operations.clone()).collect();
     proof.sort_by_key(|o| o.begun);
-    Wrong { what, proof }
+    Violation { message, proof }
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Histories that must be refused, histories that must not, and thousands of small ones beside a search of all
-//! orders.
+//! Tests of the checker: histories that it must reject, histories that it must accept, and a comparison with
+//! an exhaustive search on many small random histories.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
@@ -11,7 +11,7 @@ fn write(value: u64, begun: u64, ended: u64) -> Operation {
         value,
         begun,
         ended: (ended > 0).then_some(ended),
-        closed: None,
+        fenced_at: None,
         client: 1,
     }
 }
@@ -23,51 +23,54 @@ fn read(value: u64, begun: u64, ended: u64) -> Operation {
     }
 }
 
-/// No end.
+/// End time that marks an operation without a response.
 const NEVER: u64 = 0;
 
-/// A write through an engine, where a newer one has answered first at `closed`.
-fn old_write(value: u64, begun: u64, ended: u64, closed: u64) -> Operation {
+/// A write through an old engine whose successor first responded at `fenced_at`.
+fn old_write(value: u64, begun: u64, ended: u64, fenced_at: u64) -> Operation {
     Operation {
-        closed: Some(closed),
+        fenced_at: Some(fenced_at),
         ..write(value, begun, ended)
     }
 }
 
-fn refused(history: &[Operation], says: &str) {
-    let wrong = check(history).unwrap_err();
-    assert!(wrong.what.contains(says), "{wrong:?}");
-    assert!(!wrong.proof.is_empty());
+fn assert_rejected(history: &[Operation], expected: &str) {
+    let violation = check(history).unwrap_err();
+    assert!(violation.message.contains(expected), "{violation:?}");
+    assert!(!violation.proof.is_empty());
 }
 
 #[test]
-fn a_lost_write_is_refused() {
-    refused(&[write(1, 1, 2), read(0, 3, 4)], "all along");
-    refused(&[write(1, 1, 2), write(2, 3, 4), read(1, 5, 6)], "all along");
-    // Nobody but the last read saw that it was gone.
-    refused(
+fn lost_write_is_rejected() {
+    assert_rejected(&[write(1, 1, 2), read(0, 3, 4)], "continuously held");
+    assert_rejected(
+        &[write(1, 1, 2), write(2, 3, 4), read(1, 5, 6)],
+        "continuously held",
+    );
+    // Only the last read reveals that the second write was lost.
+    assert_rejected(
         &[write(1, 1, 2), read(1, 3, 4), write(2, 5, 6), read(1, 7, 8)],
-        "all along",
+        "continuously held",
     );
 }
 
 #[test]
-fn a_stale_read_is_refused() {
-    // It began after the newer value was seen, though the newer write has not ended.
-    refused(
+fn stale_read_is_rejected() {
+    // The stale read starts after the newer value was read, although the newer write has not completed.
+    assert_rejected(
         &[write(1, 1, 2), write(2, 3, 20), read(2, 4, 5), read(1, 6, 7)],
-        "all along",
+        "continuously held",
     );
-    refused(
+    assert_rejected(
         &[write(1, 1, 2), write(2, 3, NEVER), read(2, 4, 5), read(1, 6, 7)],
-        "all along",
+        "continuously held",
     );
 }
 
 #[test]
-fn a_write_that_comes_and_goes_is_refused() {
-    // A phantom: seen, gone, and there again.
-    refused(
+fn write_that_disappears_and_reappears_is_rejected() {
+    // A phantom write: it is read, disappears, and is read again.
+    assert_rejected(
         &[
             write(1, 1, 2),
             write(2, 3, NEVER),
@@ -76,10 +79,10 @@ fn a_write_that_comes_and_goes_is_refused() {
             read(1, 8, 9),
             read(2, 10, 11),
         ],
-        "overlaps",
+        "overlapping",
     );
-    // Two engines at once, each with a write the other does not have.
-    refused(
+    // Two engines serve at once, each with a write that the other lacks.
+    assert_rejected(
         &[
             write(1, 1, 4),
             write(2, 2, 5),
@@ -87,60 +90,61 @@ fn a_write_that_comes_and_goes_is_refused() {
             read(2, 8, 9),
             read(1, 10, 11),
         ],
-        "overlaps",
+        "overlapping",
     );
 }
 
 #[test]
-fn a_read_of_the_future_or_of_nothing_is_refused() {
-    refused(&[read(1, 1, 2), write(1, 3, 4)], "before it was written");
-    refused(&[read(7, 1, 2)], "never written");
-    refused(&[write(1, 1, 2), write(1, 3, 4)], "2 times");
+fn future_reads_unknown_values_and_duplicate_writes_are_rejected() {
+    assert_rejected(&[read(1, 1, 2), write(1, 3, 4)], "before it was written");
+    assert_rejected(&[read(7, 1, 2)], "never written");
+    assert_rejected(&[write(1, 1, 2), write(1, 3, 4)], "2 times");
 }
 
 #[test]
-fn what_one_copy_could_have_answered_is_let_through() {
+fn linearizable_histories_are_accepted() {
     check(&[]).unwrap();
     check(&[read(0, 1, 2), write(1, 3, 4), read(1, 5, 6)]).unwrap();
-    // During a write a read may show either.
+    // A read that is concurrent with a write may return the old or the new value.
     check(&[write(1, 1, 10), read(0, 2, 3), read(1, 4, 5)]).unwrap();
-    // Never answered: there at some time, or never.
+    // An unacknowledged write may take effect at any time, or never.
     check(&[write(1, 1, NEVER), read(0, 2, 3), read(0, 4, 5)]).unwrap();
     check(&[write(1, 1, NEVER), read(0, 2, 3), read(1, 4, 5), read(1, 6, 7)]).unwrap();
-    // It takes effect after a later write, even.
+    // It may even take effect after a later write.
     check(&[write(1, 1, NEVER), write(2, 2, 3), read(2, 4, 5), read(1, 6, 7)]).unwrap();
     check(&[write(1, 1, 2), read(9, 3, NEVER)]).unwrap();
 }
 
 #[test]
-fn a_write_of_an_engine_that_is_out_does_not_surface() {
-    // One replica has it alone and is cut off. The volume is taken over, written and read; the replica comes back.
-    refused(
+fn write_of_fenced_engine_must_not_appear_after_takeover() {
+    // The write reaches only one replica, which is disconnected. The volume is taken over, written and read,
+    // and then the replica reconnects.
+    assert_rejected(
         &[
             old_write(1, 1, NEVER, 4),
             write(2, 3, 4),
             read(2, 5, 6),
             read(1, 7, 8),
         ],
-        "overlaps",
+        "overlapping",
     );
-    // Or only written, after another answer.
-    refused(
+    // The volume is only written, after an earlier response of the new engine.
+    assert_rejected(
         &[old_write(1, 1, NEVER, 2), write(2, 3, 4), read(1, 5, 6)],
-        "all along",
+        "continuously held",
     );
-    // Or somebody saw that it was not there.
-    refused(
+    // A read after the takeover has already shown that the write is absent.
+    assert_rejected(
         &[old_write(1, 1, NEVER, 2), read(0, 3, 4), read(1, 5, 6)],
-        "overlaps",
+        "overlapping",
     );
-    // Sent after the newer engine had answered, it is answered, or there.
-    refused(&[old_write(1, 3, 4, 2)], "engine that was out");
-    refused(&[old_write(1, 3, NEVER, 2), read(1, 4, 5)], "engine that was out");
+    // The write is sent after the new engine's first response, yet it is acknowledged or read.
+    assert_rejected(&[old_write(1, 3, 4, 2)], "fenced engine");
+    assert_rejected(&[old_write(1, 3, NEVER, 2), read(1, 4, 5)], "fenced engine");
 }
 
 #[test]
-fn a_write_before_a_take_over_is_there_or_not() {
+fn write_before_takeover_may_or_may_not_take_effect() {
     check(&[old_write(1, 1, NEVER, 2), read(1, 3, 4), write(2, 5, 6)]).unwrap();
     check(&[
         old_write(1, 1, NEVER, 2),
@@ -149,13 +153,13 @@ fn a_write_before_a_take_over_is_there_or_not() {
         read(2, 7, 8),
     ])
     .unwrap();
-    // All replicas had it, and the old engine was slow to say so.
+    // All replicas had the write, and the old engine was slow to acknowledge it.
     check(&[old_write(1, 1, 6, 2), write(2, 3, 4), read(2, 5, 7)]).unwrap();
     check(&[old_write(1, 3, NEVER, 2)]).unwrap();
 }
 
 #[test]
-fn zeroes_come_back_once_and_not_before_they_are_asked_for() {
+fn zeroing_takes_effect_once_and_only_after_its_request() {
     let zero = |begun, ended| write(ZEROED, begun, ended);
     check(&[
         read(0, 1, 2),
@@ -166,7 +170,7 @@ fn zeroes_come_back_once_and_not_before_they_are_asked_for() {
     ])
     .unwrap();
     check(&[write(1, 1, 2), zero(3, NEVER), read(1, 4, 5), read(0, 6, 7)]).unwrap();
-    // A read of zeroes beside both fits either.
+    // A read of zeroes that is concurrent with both writes can be ordered before or after them.
     check(&[
         write(1, 1, 10),
         zero(2, 11),
@@ -181,21 +185,23 @@ fn zeroes_come_back_once_and_not_before_they_are_asked_for() {
     assert!(check(&[write(1, 1, 2), zero(3, NEVER), read(0, 4, 5), read(1, 6, 7)]).is_err());
 }
 
-/// Whether there is an order, by trying all. `now`: what comes next takes effect at this time at the earliest.
+/// Searches exhaustively for a valid order. `now` is the earliest time at which the next operation can take
+/// effect.
 fn search(operations: &[Operation], done: u32, value: u64, now: u64) -> bool {
-    let open = |index: usize| done & (1 << index) == 0;
-    // Whoever ended must be in the order; whoever did not may be left out.
-    let must = (0..operations.len()).filter(|index| open(*index) && operations[*index].ended.is_some());
-    let first_end = must.filter_map(|index| operations[index].ended).min();
+    let pending = |index: usize| done & (1 << index) == 0;
+    // Completed operations must appear in the order; the others may be omitted.
+    let required =
+        (0..operations.len()).filter(|index| pending(*index) && operations[*index].ended.is_some());
+    let first_end = required.filter_map(|index| operations[index].ended).min();
     let Some(first_end) = first_end else {
         return true;
     };
     (0..operations.len()).any(|index| {
         let operation = operations[index];
         let (done, now) = (done | 1 << index, now.max(operation.begun));
-        open(index)
+        pending(index)
             && operation.begun <= first_end
-            && operation.closed.is_none_or(|closed| now <= closed)
+            && operation.fenced_at.is_none_or(|fenced_at| now <= fenced_at)
             && match operation.kind {
                 Kind::Write if operation.value == ZEROED => search(operations, done, UNWRITTEN, now),
                 Kind::Write => search(operations, done, operation.value, now),
@@ -204,7 +210,7 @@ fn search(operations: &[Operation], done: u32, value: u64, now: u64) -> bool {
     })
 }
 
-/// A small history of up to seven operations, sometimes a good one.
+/// A random history of up to seven operations, which may or may not be linearizable.
 fn random_history(state: &mut u64) -> Vec<Operation> {
     let mut next = |below: u64| {
         *state ^= *state << 13;
@@ -230,10 +236,10 @@ fn random_history(state: &mut u64) -> Vec<Operation> {
                     number + 1
                 };
                 let ended = if next(4) == 0 { NEVER } else { ended };
-                // At a time nothing else happens at, like any other.
-                let closed = (next(3) == 0).then(|| times.pop()).flatten();
+                // The fence time is unique, like all other timestamps.
+                let fenced_at = (next(3) == 0).then(|| times.pop()).flatten();
                 Operation {
-                    closed,
+                    fenced_at,
                     ..write(value, begun, ended)
                 }
             } else {
@@ -245,19 +251,22 @@ fn random_history(state: &mut u64) -> Vec<Operation> {
 }
 
 #[test]
-fn it_agrees_with_a_search_of_all_orders() {
+fn checker_agrees_with_exhaustive_search() {
     let mut state = 0x5eed;
-    let (mut good, mut bad) = (0, 0);
+    let (mut accepted, mut rejected) = (0, 0);
     for _ in 0..200_000 {
         let history = random_history(&mut state);
         let found = check(&history);
         let expected = search(&history, 0, UNWRITTEN, 0);
         assert_eq!(found.is_ok(), expected, "{found:?}\n{history:#?}");
         if expected {
-            good += 1;
+            accepted += 1;
         } else {
-            bad += 1;
+            rejected += 1;
         }
     }
-    assert!(good > 20_000 && bad > 20_000, "{good} good, {bad} bad");
+    assert!(
+        accepted > 20_000 && rejected > 20_000,
+        "{accepted} accepted, {rejected} rejected"
+    );
 }

@@ -1,4 +1,5 @@
-//! One client of a crowd: one request at a time, over a connection of its own, each noted with its times.
+//! One client of the register workload. It sends one request at a time over its own connection and records
+//! the start and end time of each.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -12,26 +13,27 @@ use anyhow::{bail, ensure};
 use super::check::ZEROED;
 use super::record::{Kind, Operation, Record, Stamp};
 use crate::block::{self, BLOCK};
-use crate::medium::{Medium, Open};
-use crate::nbd::{Cutter, Failure};
+use crate::medium::{Medium, VolumeHandle};
+use crate::nbd::{Disconnector, Failure};
 
-/// Clients of each attachment.
+/// Number of clients per attachment.
 pub(super) const CLIENTS: usize = 6;
-/// Those of them that only read, and nothing that another is just writing: their reads would wait for it. When an
-/// engine can't write any more, they go on to ask what it takes for true.
+/// Number of those clients that only read. They avoid blocks with a request in flight, because a read would
+/// wait for a write to the same block. They therefore keep reading from an engine that can no longer write,
+/// which exposes stale data.
 const READERS: usize = 2;
-/// Times a reader looks for something nobody is writing.
-const LOOKS: usize = 20;
-/// Blocks that are fought for at a time.
+/// Maximum number of attempts a reader makes to find a block with no request in flight.
+const MAX_IDLE_BLOCK_ATTEMPTS: usize = 20;
+/// Number of blocks in the window for which clients contend.
 const WINDOW: u64 = 24;
-/// Until the window moves on by half its size.
-const MOVES: Duration = Duration::from_millis(700);
-/// The most blocks of one request.
-const MOST: u64 = 6;
-/// Between requests of a client: the load leaves two cores room for the cluster.
-const PAUSE: Duration = Duration::from_millis(3);
-/// Between attempts to reach a server that is not there.
-const AGAIN: Duration = Duration::from_millis(30);
+/// Interval at which the window advances by half its size.
+const WINDOW_ADVANCE_INTERVAL: Duration = Duration::from_millis(700);
+/// Maximum number of blocks in one request.
+const MAX_REQUEST_BLOCKS: u64 = 6;
+/// Delay between the requests of a client, so that a two-core machine has CPU time left for the cluster.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(3);
+/// Delay between attempts to connect to an unreachable server.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(30);
 
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -39,17 +41,18 @@ pub(super) struct Shared {
     pub(super) volume: u16,
     pub(super) blocks: u64,
     pub(super) stop: AtomicBool,
-    pub(super) answered: AtomicU64,
+    pub(super) completed: AtomicU64,
     pub(super) reconnects: AtomicU64,
     pub(super) state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Blocks that were zeroed, or are about to be: once each, for the judge's sake.
+    /// Blocks that have been zeroed or are about to be. The checker requires that each is zeroed at most
+    /// once.
     pub(super) zeroed: BTreeSet<u64>,
     pub(super) failures: Vec<String>,
-    pub(super) longest: Duration,
+    pub(super) max_latency: Duration,
 }
 
 impl Shared {
@@ -64,31 +67,31 @@ impl Shared {
     }
 }
 
-/// For each client of an attachment, since when it waits for an answer, and the blocks that is about.
+/// For each client of an attachment, the start time and block range of its request in flight.
 pub(super) type Waiting = Arc<Mutex<Vec<Option<(Instant, Range<u64>)>>>>;
 
-/// The value a block shows; an error when no write of this volume's crowd can have put it there.
+/// Decodes the value in a block. Fails if no write of this volume's workload can have produced it.
 pub(super) fn value(volume: u16, block: u64, bytes: &[u8]) -> anyhow::Result<u64> {
     let value = block::number(block, bytes)?;
     ensure!(
         value == 0 || Stamp(value).volume() == u64::from(volume),
-        "block {block} of volume {volume} holds {}",
+        "block {block} of volume {volume} contains {}",
         Stamp(value)
     );
     Ok(value)
 }
 
-/// One client: one request at a time.
+/// A workload client with at most one request in flight.
 pub(super) struct Client {
     pub(super) shared: Arc<Shared>,
     pub(super) superseded: Arc<AtomicBool>,
-    pub(super) first_answer: Arc<AtomicU64>,
+    pub(super) first_response: Arc<AtomicU64>,
     pub(super) waiting: Waiting,
-    pub(super) cutters: Arc<Mutex<Vec<Option<Cutter>>>>,
-    pub(super) place: usize,
+    pub(super) cutters: Arc<Mutex<Vec<Option<Disconnector>>>>,
+    pub(super) index: usize,
     pub(super) number: u16,
     pub(super) medium: Medium,
-    pub(super) open: Option<Open>,
+    pub(super) open: Option<VolumeHandle>,
     pub(super) sequence: u32,
     pub(super) random: u64,
     pub(super) record: Record,
@@ -98,7 +101,7 @@ impl Client {
     pub(super) fn run(mut self) -> Record {
         while !self.shared.stop.load(Ordering::SeqCst) {
             match self.step() {
-                Ok(true) => thread::sleep(PAUSE),
+                Ok(true) => thread::sleep(REQUEST_INTERVAL),
                 Ok(false) => break,
                 Err(error) => {
                     let text = format!("client {}: {error:#}", self.number);
@@ -110,15 +113,16 @@ impl Client {
         self.record
     }
 
-    /// `false`: its attachment is no more.
+    /// Connects if necessary and sends one request. Returns `false` if the client should exit, because its
+    /// attachment was superseded or the workload is stopping.
     fn step(&mut self) -> anyhow::Result<bool> {
         let Some(mut open) = self.connection() else {
             return Ok(!self.superseded.load(Ordering::SeqCst));
         };
         match self.request(&mut open)? {
             Ok(()) => {
-                self.first_answer.fetch_min(self.shared.now(), Ordering::SeqCst);
-                self.shared.answered.fetch_add(1, Ordering::SeqCst);
+                self.first_response.fetch_min(self.shared.now(), Ordering::SeqCst);
+                self.shared.completed.fetch_add(1, Ordering::SeqCst);
                 self.open = Some(open);
                 Ok(true)
             }
@@ -133,24 +137,26 @@ impl Client {
         }
     }
 
-    /// Once superseded, only the one there is: behind the same socket there may be a newer engine by now, and
-    /// what is done through that one is no work of this attachment.
-    fn connection(&mut self) -> Option<Open> {
+    /// Returns the current connection or opens a new one. A superseded client never reconnects: a newer
+    /// engine may be listening on the same socket, and requests to that engine must not be attributed to this
+    /// attachment.
+    fn connection(&mut self) -> Option<VolumeHandle> {
         if let Some(open) = self.open.take() {
             return Some(open);
         }
         let Ok(open) = self.medium.open() else {
-            // Its engine is on its way.
-            thread::sleep(AGAIN);
+            // The engine has not started yet.
+            thread::sleep(RECONNECT_INTERVAL);
             return None;
         };
-        // Asked last: who was not superseded before it was connected is connected to no newer engine.
+        // Checked after connecting: if the client is not superseded yet, it cannot have reached a newer
+        // engine.
         if self.superseded.load(Ordering::SeqCst) {
             return None;
         }
         let mut cutters = self.cutters.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(place) = cutters.get_mut(self.place) {
-            *place = open.cutter();
+        if let Some(slot) = cutters.get_mut(self.index) {
+            *slot = open.disconnector();
         }
         Some(open)
     }
@@ -163,13 +169,13 @@ impl Client {
     }
 
     fn only_reads(&self) -> bool {
-        self.place >= CLIENTS - READERS
+        self.index >= CLIENTS - READERS
     }
 
-    /// What a reader asks for: anything that was ever written and that nobody writes just now.
-    fn quiet_block(&mut self) -> Range<u64> {
+    /// Picks a block for a reader, up to the end of the window, preferring one with no request in flight.
+    fn idle_block(&mut self) -> Range<u64> {
         let mut block = 0;
-        for _ in 0..LOOKS {
+        for _ in 0..MAX_IDLE_BLOCK_ATTEMPTS {
             let end = self.window() + WINDOW;
             block = self.random(end);
             let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
@@ -186,12 +192,18 @@ impl Client {
 
     /// The first block of the window.
     fn window(&self) -> u64 {
-        let moves = u64::try_from(self.shared.started.elapsed().as_millis() / MOVES.as_millis()).unwrap_or(0);
-        let all = self.shared.blocks.saturating_sub(WINDOW + MOST).max(1);
+        let moves =
+            u64::try_from(self.shared.started.elapsed().as_millis() / WINDOW_ADVANCE_INTERVAL.as_millis())
+                .unwrap_or(0);
+        let all = self
+            .shared
+            .blocks
+            .saturating_sub(WINDOW + MAX_REQUEST_BLOCKS)
+            .max(1);
         moves * (WINDOW / 2) % all
     }
 
-    /// Blocks of the next request: in the window mostly, sometimes anywhere behind it.
+    /// Picks the blocks of the next request: usually in the window, sometimes anywhere before it.
     fn blocks(&mut self) -> Range<u64> {
         let window = self.window();
         let first = match self.random(5) {
@@ -199,43 +211,44 @@ impl Client {
             _ => window + self.random(WINDOW),
         };
         let count = match self.random(4) {
-            0 => 1 + self.random(MOST),
+            0 => 1 + self.random(MAX_REQUEST_BLOCKS),
             _ => 1,
         };
         first..first + count
     }
 
-    /// The inner error: it was not done, or nobody knows. The outer one: it was, and the volume is wrong.
-    fn request(&mut self, open: &mut Open) -> anyhow::Result<Result<(), Failure>> {
-        let (blocks, what) = if self.only_reads() {
-            (self.quiet_block(), 2)
+    /// Sends one random request. The inner error means that the request failed or its outcome is unknown. The
+    /// outer error means that it succeeded but returned corrupt data.
+    fn request(&mut self, open: &mut VolumeHandle) -> anyhow::Result<Result<(), Failure>> {
+        let (blocks, choice) = if self.only_reads() {
+            (self.idle_block(), 2)
         } else {
             (self.blocks(), self.random(20))
         };
         let since = Instant::now();
-        self.wait(Some((since, blocks.clone())));
-        let done = match what {
+        self.set_in_flight(Some((since, blocks.clone())));
+        let done = match choice {
             0 => Ok(open.flush()),
             1 => Ok(self.zero(open, blocks)),
             2..10 => self.read(open, blocks),
             _ => Ok(self.write(open, blocks)),
         };
-        self.wait(None);
+        self.set_in_flight(None);
         if !self.superseded.load(Ordering::SeqCst) {
             let mut state = self.shared.state();
-            state.longest = state.longest.max(since.elapsed());
+            state.max_latency = state.max_latency.max(since.elapsed());
         }
         done
     }
 
-    fn wait(&self, since: Option<(Instant, Range<u64>)>) {
+    fn set_in_flight(&self, since: Option<(Instant, Range<u64>)>) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(place) = waiting.get_mut(self.place) {
-            *place = since;
+        if let Some(slot) = waiting.get_mut(self.index) {
+            *slot = since;
         }
     }
 
-    fn read(&mut self, open: &mut Open, blocks: Range<u64>) -> anyhow::Result<Result<(), Failure>> {
+    fn read(&mut self, open: &mut VolumeHandle, blocks: Range<u64>) -> anyhow::Result<Result<(), Failure>> {
         let mut bytes = vec![0; usize::try_from(blocks.end - blocks.start)? * BLOCK];
         let begun = self.shared.now();
         if let Err(failure) = open.read(blocks.start * BLOCK as u64, &mut bytes) {
@@ -252,7 +265,7 @@ impl Client {
                     value,
                     begun,
                     ended,
-                    closed: None,
+                    fenced_at: None,
                     client,
                 },
             );
@@ -260,8 +273,9 @@ impl Client {
         Ok(Ok(()))
     }
 
-    /// Zeroes those of the blocks, from the first on, that never were.
-    fn zero(&mut self, open: &mut Open, blocks: Range<u64>) -> Result<(), Failure> {
+    /// Zeroes the leading blocks of the range that have not been zeroed before, or flushes if the first one
+    /// has been.
+    fn zero(&mut self, open: &mut VolumeHandle, blocks: Range<u64>) -> Result<(), Failure> {
         let mut state = self.shared.state();
         let fresh = blocks
             .clone()
@@ -284,7 +298,7 @@ impl Client {
                     value,
                     begun,
                     ended,
-                    closed: None,
+                    fenced_at: None,
                     client,
                 },
             );
@@ -292,7 +306,7 @@ impl Client {
         done
     }
 
-    fn write(&mut self, open: &mut Open, blocks: Range<u64>) -> Result<(), Failure> {
+    fn write(&mut self, open: &mut VolumeHandle, blocks: Range<u64>) -> Result<(), Failure> {
         let mut bytes = Vec::new();
         let mut values = Vec::new();
         for block in blocks.clone() {
@@ -303,7 +317,8 @@ impl Client {
         }
         let begun = self.shared.now();
         let done = open.write(blocks.start * BLOCK as u64, &bytes);
-        // Refused or lost: it may have been done in part, or still be.
+        // After an error or a lost connection, the write may have been applied in part or may still be
+        // applied.
         let ended = done.is_ok().then(|| self.shared.now());
         for (block, value) in blocks.zip(values) {
             self.record.add(
@@ -313,7 +328,7 @@ impl Client {
                     value,
                     begun,
                     ended,
-                    closed: None,
+                    fenced_at: None,
                     client: self.number,
                 },
             );

@@ -1,14 +1,15 @@
-//! Blocks as registers: what many clients did to them at once, and whether one copy without faults could have
-//! given the same answers.
+//! Linearizability testing with blocks as registers: checks that the responses to many concurrent clients
+//! could have come from a single fault-free disk.
 //!
-//! [`Crowd`] reads and writes the same blocks from many connections and notes each request with the times of its
-//! beginning and end; [`check`] judges what was noted of one block. Nothing of it is kept in the volume.
+//! [`RegisterWorkload`] reads and writes the same blocks over many connections and records each request with its start
+//! and end time. [`check`] verifies the recorded history of one block. The history is kept outside the
+//! volume.
 
 mod check;
 mod client;
-mod crowd;
 mod record;
+mod workload;
 
-pub use check::{Wrong, ZEROED, check};
-pub use crowd::{Crowd, Done};
+pub use check::{Violation, ZEROED, check};
 pub use record::{Kind, Operation, Record, Stamp};
+pub use workload::{RegisterWorkload, WorkloadResult};

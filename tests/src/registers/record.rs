@@ -1,4 +1,4 @@
-//! What was done to the blocks of a volume, and what came of it.
+//! Recorded history of the operations on a volume's blocks and their results.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,32 +7,33 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 
-use super::check::{Wrong, ZEROED, check};
+use super::check::{Violation, ZEROED, check};
 
-/// What an operation does.
+/// The type of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Writes its value.
+    /// The operation writes its value.
     Write,
-    /// Has read its value.
+    /// The operation read its value.
     Read,
 }
 
 /// One operation on one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// What.
+    /// Whether it is a read or a write.
     pub kind: Kind,
-    /// Written or read.
+    /// The value written or read.
     pub value: u64,
-    /// Before it was sent, nanoseconds since the crowd began, never 0.
+    /// Time just before the request was sent, in nanoseconds since the workload started. Never 0.
     pub begun: u64,
-    /// After it was answered; `None`: it never was, or with a failure that leaves open what became of it.
+    /// Time just after the response arrived; `None` if there was no response, or a failure left the outcome
+    /// unknown.
     pub ended: Option<u64>,
-    /// Of a write by clients whose volume another node took over: when the newer engine's first answer had come. It
-    /// has taken effect by then, or never does; see [`super::check()`].
-    pub closed: Option<u64>,
-    /// Who did it.
+    /// For a write through an attachment that another node took over: the time of the new engine's first
+    /// response. The write takes effect by then or never; see [`super::check()`].
+    pub fenced_at: Option<u64>,
+    /// The client that sent the request.
     pub client: u16,
 }
 
@@ -49,7 +50,7 @@ impl fmt::Display for Operation {
             Kind::Write => "writes",
             Kind::Read => "reads",
         };
-        let ended = self.ended.map_or("never answered".to_owned(), time);
+        let ended = self.ended.map_or("no response".to_owned(), time);
         write!(
             f,
             "{:>12} to {ended:>14}  client {:>3} {kind} {}",
@@ -57,19 +58,19 @@ impl fmt::Display for Operation {
             self.client,
             Stamp(self.value)
         )?;
-        match self.closed {
-            Some(closed) => write!(f, "; a newer engine answers since {}", time(closed)),
+        match self.fenced_at {
+            Some(fenced_at) => write!(f, "; a newer engine first responded at {}", time(fenced_at)),
             None => Ok(()),
         }
     }
 }
 
-/// A value no other write has: which volume, which client, its how-manieth write.
+/// A value that identifies one write: volume, client and the client's sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp(pub u64);
 
 impl Stamp {
-    /// Of a write. Sequences begin at 1.
+    /// Creates the stamp of a write. Sequence numbers start at 1.
     pub fn new(volume: u16, client: u16, sequence: u32) -> Self {
         Self(u64::from(volume) << 48 | u64::from(client) << 32 | u64::from(sequence))
     }
@@ -84,7 +85,7 @@ impl fmt::Display for Stamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             0 => write!(f, "zeroes"),
-            ZEROED => write!(f, "zeroes, over what was there"),
+            ZEROED => write!(f, "zeroes (explicitly zeroed)"),
             value => write!(
                 f,
                 "write {} of client {} to volume {}",
@@ -96,7 +97,7 @@ impl fmt::Display for Stamp {
     }
 }
 
-/// All that was done to a volume.
+/// The history of all operations on a volume, by block.
 #[derive(Debug, Default)]
 pub struct Record {
     blocks: BTreeMap<u64, Vec<Operation>>,
@@ -108,47 +109,49 @@ impl Record {
         self.blocks.entry(block).or_default().push(operation);
     }
 
-    /// Adds what somebody else noted.
+    /// Adds all operations of `other`.
     pub fn join(&mut self, other: Self) {
         for (block, operations) in other.blocks {
             self.blocks.entry(block).or_default().extend(operations);
         }
     }
 
-    /// Another engine has answered: no write here takes effect after `time`.
-    pub fn close(&mut self, time: u64) {
+    /// Records that a newer engine responded at `time`, so no write in this record may take effect after it.
+    pub fn fence(&mut self, time: u64) {
         let operations = self.blocks.values_mut().flatten();
         for write in operations.filter(|operation| operation.kind == Kind::Write) {
-            write.closed = Some(write.closed.map_or(time, |closed| closed.min(time)));
+            write.fenced_at = Some(write.fenced_at.map_or(time, |fenced_at| fenced_at.min(time)));
         }
     }
 
-    /// Blocks with operations.
+    /// The blocks that have at least one operation.
     pub fn blocks(&self) -> impl Iterator<Item = u64> + '_ {
         self.blocks.keys().copied()
     }
 
-    /// Operations, those whose fate is not known, and the most on one block.
+    /// Returns the total number of operations, the number with an unknown outcome, and the maximum on any one
+    /// block.
     pub fn counts(&self) -> (usize, usize, usize) {
         let all = || self.blocks.values().flatten();
         let unknown = all().filter(|operation| operation.ended.is_none()).count();
-        let most = self.blocks.values().map(Vec::len).max().unwrap_or(0);
-        (all().count(), unknown, most)
+        let max_per_block = self.blocks.values().map(Vec::len).max().unwrap_or(0);
+        (all().count(), unknown, max_per_block)
     }
 
-    /// Checks every block. What is wrong is told with its proof; the whole history of such blocks goes to `file`.
+    /// Checks every block. The error describes the first violation with its conflicting operations, and the
+    /// full history of every failing block is written to `file`.
     pub fn check(&self, file: &Path) -> anyhow::Result<()> {
-        let wrong: Vec<(u64, Wrong)> = self
+        let violations: Vec<(u64, Violation)> = self
             .blocks
             .iter()
             .filter_map(|(block, operations)| Some((*block, check(operations).err()?)))
             .collect();
-        let Some((block, first)) = wrong.first() else {
+        let Some((block, first)) = violations.first() else {
             return Ok(());
         };
-        let mut out = std::fs::File::create(file).with_context(|| format!("making {}", file.display()))?;
-        for (block, wrong) in &wrong {
-            writeln!(out, "block {block}: {}", wrong.what)?;
+        let mut out = std::fs::File::create(file).with_context(|| format!("creating {}", file.display()))?;
+        for (block, violations) in &violations {
+            writeln!(out, "block {block}: {}", violations.message)?;
             let mut operations = self.blocks.get(block).cloned().unwrap_or_default();
             operations.sort_by_key(|operation| operation.begun);
             for operation in operations {
@@ -157,10 +160,11 @@ impl Record {
         }
         let proof: Vec<String> = first.proof.iter().map(ToString::to_string).collect();
         bail!(
-            "{} of {} blocks have histories that one copy could not have; block {block}: {}\n{}\nall in {}",
-            wrong.len(),
+            "{} of {} blocks have histories that are not linearizable; block {block}: {}\n{}\nfull \
+             histories are in {}",
+            violations.len(),
             self.blocks.len(),
-            first.what,
+            first.message,
             proof.join("\n"),
             file.display()
         )

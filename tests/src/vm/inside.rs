@@ -1,5 +1,5 @@
-//! A test whose body runs in a virtual machine: outside, the test starts the machine and runs its own
-//! program there, for this one test; inside, the same test finds itself there and runs its body.
+//! Execution of a test body in a virtual machine. On the host, the test boots the VM and runs the test binary
+//! in it for that test only. In the VM, the same test detects that it is inside and runs its body.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -9,31 +9,34 @@ use std::{env, fs};
 use anyhow::Context as _;
 
 use super::{Kernel, Output, Setup, Vm, disk};
-use crate::cluster::PROGRAMS;
-use crate::wait::INSIDE;
+use crate::cluster::BINARIES_VAR;
+use crate::wait::IN_VM_VAR;
 use crate::{leftovers, skip};
 
-/// The module of the test binary that holds all tests that run in virtual machines.
+/// The module of the test binary that contains all tests that run in virtual machines.
 const SUITE: &str = "kernel";
-/// For controllers: how many times as long as elsewhere heartbeats and elections take.
+/// Environment variable with the factor by which controllers stretch their heartbeat and election times.
 const SLOWNESS: &str = "STOR_TEST_SLOWNESS";
-/// Set, it has tests of operations that are cut short try every step.
+/// Environment variable that makes tests of interrupted operations try every interruption point.
 pub const EVERY_STEP: &str = "STOR_EVERY_STEP";
-/// So many snapshots are made where writers are measured that wait for them.
+/// Environment variable with the number of snapshots to take in tests that measure how long writers are
+/// paused.
 pub const SNAPSHOTS: &str = "STOR_SNAPSHOTS";
-/// That many: an idle Raft takes half of a virtual machine otherwise, and its timing is not what is tested there.
-const CALM: u32 = 8;
-/// The disk on which the test's clusters are.
-const SCRATCH: u64 = 8 << 30;
-/// For a whole test.
-const LIMIT: Duration = Duration::from_mins(18);
-/// For one that tries [`EVERY_STEP`].
-const LIMIT_EVERY_STEP: Duration = Duration::from_hours(1);
+/// The value of `SLOWNESS` in a VM. Without it, an idle Raft cluster uses half of the VM's CPU, and Raft
+/// timing is not under test there.
+const RAFT_SLOWDOWN_FACTOR: u32 = 8;
+/// Size of the disk that holds the test's clusters.
+const SCRATCH_DISK_BYTES: u64 = 8 << 30;
+/// Time limit for a whole test.
+const TEST_TIMEOUT: Duration = Duration::from_mins(18);
+/// Time limit for a whole test when [`EVERY_STEP`] is set.
+const EVERY_STEP_TEST_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// Runs the body of the test named `test` in a virtual machine with `memory` MiB, a file system of disks on `/var/tmp`
-/// and one empty disk for each of `disks` (bytes): `/dev/ubdb`, `/dev/ubdc` and so on. Controllers are calmer there than elsewhere.
+/// Runs the body of the test named `test` in a virtual machine with `memory` MiB of memory, a disk-backed
+/// file system on `/var/tmp`, and one empty disk for each size in `disks` (bytes): `/dev/ubdb`, `/dev/ubdc`
+/// and so on. Controllers in the VM use longer Raft timeouts than elsewhere.
 ///
-/// `test` is the path of the test below the module `kernel`.
+/// `test` is the path of the test relative to the module `kernel`.
 pub fn inside(
     kernel: &Kernel,
     test: &str,
@@ -41,7 +44,7 @@ pub fn inside(
     disks: &[u64],
     body: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    if env::var_os(INSIDE).is_some() {
+    if env::var_os(IN_VM_VAR).is_some() {
         return body();
     }
     if let Some(missing) = kernel.missing() {
@@ -49,11 +52,11 @@ pub fn inside(
         return Ok(());
     }
     let root = leftovers::new_root()?;
-    let ran = run_there(kernel, test, &root, memory, disks);
+    let result = run_in_vm(kernel, test, &root, memory, disks);
     leftovers::remove(&root);
-    let output = ran?;
+    let output = result?;
     println!("{}{}", output.stdout, output.stderr);
-    // A name that is no test's runs none.
+    // A name that matches no test runs nothing and still exits with 0, so check that a test passed.
     anyhow::ensure!(
         output.status == 0 && output.stdout.contains("test result: ok. 1 passed"),
         "{test} failed in the virtual machine"
@@ -61,7 +64,7 @@ pub fn inside(
     Ok(())
 }
 
-fn run_there(
+fn run_in_vm(
     kernel: &Kernel,
     test: &str,
     root: &std::path::Path,
@@ -69,11 +72,11 @@ fn run_there(
     sizes: &[u64],
 ) -> anyhow::Result<Output> {
     let mut disks = Vec::new();
-    for (number, size) in [SCRATCH].iter().chain(sizes).enumerate() {
+    for (number, size) in [SCRATCH_DISK_BYTES].iter().chain(sizes).enumerate() {
         disks.push(disk(&root.join(format!("disk{number}")), *size)?);
     }
-    let program = env::current_exe().context("finding the test's own program")?;
-    let noted = env::var_os("STOR_TESTS_SKIPPED").map(PathBuf::from);
+    let program = env::current_exe().context("locating the test binary")?;
+    let skip_log = env::var_os("STOR_TESTS_SKIPPED").map(PathBuf::from);
     let mut vm = Vm::start(&Setup {
         kernel: kernel.clone(),
         memory,
@@ -81,24 +84,26 @@ fn run_there(
         shares: Vec::new(),
     })?;
     vm.run("mkfs.ext4 -q -E nodiscard /dev/ubda && mount /dev/ubda /var/tmp && chmod 1777 /var/tmp")?;
-    // A build that is there was hidden by that.
+    // If the build directory is below /var/tmp, that mount has hidden it, so bind it again.
     vm.run("b=$(</run/vm/build); [ -e \"$b/deps\" ] || { mkdir -p \"$b\" && mount -n --bind /run/build \"$b\"; }")?;
-    let times = kernel.slowness();
-    let mut settings = format!("{INSIDE}={times} {SLOWNESS}={CALM} STOR_TESTS_SKIPPED=/run/vm/skipped");
-    for name in [PROGRAMS, EVERY_STEP, SNAPSHOTS] {
+    let slowness = kernel.slowness();
+    let mut settings = format!(
+        "{IN_VM_VAR}={slowness} {SLOWNESS}={RAFT_SLOWDOWN_FACTOR} STOR_TESTS_SKIPPED=/run/vm/skipped"
+    );
+    for name in [BINARIES_VAR, EVERY_STEP, SNAPSHOTS] {
         if let Some(value) = env::var_os(name) {
             write!(settings, " {name}='{}'", value.display())?;
         }
     }
     let output = vm.try_within(
-        env::var_os(EVERY_STEP).map_or(LIMIT, |_| LIMIT_EVERY_STEP),
+        env::var_os(EVERY_STEP).map_or(TEST_TIMEOUT, |_| EVERY_STEP_TEST_TIMEOUT),
         &format!(
             "cd / && {settings} exec '{}' --exact '{SUITE}::{test}' --include-ignored --nocapture",
             program.display()
         ),
     )?;
     if output.status != 0 {
-        // Where the logs of clusters are kept on the host.
+        // Copy the logs of failed clusters to their usual location on the host.
         let to = env::temp_dir();
         vm.try_run("cp -r /tmp/stor-tests-failed /run/vm/failed")?;
         for entry in fs::read_dir(vm.root.join("jobs/failed"))
@@ -106,20 +111,20 @@ fn run_there(
             .flatten()
             .flatten()
         {
-            let kept = to.join("stor-tests-failed").join(entry.file_name());
-            _ = fs::remove_dir_all(&kept);
-            fs::create_dir_all(&kept)?;
+            let destination = to.join("stor-tests-failed").join(entry.file_name());
+            _ = fs::remove_dir_all(&destination);
+            fs::create_dir_all(&destination)?;
             for log in fs::read_dir(entry.path())?.flatten() {
-                fs::copy(log.path(), kept.join(log.file_name()))?;
+                fs::copy(log.path(), destination.join(log.file_name()))?;
             }
         }
         println!("console of the virtual machine:\n{}", vm.console());
     }
-    // A skip inside is a skip.
-    if let (Ok(lines), Some(noted)) = (fs::read_to_string(vm.root.join("jobs/skipped")), noted) {
-        let mut all = fs::read_to_string(&noted).unwrap_or_default();
+    // Report a test that was skipped in the VM as skipped on the host.
+    if let (Ok(lines), Some(skip_log)) = (fs::read_to_string(vm.root.join("jobs/skipped")), skip_log) {
+        let mut all = fs::read_to_string(&skip_log).unwrap_or_default();
         all.push_str(&lines);
-        fs::write(noted, all)?;
+        fs::write(skip_log, all)?;
     }
     Ok(output)
 }

@@ -7,29 +7,29 @@ use std::{env, fs};
 
 use super::Setup;
 
-/// The kernel of Debian 12's package `user-mode-linux`.
+/// The kernel from Debian 12's `user-mode-linux` package.
 const PACKAGED: &str = "/usr/bin/linux.uml";
-/// Its modules.
+/// The module directory of the packaged kernel.
 const PACKAGED_MODULES: &str = "/usr/lib/uml/modules";
-/// Names the kernel for all tests that do not need a certain one.
-const CHOICE: &str = "STOR_TESTS_KERNEL";
-/// Where `tests/kernels/build` puts what it makes.
-const KERNELS: &str = "STOR_TESTS_KERNELS";
+/// Environment variable that selects the kernel for all tests that do not need a specific one.
+const KERNEL_VARIABLE: &str = "STOR_TESTS_KERNEL";
+/// Environment variable with the output directory of `tests/kernels/build`.
+const KERNEL_DIR_VARIABLE: &str = "STOR_TESTS_KERNELS";
 
-/// Emulates a machine.
+/// The emulator for stock kernels.
 const EMULATOR: &str = "/usr/bin/qemu-system-x86_64";
 
-/// What is to be booted, and where.
+/// The paths and settings needed to boot a VM.
 pub(super) struct Boot<'a> {
-    /// The machine's own directory.
+    /// The VM's working directory on the host.
     pub(super) root: &'a Path,
-    /// Its first program.
+    /// The VM's init script.
     pub(super) init: &'a Path,
-    /// What passes between test and guest.
+    /// The directory through which the test and the VM exchange jobs and results.
     pub(super) jobs: &'a Path,
-    /// Programs.
+    /// The build directory with the binaries.
     pub(super) build: &'a Path,
-    /// The rest.
+    /// The kernel, memory, disks and shared directories.
     pub(super) setup: &'a Setup,
 }
 
@@ -59,8 +59,9 @@ fn user_mode(command: &mut Command, kernel: &Path, boot: &Boot<'_>) {
     }
 }
 
-/// One processor: with two, emulated ones hang now and then. While it works, its clock counts a nanosecond for each instruction,
-/// however long the host takes for that: by the host's clock Stor's own deadlines would pass, 5 s for a snapshot and 10 s for a write.
+/// Adds the qemu command line for a stock kernel. The VM has one CPU, because it occasionally hangs with two
+/// emulated CPUs. While it is busy, its clock advances one nanosecond per instruction, however long the host
+/// takes. With the host's clock, Stor's own timeouts would expire: 5 s for a snapshot and 10 s for a write.
 fn emulated(command: &mut Command, stock: &Path, boot: &Boot<'_>) {
     let line = format!(
         "console=ttyS0 quiet panic=-1 STOR_INIT={} STOR_MODULES={} STOR_CONSOLE=/dev/ttyS1",
@@ -118,26 +119,27 @@ fn emulated(command: &mut Command, stock: &Path, boot: &Boot<'_>) {
     }
 }
 
-/// In user-mode kernels before Linux 6.13: "the registers have 2,696 bytes, set them" (`PTRACE_SETREGSET`). A machine's kernel
-/// wants all that its processor has, and with AMX there are more.
+/// Machine code in user-mode kernels before Linux 6.13 that calls `PTRACE_SETREGSET` with a register size of
+/// 2,696 bytes. The host kernel requires the full size for its CPU, which is larger with AMX.
 const SET_REGISTERS: [u8; 9] = [0x88, 0x0a, 0, 0, 0xbf, 0x05, 0x42, 0, 0];
-/// As many as there are, up to 16 KiB: what is behind the first is not looked at, for the guest never uses it.
+/// The same code with a size of 16 KiB, which covers all registers. The additional contents do not matter,
+/// because the VM never uses those registers.
 const SET_ALL_REGISTERS: [u8; 9] = [0, 0x40, 0, 0, 0xbf, 0x05, 0x42, 0, 0];
 
-/// The user-mode kernel, or, where the processor has AMX, a copy in `root` that runs there.
-fn that_runs_here(kernel: &Path, root: &Path) -> anyhow::Result<PathBuf> {
-    let processor = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    if !processor.contains(" amx_tile") {
+/// Returns the user-mode kernel or, if the CPU has AMX, a patched copy in `root` that runs on it.
+fn patch_for_amx(kernel: &Path, root: &Path) -> anyhow::Result<PathBuf> {
+    let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    if !cpuinfo.contains(" amx_tile") {
         return Ok(kernel.to_owned());
     }
     let mut program = fs::read(kernel)?;
     let size = SET_REGISTERS.len();
-    let places: Vec<_> = (0..program.len().saturating_sub(size))
+    let offsets: Vec<_> = (0..program.len().saturating_sub(size))
         .filter(|at| program.get(*at..*at + size) == Some(&SET_REGISTERS))
         .collect();
-    // A later one asks how many there are.
-    for place in places {
-        if let Some(part) = program.get_mut(place..place + size) {
+    // Newer kernels query the register size and have nothing to patch.
+    for offset in offsets {
+        if let Some(part) = program.get_mut(offset..offset + size) {
             part.copy_from_slice(&SET_ALL_REGISTERS);
         }
     }
@@ -147,26 +149,26 @@ fn that_runs_here(kernel: &Path, root: &Path) -> anyhow::Result<PathBuf> {
     Ok(copy)
 }
 
-/// Which kernel.
+/// The kernel that a VM boots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kernel {
-    /// Linux 6.1, of the package `user-mode-linux`: nbd and device-mapper, as modules.
+    /// Linux 6.1 from the `user-mode-linux` package, with nbd and device-mapper as modules.
     Packaged,
-    /// One that `tests/kernels/build` made, by its name there: `uml-6.12` has ublk and nvme-tcp too, all built in;
-    /// `stock-6.12` is Debian's own, emulated by qemu.
+    /// A kernel produced by `tests/kernels/build`, identified by its name there. `uml-6.12` also has ublk and
+    /// nvme-tcp, all built in. `stock-6.12` is Debian's stock kernel, which runs in qemu.
     Built(String),
 }
 
 impl Kernel {
-    /// The one named in the environment, else the packaged one.
+    /// The kernel selected in the environment, or else the packaged kernel.
     pub fn chosen() -> Self {
-        match env::var(CHOICE) {
+        match env::var(KERNEL_VARIABLE) {
             Ok(name) if !name.is_empty() => Self::Built(name),
             _ => Self::Packaged,
         }
     }
 
-    /// One that has ublk.
+    /// A kernel that supports ublk.
     pub fn with_ublk() -> Self {
         match Self::chosen() {
             Self::Packaged => Self::Built("uml-6.12".to_owned()),
@@ -174,7 +176,7 @@ impl Kernel {
         }
     }
 
-    /// Where it is, if it is one that runs in the emulator.
+    /// The kernel's directory, if it is a stock kernel that runs in the emulator.
     fn stock(&self) -> Option<PathBuf> {
         match self {
             Self::Built(name) if name.starts_with("stock-") => Some(kernels().join(name)),
@@ -182,12 +184,12 @@ impl Kernel {
         }
     }
 
-    /// How many times as long as with user-mode Linux everything may take with it.
+    /// The factor by which timeouts are extended for this kernel, relative to user-mode Linux.
     pub(super) fn slowness(&self) -> u32 {
         if self.stock().is_some() { 8 } else { 1 }
     }
 
-    /// The file of the kernel.
+    /// The path of the kernel image.
     fn file(&self) -> PathBuf {
         match (self, self.stock()) {
             (_, Some(stock)) => stock.join("vmlinuz"),
@@ -196,19 +198,20 @@ impl Kernel {
         }
     }
 
-    /// What boots it; standard input becomes its second console, standard output and error its log.
+    /// The command that boots the kernel. Standard input is the second console; standard output and standard
+    /// error carry the log.
     pub(super) fn command(&self, boot: &Boot<'_>) -> anyhow::Result<Command> {
         let mut command = Command::new("setpriv");
-        // Its helper processes end with it only when it can end them itself.
+        // Use SIGTERM: the kernel's helper processes exit with it only if it can terminate them itself.
         command.args(["--pdeathsig", "TERM", "--"]);
         match self.stock() {
             Some(stock) => emulated(&mut command, &stock, boot),
-            None => user_mode(&mut command, &that_runs_here(&self.file(), boot.root)?, boot),
+            None => user_mode(&mut command, &patch_for_amx(&self.file(), boot.root)?, boot),
         }
         Ok(command)
     }
 
-    /// What this machine lacks to run it; `None` when it lacks nothing.
+    /// What the host lacks to run this kernel; `None` if nothing is missing.
     pub fn missing(&self) -> Option<String> {
         let lacks = |path: &str| !Path::new(path).exists();
         match self {
@@ -235,7 +238,7 @@ impl Kernel {
 }
 
 fn kernels() -> PathBuf {
-    if let Some(directory) = env::var_os(KERNELS) {
+    if let Some(directory) = env::var_os(KERNEL_DIR_VARIABLE) {
         return directory.into();
     }
     let home = env::var_os("HOME").unwrap_or_else(|| "/root".into());

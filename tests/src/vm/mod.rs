@@ -1,16 +1,16 @@
-//! A virtual machine with a kernel of its own, for what the machine's own kernel lacks: nbd, ublk, device-mapper with
-//! thin pools. It is user-mode Linux ([`kernel`] says which): a kernel that runs as an ordinary process, boots in
-//! seconds and computes at native speed; one processor, slow system calls. Or, when asked for, a distribution's own kernel in
-//! an emulator, ten times slower.
+//! Virtual machines for tests that need features the host kernel lacks: nbd, ublk, and device-mapper with
+//! thin pools. By default the VM is user-mode Linux (see [`kernel`]), a kernel that runs as an ordinary
+//! process. It boots in seconds and computes at native speed, but has one CPU and slow system calls. On
+//! request, a distribution's stock kernel runs in an emulator instead, which is ten times slower.
 //!
-//! Its root is the host's file system, read-only, with memory laid over it: nothing is built or fetched for it, and
-//! programs and this build are found under their own paths. What a guest writes is gone with it, but for
-//! its disks and the directories shared with it.
+//! The VM's root is the host's file system, read-only, with an in-memory overlay. No image is built or
+//! downloaded, and installed programs and this build have the same paths as on the host. Everything that the
+//! VM writes is discarded with it, except on its disks and in shared directories.
 //!
-//! Promises: everything has a deadline; the machine is killed when it is dropped, or when the thread that
-//! started it ends, however that happens; what is still in its memory is then lost, as when its plug is pulled.
+//! Guarantees: every operation has a timeout. The VM is killed when it is dropped, or when the thread that
+//! started it exits for any reason. Data still in its memory is then lost, as in a power failure.
 //!
-//! [`inside()`] runs a test's own body in one.
+//! [`inside()`] runs the body of a test in a VM.
 
 pub mod cost;
 mod inside;
@@ -35,37 +35,37 @@ pub use kernel::Kernel;
 
 use kernel::Boot;
 
-/// Far above what a boot takes on a busy machine.
-const BOOT: Duration = Duration::from_mins(2);
-/// For a command, when nothing else is said.
-const COMMAND: Duration = Duration::from_mins(3);
-/// For an end in order.
-const OFF: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(20);
-/// A job's name is said again after this, until it has begun.
-const SAY_AGAIN: Duration = Duration::from_secs(2);
-/// Disks that the kernel can have.
+/// Far longer than a boot takes on a busy host.
+const BOOT_TIMEOUT: Duration = Duration::from_mins(2);
+/// Default time limit for a command.
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(3);
+/// Time limit for a clean shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which a job's name is resent to the VM until the job starts.
+const RESEND_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of disks that the kernel supports.
 const MAX_DISKS: usize = 14;
 
-/// A directory of the host that the guest has too, read and write.
+/// A host directory that is mounted read-write in the VM.
 #[derive(Clone, Debug)]
 pub struct Share {
-    /// On the host.
+    /// The path on the host.
     pub host: PathBuf,
-    /// In the guest.
+    /// The path in the VM.
     pub guest: PathBuf,
 }
 
-/// What a machine is to have.
+/// The configuration of a VM.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// What runs in it.
+    /// The kernel to boot.
     pub kernel: Kernel,
-    /// Memory, MiB.
+    /// Memory size in MiB.
     pub memory: u32,
-    /// Files that are its disks: `/dev/ubda`, `/dev/ubdb` and so on.
+    /// Image files that appear as `/dev/ubda`, `/dev/ubdb` and so on.
     pub disks: Vec<PathBuf>,
-    /// Directories.
+    /// Directories shared with the host.
     pub shares: Vec<Share>,
 }
 
@@ -80,14 +80,16 @@ impl Default for Setup {
     }
 }
 
-/// Where the test's own program and the daemons are.
-fn build() -> anyhow::Result<PathBuf> {
-    let program = std::env::current_exe().context("finding the test's own program")?;
+/// The build directory, which contains the test binary and the daemons.
+fn build_dir() -> anyhow::Result<PathBuf> {
+    let program = std::env::current_exe().context("locating the test binary")?;
     let build = program.parent().and_then(Path::parent);
-    Ok(build.context("the test's own program is nowhere")?.to_owned())
+    Ok(build
+        .context("the test binary is not in a build directory")?
+        .to_owned())
 }
 
-/// How a command ended.
+/// The result of a command that ran in the VM.
 #[derive(Clone, Debug)]
 pub struct Output {
     /// Its exit status.
@@ -98,31 +100,31 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// See the module.
+/// A running virtual machine. Dropping it kills the VM.
 #[derive(Debug)]
 pub struct Vm {
     root: PathBuf,
     kernel: Child,
     console: UnixStream,
     jobs: u32,
-    /// Deadlines of commands are so many times as long.
+    /// The factor by which command timeouts are multiplied.
     slowness: u32,
 }
 
-/// What this machine lacks to run one with the kernel that is used where no other is needed; `None` when it lacks nothing.
+/// What the host lacks to run a VM with the default kernel; `None` if nothing is missing.
 pub fn missing() -> Option<String> {
     Kernel::chosen().missing()
 }
 
-/// Makes a file for a disk, of which nothing is used yet.
+/// Creates a sparse disk image of `bytes` bytes.
 pub fn disk(path: &Path, bytes: u64) -> anyhow::Result<PathBuf> {
-    let file = File::create(path).with_context(|| format!("making {}", path.display()))?;
+    let file = File::create(path).with_context(|| format!("creating {}", path.display()))?;
     file.set_len(bytes)?;
     Ok(path.to_owned())
 }
 
 impl Vm {
-    /// Boots one.
+    /// Boots a VM and waits until it is ready.
     pub fn start(setup: &Setup) -> anyhow::Result<Self> {
         leftovers::sweep();
         let root = leftovers::new_root()?;
@@ -144,22 +146,22 @@ impl Vm {
             jobs.join("shares"),
             setup.shares.iter().map(line).collect::<String>(),
         )?;
-        fs::write(jobs.join("build"), build()?.display().to_string())?;
+        fs::write(jobs.join("build"), build_dir()?.display().to_string())?;
         let init = root.join("init");
         fs::write(&init, include_str!("guest.sh"))?;
         fs::set_permissions(&init, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-        let (console, theirs) = UnixStream::pair()?;
+        let (console, vm_console) = UnixStream::pair()?;
         console.set_write_timeout(Some(Duration::from_secs(1)))?;
         let log = File::create(root.join("console.log"))?;
         let mut command = setup.kernel.command(&Boot {
             root: &root,
             init: &init,
             jobs: &jobs,
-            build: &build()?,
+            build: &build_dir()?,
             setup,
         })?;
         command
-            .stdin(Stdio::from(std::os::fd::OwnedFd::from(theirs)))
+            .stdin(Stdio::from(std::os::fd::OwnedFd::from(vm_console)))
             .stdout(log.try_clone()?)
             .stderr(log)
             .process_group(0);
@@ -173,42 +175,39 @@ impl Vm {
         };
         let start = Instant::now();
         while !vm.root.join("jobs/ready").exists() {
-            if start.elapsed() > BOOT || !vm.runs()? {
-                bail!(
-                    "the virtual machine has not booted; its console: {}",
-                    vm.console()
-                );
+            if start.elapsed() > BOOT_TIMEOUT || !vm.is_running()? {
+                bail!("the virtual machine did not boot; console: {}", vm.console());
             }
-            thread::sleep(PAUSE);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(vm)
     }
 
-    /// The process that is its kernel, and leads the group of all its processes.
+    /// The pid of the VM's kernel process, which leads the process group of the whole VM.
     pub fn pid(&self) -> i32 {
         i32::try_from(self.kernel.id()).unwrap_or_default()
     }
 
-    fn runs(&mut self) -> anyhow::Result<bool> {
+    fn is_running(&mut self) -> anyhow::Result<bool> {
         Ok(self.kernel.try_wait()?.is_none())
     }
 
-    /// What it has said on its console.
+    /// The VM's console output so far.
     pub fn console(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.root.join("console.log")).unwrap_or_default()).into_owned()
     }
 
-    /// Runs a script of bash that has to succeed. Returns what it wrote to its standard output.
+    /// Runs a bash script and returns its standard output. Fails if the script fails.
     pub fn run(&mut self, script: &str) -> anyhow::Result<String> {
-        self.run_within(COMMAND, script)
+        self.run_within(COMMAND_TIMEOUT, script)
     }
 
-    /// As [`Vm::run`], with a deadline.
+    /// Like [`Vm::run`], with an explicit timeout.
     pub fn run_within(&mut self, limit: Duration, script: &str) -> anyhow::Result<String> {
         let output = self.try_within(limit, script)?;
         ensure!(
             output.status == 0,
-            "`{script}` ended with {}\n{}{}",
+            "`{script}` exited with status {}\n{}{}",
             output.status,
             output.stdout,
             output.stderr
@@ -216,26 +215,30 @@ impl Vm {
         Ok(output.stdout)
     }
 
-    /// Runs a script however it ends.
+    /// Runs a script and returns its output, whatever its exit status.
     pub fn try_run(&mut self, script: &str) -> anyhow::Result<Output> {
-        self.try_within(COMMAND, script)
+        self.try_within(COMMAND_TIMEOUT, script)
     }
 
-    /// As [`Vm::try_run`], with a deadline. What is still running then goes on; the machine should be dropped.
+    /// Like [`Vm::try_run`], with an explicit timeout. A script that times out keeps running, so the VM
+    /// should then be dropped.
     pub fn try_within(&mut self, limit: Duration, script: &str) -> anyhow::Result<Output> {
         let limit = limit * self.slowness;
         self.jobs += 1;
         let name = self.jobs.to_string();
-        let file = |end: &str| self.root.join("jobs").join(format!("{name}.{end}"));
+        let file = |extension: &str| self.root.join("jobs").join(format!("{name}.{extension}"));
         let (script_file, begun, status) = (file("sh"), file("begun"), file("status"));
         let read = |path: PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         let (out, err) = (file("out"), file("err"));
         fs::write(script_file, script)?;
         let start = Instant::now();
-        let mut said: Option<Instant> = None;
+        let mut last_sent: Option<Instant> = None;
         loop {
             if let Ok(status) = fs::read_to_string(&status) {
-                let status = status.trim().parse().context("reading a status of the guest")?;
+                let status = status
+                    .trim()
+                    .parse()
+                    .context("parsing the exit status of a job in the virtual machine")?;
                 let (stdout, stderr) = (read(out), read(err));
                 return Ok(Output {
                     status,
@@ -243,20 +246,21 @@ impl Vm {
                     stderr,
                 });
             }
-            let why = if !self.runs()? {
-                "the virtual machine has ended"
+            let reason = if !self.is_running()? {
+                "the virtual machine has exited"
             } else if start.elapsed() > limit {
-                "no end in time"
+                "timed out"
             } else {
-                if !begun.exists() && said.is_none_or(|said| said.elapsed() > SAY_AGAIN) {
-                    self.say(&name)?;
-                    said = Some(Instant::now());
+                if !begun.exists() && last_sent.is_none_or(|last_sent| last_sent.elapsed() > RESEND_INTERVAL)
+                {
+                    self.send_line(&name)?;
+                    last_sent = Some(Instant::now());
                 }
-                thread::sleep(PAUSE);
+                thread::sleep(POLL_INTERVAL);
                 continue;
             };
             bail!(
-                "`{script}`: {why} ({limit:?})\n{}{}\nconsole: {}",
+                "`{script}`: {reason} ({limit:?})\n{}{}\nconsole: {}",
                 read(out),
                 read(err),
                 self.console()
@@ -264,41 +268,42 @@ impl Vm {
         }
     }
 
-    fn say(&mut self, line: &str) -> anyhow::Result<()> {
+    fn send_line(&mut self, line: &str) -> anyhow::Result<()> {
         self.console
             .write_all(format!("{line}\n").as_bytes())
-            .context("the virtual machine does not listen")
+            .context("cannot write to the console of the virtual machine")
     }
 
-    /// Ends it in order: what was written is on its disks.
+    /// Shuts the VM down cleanly, so that all written data reaches its disks.
     pub fn power_off(mut self) -> anyhow::Result<()> {
-        self.say("off")?;
+        self.send_line("off")?;
         let start = Instant::now();
-        while self.runs()? {
+        while self.is_running()? {
             ensure!(
-                start.elapsed() < OFF,
-                "it does not go off; its console: {}",
+                start.elapsed() < SHUTDOWN_TIMEOUT,
+                "the virtual machine did not power off; console: {}",
                 self.console()
             );
-            thread::sleep(PAUSE);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    /// Pulls its plug: what it had not written to its disks is lost.
-    pub fn pull_the_plug(self) {
+    /// Simulates a power failure: data that the VM has not written to its disks is lost.
+    pub fn cut_power(self) {
         drop(self);
     }
 
     fn kill(&mut self) {
-        // The kernel's process leads a group in which are its helpers and, as processes of the host, the guest's.
+        // The kernel process leads a group that contains its helpers and the VM's processes, which are host
+        // processes too.
         if let Some(group) = Pid::from_raw(self.pid())
             && matches!(self.kernel.try_wait(), Ok(None))
         {
             _ = kill_process_group(group, Signal::KILL);
         }
         if let Err(error) = self.kernel.wait() {
-            eprintln!("a virtual machine does not end: {error}");
+            eprintln!("cannot wait for the virtual machine to exit: {error}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Waiting for a condition by polling. Deadlines are there to end a test that hangs; no test says how
-//! fast something has to be.
+//! Polling helpers that wait for a condition. Their timeouts only end a test that hangs; no test uses them to
+//! assert speed.
 
 use std::env;
 use std::thread;
@@ -7,30 +7,30 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-/// The variable that is set inside a virtual machine. Its value multiplies every deadline.
-pub const INSIDE: &str = "STOR_TESTS_IN_VM";
+/// Environment variable that is set inside a virtual machine. Its value multiplies every timeout.
+pub const IN_VM_VAR: &str = "STOR_TESTS_IN_VM";
 
-/// Far above what anything takes on a busy machine.
+/// A timeout that is far longer than any step takes on a busy machine.
 pub const LONG: Duration = Duration::from_secs(150);
 
-const PAUSE: Duration = Duration::from_millis(50);
-/// The same in a virtual machine, where every look costs fifty times as much.
-const PAUSE_THERE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Poll interval in a virtual machine, where each poll costs fifty times as much.
+const VM_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A deadline as it is on this machine: in an emulated one everything may take several times as long.
-pub fn here(limit: Duration) -> Duration {
-    let times = env::var(INSIDE).ok().and_then(|times| times.parse().ok());
-    limit * times.unwrap_or(1)
+/// Scales a timeout for this machine. In an emulated machine, everything may take several times as long.
+pub fn scaled(limit: Duration) -> Duration {
+    let factor = env::var(IN_VM_VAR).ok().and_then(|factor| factor.parse().ok());
+    limit * factor.unwrap_or(1)
 }
 
-/// Looks until `look` says yes. An error of `look` ends it.
+/// Polls until `poll` returns `true`. An error from `poll` ends the wait.
 pub fn until(
     limit: Duration,
-    what: &str,
-    mut look: impl FnMut() -> anyhow::Result<bool>,
+    description: &str,
+    mut poll: impl FnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
-    that(limit, what, || {
-        Ok(if look()? {
+    that(limit, description, || {
+        Ok(if poll()? {
             Ok(())
         } else {
             Err(String::from("not yet"))
@@ -38,27 +38,27 @@ pub fn until(
     })
 }
 
-/// Looks until `look` has something; what it says meanwhile (the inner error) is told when it never has.
+/// Polls until `poll` returns a value. Its inner error means "not yet" and is included in the timeout error.
 pub fn that<T>(
     limit: Duration,
-    what: &str,
-    mut look: impl FnMut() -> anyhow::Result<Result<T, String>>,
+    description: &str,
+    mut poll: impl FnMut() -> anyhow::Result<Result<T, String>>,
 ) -> anyhow::Result<T> {
     let start = Instant::now();
-    let pause = if env::var_os(INSIDE).is_some() {
-        PAUSE_THERE
+    let interval = if env::var_os(IN_VM_VAR).is_some() {
+        VM_POLL_INTERVAL
     } else {
-        PAUSE
+        POLL_INTERVAL
     };
-    let limit = here(limit);
+    let limit = scaled(limit);
     loop {
-        let last = match look()? {
+        let last = match poll()? {
             Ok(found) => return Ok(found),
             Err(last) => last,
         };
         if start.elapsed() > limit {
-            bail!("waited {limit:?} in vain until {what}; last seen: {last}");
+            bail!("timed out after {limit:?} waiting until {description}; last result: {last}");
         }
-        thread::sleep(pause);
+        thread::sleep(interval);
     }
 }

@@ -1,4 +1,4 @@
-//! Controllers and nodes that get new addresses.
+//! Address changes of controllers and nodes.
 
 use std::process::Command;
 
@@ -52,7 +52,7 @@ fn wait_recorded(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn everything_moves_at_once_while_a_volume_is_attached() -> anyhow::Result<()> {
+fn all_addresses_change_at_once_while_volume_is_attached() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db", SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
@@ -75,9 +75,9 @@ fn everything_moves_at_once_while_a_volume_is_attached() -> anyhow::Result<()> {
         for name in CONTROLLERS {
             start_moved_controller(cluster, name, None)?;
         }
-        wait::that(wait::LONG, "the message leads to the procedure", || {
-            let (_, _, complaint) = cluster.storctl(&["status", "--timeout", "3s"])?;
-            Ok(complaint.contains("run --seed").then_some(()).ok_or(complaint))
+        wait::that(wait::LONG, "the error message suggests `run --seed`", || {
+            let (_, _, stderr) = cluster.storctl(&["status", "--timeout", "3s"])?;
+            Ok(stderr.contains("run --seed").then_some(()).ok_or(stderr))
         })?;
         cluster.kill(&["c2", "c3"])?;
         let seed = new_peer(cluster, "c1")?;
@@ -109,29 +109,29 @@ fn everything_moves_at_once_while_a_volume_is_attached() -> anyhow::Result<()> {
                 &satellite_args(node, &cluster.dir().join(node), &seed, Some(&data)),
             )?;
         }
-        let writer = Writer::go_on(&medium, OnLoss::Fail, history)?;
+        let writer = Writer::resume(&medium, OnLoss::Fail, history)?;
         writer.wait_for(50)?;
         let history = writer.stop()?;
         cluster.wait_healthy()?;
-        volume.closes_well(CLIENT, &medium, history)
+        volume.verify_and_detach(CLIENT, &medium, history)
     })
 }
 
 #[test]
-fn satellites_follow_controllers_that_move_one_at_a_time() -> anyhow::Result<()> {
+fn satellites_follow_controller_addresses_changed_one_at_a_time() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
-        let learnt = cluster.dir().join(CLIENT).join("controllers.json");
+        let address_cache = cluster.dir().join(CLIENT).join("controllers.json");
         for name in CONTROLLERS {
             cluster.kill(&[name])?;
             start_moved_controller(cluster, name, None)?;
             wait_recorded(cluster, name)?;
             let peer = new_peer(cluster, name)?;
-            wait::until(wait::LONG, "the satellite knows the new address", || {
-                Ok(std::fs::read_to_string(&learnt)?.contains(&peer))
+            wait::until(wait::LONG, "the satellite has stored the new address", || {
+                Ok(std::fs::read_to_string(&address_cache)?.contains(&peer))
             })?;
             cluster.wait_healthy()?;
         }
-        // Its command line has only the old addresses.
+        // The satellite's command line has only the old addresses, so it must use the stored ones.
         cluster.kill(&[CLIENT])?;
         cluster.wait_node(CLIENT, NodeState::Offline)?;
         cluster.start_again(&[CLIENT])?;

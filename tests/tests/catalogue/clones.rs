@@ -12,10 +12,10 @@ use stor_tests::{process, wait};
 
 use super::commands::{copy, satellite_args, wait_check};
 
-/// The satellite of the clone. It is killed when this is dropped.
-struct Cloned(Child);
+/// The satellite process of the clone. Dropping the value kills it.
+struct ClonedSatellite(Child);
 
-impl Cloned {
+impl ClonedSatellite {
     fn start(cluster: &Cluster, node: &str, data: Option<&str>) -> anyhow::Result<Self> {
         let controller = format!("127.0.0.1:{}", cluster.peer_port("c1")?);
         let log = File::options()
@@ -37,7 +37,7 @@ impl Cloned {
     }
 }
 
-impl Drop for Cloned {
+impl Drop for ClonedSatellite {
     fn drop(&mut self) {
         _ = self.0.kill();
         _ = self.0.wait();
@@ -49,7 +49,7 @@ fn clone_state(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_clone_is_refused_across_restarts_while_the_original_serves_a_volume() -> anyhow::Result<()> {
+fn clone_is_rejected_across_restarts_while_original_serves_volume() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db", SIZE, &["s1", "s2"])?;
         let medium = volume.medium(&volume.attach("s1", "socket", false)?)?;
@@ -58,16 +58,16 @@ fn a_clone_is_refused_across_restarts_while_the_original_serves_a_volume() -> an
         clone_state(cluster, "s1")?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         let data = format!("127.0.0.21:{}", cluster.spare_port(0));
-        let clone = Cloned::start(cluster, "s1", Some(&data))?;
+        let clone = ClonedSatellite::start(cluster, "s1", Some(&data))?;
         wait_check(cluster, "NODE_DUPLICATE", "node/s1")?;
         writer.wait_for(50)?;
         ensure!(address()? == before && volume.engine("s1")? == engine);
         let history = writer.stop()?;
 
-        // The clone restarts and dials a new leader while the original's satellite is down.
+        // The clone restarts and connects to a new leader while the original satellite is down.
         cluster.kill(&["s1", "c1"])?;
         drop(clone);
-        let clone = Cloned::start(cluster, "s1", Some(&data))?;
+        let clone = ClonedSatellite::start(cluster, "s1", Some(&data))?;
         cluster.start_again(&["c1"])?;
         cluster.wait_node("s1", NodeState::Offline)?;
         wait_check(cluster, "NODE_DUPLICATE", "node/s1")?;
@@ -78,25 +78,25 @@ fn a_clone_is_refused_across_restarts_while_the_original_serves_a_volume() -> an
 
         drop(clone);
         cluster.wait_healthy()?;
-        volume.closes_well("s1", &medium, history)
+        volume.verify_and_detach("s1", &medium, history)
     })
 }
 
 #[test]
-fn a_refused_machine_ends_its_engines_and_a_join_token_makes_it_the_node() -> anyhow::Result<()> {
+fn rejected_machine_stops_its_engines_and_rejoins_with_join_token() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db", SIZE, &["s1", "s2"])?;
         let mut history = volume.fill(&volume.attach_socket()?, 64)?;
         clone_state(cluster, "k1")?;
-        // The clone comes first, so that the machine with a running engine is the one that is refused.
+        // The clone connects first, so the machine with the running engine is rejected.
         let original = cluster.pid("k1").unwrap();
         process::pause(original, &cluster.dir())?;
         cluster.wait_node("k1", NodeState::Offline)?;
-        let clone = Cloned::start(cluster, "k1", None)?;
+        let clone = ClonedSatellite::start(cluster, "k1", None)?;
         cluster.wait_node("k1", NodeState::Online)?;
         process::resume(original, &cluster.dir())?;
         wait_check(cluster, "NODE_DUPLICATE", "node/k1")?;
-        wait::until(wait::LONG, "the refused machine has no engine", || {
+        wait::until(wait::LONG, "the rejected machine has stopped its engine", || {
             Ok(volume.engines("k1")?.is_empty())
         })?;
 
@@ -111,7 +111,7 @@ fn a_refused_machine_ends_its_engines_and_a_join_token_makes_it_the_node() -> an
         cluster.start_again(&["k1"])?;
         cluster.wait_node("k1", NodeState::Online)?;
         cluster.wait_healthy()?;
-        volume.holds(&volume.medium(&volume.wait_attached("k1")?)?, &mut history)?;
+        volume.verify(&volume.medium(&volume.wait_attached("k1")?)?, &mut history)?;
         ensure!(!cluster.dir().join("k1/duplicate").exists());
         volume.detach("k1")
     })

@@ -1,4 +1,4 @@
-//! The commands that an operator runs in these tests.
+//! Helpers that run operator commands for these tests.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -8,18 +8,18 @@ use stor_tests::cluster::Cluster;
 use stor_tests::wait;
 
 pub(super) fn storctl(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
-    let (status, said, complaint) = cluster.storctl(args)?;
+    let (status, stdout, stderr) = cluster.storctl(args)?;
     ensure!(
         status == 0,
-        "storctl {args:?} ended with {status}: {said}{complaint}"
+        "storctl {args:?} exited with status {status}: {stdout}{stderr}"
     );
-    Ok(said)
+    Ok(stdout)
 }
 
 pub(crate) fn wait_check(cluster: &Cluster, code: &str, object: &str) -> anyhow::Result<()> {
     wait::that(wait::LONG, &format!("{code} of {object} is reported"), || {
         Ok(match cluster.status()? {
-            None => Err("no controller answers".to_owned()),
+            None => Err("no controller responds".to_owned()),
             Some(status) => {
                 let named = |check: &stor_api::objects::Check| {
                     check.code == code && check.objects.iter().any(|one| one == object)
@@ -34,12 +34,12 @@ pub(crate) fn wait_check(cluster: &Cluster, code: &str, object: &str) -> anyhow:
     })
 }
 
-/// Starts a daemon by its script, with other arguments than its usual ones.
+/// Starts a daemon through its start script, with `args` instead of its usual arguments.
 pub(super) fn start_with(cluster: &Cluster, name: &str, args: &[String]) -> anyhow::Result<()> {
     let script = cluster.dir().join("run").join(format!("{name}.start"));
     let status = Command::new(script).args(args).stdin(Stdio::null()).status()?;
     ensure!(status.success(), "{name} did not start: {status}");
-    wait::until(wait::LONG, &format!("{name} runs"), || {
+    wait::until(wait::LONG, &format!("{name} is running"), || {
         Ok(cluster.pid(name).is_some())
     })
 }
@@ -62,6 +62,6 @@ pub(super) fn satellite_args(node: &str, dir: &Path, controller: &str, data: Opt
 /// Copies a directory as cloning a disk would.
 pub(super) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     let status = Command::new("cp").arg("-a").args([from, to]).status()?;
-    ensure!(status.success(), "{} was not copied", from.display());
+    ensure!(status.success(), "cannot copy {}", from.display());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A new cluster that gets its volumes back from the pools of a lost one, without any backup.
+//! Recovery without a backup: a new cluster adopts the volumes in the pools of a lost cluster.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ use stor_tests::writer::{OnLoss, Writer};
 
 use super::commands::{copy, start_with, storctl, wait_check};
 
-/// Loses everything but the pools, and makes a new cluster with the diskless node alone.
+/// Discards all state except the pools, and creates a new cluster that contains only the diskless node.
 pub(crate) fn reinstall(cluster: &Cluster) -> anyhow::Result<()> {
     fs::remove_dir_all(cluster.dir().join("c1"))?;
     for node in STORAGE.iter().chain([&CLIENT]) {
@@ -38,8 +38,11 @@ pub(crate) fn reinstall(cluster: &Cluster) -> anyhow::Result<()> {
     enroll(cluster, CLIENT, &["--diskless"])
 }
 
-pub(crate) fn enroll(cluster: &Cluster, node: &str, more: &[&str]) -> anyhow::Result<()> {
-    storctl(cluster, &[&["node", "create", node, "127.0.0.1"], more].concat())?;
+pub(crate) fn enroll(cluster: &Cluster, node: &str, extra_args: &[&str]) -> anyhow::Result<()> {
+    storctl(
+        cluster,
+        &[&["node", "create", node, "127.0.0.1"], extra_args].concat(),
+    )?;
     cluster.write_token(MemberRole::Node, node)?;
     cluster.start_again(&[node])?;
     cluster.wait_node(node, NodeState::Online)
@@ -64,7 +67,7 @@ fn add_storage(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
 }
 
 fn write_more(volume: &Volume<'_>, history: History) -> anyhow::Result<History> {
-    let writer = Writer::go_on(&volume.attach_socket()?, OnLoss::Fail, history)?;
+    let writer = Writer::resume(&volume.attach_socket()?, OnLoss::Fail, history)?;
     writer.wait_for(50)?;
     let history = writer.stop()?;
     volume.detach(CLIENT)?;
@@ -78,7 +81,7 @@ fn volumes_are_adopted_from_their_newest_replicas() -> anyhow::Result<()> {
         for name in ["intact", "old-copy", "missed-writes"] {
             let volume = Volume::create(cluster, name, SIZE, &["s1", "s2"])?;
             let mut history = volume.fill_and_detach(64)?;
-            let id = volume.shown()?.id;
+            let id = volume.get()?.id;
             let (files, old) = (
                 cluster.dir().join("s1/pool").join(&id),
                 cluster.scratch().join("old"),
@@ -105,8 +108,8 @@ fn volumes_are_adopted_from_their_newest_replicas() -> anyhow::Result<()> {
         add_storage(cluster, "s1")?;
         for (volume, id, _) in &volumes {
             wait_check(cluster, "REPLICA_UNKNOWN", &format!("volume/{id}"))?;
-            let (status, _, complaint) = cluster.storctl(&["volume", "adopt", volume.name, "--id", id])?;
-            ensure!(status != 0 && complaint.contains("was not found"), "{complaint}");
+            let (status, _, stderr) = cluster.storctl(&["volume", "adopt", volume.name, "--id", id])?;
+            ensure!(status != 0 && stderr.contains("was not found"), "{stderr}");
         }
         add_storage(cluster, "s2")?;
         let (_, _, notes) = cluster.storctl(&["pool", "check"])?;
@@ -125,17 +128,17 @@ fn volumes_are_adopted_from_their_newest_replicas() -> anyhow::Result<()> {
             );
             storctl(cluster, &["volume", "adopt", volume.name, "--id", id])?;
             let medium = volume.attach_socket()?;
-            volume.holds(&medium, history)?;
+            volume.verify(&medium, history)?;
             volume.wait_in_sync()?;
             volume.detach(CLIENT)?;
-            volume.copies_are_equal()?;
-            volume.copies_hold(history)?;
+            volume.check_replicas_identical()?;
+            volume.verify_replicas(history)?;
         }
         cluster.wait_healthy()?;
-        // The copies of the snapshot are left over, and nothing else is.
+        // Only the snapshot's replicas are left as orphans, so removing orphans must not affect the volumes.
         storctl(cluster, &["pool", "check", "--remove", "--yes"])?;
         volumes
             .iter()
-            .try_for_each(|(volume, _, history)| volume.copies_hold(history))
+            .try_for_each(|(volume, _, history)| volume.verify_replicas(history))
     })
 }

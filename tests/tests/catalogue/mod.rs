@@ -1,4 +1,4 @@
-//! The catalogue with real processes: that its answers are linearizable, and what becomes of it after a restore.
+//! Catalogue tests with real processes: linearizability of the API, and recovery after a restore.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,50 +1,51 @@
-//! The history of a register that is changed by compare-and-set, and whether it is linearizable.
+//! Linearizability checker for a compare-and-set register.
 //!
-//! A register is an object of the API: its revision tells which write a value is of. So the order of the writes is in
-//! the answers, and a history is linearizable exactly when that order agrees with time: whatever began after
-//! something was answered must show that or something later, and no write follows another one than it expected.
+//! A register is an API object whose revision identifies the write that produced its value. The responses
+//! therefore give the order of the writes, and a history is linearizable if and only if that order is
+//! consistent with real time. An operation that starts after another has completed must observe the same or a
+//! later revision, and every write must directly follow the revision that it expected.
 
 use std::collections::BTreeMap;
 
 use anyhow::ensure;
 
-/// What an operation was answered.
+/// The outcome of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Did {
-    /// It showed this value of this revision.
+pub(crate) enum Outcome {
+    /// A read returned this value at this revision.
     Read {
-        /// The revision.
+        /// The revision that was read.
         revision: u64,
         /// The value; empty before the first write.
         value: String,
     },
-    /// It was written, in place of the revision expected.
+    /// A write replaced the expected revision.
     Wrote {
-        /// What it expected.
+        /// The revision that the write expected.
         expected: u64,
-        /// What it became.
+        /// The revision that the write created.
         revision: u64,
-        /// The value.
+        /// The value that was written.
         value: String,
     },
-    /// Sent; whether it was done is not known.
-    Maybe {
-        /// What it expected.
+    /// A write was sent, but its outcome is unknown.
+    Unknown {
+        /// The revision that the write expected.
         expected: u64,
-        /// The value.
+        /// The value that was sent.
         value: String,
     },
 }
 
-/// An operation, by a clock that all clients share.
+/// An operation, timed by a logical clock that all clients share.
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
-    /// Before it was sent.
+    /// Time just before the request was sent.
     pub(crate) began: u64,
-    /// After its answer.
+    /// Time just after the response arrived.
     pub(crate) ended: u64,
-    /// What it was answered.
-    pub(crate) did: Did,
+    /// The result of the operation.
+    pub(crate) outcome: Outcome,
 }
 
 /// Checks a history. The error names the operations that contradict each other.
@@ -53,27 +54,31 @@ pub(crate) fn check(history: &[Operation]) -> anyhow::Result<()> {
     let mut issued: BTreeMap<&str, u64> = BTreeMap::new();
     let mut replaced: BTreeMap<u64, &Operation> = BTreeMap::new();
     for operation in history {
-        match &operation.did {
-            Did::Read { .. } => {}
-            Did::Wrote { expected, value, .. } | Did::Maybe { expected, value } => {
+        match &operation.outcome {
+            Outcome::Read { .. } => {}
+            Outcome::Wrote { expected, value, .. } | Outcome::Unknown { expected, value } => {
                 ensure!(
                     issued.insert(value, *expected).is_none(),
                     "{value} was sent twice"
                 );
             }
         }
-        if let Did::Wrote {
+        if let Outcome::Wrote {
             expected, revision, ..
-        } = &operation.did
+        } = &operation.outcome
         {
-            ensure!(revision > expected, "a revision went back: {operation:?}");
+            ensure!(
+                revision > expected,
+                "a write did not increase the revision: {operation:?}"
+            );
             if let Some(other) = replaced.insert(*expected, operation) {
                 anyhow::bail!("two writes replaced the same revision: {other:?} and {operation:?}");
             }
         }
     }
     for operation in history {
-        let (Did::Read { revision, value } | Did::Wrote { revision, value, .. }) = &operation.did else {
+        let (Outcome::Read { revision, value } | Outcome::Wrote { revision, value, .. }) = &operation.outcome
+        else {
             continue;
         };
         if let Some((other, first)) = values.insert(*revision, (value, operation)) {
@@ -86,16 +91,16 @@ pub(crate) fn check(history: &[Operation]) -> anyhow::Result<()> {
             let expected = issued.get(value.as_str());
             ensure!(
                 expected.is_some_and(|expected| expected < revision),
-                "nobody wrote that: {operation:?}"
+                "no matching write was sent for this value: {operation:?}"
             );
         }
     }
-    follows_what_it_expected(&values, &issued)?;
-    agrees_with_time(history)
+    check_compare_and_set(&values, &issued)?;
+    check_real_time_order(history)
 }
 
-/// Between the revision a write expected and the one it made nothing was ever seen.
-fn follows_what_it_expected(
+/// Checks that no revision was observed between the one that a write expected and the one that it created.
+fn check_compare_and_set(
     values: &BTreeMap<u64, (&str, &Operation)>,
     issued: &BTreeMap<&str, u64>,
 ) -> anyhow::Result<()> {
@@ -110,33 +115,33 @@ fn follows_what_it_expected(
     Ok(())
 }
 
-fn agrees_with_time(history: &[Operation]) -> anyhow::Result<()> {
-    let shown = |operation: &Operation| match &operation.did {
-        Did::Read { revision, .. } | Did::Wrote { revision, .. } => Some(*revision),
-        Did::Maybe { .. } => None,
+fn check_real_time_order(history: &[Operation]) -> anyhow::Result<()> {
+    let revision_of = |operation: &Operation| match &operation.outcome {
+        Outcome::Read { revision, .. } | Outcome::Wrote { revision, .. } => Some(*revision),
+        Outcome::Unknown { .. } => None,
     };
-    let mut by_end: Vec<&Operation> = history.iter().filter(|one| shown(one).is_some()).collect();
+    let mut by_end: Vec<&Operation> = history.iter().filter(|one| revision_of(one).is_some()).collect();
     let mut by_begin = by_end.clone();
     by_end.sort_by_key(|operation| operation.ended);
     by_begin.sort_by_key(|operation| operation.began);
-    let mut answered = by_end.into_iter().peekable();
+    let mut completed = by_end.into_iter().peekable();
     let mut latest: Option<&Operation> = None;
     for operation in by_begin {
-        while let Some(before) = answered.next_if(|before| before.ended < operation.began) {
-            if latest.is_none_or(|latest| shown(latest) < shown(before)) {
+        while let Some(before) = completed.next_if(|before| before.ended < operation.began) {
+            if latest.is_none_or(|latest| revision_of(latest) < revision_of(before)) {
                 latest = Some(before);
             }
         }
         let Some(latest) = latest else { continue };
-        let is_new = matches!(operation.did, Did::Wrote { .. });
-        let right = if is_new {
-            shown(operation) > shown(latest)
+        let is_new = matches!(operation.outcome, Outcome::Wrote { .. });
+        let valid = if is_new {
+            revision_of(operation) > revision_of(latest)
         } else {
-            shown(operation) >= shown(latest)
+            revision_of(operation) >= revision_of(latest)
         };
         ensure!(
-            right,
-            "{operation:?} began after {latest:?} was answered, and shows what was before it"
+            valid,
+            "{operation:?} started after {latest:?} completed, but observed an earlier state"
         );
     }
     Ok(())
@@ -151,7 +156,7 @@ mod tests {
         Operation {
             began,
             ended,
-            did: Did::Read { revision, value },
+            outcome: Outcome::Read { revision, value },
         }
     }
 
@@ -159,7 +164,7 @@ mod tests {
         Operation {
             began,
             ended,
-            did: Did::Wrote {
+            outcome: Outcome::Wrote {
                 expected,
                 revision,
                 value: value.to_owned(),
@@ -168,11 +173,11 @@ mod tests {
     }
 
     #[test]
-    fn good_histories_pass() {
+    fn linearizable_histories_are_accepted() {
         let maybe = Operation {
             began: 3,
             ended: 9,
-            did: Did::Maybe {
+            outcome: Outcome::Unknown {
                 expected: 5,
                 value: "b".into(),
             },
@@ -180,11 +185,11 @@ mod tests {
         let good = [
             read(0, 1, 1, ""),
             wrote(1, 4, 1, 5, "a"),
-            // At the same time as the write, either is right.
+            // A read that is concurrent with the write may return either value.
             read(2, 3, 1, ""),
             read(2, 3, 5, "a"),
             maybe,
-            // It was done, long after.
+            // The write with the unknown outcome takes effect much later.
             read(10, 12, 5, "a"),
             read(13, 14, 8, "b"),
         ];
@@ -192,31 +197,31 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_wrong_is_found() {
+    fn each_kind_of_violation_is_detected() {
         let a = || wrote(1, 4, 1, 5, "a");
-        let wrong = [
+        let violations = [
             ("own write not read", vec![a(), read(5, 6, 1, "")]),
             (
-                "a read went back",
+                "non-monotonic read",
                 vec![a(), read(2, 3, 5, "a"), read(4, 5, 1, "")],
             ),
-            ("out of nothing", vec![a(), read(5, 6, 7, "x")]),
+            ("value never written", vec![a(), read(5, 6, 7, "x")]),
             (
                 "two values",
                 vec![a(), read(5, 6, 5, "b"), wrote(1, 2, 1, 9, "b")],
             ),
             ("lost update", vec![a(), wrote(2, 6, 1, 7, "b")]),
             (
-                "overwritten unseen",
+                "unexpected revision overwritten",
                 vec![wrote(1, 2, 1, 9, "b"), a(), read(1, 9, 5, "a")],
             ),
             (
-                "a write before its time",
+                "write ordered before an earlier read",
                 vec![read(0, 1, 9, ""), wrote(2, 3, 1, 5, "a")],
             ),
         ];
-        for (what, history) in wrong {
-            assert!(check(&history).is_err(), "{what}");
+        for (name, history) in violations {
+            assert!(check(&history).is_err(), "{name}");
         }
     }
 }

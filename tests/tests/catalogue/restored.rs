@@ -1,6 +1,6 @@
-//! A catalogue restored from a backup that is older than the data, with real processes: what may not be done is not
-//! done, nothing is deleted, nothing stale is read, and after the volumes were adopted every acknowledged write is
-//! there.
+//! Restore of the catalogue from a backup that is older than the data, with real processes. Unsafe operations
+//! are rejected, no data is deleted, no stale data is read, and every acknowledged write is present after the
+//! volumes are adopted.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,13 +14,13 @@ use stor_tests::block::{self, BLOCK};
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
 use stor_tests::history::History;
 use stor_tests::medium::Medium;
-use stor_tests::volume::{SIZE, Volume, wish};
+use stor_tests::volume::{SIZE, Volume, attachment_spec};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
 use super::commands::{storctl, wait_check};
 
-/// Blocks written to each volume, each time.
+/// Number of blocks written to each volume in each pass.
 const SLOTS: usize = 256;
 
 /// Writes every slot once more.
@@ -34,7 +34,7 @@ fn write_again(medium: &Medium, history: &mut History) -> anyhow::Result<()> {
     Ok(open.flush()?)
 }
 
-/// Every replica's files on every node.
+/// The paths of all replica files on all nodes.
 fn files(cluster: &Cluster) -> anyhow::Result<BTreeSet<PathBuf>> {
     let mut found = BTreeSet::new();
     for node in STORAGE {
@@ -60,7 +60,8 @@ fn peer(cluster: &Cluster, controller: &str) -> anyhow::Result<String> {
     Ok(format!("127.0.0.1:{port}"))
 }
 
-/// Makes a cluster of the first controller out of the backup, in the place it had; the others join it anew.
+/// Restores the first controller from the backup, with its previous directory and addresses. The other
+/// controllers join it as new members.
 fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
     for name in CONTROLLERS {
         fs::rename(
@@ -69,7 +70,7 @@ fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
         )?;
     }
     let (first, api) = (peer(cluster, "c1")?, cluster.port("c1")?);
-    let said = storctl(
+    let stdout = storctl(
         cluster,
         &[
             "controller",
@@ -94,7 +95,7 @@ fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
             "5s",
         ],
     )?;
-    println!("{said}");
+    println!("{stdout}");
     cluster.start_again(&["c1"])?;
     for name in ["c2", "c3"] {
         let output = Command::new(cluster.program("stor-controller"))
@@ -112,19 +113,19 @@ fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// It is locked, and what could do harm is refused with its name.
-fn is_locked(cluster: &Cluster, volume: &Volume<'_>) -> anyhow::Result<()> {
-    let shown = volume.shown()?;
-    ensure!(shown.state == VolumeState::CatalogueBehind, "{shown:?}");
+/// Checks that the volume is locked: attach and delete are rejected with `catalogue-behind`.
+fn check_locked(cluster: &Cluster, volume: &Volume<'_>) -> anyhow::Result<()> {
+    let info = volume.get()?;
+    ensure!(info.state == VolumeState::CatalogueBehind, "{info:?}");
     let client = cluster.client();
     let attach = cluster
-        .run(client.attach(volume.name, &wish("s3", "socket", true)))
+        .run(client.attach(volume.name, &attachment_spec("s3", "socket", true)))
         .map(drop);
     let delete = cluster.run(client.delete_volume(volume.name, true));
-    for refused in [attach, delete] {
-        match refused {
+    for result in [attach, delete] {
+        match result {
             Err(Error::Conflict(problem)) if problem.code() == "catalogue-behind" => {}
-            other => bail!("{} was not refused: {other:?}", volume.name),
+            other => bail!("the operation on {} was not rejected: {other:?}", volume.name),
         }
     }
     Ok(())
@@ -136,30 +137,31 @@ fn adopt(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads all of a volume on some node and closes it well.
+/// Attaches a volume on the diskless node, verifies all its data, and detaches it.
 fn verify(volume: &Volume<'_>, history: &mut History) -> anyhow::Result<()> {
     let medium = volume.attach_socket()?;
-    volume.holds(&medium, history)?;
+    volume.verify(&medium, history)?;
     volume.detach(CLIENT)
 }
 
 #[test]
-fn an_old_backup_loses_nothing_and_shows_nothing_stale() -> anyhow::Result<()> {
+fn restore_of_old_backup_causes_no_data_loss_or_stale_reads() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
-        let went_on = Volume::create(cluster, "went-on", SIZE, &["s1", "s2"])?;
+        let advanced = Volume::create(cluster, "went-on", SIZE, &["s1", "s2"])?;
         let moved = Volume::create(cluster, "moved", SIZE, &["s2", "s3"])?;
         let in_use = Volume::create(cluster, "in-use", SIZE, &["s1", "s3"])?;
         let untouched = Volume::create(cluster, "untouched", SIZE, &["s1", "s3"])?;
         let deleted = Volume::create(cluster, "deleted", SIZE, &["s1", "s2"])?;
         let mut histories = Vec::new();
-        for volume in [&went_on, &moved, &untouched, &deleted] {
+        for volume in [&advanced, &moved, &untouched, &deleted] {
             let medium = volume.attach_socket()?;
             histories.push(volume.fill(&medium, SLOTS)?);
             volume.detach(CLIENT)?;
         }
-        let [mut of_went_on, mut of_moved, mut of_untouched, _]: [History; 4] = histories.try_into().unwrap();
+        let [mut advanced_history, mut moved_history, mut untouched_history, _]: [History; 4] =
+            histories.try_into().unwrap();
         let medium_in_use = in_use.attach_socket()?;
-        let mut of_in_use = in_use.fill(&medium_in_use, SLOTS)?;
+        let mut in_use_history = in_use.fill(&medium_in_use, SLOTS)?;
 
         let backup = cluster.scratch().join("catalogue.backup");
         println!(
@@ -167,45 +169,47 @@ fn an_old_backup_loses_nothing_and_shows_nothing_stale() -> anyhow::Result<()> {
             storctl(cluster, &["controller", "backup", backup.to_str().unwrap()])?
         );
 
-        // What the backup does not know: a member leaves and misses writes, a set is used elsewhere, an engine
-        // loses a member and goes on, a volume is deleted, another made.
+        // Changes after the backup: a replica is ejected and misses writes, a volume is attached on another
+        // node, a running engine loses a replica and continues, one volume is deleted, and another is
+        // created.
         storctl(cluster, &["volume", "delete", "deleted", "--yes"])?;
         let medium = moved.medium(&moved.attach("s1", "socket", false)?)?;
-        write_again(&medium, &mut of_moved)?;
+        write_again(&medium, &mut moved_history)?;
         moved.detach("s1")?;
         let later = Volume::create(cluster, "later", SIZE, &["s1", "s3"])?;
         let medium = later.attach_socket()?;
-        let mut of_later = later.fill(&medium, SLOTS)?;
+        let mut later_history = later.fill(&medium, SLOTS)?;
         later.detach(CLIENT)?;
-        let later_id = later.shown()?.id;
-        let medium = went_on.attach_socket()?;
+        let later_id = later.get()?.id;
+        let medium = advanced.attach_socket()?;
         cluster.kill(&["s2"])?;
-        write_again(&medium, &mut of_went_on)?;
-        went_on.wait_member("s2", false)?;
-        went_on.detach(CLIENT)?;
+        write_again(&medium, &mut advanced_history)?;
+        advanced.wait_membership("s2", false)?;
+        advanced.detach(CLIENT)?;
         cluster.kill(&["s3"])?;
-        write_again(&medium_in_use, &mut of_in_use)?;
-        in_use.wait_member("s3", false)?;
+        write_again(&medium_in_use, &mut in_use_history)?;
+        in_use.wait_membership("s3", false)?;
 
         cluster.kill(&CONTROLLERS)?;
         let before = files(cluster)?;
-        // Of those that have a replica only the ones with the older copies are there: s1, which knows, tells nobody.
+        // Only the storage nodes with stale replicas come online. Node s1, which has the current data, stays
+        // offline.
         cluster.kill(&["s1"])?;
         restore(cluster, &backup)?;
         cluster.start_again(&["s2", "s3"])?;
         for node in ["s2", "s3"] {
             cluster.wait_node(node, NodeState::Online)?;
         }
-        // The member that missed writes is all that is heard of it: it must not be believed.
-        is_locked(cluster, &went_on)?;
-        let refusal = cluster.run(
+        // Only the replica that missed writes has reported, and it must not be trusted.
+        check_locked(cluster, &advanced)?;
+        let rejection = cluster.run(
             cluster
                 .client()
                 .adopt_volume("went-on", &VolumeAdoption::default()),
         );
         ensure!(
-            matches!(refusal, Err(Error::Conflict(_))),
-            "adopted without s1: {refusal:?}"
+            matches!(rejection, Err(Error::Conflict(_))),
+            "adopted without s1: {rejection:?}"
         );
         cluster.start_again(&["s1"])?;
 
@@ -214,43 +218,51 @@ fn an_old_backup_loses_nothing_and_shows_nothing_stale() -> anyhow::Result<()> {
         wait_check(cluster, "CATALOGUE_BEHIND", "volume/in-use")?;
         wait_check(cluster, "VOLUME_GONE", "volume/deleted")?;
         wait_check(cluster, "REPLICA_UNKNOWN", &format!("volume/{later_id}"))?;
-        for volume in [&went_on, &moved, &in_use] {
-            is_locked(cluster, volume)?;
+        for volume in [&advanced, &moved, &in_use] {
+            check_locked(cluster, volume)?;
         }
-        // The one whose row is right is unlocked by itself.
+        // The volume whose row is still correct is unlocked automatically.
         untouched.wait_in_sync()?;
-        verify(&untouched, &mut of_untouched)?;
-        // The engine that the catalogue does not know in this form was left alone.
-        write_again(&medium_in_use, &mut of_in_use)?;
-        in_use.holds(&medium_in_use, &mut of_in_use)?;
+        verify(&untouched, &mut untouched_history)?;
+        // The running engine is not disturbed, although its state does not match the restored catalogue.
+        write_again(&medium_in_use, &mut in_use_history)?;
+        in_use.verify(&medium_in_use, &mut in_use_history)?;
         let after = files(cluster)?;
-        ensure!(before.is_subset(&after), "gone: {:?}", before.difference(&after));
+        ensure!(
+            before.is_subset(&after),
+            "deleted files: {:?}",
+            before.difference(&after)
+        );
 
         adopt(cluster, "went-on")?;
         adopt(cluster, "moved")?;
-        verify(&went_on, &mut of_went_on)?;
-        verify(&moved, &mut of_moved)?;
+        verify(&advanced, &mut advanced_history)?;
+        verify(&moved, &mut moved_history)?;
         adopt(cluster, "in-use")?;
         let served = in_use.wait_attached(CLIENT)?;
         let medium_in_use = in_use.medium(&served)?;
-        in_use.holds(&medium_in_use, &mut of_in_use)?;
-        write_again(&medium_in_use, &mut of_in_use)?;
+        in_use.verify(&medium_in_use, &mut in_use_history)?;
+        write_again(&medium_in_use, &mut in_use_history)?;
         storctl(cluster, &["volume", "adopt", "found", "--id", &later_id])?;
         let found = Volume::of(cluster, "found");
-        verify(&found, &mut of_later)?;
+        verify(&found, &mut later_history)?;
         storctl(cluster, &["volume", "delete", "deleted", "--yes"])?;
         cluster.wait_healthy()?;
-        for (volume, history) in [(&went_on, &of_went_on), (&moved, &of_moved), (&found, &of_later)] {
+        for (volume, history) in [
+            (&advanced, &advanced_history),
+            (&moved, &moved_history),
+            (&found, &later_history),
+        ] {
             volume.wait_in_sync()?;
-            volume.copies_are_equal()?;
-            volume.copies_hold(history)?;
+            volume.check_replicas_identical()?;
+            volume.verify_replicas(history)?;
         }
-        in_use.closes_well(CLIENT, &medium_in_use, of_in_use)
+        in_use.verify_and_detach(CLIENT, &medium_in_use, in_use_history)
     })
 }
 
 #[test]
-fn a_controller_of_the_time_before_is_not_followed() -> anyhow::Result<()> {
+fn satellites_reject_controllers_from_before_the_restore() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db", SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
@@ -258,9 +270,9 @@ fn a_controller_of_the_time_before_is_not_followed() -> anyhow::Result<()> {
         writer.wait_for(100)?;
         let backup = cluster.scratch().join("catalogue.backup");
         storctl(cluster, &["controller", "backup", backup.to_str().unwrap()])?;
-        // Not beside the cluster itself.
+        // A restore is rejected while the original cluster is running.
         let target = cluster.scratch().join("beside");
-        let (status, _, why) = cluster.storctl(&[
+        let (status, _, stderr) = cluster.storctl(&[
             "controller",
             "restore",
             backup.to_str().unwrap(),
@@ -270,18 +282,18 @@ fn a_controller_of_the_time_before_is_not_followed() -> anyhow::Result<()> {
             target.to_str().unwrap(),
             "--yes",
         ])?;
-        ensure!(status == 4 && why.contains("answers"), "{status} {why}");
-        ensure!(!target.exists(), "something was made");
+        ensure!(status == 4 && stderr.contains("answers"), "{status} {stderr}");
+        ensure!(!target.exists(), "the rejected restore created its directory");
         cluster.kill(&CONTROLLERS)?;
         restore(cluster, &backup)?;
         volume.wait_in_sync()?;
         cluster.wait_healthy()?;
-        // Nobody who used the volume has noticed.
+        // The restore has not affected the volume's client.
         writer.wait_for(100)?;
-        println!("longest wait {:?}", writer.longest());
-        volume.holds(&medium, &mut writer.stop()?)?;
+        println!("longest wait {:?}", writer.max_latency());
+        volume.verify(&medium, &mut writer.stop()?)?;
 
-        // The old controllers come back, a majority of them, in the place of the new ones.
+        // The old controllers, which have a quorum, replace the restored ones.
         cluster.kill(&CONTROLLERS)?;
         for name in CONTROLLERS {
             fs::rename(
@@ -294,22 +306,22 @@ fn a_controller_of_the_time_before_is_not_followed() -> anyhow::Result<()> {
             )?;
         }
         cluster.start_again(&CONTROLLERS)?;
-        wait::that(wait::LONG, "satellites refuse them", || {
-            let refused = |node: &&str| cluster.log(node).contains("is not the one this node follows");
-            Ok(if STORAGE.iter().all(refused) {
+        wait::that(wait::LONG, "the satellites reject the old controllers", || {
+            let rejected = |node: &&str| cluster.log(node).contains("is not the one this node follows");
+            Ok(if STORAGE.iter().all(rejected) {
                 Ok(())
             } else {
                 Err("not yet".to_owned())
             })
         })?;
-        // A new leader presumes for a while that all are still there.
-        wait::that(wait::LONG, "the old controllers have no node", || {
+        // A new leader assumes for a while that all nodes are still online.
+        wait::that(wait::LONG, "no node is online for the old controllers", || {
             Ok(match cluster.run(cluster.client().nodes()) {
                 Ok(nodes) if nodes.iter().all(|node| node.state != NodeState::Online) => Ok(()),
                 other => Err(format!("{other:?}")),
             })
         })?;
-        cluster.is_given_up();
+        cluster.skip_orphan_check();
         Ok(())
     })
 }

@@ -37,7 +37,7 @@ pub(crate) struct OldCluster {
 pub(crate) fn with(test: impl FnOnce(&mut OldCluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
     leftovers::sweep();
     let mut cluster = OldCluster {
-        ports: Ports::take()?,
+        ports: Ports::reserve()?,
         root: leftovers::new_root()?,
         daemons: Vec::new(),
     };
@@ -166,7 +166,7 @@ impl OldCluster {
             || {
                 for (name, child) in &self.daemons {
                     let pid = i32::try_from(child.id())?;
-                    ensure!(!stor_tests::process::is_gone(pid), "{name} has exited");
+                    ensure!(!stor_tests::process::has_exited(pid), "{name} has exited");
                 }
                 let output = self.storctl("admin", args)?;
                 if !output.status.success() {

@@ -11,8 +11,8 @@ use stor_api::backup;
 use stor_controller::settings::Settings;
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_satellite::agent::controller_selection::Dialer;
-use stor_satellite::agent::inventory::{Known, KnownChange, KnownPool};
-use stor_satellite::agent::timeline::Pin;
+use stor_satellite::agent::inventory::{Inventory, InventoryChange, PoolRecord};
+use stor_satellite::agent::timeline::TimelinePin;
 use stor_satellite::attach::process;
 use stor_satellite::desired::{Store, StoreError};
 use stor_satellite::pool::marker;
@@ -68,14 +68,17 @@ fn satellite_identity() -> anyhow::Result<()> {
 #[test]
 fn satellite_inventory() -> anyhow::Result<()> {
     let dir = directory_with("known.json")?;
-    let mut inventory = Known::load(&dir.path().join("known.json"))?;
-    let (volume, replica) = inventory.made().next().context("no replica was read")?;
+    let mut inventory = Inventory::load(&dir.path().join("known.json"))?;
+    let (volume, replica) = inventory
+        .created_replicas()
+        .next()
+        .context("no replica was read")?;
     // Only a change is written, so make one and undo it.
-    inventory.change([KnownChange::Deleted(volume, replica)])?;
-    inventory.change([KnownChange::Made(volume, replica)])?;
+    inventory.change([InventoryChange::Deleted(volume, replica)])?;
+    inventory.change([InventoryChange::Created(volume, replica)])?;
     is_unchanged(dir.path(), "known.json")?;
     // The fields that only thin pools use.
-    round_trip::<KnownPool>("known-pool")
+    round_trip::<PoolRecord>("known-pool")
 }
 
 #[test]
@@ -91,14 +94,14 @@ fn satellite_timeline() -> anyhow::Result<()> {
         .and_then(Value::as_u64)
         .context("no generation")?;
 
-    let mut loaded = Pin::load(&old.path().join("history.json"))?;
+    let mut loaded = TimelinePin::load(&old.path().join("history.json"))?;
     ensure!(
         loaded.admit("another", generation).is_err(),
         "the stored timeline was not read"
     );
     loaded.admit(id, generation)?;
 
-    Pin::load(&new.path().join("history.json"))?.admit(id, generation)?;
+    TimelinePin::load(&new.path().join("history.json"))?.admit(id, generation)?;
     is_unchanged(new.path(), "history.json")
 }
 
@@ -110,7 +113,7 @@ fn satellite_controller_list() -> anyhow::Result<()> {
         .address;
     let mut empty = Dialer::new(Vec::new(), new.path().join("controllers.json"));
     empty
-        .welcomed(vec![address])
+        .session_started(vec![address])
         .context("no address was read")?
         .write();
     is_unchanged(new.path(), "controllers.json")
@@ -145,9 +148,9 @@ fn satellite_engine_files() -> anyhow::Result<()> {
         fs::copy(entry.path(), engine.join(entry.file_name()))?;
     }
     ensure!(process::used_epoch(paths, volume) == Epoch(7));
-    ensure!(process::is_cut_off(paths, volume));
-    ensure!(paths.mark(volume) == format!("{volume}:k1:{}", paths.root().display()));
-    let attachment = process::guest_of(paths, volume).context("the attachment was not read")?;
+    ensure!(process::is_fenced(paths, volume));
+    ensure!(paths.device_label(volume) == format!("{volume}:k1:{}", paths.root().display()));
+    let attachment = process::secondary_record(paths, volume).context("the attachment was not read")?;
     ensure!(
         attachment.attachment == 3 && attachment.session > 0,
         "{attachment:?}"

@@ -1,4 +1,4 @@
-//! The agent of the node where a volume is used, killed: the engine goes on by itself.
+//! Crashes of the agent on the node where a volume is attached. The engine keeps running without it.
 
 use anyhow::ensure;
 use stor_api::objects::NodeState;
@@ -7,7 +7,7 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 
 #[test]
-fn an_agent_killed_under_load_finds_its_engine_again() -> anyhow::Result<()> {
+fn agent_killed_under_load_reconnects_to_its_engine() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
@@ -19,27 +19,24 @@ fn an_agent_killed_under_load_finds_its_engine_again() -> anyhow::Result<()> {
         cluster.kill(&[CLIENT])?;
         writer.wait_for(500)?;
         cluster.wait_node(CLIENT, NodeState::Offline)?;
-        println!("agent away: longest wait {:?}", writer.longest());
+        println!("agent down: longest wait {:?}", writer.max_latency());
         cluster.start_again(&[CLIENT])?;
         cluster.wait_node(CLIENT, NodeState::Online)?;
         let after = volume.wait_attached(CLIENT)?;
         writer.wait_for(500)?;
-        println!("agent back: longest wait {:?}", writer.longest());
+        println!("agent restarted: longest wait {:?}", writer.max_latency());
 
-        ensure!(
-            volume.engine(CLIENT)? == engine,
-            "another engine than {engine} runs"
-        );
+        ensure!(volume.engine(CLIENT)? == engine, "engine {engine} was replaced");
         ensure!(
             (after.epoch, &after.nbd_uri) == (before.epoch, &before.nbd_uri),
             "{before:?} became {after:?}"
         );
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
 #[test]
-fn a_member_lost_while_the_agent_is_away_is_removed_when_it_returns() -> anyhow::Result<()> {
+fn replica_lost_while_agent_is_down_is_ejected_after_restart() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
@@ -48,18 +45,15 @@ fn a_member_lost_while_the_agent_is_away_is_removed_when_it_returns() -> anyhow:
         writer.wait_for(200)?;
 
         cluster.kill(&[CLIENT, "s2"])?;
-        // Nobody may acknowledge what s2 has not before its removal is committed.
+        // A write that s2 lacks must not be acknowledged before the ejection of s2 is committed.
         std::thread::sleep(std::time::Duration::from_secs(1));
-        writer.has_to_wait(std::time::Duration::from_secs(3))?;
+        writer.check_suspended(std::time::Duration::from_secs(3))?;
         cluster.start_again(&[CLIENT])?;
         writer.wait_for(200)?;
-        println!("longest wait {:?}", writer.longest());
-        ensure!(
-            volume.engine(CLIENT)? == engine,
-            "another engine than {engine} runs"
-        );
-        volume.wait_member("s2", false)?;
+        println!("longest wait {:?}", writer.max_latency());
+        ensure!(volume.engine(CLIENT)? == engine, "engine {engine} was replaced");
+        volume.wait_membership("s2", false)?;
         cluster.start_again(&["s2"])?;
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }

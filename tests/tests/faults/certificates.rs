@@ -1,77 +1,95 @@
-//! Certificates that grow old while everything goes on: renewed in time, or out of date.
+//! Certificate renewal and expiry in a running cluster.
 
 use std::fs;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::NodeState;
-use stor_pki::{Authority, Credentials, Identity, Trust, certificate_pem};
+use stor_pki::{CertificateAuthority, Credentials, Identity, Trust, certificate_pem};
 use stor_tests::cluster::{CONTROLLERS, Cluster};
 use stor_tests::wait;
 
-use super::authority::{renews, serves};
+use super::ca_rotation::{accepts_connection, can_renew};
 
 const DAY: Duration = Duration::from_hours(24);
-/// A third of a certificate's year, but for the five seconds in which a program begins.
+/// Certificate age just before renewal is due: a third of its one-year lifetime, minus five seconds for the
+/// process to start.
 const NEARLY_DUE: Duration = Duration::from_secs(365 * 24 * 3600 / 3 - 5);
 
-fn shown(cluster: &Cluster, name: &str) -> anyhow::Result<Credentials> {
+fn load_credentials(cluster: &Cluster, name: &str) -> anyhow::Result<Credentials> {
     let path = cluster.dir().join(name).join("identity.pem");
-    Credentials::load(&path)?.with_context(|| format!("{name} has no papers"))
+    Credentials::load(&path)?.with_context(|| format!("{name} has no credentials"))
 }
 
-/// Ends a program and starts it again with the certificate that it would have if the cluster had issued it so long ago.
-fn age(cluster: &Cluster, name: &str, ago: Duration) -> anyhow::Result<Credentials> {
+/// Kills a daemon and restarts it with a certificate that is backdated by `ago`. Returns the backdated
+/// credentials.
+fn restart_with_backdated_certificate(
+    cluster: &Cluster,
+    name: &str,
+    ago: Duration,
+) -> anyhow::Result<Credentials> {
     cluster.kill(&[name])?;
-    let known = shown(cluster, name)?;
-    let authority = fs::read_to_string(cluster.dir().join("c1/authority.pem"))?;
-    let (who, hosts) = if CONTROLLERS.contains(&name) {
+    let current = load_credentials(cluster, name)?;
+    let ca_pem = fs::read_to_string(cluster.dir().join("c1/authority.pem"))?;
+    let (identity, hosts) = if CONTROLLERS.contains(&name) {
         (Identity::controller(name), vec!["127.0.0.1".to_owned()])
     } else {
         (Identity::node(name), Vec::new())
     };
     let then = SystemTime::now() - ago;
-    let old = Authority::from_pem(&authority)?.issue_at(then, &who, &known.public_key()?, &hosts)?;
+    let old =
+        CertificateAuthority::from_pem(&ca_pem)?.issue_at(then, &identity, &current.public_key()?, &hosts)?;
     let path = cluster.dir().join(name).join("identity.pem");
-    let (now, then) = (certificate_pem(known.certificate()), certificate_pem(&old));
+    let (now, then) = (certificate_pem(current.certificate()), certificate_pem(&old));
     fs::write(&path, fs::read_to_string(&path)?.replacen(&now, &then, 1))?;
-    let old = shown(cluster, name)?;
+    let old = load_credentials(cluster, name)?;
     ensure!(
-        old.certificate() != known.certificate(),
-        "{name} is as young as before"
+        old.certificate() != current.certificate(),
+        "the certificate of {name} was not replaced"
     );
     cluster.start_again(&[name])?;
     Ok(old)
 }
 
-/// Starts a program again a moment before a third of its certificate's year is over, and waits until it has another one.
-pub(crate) fn renewed_in_use(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-    let old = age(cluster, name, NEARLY_DUE)?;
+/// Restarts a daemon just before its certificate is due for renewal, and waits until it has renewed the
+/// certificate.
+pub(crate) fn check_renewal(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    let old = restart_with_backdated_certificate(cluster, name, NEARLY_DUE)?;
     wait::until(wait::LONG, &format!("{name} has a new certificate"), || {
-        Ok(shown(cluster, name)?.certificate() != old.certificate())
+        Ok(load_credentials(cluster, name)?.certificate() != old.certificate())
     })?;
     ensure!(
-        !shown(cluster, name)?.is_due(),
-        "the new certificate of {name} is old"
+        !load_credentials(cluster, name)?.is_due(),
+        "the new certificate of {name} is already due for renewal"
     );
     Ok(())
 }
 
-/// A storage node that was off for more than a year: no controller knows it any more, which it says. Other nodes do, so that what it
-/// holds can be used.
-pub(crate) fn expired(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
-    let old = Trust::new(age(cluster, node, DAY * 400)?)?;
-    let said = wait::that(wait::LONG, &format!("{node} says why it is out"), || {
-        let log = cluster.log(node);
-        let line = log.lines().find(|line| line.contains("has expired"));
-        Ok(line.map(str::to_owned).ok_or_else(|| "not yet".to_owned()))
-    })?;
-    ensure!(said.contains(&format!("storctl node token {node}")), "{said}");
+/// Simulates a storage node that was off for more than a year. The controllers reject its expired
+/// certificate, and the node logs the reason. Other nodes still accept it, so that its data remains usable.
+pub(crate) fn check_expiry(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
+    let old = Trust::new(restart_with_backdated_certificate(cluster, node, DAY * 400)?)?;
+    let message = wait::that(
+        wait::LONG,
+        &format!("{node} logs that its certificate has expired"),
+        || {
+            let log = cluster.log(node);
+            let line = log.lines().find(|line| line.contains("has expired"));
+            Ok(line.map(str::to_owned).ok_or_else(|| "not yet".to_owned()))
+        },
+    )?;
+    ensure!(
+        message.contains(&format!("storctl node token {node}")),
+        "{message}"
+    );
     cluster.wait_node(node, NodeState::Offline)?;
     ensure!(
-        !renews(cluster, node, &old)?,
-        "it gets a new certificate for nothing"
+        !can_renew(cluster, node, &old)?,
+        "an expired certificate was renewed without a join token"
     );
-    ensure!(serves(cluster, "s1", &old)?, "s1 does not know {node} any more");
+    ensure!(
+        accepts_connection(cluster, "s1", &old)?,
+        "s1 rejects the expired certificate of {node}"
+    );
     Ok(())
 }

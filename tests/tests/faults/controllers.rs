@@ -1,4 +1,4 @@
-//! Controllers killed, one by one and all together.
+//! Controller crashes, one at a time and all together.
 
 use std::process::Command;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{skip, wait};
 
-/// Kills in a row, over all controllers, two rounds.
+/// Total number of times that a controller is killed.
 const KILLS: usize = 6;
 
 #[test]
-fn an_attached_volume_is_served_while_every_controller_is_down() -> anyhow::Result<()> {
+fn attached_volume_is_served_while_all_controllers_are_down() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
@@ -23,19 +23,19 @@ fn an_attached_volume_is_served_while_every_controller_is_down() -> anyhow::Resu
         writer.wait_for(200)?;
         cluster.kill(&CONTROLLERS)?;
         writer.wait_for(1000)?;
-        println!("no controller: longest wait {:?}", writer.longest());
-        let (exit, _, said) = cluster.storctl(&["--timeout", "5", "status"])?;
-        ensure!(exit == 6, "exit status {exit}: {said}");
+        println!("no controller: longest wait {:?}", writer.max_latency());
+        let (exit, _, stderr) = cluster.storctl(&["--timeout", "5", "status"])?;
+        ensure!(exit == 6, "exit status {exit}: {stderr}");
         cluster.start_again(&CONTROLLERS)?;
         cluster.wait_healthy()?;
         writer.wait_for(200)?;
-        println!("controllers back: longest wait {:?}", writer.longest());
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        println!("controllers restarted: longest wait {:?}", writer.max_latency());
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
-/// Commands without end: classes and volumes, made and removed.
-pub(crate) async fn commands(client: Client, number: usize) -> anyhow::Result<()> {
+/// Creates and deletes classes and volumes in an endless loop.
+pub(crate) async fn generate_commands(client: Client, number: usize) -> anyhow::Result<()> {
     for round in 0.. {
         let name = format!("x{number}-{}", round % 7);
         let class = ClassSpec {
@@ -48,11 +48,11 @@ pub(crate) async fn commands(client: Client, number: usize) -> anyhow::Result<()
             together: None,
             scrub_days: None,
         };
-        let made = client.create_class(&class).await;
-        made.with_context(|| format!("creating class {name}"))?;
+        let created = client.create_class(&class).await;
+        created.with_context(|| format!("creating class {name}"))?;
         let volume = volume::spec(&name, 1 << 20);
         match client.create_volume(&volume).await {
-            // Its deletion, two rounds ago, is not done yet.
+            // The deletion of an earlier volume with this name has not finished yet.
             Ok(_) | Err(Error::Conflict(_)) => {}
             Err(error) => return Err(error).with_context(|| format!("creating volume {name}")),
         }
@@ -67,7 +67,7 @@ pub(crate) async fn commands(client: Client, number: usize) -> anyhow::Result<()
 }
 
 #[test]
-fn controllers_killed_again_and_again_keep_the_same_catalogue() -> anyhow::Result<()> {
+fn repeatedly_killed_controllers_keep_identical_catalogues() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         if Command::new("sqlite3").arg("--version").output().is_err() {
             skip::skipped(
@@ -77,7 +77,7 @@ fn controllers_killed_again_and_again_keep_the_same_catalogue() -> anyhow::Resul
             return Ok(());
         }
         let streams: Vec<_> = (0..2)
-            .map(|number| cluster.spawn(commands(cluster.client().clone(), number)))
+            .map(|number| cluster.spawn(generate_commands(cluster.client().clone(), number)))
             .collect();
         for kill in 0..KILLS {
             let victim = if kill % 2 == 0 {
@@ -87,10 +87,11 @@ fn controllers_killed_again_and_again_keep_the_same_catalogue() -> anyhow::Resul
             };
             std::thread::sleep(Duration::from_millis(700));
             cluster.kill(&[&victim])?;
-            // Back before the others have missed it, or after they have chosen another leader.
+            // Restart it either before the others notice its absence, or after they have elected a new
+            // leader.
             std::thread::sleep(Duration::from_millis(if kill % 3 == 0 { 300 } else { 3000 }));
             cluster.start_again(&[&victim])?;
-            println!("{victim} was killed and started again");
+            println!("{victim} was killed and restarted");
         }
         for stream in streams {
             if stream.is_finished() {
@@ -104,16 +105,21 @@ fn controllers_killed_again_and_again_keep_the_same_catalogue() -> anyhow::Resul
             let dumps = CONTROLLERS.map(|name| dump(cluster, name));
             let [first, second, third] = dumps;
             let (first, second, third) = (first?, second?, third?);
-            ensure!(first.contains("CREATE TABLE"), "an empty catalogue: {first}");
-            Ok(match (differs(&first, &second), differs(&first, &third)) {
-                (None, None) => Ok(()),
-                (Some(line), _) | (_, Some(line)) => Err(line),
-            })
+            ensure!(first.contains("CREATE TABLE"), "the catalogue is empty: {first}");
+            Ok(
+                match (
+                    first_difference(&first, &second),
+                    first_difference(&first, &third),
+                ) {
+                    (None, None) => Ok(()),
+                    (Some(line), _) | (_, Some(line)) => Err(line),
+                },
+            )
         })
     })
 }
 
-/// All of a controller's catalogue as text.
+/// An SQL dump of a controller's catalogue.
 fn dump(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
     let path = cluster.dir().join(name).join("catalogue.db");
     let output = Command::new("sqlite3")
@@ -122,15 +128,15 @@ fn dump(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
         .args([".timeout 5000", ".dump"])
         .output()?;
     ensure!(output.status.success(), "dumping {}: {output:?}", path.display());
-    // When a migration was run, and how long it took, is the file's own history.
+    // The time and duration of each migration are local to the file and differ between controllers.
     let local = |line: &&str| line.starts_with("INSERT INTO _sqlx_migrations ");
     let text = String::from_utf8(output.stdout)?;
     let lines: Vec<&str> = text.lines().filter(|line| !local(line)).collect();
     Ok(lines.join("\n"))
 }
 
-/// The first line that differs.
-fn differs(one: &str, other: &str) -> Option<String> {
+/// Describes the first difference between two texts, if any.
+fn first_difference(one: &str, other: &str) -> Option<String> {
     let lengths = (one.lines().count(), other.lines().count());
     let found = one.lines().zip(other.lines()).find(|(a, b)| a != b);
     match found {

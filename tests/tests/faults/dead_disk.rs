@@ -1,4 +1,4 @@
-//! A data disk that dies on a node that stays connected.
+//! Failure of a data disk on a node that stays connected.
 
 use std::fs;
 
@@ -9,9 +9,9 @@ use stor_tests::volume::{SIZE, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::moving::{ask, is_on, on_two};
+use super::moving::{create_movable_volume, storctl, wait_replicas_on};
 
-/// Puts an empty directory in the place of the node's pool, and keeps the old one as `dead`.
+/// Replaces the node's pool directory with an empty one, and keeps the old directory as `dead`.
 fn lose_disk(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     let pool = cluster.dir().join(node).join("pool");
     fs::rename(&pool, pool.with_file_name("dead"))?;
@@ -25,7 +25,7 @@ fn wait_pool(cluster: &Cluster, node: &str, state: PoolState) -> anyhow::Result<
     })
 }
 
-/// Loses the disk while the satellite is down, so that it keeps no file open.
+/// Simulates the disk failure while the satellite is down, so that it has no file open.
 fn restart_without_disk(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     cluster.kill(&[node])?;
     lose_disk(cluster, node)?;
@@ -50,84 +50,87 @@ fn wait_snapshot_on(cluster: &Cluster, nodes: &[&str]) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_node_with_a_dead_disk_is_drained() -> anyhow::Result<()> {
+fn node_with_failed_disk_is_drained() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        let volume = on_two(cluster)?;
+        let volume = create_movable_volume(cluster)?;
         let history = volume.fill_and_detach(256)?;
-        ask(cluster, &["snapshot", "create", "db1@a"])?;
+        storctl(cluster, &["snapshot", "create", "db1@a"])?;
         restart_without_disk(cluster, "s1")?;
-        ask(cluster, &["node", "drain", "s1"])?;
-        is_on(&volume, &["s2", "s3"])?;
+        storctl(cluster, &["node", "drain", "s1"])?;
+        wait_replicas_on(&volume, &["s2", "s3"])?;
         wait_snapshot_on(cluster, &["s2", "s3"])?;
-        volume.copies_hold(&history)?;
-        // The new disk also ends what the node still had to delete from the old one.
-        ask(cluster, &["pool", "replace", POOL, "--node", "s1", "--yes"])?;
+        volume.verify_replicas(&history)?;
+        // Replacing the disk also clears the cleanup that was still pending on the old one.
+        storctl(cluster, &["pool", "replace", POOL, "--node", "s1", "--yes"])?;
         cluster.wait_healthy()
     })
 }
 
 #[test]
-fn replicas_on_a_dead_disk_are_rebuilt_without_a_command() -> anyhow::Result<()> {
+fn replicas_on_failed_disk_are_rebuilt_automatically() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        let volume = on_two(cluster)?;
+        let volume = create_movable_volume(cluster)?;
         let history = volume.fill_and_detach(256)?;
-        ask(cluster, &["snapshot", "create", "db1@a"])?;
+        storctl(cluster, &["snapshot", "create", "db1@a"])?;
         restart_without_disk(cluster, "s1")?;
         cluster.kill(&["c1"])?;
         cluster.start_one("c1", &[("STOR_REPLACE_AFTER", "1")])?;
-        is_on(&volume, &["s2", "s3"])?;
+        wait_replicas_on(&volume, &["s2", "s3"])?;
         wait_snapshot_on(cluster, &["s2", "s3"])?;
-        volume.copies_hold(&history)?;
-        ask(cluster, &["pool", "replace", POOL, "--node", "s1", "--yes"])?;
+        volume.verify_replicas(&history)?;
+        storctl(cluster, &["pool", "replace", POOL, "--node", "s1", "--yes"])?;
         cluster.wait_healthy()
     })
 }
 
 #[test]
-fn one_command_replaces_a_disk_without_a_spare_node_or_a_restart() -> anyhow::Result<()> {
+fn pool_replace_needs_no_spare_node_or_restart() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let all = ["s1", "s2", "s3"];
         let idle = Volume::create(cluster, "db1", SIZE, &all)?;
         let history = idle.fill_and_detach(256)?;
-        ask(cluster, &["snapshot", "create", "db1@a"])?;
+        storctl(cluster, &["snapshot", "create", "db1@a"])?;
         let used = Volume::create(cluster, "db2", SIZE, &all)?;
         let medium = used.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         writer.wait_for(100)?;
         let replace = ["pool", "replace", POOL, "--node", "s1", "--yes"];
-        let (status, _, why) = cluster.storctl(&replace)?;
-        ensure!(status == 4 && why.contains("has not failed"), "{status} {why}");
+        let (status, _, stderr) = cluster.storctl(&replace)?;
+        ensure!(
+            status == 4 && stderr.contains("has not failed"),
+            "{status} {stderr}"
+        );
 
         lose_disk(cluster, "s1")?;
         wait_pool(cluster, "s1", PoolState::Failed)?;
-        let plan = ask(cluster, &[&replace[..], &["--dry-run"]].concat())?;
+        let plan = storctl(cluster, &[&replace[..], &["--dry-run"]].concat())?;
         ensure!(plan.contains("would rebuild the replica of volume db2"), "{plan}");
-        ask(cluster, &replace)?;
-        is_on(&idle, &all)?;
-        is_on(&used, &all)?;
+        storctl(cluster, &replace)?;
+        wait_replicas_on(&idle, &all)?;
+        wait_replicas_on(&used, &all)?;
         wait_snapshot_on(cluster, &all)?;
         cluster.wait_healthy()?;
-        idle.copies_hold(&history)?;
+        idle.verify_replicas(&history)?;
         writer.wait_for(100)?;
-        used.closes_well(CLIENT, &medium, writer.stop()?)
+        used.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
 #[test]
-fn the_only_copy_waits_for_its_disk() -> anyhow::Result<()> {
+fn last_replica_blocks_pool_replace_and_recovers_with_its_disk() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", SIZE, &["s1"])?;
         let mut history = volume.fill_and_detach(64)?;
         restart_without_disk(cluster, "s1")?;
-        let (status, _, why) = cluster.storctl(&["pool", "replace", POOL, "--node", "s1", "--yes"])?;
+        let (status, _, stderr) = cluster.storctl(&["pool", "replace", POOL, "--node", "s1", "--yes"])?;
         ensure!(
-            status == 4 && why.contains("last good copy of volume db1") && why.contains("--force"),
-            "{status} {why}"
+            status == 4 && stderr.contains("last good copy of volume db1") && stderr.contains("--force"),
+            "{status} {stderr}"
         );
         let pool = cluster.dir().join("s1/pool");
         fs::rename(pool.with_file_name("dead"), &pool)?;
         wait_pool(cluster, "s1", PoolState::Ready)?;
-        volume.holds(&volume.attach_socket()?, &mut history)?;
+        volume.verify(&volume.attach_socket()?, &mut history)?;
         volume.detach(CLIENT)
     })
 }

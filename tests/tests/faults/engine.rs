@@ -1,4 +1,4 @@
-//! The engine killed under load: the next one has a later epoch, and clients go on.
+//! Engine crashes under load. The next engine has a higher epoch, and clients continue.
 
 use std::path::Path;
 
@@ -8,14 +8,14 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, skip, wait};
 
-/// Engines killed in a row.
+/// Number of consecutive engine kills.
 const KILLS: usize = 3;
 
 /// Kills the engine and waits for the next one.
 fn kill_engine(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     let before = (volume.engine(CLIENT)?, volume.attachment(CLIENT)?);
     process::kill(before.0, &cluster.dir())?;
-    wait::that(wait::LONG, "the next engine serves", || {
+    wait::that(wait::LONG, "the next engine is serving", || {
         let now = volume.wait_attached(CLIENT)?;
         Ok(if now.epoch > before.1.epoch {
             Ok(())
@@ -23,7 +23,10 @@ fn kill_engine(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
             Err(format!("{now:?}"))
         })
     })?;
-    ensure!(volume.engine(CLIENT)? != before.0, "the engine lives on");
+    ensure!(
+        volume.engine(CLIENT)? != before.0,
+        "the killed engine is still running"
+    );
     let now = volume.attachment(CLIENT)?;
     ensure!(
         (&now.nbd_uri, &now.device) == (&before.1.nbd_uri, &before.1.device),
@@ -34,7 +37,7 @@ fn kill_engine(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
 }
 
 #[test]
-fn clients_of_a_killed_engine_s_socket_reconnect_and_go_on() -> anyhow::Result<()> {
+fn socket_clients_reconnect_after_engine_is_killed() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
@@ -44,20 +47,20 @@ fn clients_of_a_killed_engine_s_socket_reconnect_and_go_on() -> anyhow::Result<(
             kill_engine(cluster, volume)?;
         }
         writer.wait_for(300)?;
-        ensure!(writer.reconnects() > 0, "nobody noticed");
-        println!("longest wait {:?}", writer.longest());
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        ensure!(writer.reconnects() > 0, "no client had to reconnect");
+        println!("longest wait {:?}", writer.max_latency());
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
 #[test]
-fn a_device_goes_on_without_an_error_when_its_engine_is_killed() -> anyhow::Result<()> {
+fn device_survives_engine_kill_without_io_error() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        if let Some(missing) = skip::without_lasting_devices(cluster, CLIENT, "fuse")? {
+        if let Some(missing) = skip::missing_device_recovery(cluster, CLIENT, "fuse")? {
             skip::skipped("a device whose engine is killed", &missing);
             return Ok(());
         }
-        // Devices of all clusters of a machine are in one directory.
+        // Use a unique name: all clusters on a machine share one device directory.
         let name = format!("t{}", std::process::id());
         let volume = Volume::create(cluster, &name, volume::SIZE, &["s1", "s2"])?;
         let medium = volume.medium(&volume.attach(CLIENT, "fuse", false)?)?;
@@ -67,15 +70,15 @@ fn a_device_goes_on_without_an_error_when_its_engine_is_killed() -> anyhow::Resu
             kill_engine(cluster, volume)?;
         }
         writer.wait_for(300)?;
-        println!("longest wait {:?}", writer.longest());
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        println!("longest wait {:?}", writer.max_latency());
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
 #[test]
-fn a_device_goes_on_without_an_error_when_the_agent_is_killed_and_then_its_engine() -> anyhow::Result<()> {
+fn device_survives_agent_kill_then_engine_kill_without_io_error() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        if let Some(missing) = skip::without_lasting_devices(cluster, CLIENT, "fuse")? {
+        if let Some(missing) = skip::missing_device_recovery(cluster, CLIENT, "fuse")? {
             skip::skipped("a device whose agent and engine are killed", &missing);
             return Ok(());
         }
@@ -87,14 +90,14 @@ fn a_device_goes_on_without_an_error_when_the_agent_is_killed_and_then_its_engin
         cluster.kill(&[CLIENT])?;
         writer.wait_for(300)?;
         cluster.start_again(&[CLIENT])?;
-        // Until the engine has given it the connection, the engine is the only one who holds it.
-        wait::until(wait::LONG, "the agent has the connection back", || {
-            let agent = cluster.pid(CLIENT).context("the agent does not run")?;
+        // Only the engine holds the FUSE connection until it has passed it to the restarted agent.
+        wait::until(wait::LONG, "the agent holds the FUSE connection again", || {
+            let agent = cluster.pid(CLIENT).context("the agent is not running")?;
             Ok(process::has_open(agent, Path::new("/dev/fuse")))
         })?;
         kill_engine(cluster, volume)?;
         writer.wait_for(300)?;
-        println!("longest wait {:?}", writer.longest());
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        println!("longest wait {:?}", writer.max_latency());
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }

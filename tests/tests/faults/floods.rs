@@ -1,7 +1,9 @@
-//! What strangers and greedy clients can do to the controllers, all at once: nothing that others notice.
+//! Overload tests: unauthenticated and abusive clients flood the controllers, and other clients must not be
+//! affected.
 //!
-//! An address may have half of the API's 4,096 places; above that it is turned away. So whoever floods comes from another one than
-//! the clients, who are far below that and all have to be answered.
+//! One source address may use half of the API's 4,096 connections; further connections from it are rejected.
+//! The flood therefore comes from a different address than the regular clients, which stay far below the
+//! limit and must all get a response.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -19,40 +21,42 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-/// Where clients of the API are.
-const NEAR: Ipv4Addr = Ipv4Addr::LOCALHOST;
-/// Where whoever floods is.
-const FAR: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
-/// Clients of the API that want an answer at the same time.
+/// Source address of the regular API clients.
+const CLIENT_ADDRESS: Ipv4Addr = Ipv4Addr::LOCALHOST;
+/// Source address of the flood.
+const FLOOD_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+/// Number of regular API clients that send a request at the same time.
 const CLIENTS: usize = 1000;
-/// Connections of each kind that are never served; more than the controllers' port has places for strangers.
-const IDLE: usize = 300;
-/// Clients that send more than is taken, and such as do not read.
-const GREEDY: usize = 64;
-/// KiB that a controller may have more than before while all that goes on: 64 bodies of 1 MiB, and 64 for each of 2,000
-/// connections. Half of it is usual.
-const MEMORY: u64 = (64 << 10) + 2000 * 64;
-/// For one answer, however much the machine has to do.
-const PATIENCE: Duration = Duration::from_mins(2);
+/// Number of idle connections of each kind. It exceeds the peer port's limit on unauthenticated connections.
+const IDLE_CONNECTIONS: usize = 300;
+/// Number of clients that send an oversized body, and of clients that do not read their responses.
+const ABUSIVE_CLIENTS: usize = 64;
+/// Allowed growth of a controller's memory during the flood, in KiB: 64 bodies of 1 MiB, plus 64 KiB for each
+/// of 2,000 connections. About half of that is typical.
+const MAX_MEMORY_GROWTH_KIB: u64 = (64 << 10) + 2000 * 64;
+/// Timeout for one response, long enough for a very busy machine.
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// What is open to everybody, and large.
+/// A large document that requires no authentication.
 const DOCUMENT: &str = "/api/v1/openapi.json";
-/// Clients of each kind that take their answers slowly.
-const SLOW: usize = 8;
-/// Bytes of the answers that each of them asks for: more than the kernels of both ends take ahead.
-const ASKED: usize = 8 << 20;
-/// Between two reads of such a client.
-const SIP: Duration = Duration::from_millis(250);
-/// Bytes that a controller's kernel may keep for one connection. Of a client that reads nothing it takes 3 MB where it may.
-const UNSENT: u64 = 256 << 10;
-/// On a machine that has much else to do a leader may lose its place by that alone; not as often as this.
-const FLOODS: usize = 3;
-/// Tokens that are guessed, one after the other.
+/// Number of slow readers of each kind.
+const SLOW_READERS: usize = 8;
+/// Total response bytes that each slow reader requests: more than the socket buffers at both ends can hold.
+const REQUESTED_BYTES: usize = 8 << 20;
+/// Delay between two reads of a slow reader.
+const SLOW_READ_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum bytes in the send queue of one controller connection. Without a limit, the kernel queues 3 MB for
+/// a client that does not read.
+const MAX_SEND_QUEUE_BYTES: u64 = 256 << 10;
+/// Number of attempts. On a busy machine the leader may change for unrelated reasons, but not this many times
+/// in a row.
+const MAX_FLOOD_ATTEMPTS: usize = 3;
+/// Number of consecutive requests with a wrong token.
 const GUESSES: usize = 16;
 
-/// Resident memory of a controller, KiB.
+/// Resident memory of a controller in KiB.
 fn memory(cluster: &Cluster, name: &str) -> anyhow::Result<u64> {
-    let pid = cluster.pid(name).context("it does not run")?;
+    let pid = cluster.pid(name).context("the controller is not running")?;
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let number = line.and_then(|line| line.split_whitespace().next());
@@ -65,32 +69,34 @@ async fn connect(from: Ipv4Addr, port: u16) -> std::io::Result<TcpStream> {
     socket.connect((Ipv4Addr::LOCALHOST, port).into()).await
 }
 
-/// Connections on which `first` is said, and nothing more.
-async fn silent(port: u16, count: usize, first: &[u8]) -> anyhow::Result<Vec<TcpStream>> {
+/// Opens `count` connections that send `first` and then stay idle.
+async fn open_idle_connections(port: u16, count: usize, first: &[u8]) -> anyhow::Result<Vec<TcpStream>> {
     let mut all = Vec::new();
     for _ in 0..count {
-        let mut stream = connect(FAR, port).await?;
-        // It may have been shut out already.
+        let mut stream = connect(FLOOD_ADDRESS, port).await?;
+        // The server may already have closed the connection.
         _ = stream.write_all(first).await;
         all.push(stream);
     }
     Ok(all)
 }
 
-/// The status of an answer to a request that is sent as it is.
-async fn ask(from: Ipv4Addr, port: u16, request: Vec<u8>) -> anyhow::Result<u16> {
-    let asked = async {
+/// Sends a raw request and returns the status code of the response.
+async fn send_request(from: Ipv4Addr, port: u16, request: Vec<u8>) -> anyhow::Result<u16> {
+    let exchange = async {
         let mut stream = connect(from, port).await?;
-        // Who says too much is answered before he has ended.
+        // The server responds to an oversized request before all of it is sent, so the write may fail.
         _ = stream.write_all(&request).await;
         let mut head = [0; 12];
         stream.read_exact(&mut head).await?;
         let status = std::str::from_utf8(head.get(9..).unwrap_or_default())?.parse()?;
-        // The rest is taken, too.
+        // Read the rest of the response.
         _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
         Ok(status)
     };
-    timeout(PATIENCE, asked).await.context("no answer")?
+    timeout(RESPONSE_TIMEOUT, exchange)
+        .await
+        .context("timed out waiting for a response")?
 }
 
 fn get(path: &str, token: &str) -> Vec<u8> {
@@ -98,45 +104,51 @@ fn get(path: &str, token: &str) -> Vec<u8> {
         .into()
 }
 
-/// A token with another secret.
-fn guessed(token: &str) -> String {
+/// Returns `token` with a wrong secret.
+fn with_wrong_secret(token: &str) -> String {
     let mut parts: Vec<&str> = token.split('-').collect();
     let zeros = "0".repeat(32);
     parts[2] = &zeros;
     parts.join("-")
 }
 
-/// Asks `count` times at once; the answers' statuses, or an error if one has none.
-async fn all(from: Ipv4Addr, port: u16, count: usize, request: &[u8]) -> anyhow::Result<Vec<u16>> {
-    let asking: Vec<_> = (0..count)
-        .map(|_| tokio::spawn(ask(from, port, request.to_vec())))
+/// Sends `count` requests concurrently and returns their status codes. Fails if any request gets no response.
+async fn send_concurrently(
+    from: Ipv4Addr,
+    port: u16,
+    count: usize,
+    request: &[u8],
+) -> anyhow::Result<Vec<u16>> {
+    let tasks: Vec<_> = (0..count)
+        .map(|_| tokio::spawn(send_request(from, port, request.to_vec())))
         .collect();
     let mut statuses = Vec::new();
-    for one in asking {
+    for one in tasks {
         statuses.push(one.await??);
     }
     Ok(statuses)
 }
 
-/// Has [`CLIENTS`] ask at once, and those again that a busy controller has told to. How many of them that were.
-async fn each_is_answered(api: u16, request: &[u8]) -> anyhow::Result<usize> {
-    let (begun, mut asking, mut late) = (Instant::now(), CLIENTS, None);
-    while asking > 0 {
-        let answers = all(NEAR, api, asking, request).await?;
-        let other = answers.iter().find(|status| ![200, 503].contains(*status));
-        ensure!(other.is_none(), "a client was answered {other:?}");
-        asking = answers.iter().filter(|status| **status == 503).count();
+/// Sends [`CLIENTS`] requests concurrently and retries those that get a 503. Returns how many needed a retry.
+async fn send_until_all_succeed(api: u16, request: &[u8]) -> anyhow::Result<usize> {
+    let (begun, mut pending, mut retried) = (Instant::now(), CLIENTS, None);
+    while pending > 0 {
+        let statuses = send_concurrently(CLIENT_ADDRESS, api, pending, request).await?;
+        let other = statuses.iter().find(|status| ![200, 503].contains(*status));
+        ensure!(other.is_none(), "a client received status {other:?}");
+        pending = statuses.iter().filter(|status| **status == 503).count();
         ensure!(
-            asking == 0 || begun.elapsed() < PATIENCE,
-            "{asking} of {CLIENTS} clients are still told to ask again"
+            pending == 0 || begun.elapsed() < RESPONSE_TIMEOUT,
+            "{pending} of {CLIENTS} clients still receive status 503"
         );
-        late.get_or_insert(asking);
+        retried.get_or_insert(pending);
     }
-    Ok(late.unwrap_or_default())
+    Ok(retried.unwrap_or_default())
 }
 
-/// All of it against the leader, while `writer` writes. `served` is asked meanwhile whether members are.
-pub(crate) fn nobody_notices(
+/// Floods the leader while `writer` writes, and checks that regular clients are not affected. `served` is
+/// called during the flood to check that enrolled nodes are still served.
+pub(crate) fn check_flood_is_harmless(
     cluster: &Cluster,
     writer: &Writer,
     token: &str,
@@ -145,16 +157,16 @@ pub(crate) fn nobody_notices(
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;
-    for _ in 0..FLOODS {
+    for _ in 0..MAX_FLOOD_ATTEMPTS {
         let leader = cluster.leader()?;
         flood(cluster, &leader, writer, token, &served)?;
         let now = cluster.leader()?;
         if now == leader {
             return Ok(());
         }
-        println!("{now} leads instead of {leader}");
+        println!("the leader changed from {leader} to {now}");
     }
-    anyhow::bail!("{FLOODS} floods, and after each another controller had to lead")
+    anyhow::bail!("the leader changed during each of {MAX_FLOOD_ATTEMPTS} floods")
 }
 
 fn flood(
@@ -167,7 +179,7 @@ fn flood(
     let (api, peers) = (cluster.port(leader)?, cluster.peer_port(leader)?);
     let before = memory(cluster, leader)?;
 
-    let wrong = get("/api/v1/nodes", &guessed(token));
+    let wrong = get("/api/v1/nodes", &with_wrong_secret(token));
     let mut huge = format!(
         "POST /api/v1/volumes HTTP/1.1\r\nHost: c\r\nAuthorization: Bearer {token}\r\nContent-Length: {}\r\n\r\n",
         1_u64 << 30
@@ -175,27 +187,32 @@ fn flood(
     .into_bytes();
     huge.resize(3 << 20, b' ');
     let idle = cluster.run(async {
-        let mut idle = silent(peers, IDLE, b"").await?;
-        idle.extend(silent(api, IDLE, b"").await?);
-        idle.extend(silent(api, IDLE, b"GET /api/v1/nodes HTTP/1.1\r\nHost: ").await?);
-        for _ in 0..GREEDY {
-            idle.push(greedy(FAR, api, 64).await?);
+        let mut idle = open_idle_connections(peers, IDLE_CONNECTIONS, b"").await?;
+        idle.extend(open_idle_connections(api, IDLE_CONNECTIONS, b"").await?);
+        idle.extend(
+            open_idle_connections(api, IDLE_CONNECTIONS, b"GET /api/v1/nodes HTTP/1.1\r\nHost: ").await?,
+        );
+        for _ in 0..ABUSIVE_CLIENTS {
+            idle.push(request_document(FLOOD_ADDRESS, api, 64).await?);
         }
         anyhow::Ok(idle)
     })?;
-    ensure!(served()?, "a member is shut out by strangers");
+    ensure!(served()?, "unauthenticated connections block an enrolled node");
     let floods = cluster.spawn(async move {
-        let refused = all(FAR, api, GREEDY, &huge).await?;
-        anyhow::Ok((all(FAR, api, IDLE, &wrong).await?, refused))
+        let rejected = send_concurrently(FLOOD_ADDRESS, api, ABUSIVE_CLIENTS, &huge).await?;
+        anyhow::Ok((
+            send_concurrently(FLOOD_ADDRESS, api, IDLE_CONNECTIONS, &wrong).await?,
+            rejected,
+        ))
     });
     let begun = Instant::now();
-    let late = cluster.run(each_is_answered(api, &get("/api/v1/nodes", token)))?;
+    let retried = cluster.run(send_until_all_succeed(api, &get("/api/v1/nodes", token)))?;
     println!(
-        "{CLIENTS} clients were answered in {:?}, {late} had to ask again",
+        "{CLIENTS} clients were served in {:?}, {retried} had to retry",
         begun.elapsed()
     );
     let during = memory(cluster, leader)?;
-    ensure!(served()?, "a member is shut out by clients");
+    ensure!(served()?, "API clients block an enrolled node");
     writer.wait_for(100)?;
     let (wrong, huge) = cluster.run(floods)??;
     drop(idle);
@@ -204,90 +221,99 @@ fn flood(
     ensure!(huge.iter().all(|status| *status == 413), "{huge:?}");
     println!(
         "{leader}: {before} KiB before, {during} KiB with {CLIENTS} clients, {} idle connections",
-        3 * IDLE
+        3 * IDLE_CONNECTIONS
     );
-    ensure!(during < before + MEMORY, "{before} KiB have become {during}");
+    ensure!(
+        during < before + MAX_MEMORY_GROWTH_KIB,
+        "memory grew from {before} KiB to {during} KiB"
+    );
     ensure!(CONTROLLERS.iter().all(|name| cluster.pid(name).is_some()));
     Ok(())
 }
 
-/// As on a machine whose disk hangs. Another one leads by then; whoever waited is answered by that one. On a busy machine that
-/// may take longer than a request waits for it: then it is told so, and asks again.
+/// The leader is paused, as on a machine whose disk hangs. When it resumes, another controller is the leader
+/// and serves the waiting requests. On a busy machine a request may time out waiting for the new leader; the
+/// client then gets a 503 and retries.
 #[test]
-fn a_controller_that_stood_still_answers_all_who_waited() -> anyhow::Result<()> {
+fn resumed_controller_serves_all_waiting_requests() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let file = cluster.scratch().join("ci.token");
         let text = file.display().to_string();
-        let made = cluster.storctl(&["token", "create", "ci", "--role", "admin", "--file", &text])?;
-        ensure!(made.0 == 0, "{made:?}");
+        let created = cluster.storctl(&["token", "create", "ci", "--role", "admin", "--file", &text])?;
+        ensure!(created.0 == 0, "{created:?}");
         let request = get("/api/v1/nodes", std::fs::read_to_string(&file)?.trim());
         for _ in 0..4 {
             let leader = cluster.leader()?;
             let (api, pid) = (
                 cluster.port(&leader)?,
-                cluster.pid(&leader).context("it does not run")?,
+                cluster.pid(&leader).context("the leader is not running")?,
             );
-            let before = cluster.run(all(NEAR, api, 1, &request))?;
+            let before = cluster.run(send_concurrently(CLIENT_ADDRESS, api, 1, &request))?;
             let waiting = request.clone();
-            let waiting = cluster.spawn(async move { each_is_answered(api, &waiting).await });
-            // Some are in work, others come when it stands.
+            let waiting = cluster.spawn(async move { send_until_all_succeed(api, &waiting).await });
+            // Some requests are in progress when the controller is paused, and others arrive afterwards.
             std::thread::sleep(Duration::from_millis(250));
             process::pause(pid, &cluster.dir())?;
             // Longer than an election takes.
             std::thread::sleep(Duration::from_secs(7));
             process::resume(pid, &cluster.dir())?;
-            let late = cluster.run(waiting)??;
-            println!("{late} of {CLIENTS} had to ask again");
-            ensure!(before == [200] && late < CLIENTS, "it takes itself for cut off");
+            let retried = cluster.run(waiting)??;
+            println!("{retried} of {CLIENTS} clients had to retry");
+            ensure!(
+                before == [200] && retried < CLIENTS,
+                "the controller behaves as if it were partitioned"
+            );
             cluster.wait_healthy()?;
         }
         Ok(())
     })
 }
 
-/// Asks for the document again and again, on one connection.
-async fn greedy(from: Ipv4Addr, port: u16, times: usize) -> anyhow::Result<TcpStream> {
+/// Opens a connection and sends `times` pipelined requests for the document, without reading the responses.
+async fn request_document(from: Ipv4Addr, port: u16, times: usize) -> anyhow::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
-    // Less than a segment would be room for none on loopback, where they are large.
+    // The buffer must hold at least one segment, and segments are large on loopback.
     socket.set_recv_buffer_size(128 << 10)?;
     socket.bind((from, 0).into())?;
     let mut stream = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await?;
-    let asks = |last: &str| format!("GET {DOCUMENT} HTTP/1.1\r\nHost: c\r\n{last}\r\n");
-    let requests = asks("").repeat(times - 1) + &asks("Connection: close\r\n");
+    let request = |last: &str| format!("GET {DOCUMENT} HTTP/1.1\r\nHost: c\r\n{last}\r\n");
+    let requests = request("").repeat(times - 1) + &request("Connection: close\r\n");
     stream.write_all(requests.as_bytes()).await?;
     Ok(stream)
 }
 
-/// Reads so many bytes now and then until there is a `hurry`, then all that comes.
-async fn sip(mut stream: TcpStream, bytes: usize, hurry: Arc<AtomicBool>) -> anyhow::Result<String> {
-    let (mut taken, mut sip) = (Vec::new(), vec![0; bytes]);
-    while !hurry.load(Ordering::SeqCst) {
-        let count = stream.read(&mut sip).await.unwrap_or(0);
+/// Reads `bytes` bytes at intervals until `drain` is set, then reads the rest. Returns everything that was
+/// read.
+async fn read_slowly(mut stream: TcpStream, bytes: usize, drain: Arc<AtomicBool>) -> anyhow::Result<String> {
+    let (mut received, mut buffer) = (Vec::new(), vec![0; bytes]);
+    while !drain.load(Ordering::SeqCst) {
+        let count = stream.read(&mut buffer).await.unwrap_or(0);
         if count == 0 {
             break;
         }
-        taken.extend_from_slice(&sip[..count]);
-        tokio::time::sleep(SIP).await;
+        received.extend_from_slice(&buffer[..count]);
+        tokio::time::sleep(SLOW_READ_INTERVAL).await;
     }
-    // It may have been shut out.
-    _ = timeout(PATIENCE, stream.read_to_end(&mut taken)).await?;
-    Ok(String::from_utf8_lossy(&taken).into_owned())
+    // The server may have closed the connection.
+    _ = timeout(RESPONSE_TIMEOUT, stream.read_to_end(&mut received)).await?;
+    Ok(String::from_utf8_lossy(&received).into_owned())
 }
 
-/// For each connection that a controller has from an address: bytes that its kernel keeps until they are taken.
-fn unsent(port: u16, from: Ipv4Addr) -> anyhow::Result<Vec<u64>> {
-    let here = format!(":{port:04X}");
-    // As the processor has it.
-    let there = format!("{:08X}:", u32::from_ne_bytes(from.octets()));
-    let of = |line: &str| {
+/// The length in bytes of the kernel's send queue, for each open connection of a controller from the address
+/// `from`.
+fn send_queue_lengths(port: u16, from: Ipv4Addr) -> anyhow::Result<Vec<u64>> {
+    let local = format!(":{port:04X}");
+    // The table prints addresses in native byte order.
+    let remote = format!("{:08X}:", u32::from_ne_bytes(from.octets()));
+    let parse = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
-        // What a program has closed has no inode.
-        let open = words[1].ends_with(&here) && words[2].starts_with(&there) && words[9] != "0";
+        // A socket that its process has closed has no inode.
+        let open = words[1].ends_with(&local) && words[2].starts_with(&remote) && words[9] != "0";
         let (queue, _) = words[4].split_once(':')?;
         open.then(|| u64::from_str_radix(queue, 16).ok())?
     };
     let table = std::fs::read_to_string("/proc/net/tcp")?;
-    Ok(table.lines().skip(1).filter_map(of).collect())
+    Ok(table.lines().skip(1).filter_map(parse).collect())
 }
 
 fn client(api: u16, token: &Path) -> anyhow::Result<Client> {
@@ -295,102 +321,119 @@ fn client(api: u16, token: &Path) -> anyhow::Result<Client> {
         urls: vec![format!("http://127.0.0.1:{api}")],
         token_file: Some(token.to_owned()),
         ca_file: None,
-        timeout: PATIENCE,
+        timeout: RESPONSE_TIMEOUT,
     })?)
 }
 
-/// How often one client is answered while another one guesses tokens, each with one request at a time.
-async fn answered_meanwhile(honest: &Client, guessing: &Client) -> anyhow::Result<usize> {
+/// Counts the responses to a valid client while another client sends wrong tokens. Each sends one request at
+/// a time.
+async fn count_responses_during_guessing(honest: &Client, guessing: &Client) -> anyhow::Result<usize> {
     let guesses = async {
         for _ in 0..GUESSES {
-            let refused = guessing.nodes().await;
-            ensure!(matches!(refused, Err(Error::Unauthorized(_))), "{refused:?}");
+            let result = guessing.nodes().await;
+            ensure!(matches!(result, Err(Error::Unauthorized(_))), "{result:?}");
         }
         Ok(())
     };
-    let mut answered = 0;
-    let asking = async {
+    let mut responses = 0;
+    let polling = async {
         loop {
             match honest.nodes().await {
-                Ok(_) => answered += 1,
+                Ok(_) => responses += 1,
                 Err(error) => return error,
             }
         }
     };
     tokio::select! {
         done = guesses => done?,
-        error = asking => return Err(error.into()),
+        error = polling => return Err(error.into()),
     }
-    Ok(answered)
+    Ok(responses)
 }
 
-/// A token, and the same with another secret.
+/// Creates a token file, and a second file with the same token but a wrong secret.
 fn tokens(cluster: &Cluster) -> anyhow::Result<(PathBuf, PathBuf)> {
     let (good, wrong) = (
         cluster.scratch().join("ci.token"),
         cluster.scratch().join("wrong"),
     );
     let text = good.display().to_string();
-    let made = cluster.storctl(&["token", "create", "ci", "--role", "viewer", "--file", &text])?;
-    ensure!(made.0 == 0, "{made:?}");
-    std::fs::write(&wrong, guessed(&std::fs::read_to_string(&good)?))?;
+    let created = cluster.storctl(&["token", "create", "ci", "--role", "viewer", "--file", &text])?;
+    ensure!(created.0 == 0, "{created:?}");
+    std::fs::write(&wrong, with_wrong_secret(&std::fs::read_to_string(&good)?))?;
     Ok((good, wrong))
 }
 
-/// Whoever is on a slow line gets all he asked for. Whoever takes next to nothing is shut out, and has cost little until then.
+/// A client on a slow link receives all its responses. A client that reads almost nothing is disconnected,
+/// and uses little memory until then.
 #[test]
-fn slow_readers_get_all_greedy_ones_are_shut_out_and_guesses_are_slow() -> anyhow::Result<()> {
+fn slow_readers_complete_stalled_readers_disconnect_and_guesses_are_delayed() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let leader = cluster.leader()?;
         let api = cluster.port(&leader)?;
         let (good, wrong) = tokens(cluster)?;
         let document = http::request(&cluster.socket(&leader), "GET", DOCUMENT, "")?.body;
-        let (times, hurry) = (ASKED / document.len() + 1, Arc::new(AtomicBool::new(false)));
+        let (times, drain) = (
+            REQUESTED_BYTES / document.len() + 1,
+            Arc::new(AtomicBool::new(false)),
+        );
         let start = |from, bytes| -> anyhow::Result<Vec<_>> {
             let begin = |_| {
-                let stream = cluster.run(greedy(from, api, times))?;
-                Ok(cluster.spawn(sip(stream, bytes, Arc::clone(&hurry))))
+                let stream = cluster.run(request_document(from, api, times))?;
+                Ok(cluster.spawn(read_slowly(stream, bytes, Arc::clone(&drain))))
             };
-            (0..SLOW).map(begin).collect()
+            (0..SLOW_READERS).map(begin).collect()
         };
-        // In 30 s half a MiB, and 2 KiB.
-        let slow = start(NEAR, 4096)?;
-        let greedy = start(FAR, 16)?;
-        wait::that(wait::LONG, "the greedy ones are answered", || {
-            let waits = unsent(api, FAR)?;
-            let all = waits.len() == SLOW && waits.iter().all(|bytes| *bytes > 0);
-            Ok(if all { Ok(()) } else { Err(format!("{waits:?}")) })
+        // In 30 s, a slow reader reads 0.5 MiB and a stalled reader 2 KiB.
+        let slow = start(CLIENT_ADDRESS, 4096)?;
+        let stalled = start(FLOOD_ADDRESS, 16)?;
+        wait::that(wait::LONG, "responses are queued for the stalled readers", || {
+            let queues = send_queue_lengths(api, FLOOD_ADDRESS)?;
+            let all_queued = queues.len() == SLOW_READERS && queues.iter().all(|bytes| *bytes > 0);
+            Ok(if all_queued {
+                Ok(())
+            } else {
+                Err(format!("{queues:?}"))
+            })
         })?;
 
         let (honest, guessing) = (client(api, &good)?, client(api, &wrong)?);
-        // In a moment in which the machine has much to do, an honest client waits as long.
+        // Retry, because on a momentarily busy machine valid requests take just as long.
         wait::that(wait::LONG, "guesses take longer than other requests", || {
-            let answered = cluster.run(answered_meanwhile(&honest, &guessing))?;
-            println!("{answered} answers while {GUESSES} tokens were guessed");
-            Ok(if answered >= 2 * GUESSES {
+            let responses = cluster.run(count_responses_during_guessing(&honest, &guessing))?;
+            println!("{responses} responses while {GUESSES} tokens were guessed");
+            Ok(if responses >= 2 * GUESSES {
                 Ok(())
             } else {
-                Err(format!("{answered} answers while {GUESSES} tokens were guessed"))
+                Err(format!(
+                    "{responses} responses while {GUESSES} tokens were guessed"
+                ))
             })
         })?;
 
-        wait::that(wait::LONG, "the greedy ones are shut out", || {
-            let waits = unsent(api, FAR)?;
-            ensure!(waits.iter().all(|bytes| *bytes < UNSENT), "{waits:?} bytes wait");
-            Ok(if waits.is_empty() {
+        wait::that(wait::LONG, "the stalled readers are disconnected", || {
+            let queues = send_queue_lengths(api, FLOOD_ADDRESS)?;
+            ensure!(
+                queues.iter().all(|bytes| *bytes < MAX_SEND_QUEUE_BYTES),
+                "{queues:?} bytes are queued"
+            );
+            Ok(if queues.is_empty() {
                 Ok(())
             } else {
-                Err(format!("{waits:?} bytes wait"))
+                Err(format!("{queues:?} bytes are queued"))
             })
         })?;
-        hurry.store(true, Ordering::SeqCst);
+        drain.store(true, Ordering::SeqCst);
         for one in slow {
-            let whole = cluster.run(one)??.matches(&document).count();
-            ensure!(whole == times, "a slow reader got {whole} of {times} answers");
+            let complete = cluster.run(one)??.matches(&document).count();
+            ensure!(
+                complete == times,
+                "a slow reader received {complete} of {times} responses"
+            );
         }
-        for one in greedy {
-            let whole = cluster.run(one)??.matches(&document).count();
-            ensure!(whole < times, "a greedy one got all");
+        for one in stalled {
+            let complete = cluster.run(one)??.matches(&document).count();
+            ensure!(complete < times, "a stalled reader received all responses");
         }
         Ok(())
     })

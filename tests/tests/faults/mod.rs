@@ -1,7 +1,8 @@
-//! Real processes, killed and stopped under a client that never stops writing and checks all it reads.
+//! Fault tests: real processes are killed and paused while a client writes continuously and verifies
+//! everything it reads.
 //!
-//! Each test has a cluster of its own and may run beside others. No test judges how long something took; the
-//! longest waits are printed.
+//! Each test has its own cluster and can run in parallel with others. No test checks how long something took;
+//! the longest waits are only printed.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,8 +13,9 @@
 )]
 
 mod agent;
-mod authority;
+mod attach_tokens;
 mod backup;
+mod ca_rotation;
 mod certificates;
 mod controllers;
 mod dead_disk;
@@ -21,7 +23,7 @@ mod deletion;
 mod engine;
 mod floods;
 mod leader;
-mod members;
+mod membership;
 mod migration;
 mod moving;
 mod power;
@@ -29,10 +31,9 @@ mod rebalance;
 mod replicas;
 mod resize;
 mod resync;
-mod rights;
 mod rollback;
 mod scrub;
 mod sharing;
+mod stalls;
 mod stopping;
 mod takeover;
-mod waiting;

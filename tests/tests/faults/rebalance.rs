@@ -9,38 +9,39 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::moving::ask;
+use super::moving::storctl;
 
 #[test]
-fn an_empty_node_gets_its_share_across_a_controller_restart() -> anyhow::Result<()> {
+fn rebalance_fills_empty_node_across_controller_restart() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let planned = || -> anyhow::Result<usize> {
-            let plan: Plan = serde_json::from_str(&ask(cluster, &["rebalance", "--dry-run", "-o", "json"])?)?;
+            let plan: Plan =
+                serde_json::from_str(&storctl(cluster, &["rebalance", "--dry-run", "-o", "json"])?)?;
             Ok(plan.steps.len())
         };
-        ask(cluster, &["node", "drain", "s3"])?;
-        ask(cluster, &["volume", "create", "v1", "2Gi"])?;
+        storctl(cluster, &["node", "drain", "s3"])?;
+        storctl(cluster, &["volume", "create", "v1", "2Gi"])?;
         let names = ["v2", "v3"];
         let mut histories = Vec::new();
         for name in names {
-            // So large that the data written here does not change their weight.
-            ask(cluster, &["volume", "create", name, "2Gi"])?;
+            // The volumes are large enough that the data written here does not change their weight.
+            storctl(cluster, &["volume", "create", name, "2Gi"])?;
             histories.push(Volume::of(cluster, name).fill_and_detach(64)?);
         }
-        ensure!(planned()? == 0, "a drained node gets nothing");
-        ask(cluster, &["node", "undrain", "s3"])?;
+        ensure!(planned()? == 0, "a move to a drained node is planned");
+        storctl(cluster, &["node", "undrain", "s3"])?;
         ensure!(planned()? == 2);
-        let (status, _, why) = cluster.storctl(&["rebalance", "--max-moves", "0"])?;
-        ensure!(status != 0 && why.contains("allowed are 1 to 16"), "{why}");
+        let (status, _, stderr) = cluster.storctl(&["rebalance", "--max-moves", "0"])?;
+        ensure!(status != 0 && stderr.contains("allowed are 1 to 16"), "{stderr}");
 
         let used = Volume::of(cluster, "v1");
         let medium = used.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
-        ask(cluster, &["rebalance", "--max-moves", "1", "--no-wait"])?;
+        storctl(cluster, &["rebalance", "--max-moves", "1", "--no-wait"])?;
         cluster.kill(&["c1"])?;
         cluster.start_again(&["c1"])?;
         cluster.leader()?;
-        wait::until(wait::LONG, "the rebalance ends", || {
+        wait::until(wait::LONG, "the rebalance has finished", || {
             let state = cluster.run(cluster.client().rebalance())?;
             ensure!(state.moving.len() <= 1, "{state:?}");
             for volume in cluster.run(cluster.client().volumes(&Filter::default()))? {
@@ -53,13 +54,13 @@ fn an_empty_node_gets_its_share_across_a_controller_restart() -> anyhow::Result<
         })?;
         let pools = cluster.run(cluster.client().pools())?;
         ensure!(pools.iter().all(|pool| pool.replicas == 2), "{pools:?}");
-        let again: Rebalance = serde_json::from_str(&ask(cluster, &["rebalance", "-o", "json"])?)?;
+        let again: Rebalance = serde_json::from_str(&storctl(cluster, &["rebalance", "-o", "json"])?)?;
         ensure!(!again.running && again.planned.is_empty(), "{again:?}");
 
-        used.holds(&medium, &mut writer.stop()?)?;
+        used.verify(&medium, &mut writer.stop()?)?;
         used.detach(CLIENT)?;
         for (name, history) in names.iter().zip(&histories) {
-            Volume::of(cluster, name).copies_hold(history)?;
+            Volume::of(cluster, name).verify_replicas(history)?;
         }
         Ok(())
     })

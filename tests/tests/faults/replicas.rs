@@ -1,4 +1,4 @@
-//! Replicas that hang, that come back without what they had not yet flushed, or that missed the last word.
+//! Replica failures: replicas that hang, restart without their unflushed writes, or miss the latest writes.
 
 use std::time::Duration;
 
@@ -10,45 +10,49 @@ use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, skip, wait};
 
 #[test]
-fn a_replica_that_hangs_is_taken_out_and_comes_back_when_it_goes_on() -> anyhow::Result<()> {
+fn hung_replica_is_ejected_and_rejoins_when_resumed() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         writer.wait_for(200)?;
-        let hanging = cluster.pid("s2").context("s2 does not run")?;
+        let hanging = cluster.pid("s2").context("s2 is not running")?;
         process::pause(hanging, &cluster.dir())?;
         writer.wait_for(200)?;
-        println!("s2 hangs: longest wait {:?}", writer.longest());
-        volume.wait_member("s2", false)?;
+        println!("s2 hung: longest wait {:?}", writer.max_latency());
+        volume.wait_membership("s2", false)?;
         process::resume(hanging, &cluster.dir())?;
         volume.wait_in_sync()?;
         writer.wait_for(200)?;
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
 #[test]
-fn a_replica_that_lost_its_cache_is_not_believed() -> anyhow::Result<()> {
+fn replica_with_lost_write_cache_is_resynced() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         for (round, node) in ["s2", "s1"].into_iter().enumerate() {
             writer.wait_for(200)?;
-            // Back at once, so that it need not be missed: only its word says that it lost something.
+            // Restart at once, so that the engine may not eject the replica. Only the replica's own report
+            // then shows that it lost writes.
             cluster.kill(&[node])?;
             cluster.start_without_cache(node, &format!("boot-{round}"))?;
             writer.wait_for(200)?;
-            println!("{node} without its cache: longest wait {:?}", writer.longest());
+            println!(
+                "{node} lost its write cache: longest wait {:?}",
+                writer.max_latency()
+            );
             volume.wait_in_sync()?;
         }
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
 #[test]
-fn a_replica_that_missed_the_last_writes_is_never_served_alone() -> anyhow::Result<()> {
+fn replica_that_missed_writes_is_never_served_alone() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
@@ -56,24 +60,27 @@ fn a_replica_that_missed_the_last_writes_is_never_served_alone() -> anyhow::Resu
         writer.wait_for(200)?;
         cluster.kill(&["s2"])?;
         writer.wait_for(200)?;
-        volume.wait_member("s2", false)?;
+        volume.wait_membership("s2", false)?;
         let mut history = writer.stop()?;
         volume.detach(CLIENT)?;
 
         cluster.kill(&["s1"])?;
         cluster.start_again(&["s2"])?;
-        let why = volume.is_not_served(CLIENT, Duration::from_secs(6))?;
-        println!("not served: {why}");
-        ensure!(why.contains("s1"), "it does not name who is missing: {why}");
+        let reason = volume.check_not_served(CLIENT, Duration::from_secs(6))?;
+        println!("not served: {reason}");
+        ensure!(
+            reason.contains("s1"),
+            "the reason does not name the offline node: {reason}"
+        );
         cluster.start_again(&["s1"])?;
         let medium = volume.medium(&volume.attach(CLIENT, "socket", false)?)?;
-        volume.holds(&medium, &mut history)?;
-        volume.closes_well(CLIENT, &medium, history)
+        volume.verify(&medium, &mut history)?;
+        volume.verify_and_detach(CLIENT, &medium, history)
     })
 }
 
 #[test]
-fn an_engine_and_a_replica_killed_together_lose_nothing() -> anyhow::Result<()> {
+fn simultaneous_engine_and_replica_crash_loses_no_write() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
@@ -83,55 +90,55 @@ fn an_engine_and_a_replica_killed_together_lose_nothing() -> anyhow::Result<()> 
         cluster.kill(&["s1"])?;
         process::kill(engine, &cluster.dir())?;
         writer.wait_for(200)?;
-        println!("the engine and s1 off: longest wait {:?}", writer.longest());
-        volume.wait_member("s1", false)?;
+        println!("engine and s1 killed: longest wait {:?}", writer.max_latency());
+        volume.wait_membership("s1", false)?;
         cluster.start_again(&["s1"])?;
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
-/// With three replicas two must have every write: with one left, I/O waits rather than trust to it alone.
+/// With three replicas, every write must reach two. When only one remains, I/O is suspended.
 #[test]
-fn io_waits_below_the_least_number_of_replicas() -> anyhow::Result<()> {
+fn io_is_suspended_below_min_in_sync() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &STORAGE)?;
-        ensure!(volume.shown()?.min_in_sync == 2, "{:?}", volume.shown()?);
+        ensure!(volume.get()?.min_in_sync == 2, "{:?}", volume.get()?);
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         writer.wait_for(200)?;
         cluster.kill(&["s3"])?;
         writer.wait_for(200)?;
-        volume.wait_member("s3", false)?;
-        println!("s3 off: longest wait {:?}", writer.longest());
+        volume.wait_membership("s3", false)?;
+        println!("s3 off: longest wait {:?}", writer.max_latency());
         cluster.kill(&["s2"])?;
         std::thread::sleep(Duration::from_secs(1));
-        writer.has_to_wait(Duration::from_secs(4))?;
-        let shown = volume.shown()?;
-        println!("s2 and s3 off: {:?} {}", shown.state, shown.reason);
-        ensure!(shown.state == VolumeState::Suspended, "{shown:?}");
+        writer.check_suspended(Duration::from_secs(4))?;
+        let info = volume.get()?;
+        println!("s2 and s3 off: {:?} {}", info.state, info.reason);
+        ensure!(info.state == VolumeState::Suspended, "{info:?}");
         cluster.start_again(&["s2"])?;
         writer.wait_for(200)?;
         cluster.start_again(&["s3"])?;
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
-/// A resync that is cut off again and again, at either end, comes to its end all the same.
+/// A resync completes even if it is repeatedly interrupted at the engine or at the replica.
 #[test]
-fn a_resync_that_is_interrupted_goes_on() -> anyhow::Result<()> {
-    const BIG: u64 = 256 << 20;
+fn interrupted_resync_completes() -> anyhow::Result<()> {
+    const VOLUME_SIZE: u64 = 256 << 20;
     cluster::with(|cluster| {
-        let volume = Volume::create(cluster, "db1", BIG, &["s1", "s2"])?;
+        let volume = Volume::create(cluster, "db1", VOLUME_SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         cluster.kill(&["s2"])?;
         let history = volume.fill(&medium, 48 << 10)?;
-        volume.wait_member("s2", false)?;
-        let writer = Writer::go_on(&medium, OnLoss::Reconnect, history)?;
+        volume.wait_membership("s2", false)?;
+        let writer = Writer::resume(&medium, OnLoss::Reconnect, history)?;
         for interruption in 0..2 {
             cluster.start_again(&["s2"])?;
-            let state = wait::that(wait::LONG, "s2 is being brought up to date", || {
-                let shown = volume.shown()?;
-                let replica = shown.replicas.iter().find(|r| r.node == "s2");
+            let state = wait::that(wait::LONG, "s2 is resyncing", || {
+                let info = volume.get()?;
+                let replica = info.replicas.iter().find(|r| r.node == "s2");
                 let state = replica.map(|r| r.state);
                 Ok(match state {
                     Some(state @ (ReplicaState::Syncing | ReplicaState::InSync)) => Ok(state),
@@ -146,15 +153,15 @@ fn a_resync_that_is_interrupted_goes_on() -> anyhow::Result<()> {
             }
             writer.wait_for(200)?;
         }
-        println!("longest wait {:?}", writer.longest());
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        println!("longest wait {:?}", writer.max_latency());
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
 #[test]
-fn of_two_replicas_the_one_that_kept_its_cache_is_believed() -> anyhow::Result<()> {
+fn replica_that_kept_its_write_cache_is_authoritative() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        if let Some(missing) = skip::without_lasting_devices(cluster, CLIENT, "fuse")? {
+        if let Some(missing) = skip::missing_device_recovery(cluster, CLIENT, "fuse")? {
             skip::skipped("a device whose replica lost its cache", &missing);
             return Ok(());
         }
@@ -165,17 +172,17 @@ fn of_two_replicas_the_one_that_kept_its_cache_is_believed() -> anyhow::Result<(
         writer.wait_for(300)?;
         cluster.restart_engine_and_replicas(volume, &["s1"])?;
         writer.wait_for(300)?;
-        println!("longest wait {:?}", writer.longest());
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        println!("longest wait {:?}", writer.max_latency());
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
-/// A guest that lives on must not be told that a later flush vouches for what is gone: its device fails, until it
-/// is opened anew.
+/// If a client survives the loss of its writes, a later flush must not report them as durable. Its device
+/// fails until the volume is attached again.
 #[test]
-fn a_device_fails_when_every_replica_lost_its_cache_under_a_living_guest() -> anyhow::Result<()> {
+fn device_in_use_fails_when_all_replicas_lose_write_cache() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        if let Some(missing) = skip::without_lasting_devices(cluster, CLIENT, "fuse")? {
+        if let Some(missing) = skip::missing_device_recovery(cluster, CLIENT, "fuse")? {
             skip::skipped("a device whose replicas all lost their caches", &missing);
             return Ok(());
         }
@@ -185,10 +192,10 @@ fn a_device_fails_when_every_replica_lost_its_cache_under_a_living_guest() -> an
         let writer = Writer::start(&medium, OnLoss::End)?;
         writer.wait_for(300)?;
         cluster.restart_engine_and_replicas(volume, &["s1", "s2"])?;
-        // Every request under way ends with an error, and none is acknowledged.
-        let mut history = writer.ended()?;
-        // The client hears it first.
-        wait::that(wait::LONG, "the attachment says that it failed", || {
+        // Every request in flight fails, and none is acknowledged.
+        let mut history = writer.wait_disconnected()?;
+        // The client sees the failure before the API reports it.
+        wait::that(wait::LONG, "the attachment is reported as failed", || {
             let attachment = volume.attachment(CLIENT)?;
             println!("{:?}: {}", attachment.state, attachment.reason);
             Ok(if attachment.state == AttachmentState::Failed {
@@ -199,23 +206,23 @@ fn a_device_fails_when_every_replica_lost_its_cache_under_a_living_guest() -> an
         })?;
         volume.detach(CLIENT)?;
         let medium = volume.medium(&volume.attach(CLIENT, "fuse", false)?)?;
-        volume.holds(&medium, &mut history)?;
-        volume.closes_well(CLIENT, &medium, history)
+        volume.verify(&medium, &mut history)?;
+        volume.verify_and_detach(CLIENT, &medium, history)
     })
 }
 
-/// Daemons of the whole cluster.
+/// The names of all daemons in the cluster.
 fn daemons() -> Vec<&'static str> {
     let all = CONTROLLERS.iter().chain(&STORAGE).chain([&CLIENT]);
     all.copied().collect()
 }
 
-/// All machines lose their power while a device is in use: its users are gone with them, and the device is there
-/// again, with all that was flushed.
+/// All machines lose power while a device is in use. Its clients are gone too, so the device is available
+/// again afterwards, with all flushed data.
 #[test]
-fn a_device_is_there_again_after_a_power_cut_of_everything() -> anyhow::Result<()> {
+fn device_returns_after_cluster_wide_power_failure() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
-        if let Some(missing) = skip::without_transport(cluster, CLIENT, "fuse")? {
+        if let Some(missing) = skip::missing_transport(cluster, CLIENT, "fuse")? {
             skip::skipped("a device after a power cut", &missing);
             return Ok(());
         }
@@ -227,24 +234,24 @@ fn a_device_is_there_again_after_a_power_cut_of_everything() -> anyhow::Result<(
         let engine = volume.engine(CLIENT)?;
         cluster.kill(&daemons())?;
         process::kill(engine, &cluster.dir())?;
-        let mut history = writer.ended()?;
+        let mut history = writer.wait_disconnected()?;
         cluster.start_again(&CONTROLLERS)?;
         for node in STORAGE {
-            // The files are all there: that what was not flushed is lost is only what the replicas say.
+            // The files lose nothing here: the replicas only report that unflushed writes were lost.
             cluster.start_without_cache(node, "after-the-cut")?;
         }
         cluster.start_again(&[CLIENT])?;
         cluster.wait_healthy()?;
         let medium = volume.medium(&volume.wait_attached(CLIENT)?)?;
-        volume.holds(&medium, &mut history)?;
-        let writer = Writer::go_on(&medium, OnLoss::Fail, history)?;
+        volume.verify(&medium, &mut history)?;
+        let writer = Writer::resume(&medium, OnLoss::Fail, history)?;
         writer.wait_for(300)?;
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
 
 #[test]
-fn everything_killed_at_once_comes_back_with_all_that_was_acknowledged() -> anyhow::Result<()> {
+fn acknowledged_writes_survive_killing_all_processes() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
@@ -256,8 +263,8 @@ fn everything_killed_at_once_comes_back_with_all_that_was_acknowledged() -> anyh
         process::kill(engine, &cluster.dir())?;
         cluster.start_again(&daemons)?;
         writer.wait_for(300)?;
-        println!("everything off and on: longest wait {:?}", writer.longest());
+        println!("all processes restarted: longest wait {:?}", writer.max_latency());
         cluster.wait_healthy()?;
-        volume.closes_well(CLIENT, &medium, writer.stop()?)
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }

@@ -1,4 +1,4 @@
-//! What a replica missed is what it gets, not more.
+//! Resync size: a replica receives the data that it missed, and little more.
 
 use std::time::Duration;
 
@@ -11,19 +11,19 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 
 const MIB: u64 = 1 << 20;
-/// Written before: all over the first half.
-const BEFORE: u64 = 32 * MIB;
-/// Where the megabyte goes that is missed.
-const FRESH: u64 = 40 * MIB;
+/// Size of the range that is written before the failure: the first half of the volume.
+const PREFILLED_BYTES: u64 = 32 * MIB;
+/// Offset of the MiB that the replica misses.
+const MISSED_OFFSET: u64 = 40 * MIB;
 
 #[test]
-fn a_replica_that_missed_a_mebibyte_gets_about_a_mebibyte() -> anyhow::Result<()> {
+fn replica_that_missed_one_mib_resyncs_about_one_mib() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let mut open = medium.open()?;
         let mut history = History::new(0, usize::try_from(volume::SIZE / BLOCK as u64)?);
-        let mut write = |open: &mut stor_tests::medium::Open, offset: u64, length: u64| {
+        let mut write = |open: &mut stor_tests::medium::VolumeHandle, offset: u64, length: u64| {
             for slot in (offset..offset + length)
                 .step_by(BLOCK)
                 .map(|byte| byte / BLOCK as u64)
@@ -34,7 +34,7 @@ fn a_replica_that_missed_a_mebibyte_gets_about_a_mebibyte() -> anyhow::Result<()
             }
             anyhow::Ok(open.flush()?)
         };
-        for region in 0..BEFORE / MIB {
+        for region in 0..PREFILLED_BYTES / MIB {
             write(&mut open, region * MIB, 4 * BLOCK as u64)?;
         }
         for node in ["s1", "s2"] {
@@ -50,15 +50,15 @@ fn a_replica_that_missed_a_mebibyte_gets_about_a_mebibyte() -> anyhow::Result<()
         }
 
         cluster.kill(&["s2"])?;
-        write(&mut open, FRESH, MIB)?;
-        volume.wait_member("s2", false)?;
+        write(&mut open, MISSED_OFFSET, MIB)?;
+        volume.wait_membership("s2", false)?;
         ensure!(
             volume.attachment(CLIENT)?.counters.resynced_bytes == 0,
-            "copied too early"
+            "data was resynced before the replica reconnected"
         );
         cluster.start_again(&["s2"])?;
         volume.wait_in_sync()?;
-        let resynced = wait::that(wait::LONG, "the engine has told what it copied", || {
+        let resynced = wait::that(wait::LONG, "the engine has reported the resynced bytes", || {
             let bytes = volume.attachment(CLIENT)?.counters.resynced_bytes;
             Ok(if bytes >= MIB {
                 Ok(bytes)
@@ -66,7 +66,7 @@ fn a_replica_that_missed_a_mebibyte_gets_about_a_mebibyte() -> anyhow::Result<()
                 Err(format!("{bytes} bytes"))
             })
         })?;
-        // A last report may still be on its way.
+        // A final report may still be in flight.
         std::thread::sleep(Duration::from_secs(2));
         let resynced = volume.attachment(CLIENT)?.counters.resynced_bytes.max(resynced);
         println!("missed {MIB} bytes, resynced {resynced}");
@@ -74,6 +74,6 @@ fn a_replica_that_missed_a_mebibyte_gets_about_a_mebibyte() -> anyhow::Result<()
             resynced <= 2 * MIB,
             "missed {MIB} bytes, but {resynced} were copied"
         );
-        volume.closes_well(CLIENT, &medium, history)
+        volume.verify_and_detach(CLIENT, &medium, history)
     })
 }

@@ -1,4 +1,4 @@
-//! Storage nodes that come back as an earlier copy of themselves: a cloned VM, or a reverted VM snapshot.
+//! Storage nodes that restart with an earlier state of their disk: a cloned VM, or a reverted VM snapshot.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn expect_data(medium: &Medium, byte: u8) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The files of one replica at one moment.
+/// A point-in-time copy of the files of one replica.
 struct DiskCopy {
     node: &'static str,
     files: Vec<(PathBuf, Vec<u8>)>,
@@ -54,11 +54,13 @@ impl DiskCopy {
     }
 }
 
-/// Leaves a detached volume that holds 0x22, and returns copies of `nodes` from one write earlier.
+/// Leaves the volume detached and containing 0x22. Returns copies of the replicas on `nodes` from before that
+/// last write.
 fn detach_after_copying(volume: &Volume<'_>, nodes: &[&'static str]) -> anyhow::Result<Vec<DiskCopy>> {
     let medium = volume.attach_socket()?;
     write(&medium, 0x11)?;
-    // Long enough for the milestones that follow a first write, so that only the detach can tell the copy's age.
+    // Wait for the milestones that follow a first write, so that only the detach reveals that the copy is
+    // old.
     std::thread::sleep(Duration::from_secs(3));
     let copies = nodes.iter().map(|node| DiskCopy::take(volume, node)).collect();
     write(&medium, 0x22)?;
@@ -67,30 +69,30 @@ fn detach_after_copying(volume: &Volume<'_>, nodes: &[&'static str]) -> anyhow::
 }
 
 #[test]
-fn a_replica_older_than_the_last_clean_detach_is_neither_served_nor_copied() -> anyhow::Result<()> {
+fn replica_older_than_last_clean_detach_is_never_a_source() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         detach_after_copying(&volume, &["s1"])?[0].roll_back(cluster)?;
         cluster.kill(&["s2"])?;
-        let why = volume.is_not_served(CLIENT, Duration::from_secs(5))?;
-        println!("not served: {why}");
+        let reason = volume.check_not_served(CLIENT, Duration::from_secs(5))?;
+        println!("not served: {reason}");
 
         cluster.start_again(&["s2"])?;
         let medium = volume.medium(&volume.wait_attached(CLIENT)?)?;
         volume.wait_in_sync()?;
         expect_data(&medium, 0x22)?;
         volume.detach(CLIENT)?;
-        volume.copies_are_equal()
+        volume.check_replicas_identical()
     })
 }
 
 #[test]
-fn a_rolled_back_replica_of_a_detached_volume_is_rebuilt() -> anyhow::Result<()> {
+fn rolled_back_replica_of_detached_volume_is_rebuilt() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         detach_after_copying(&volume, &["s1"])?[0].roll_back(cluster)?;
         wait::that(wait::LONG, "the replica was removed and added again", || {
-            let config = volume.shown()?.config;
+            let config = volume.get()?.config;
             Ok(if config >= 2 {
                 Ok(())
             } else {
@@ -100,12 +102,12 @@ fn a_rolled_back_replica_of_a_detached_volume_is_rebuilt() -> anyhow::Result<()>
         cluster.wait_healthy()?;
         expect_data(&volume.attach_socket()?, 0x22)?;
         volume.detach(CLIENT)?;
-        volume.copies_are_equal()
+        volume.check_replicas_identical()
     })
 }
 
 #[test]
-fn an_operator_can_accept_the_older_data_when_every_replica_was_rolled_back() -> anyhow::Result<()> {
+fn operator_can_accept_older_data_if_all_replicas_rolled_back() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         for copy in detach_after_copying(&volume, &["s1", "s2"])? {
@@ -116,16 +118,16 @@ fn an_operator_can_accept_the_older_data_when_every_replica_was_rolled_back() ->
             check.remedy.contains("storctl volume adopt db1 --force"),
             "{check:?}"
         );
-        let (code, _, said) = cluster.storctl(&["volume", "adopt", "db1"])?;
-        ensure!(code != 0 && said.contains("would lose data"), "{said}");
-        let (code, _, said) = cluster.storctl(&["volume", "adopt", "db1", "--force", "--yes"])?;
-        ensure!(code == 0, "{said}");
+        let (code, _, stderr) = cluster.storctl(&["volume", "adopt", "db1"])?;
+        ensure!(code != 0 && stderr.contains("would lose data"), "{stderr}");
+        let (code, _, stderr) = cluster.storctl(&["volume", "adopt", "db1", "--force", "--yes"])?;
+        ensure!(code == 0, "{stderr}");
 
         let medium = volume.attach_socket()?;
         volume.wait_in_sync()?;
         expect_data(&medium, 0x11)?;
         volume.detach(CLIENT)?;
-        volume.copies_are_equal()?;
+        volume.check_replicas_identical()?;
         expect_data(&volume.attach_socket()?, 0x11)?;
         volume.detach(CLIENT)
     })

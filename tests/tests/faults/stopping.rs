@@ -1,4 +1,4 @@
-//! Storage nodes that are told to stop together, while a volume on one of them is used.
+//! Simultaneous shutdown of storage nodes while a volume is attached on one of them.
 
 use std::time::Duration;
 
@@ -9,69 +9,71 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, wait};
 
-/// Asks a satellite to stop as Ctrl-C does.
+/// Sends SIGINT to a satellite, as Ctrl-C does.
 fn interrupt(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
-    let pid = cluster.pid(node).with_context(|| format!("{node} runs"))?;
+    let pid = cluster
+        .pid(node)
+        .with_context(|| format!("{node} is not running"))?;
     process::signal(pid, Signal::INT, &cluster.scratch())
 }
 
-/// Its engine could ask nobody to take the replica out that went with the satellite.
-fn writes_go_on_while_a_satellite_is_stopped(
+/// Stops the satellite on the engine's node and checks that writes continue. Once the satellite has exited,
+/// the engine has no way to request the ejection of the local replica.
+fn check_writes_continue_during_satellite_stop(
     cluster: &Cluster,
     volume: &Volume<'_>,
     writer: &Writer,
 ) -> anyhow::Result<()> {
-    let (engine, before) = (volume.engine("s1")?, volume.shown()?);
+    let (engine, before) = (volume.engine("s1")?, volume.get()?);
     cluster.terminate("s1")?;
     writer.wait_for(500)?;
-    println!("longest wait {:?}", writer.longest());
+    println!("longest wait {:?}", writer.max_latency());
     cluster.start_again(&["s1"])?;
-    // It was out of the set, and is in it again.
+    // The replica left the in-sync set and has rejoined it.
     let after = volume.wait_in_sync()?;
     ensure!(after.config > before.config, "{before:?}\n{after:?}");
-    ensure!(
-        volume.engine("s1")? == engine,
-        "another engine than {engine} runs"
-    );
+    ensure!(volume.engine("s1")? == engine, "engine {engine} was replaced");
     Ok(())
 }
 
-/// The replicas stay until the engines that use them have drained: nobody is taken out of the set for being stopped.
+/// A stopping node keeps serving its replicas until the engines that use them have drained, so no replica is
+/// ejected because of the shutdown.
 #[test]
-fn a_node_that_stops_serves_engines_on_others_until_they_have_drained() -> anyhow::Result<()> {
+fn stopping_node_serves_remote_engines_until_they_have_drained() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.medium(&volume.attach("s1", "socket", false)?)?;
         let writer = Writer::start(&medium, OnLoss::End)?;
         writer.wait_for(200)?;
-        writes_go_on_while_a_satellite_is_stopped(cluster, &volume, &writer)?;
-        let before = volume.shown()?;
+        check_writes_continue_during_satellite_stop(cluster, &volume, &writer)?;
+        let before = volume.get()?;
         interrupt(cluster, "s2")?;
-        // Less than an engine waits for a replica that is gone, more than a satellite takes to close it.
+        // Shorter than an engine waits for an unreachable replica, but longer than a satellite takes to close
+        // one.
         std::thread::sleep(Duration::from_millis(300));
         interrupt(cluster, "s1")?;
-        let history = writer.ended()?;
-        wait::until(wait::LONG, "both have ended", || {
+        let history = writer.wait_disconnected()?;
+        wait::until(wait::LONG, "both satellites have exited", || {
             Ok(cluster.pid("s1").is_none() && cluster.pid("s2").is_none())
         })?;
-        let after = volume.shown()?;
+        let after = volume.get()?;
         ensure!(
             after.config == before.config,
             "the in-sync set was changed: {before:?}\n{after:?}"
         );
         for node in ["s1", "s2"] {
-            let said = cluster.log(node);
-            ensure!(!said.contains("left as by a kill"), "{node}: {said}");
+            let log = cluster.log(node);
+            ensure!(!log.contains("left as by a kill"), "{node}: {log}");
         }
         cluster.start_again(&["s1", "s2"])?;
-        // What was reported before they stopped is believed for a while.
-        wait::until(wait::LONG, "it has the next engine", || {
-            Ok(volume.shown()?.epoch > before.epoch)
+        // The status reported before the shutdown remains visible for a while, so wait for a new epoch.
+        wait::until(wait::LONG, "the volume has a new engine", || {
+            Ok(volume.get()?.epoch > before.epoch)
         })?;
         let medium = volume.medium(&volume.wait_attached("s1")?)?;
-        let shown = volume.wait_in_sync()?;
-        ensure!(shown.config == before.config, "{shown:?}");
+        let info = volume.wait_in_sync()?;
+        ensure!(info.config == before.config, "{info:?}");
         cluster.wait_healthy()?;
-        volume.closes_well("s1", &medium, history)
+        volume.verify_and_detach("s1", &medium, history)
     })
 }

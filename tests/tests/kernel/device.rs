@@ -1,4 +1,4 @@
-//! What is asked of volumes as devices of a driver of the kernel, whichever it is: nbd or ublk.
+//! Checks for volumes attached as kernel block devices, shared by the nbd and ublk tests.
 
 use std::fs;
 use std::path::Path;
@@ -14,13 +14,13 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, wait};
 
-const MEMORY: u32 = 1536;
-/// Twice the time after which the kernel gives a connection of nbd up.
-const TOO_SLOW: Duration = Duration::from_secs(12);
-/// Where replicas are.
+const VM_MEMORY_MIB: u32 = 1536;
+/// Twice the timeout after which the kernel drops an nbd connection.
+const ENGINE_PAUSE_DURATION: Duration = Duration::from_secs(12);
+/// The nodes that hold the replicas.
 pub(crate) const NODES: [&str; 2] = ["s1", "s2"];
 
-/// A driver.
+/// A kernel block device driver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Driver {
     Nbd,
@@ -42,23 +42,23 @@ impl Driver {
         }
     }
 
-    /// Runs a test in a virtual machine on a cluster whose nodes have the driver.
+    /// Runs a test in a virtual machine, on a cluster whose nodes have the driver loaded.
     pub(crate) fn with(
         self,
         test: &str,
         body: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        vm::inside(&self.kernel(), test, MEMORY, &[], || {
+        vm::inside(&self.kernel(), test, VM_MEMORY_MIB, &[], || {
             let module = match self {
                 Self::Nbd => "nbd",
                 Self::Ublk => "ublk_drv",
             };
             run_ok("modprobe", &[module])?;
-            cluster::with_points(|cluster| run(cluster, body))
+            cluster::with_failpoints(|cluster| run(cluster, body))
         })
     }
 
-    /// Stor's devices: for nbd the texts that say whose they are.
+    /// Lists Stor's devices. For nbd, each entry is the backend string that identifies the device's owner.
     pub(crate) fn devices(self) -> anyhow::Result<Vec<String>> {
         let mut found: Vec<_> = match self {
             Self::Nbd => fs::read_dir("/sys/block")?
@@ -76,44 +76,47 @@ impl Driver {
         Ok(found)
     }
 
-    /// Detaches when all replicas are in sync, and sees that nothing is left in the kernel.
-    pub(crate) fn leaves_nothing(self, volume: Volume<'_>, device: &str) -> anyhow::Result<()> {
+    /// Waits until all replicas are in sync, detaches, and checks that no device remains and the replicas are
+    /// identical.
+    pub(crate) fn detach_and_verify(self, volume: Volume<'_>, device: &str) -> anyhow::Result<()> {
         volume.wait_in_sync()?;
         volume.detach(CLIENT)?;
         let left = self.devices()?;
-        ensure!(left.is_empty(), "devices are left: {left:?}");
-        ensure!(!Path::new(device).exists(), "{device} is left");
-        volume.copies_are_equal()
+        ensure!(left.is_empty(), "devices remain after the detach: {left:?}");
+        ensure!(!Path::new(device).exists(), "{device} still exists");
+        volume.check_replicas_identical()
     }
 }
 
-/// Runs a test's body on its cluster, whose logs go with the machine: of one that fails, what they complain of is printed.
+/// Runs a test body on its cluster. On failure, prints the warnings, errors and events, because the logs are
+/// lost with the VM.
 pub(crate) fn run(
     cluster: &mut Cluster,
     body: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let done = body(cluster);
-    println!("processor time so far:\n{}", vm::cost::told());
+    println!("CPU time so far:\n{}", vm::cost::report());
     if let Err(error) = &done {
         eprintln!("{error:?}");
         for name in ["s1", "s2", "s3", CLIENT] {
             let log = cluster.log(name);
-            let complaints = log
+            let problems = log
                 .lines()
                 .filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
-            complaints.for_each(|line| eprintln!("{name}: {line}"));
+            problems.for_each(|line| eprintln!("{name}: {line}"));
         }
         match cluster.storctl(&["event", "list"]) {
-            Ok((_, said, complained)) => eprintln!("{said}{complained}"),
-            Err(error) => eprintln!("no events: {error}"),
+            Ok((_, stdout, stderr)) => eprintln!("{stdout}{stderr}"),
+            Err(error) => eprintln!("cannot list events: {error}"),
         }
-        let_go();
+        unmount_all();
     }
     done
 }
 
-/// Takes file systems off the devices of a test that failed: the end of its cluster would wait for them, and they for it.
-fn let_go() {
+/// Lazily unmounts the file systems on the devices of a failed test. Otherwise the cluster's shutdown and the
+/// file systems would wait for each other.
+fn unmount_all() {
     let drivers = ["/dev/stor/", "/dev/nbd", "/dev/ublkb"];
     let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
     for line in mounts
@@ -131,7 +134,7 @@ fn let_go() {
 fn kill_engine(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     let before = volume.attachment(CLIENT)?;
     process::kill(volume.engine(CLIENT)?, &cluster.dir())?;
-    wait::that(wait::LONG, "the next engine serves", || {
+    wait::that(wait::LONG, "the next engine is serving", || {
         let now = volume.wait_attached(CLIENT)?;
         Ok(if now.epoch > before.epoch && now.device == before.device {
             Ok(())
@@ -141,24 +144,28 @@ fn kill_engine(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     })
 }
 
-/// Engines and the agent die under a writer, engines die under fio, one is too slow, and engines die while the device is
-/// taken away.
-pub(crate) fn outlives_engine_and_agent(driver: Driver, cluster: &Cluster) -> anyhow::Result<()> {
+/// Checks that a device survives engine and agent crashes under a writer, and an engine crash and a stalled
+/// engine under fio. Then kills engines during a detach.
+pub(crate) fn check_survives_engine_and_agent_crashes(
+    driver: Driver,
+    cluster: &Cluster,
+) -> anyhow::Result<()> {
     let volume = Volume::create(cluster, "db1", volume::SIZE, &NODES)?;
-    under_a_writer(driver, cluster, volume)?;
-    is_verified_by_fio(driver, cluster, volume)?;
-    while_it_is_taken_away(driver, cluster, volume)
+    crash_under_writer(driver, cluster, volume)?;
+    crash_under_fio(driver, cluster, volume)?;
+    crash_during_detach(driver, cluster, volume)
 }
 
-fn under_a_writer(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
+fn crash_under_writer(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     let medium = volume.medium(&volume.attach(CLIENT, driver.transport(), false)?)?;
     let before = driver.devices()?;
     let writer = Writer::start(&medium, OnLoss::Fail)?;
     writer.wait_for(100)?;
     kill_engine(cluster, volume)?;
     writer.wait_for(100)?;
-    println!("engine killed: longest wait {:?}", writer.longest());
-    // The next agent finds engine and device, though it is another program, as after an upgrade. So is the next engine.
+    println!("engine killed: longest wait {:?}", writer.max_latency());
+    // The next agent finds the engine and the device although its binary was replaced, as in an upgrade. The
+    // next engine runs the new binary too.
     let (program, new) = (cluster.program("stor-satellite"), cluster.program("new"));
     fs::copy(&program, &new)?;
     fs::rename(&new, &program)?;
@@ -171,36 +178,37 @@ fn under_a_writer(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> anyh
     kill_engine(cluster, volume)?;
     ensure!(fs::read_link(format!("/proc/{}/exe", volume.engine(CLIENT)?))? == program);
     writer.wait_for(100)?;
-    // Both at once: only the kernel has the device then.
+    // Kill both at once, so that only the kernel holds the device.
     let engine = volume.engine(CLIENT)?;
     cluster.kill(&[CLIENT])?;
     process::kill(engine, &cluster.dir())?;
     cluster.start_again(&[CLIENT])?;
-    wait::until(wait::LONG, "the next engine serves", || {
+    wait::until(wait::LONG, "the next engine is serving", || {
         volume.wait_attached(CLIENT)?;
         Ok(volume.engines(CLIENT)?.iter().any(|pid| *pid != engine))
     })?;
     writer.wait_for(100)?;
     ensure!(
         driver.devices()? == before,
-        "another device: {:?}",
+        "the device was replaced: {:?}",
         driver.devices()?
     );
-    println!("agent and engine killed: longest wait {:?}", writer.longest());
-    volume.closes_well(CLIENT, &medium, writer.stop()?)?;
+    println!("agent and engine killed: longest wait {:?}", writer.max_latency());
+    volume.verify_and_detach(CLIENT, &medium, writer.stop()?)?;
     ensure!(driver.devices()?.is_empty());
     Ok(())
 }
 
-fn is_verified_by_fio(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
+fn crash_under_fio(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     let device = volume.attach(CLIENT, driver.transport(), false)?.device;
     let (path, scratch) = (device.clone(), cluster.scratch());
-    // More than a ublk device can have: an engine that dies has all of its requests in its hands.
+    // For ublk, exceed the device's queue depth, so that the killed engine holds all of the device's
+    // requests.
     let depth = if driver == Driver::Ublk { 256 } else { 16 };
     let (stop, stopped) = (Arc::new(AtomicBool::new(false)), AtomicBool::new(false));
-    let enough = Arc::clone(&stop);
+    let stop_load = Arc::clone(&stop);
     let load = std::thread::spawn(move || {
-        while !enough.load(Ordering::Relaxed) {
+        while !stop_load.load(Ordering::Relaxed) {
             clients::check_device_fio(&path, depth, &scratch)?;
         }
         anyhow::Ok(())
@@ -208,70 +216,77 @@ fn is_verified_by_fio(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> 
     let done = (|| {
         std::thread::sleep(Duration::from_secs(2));
         kill_engine(cluster, volume)?;
-        // The kernel gives connections of nbd up then, and sends again what was unanswered.
+        // During this pause the kernel drops the nbd connections and resends the outstanding requests.
         let engine = volume.engine(CLIENT)?;
         process::pause(engine, &cluster.dir())?;
-        std::thread::sleep(TOO_SLOW);
+        std::thread::sleep(ENGINE_PAUSE_DURATION);
         process::resume(engine, &cluster.dir())?;
         ensure!(volume.engine(CLIENT)? == engine);
         stopped.store(load.is_finished(), Ordering::Relaxed);
         anyhow::Ok(())
     })();
     stop.store(true, Ordering::Relaxed);
-    let loaded = load.join().map_err(|_| anyhow::anyhow!("the load panicked"))?;
+    let loaded = load
+        .join()
+        .map_err(|_| anyhow::anyhow!("the load thread panicked"))?;
     loaded.context("under load")?;
     done?;
     ensure!(
         !stopped.load(Ordering::Relaxed),
-        "the load has ended before all was done to it"
+        "the load finished before all faults were injected"
     );
     volume.wait_attached(CLIENT)?;
-    driver.leaves_nothing(volume, &device)
+    driver.detach_and_verify(volume, &device)
 }
 
-/// What is written out waits for the next engine, or for force; nothing waits for what is written out.
-fn while_it_is_taken_away(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
+/// Kills the engine while a detach flushes the device. The flush waits for the next engine or for a forced
+/// detach, and must not block either.
+fn crash_during_detach(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     for force in [false, true] {
         let device = volume.attach(CLIENT, driver.transport(), false)?.device;
         let node = fs::canonicalize(&device)?;
-        let of = of(&node);
+        let of = dd_output(&node);
         run_ok(
             "dd",
             &["if=/dev/urandom", &of, "bs=1M", "count=4", "conv=notrunc"],
         )?;
-        let (agent, engine) = (cluster.pid(CLIENT).context("no agent")?, volume.engine(CLIENT)?);
+        let (agent, engine) = (
+            cluster.pid(CLIENT).context("the agent is not running")?,
+            volume.engine(CLIENT)?,
+        );
         process::pause(engine, &cluster.dir())?;
         cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
-        wait::until(wait::LONG, "the agent writes the device out", || {
+        wait::until(wait::LONG, "the agent is flushing the device", || {
             Ok(process::has_open(agent, &node))
         })?;
         if force {
             cluster.run(cluster.client().detach(volume.name, CLIENT, true))?;
         }
         process::kill(engine, &cluster.dir())?;
-        wait::that(wait::LONG, "it is detached", || {
-            let left = volume.shown()?.attachments;
+        wait::that(wait::LONG, "the volume is detached", || {
+            let left = volume.get()?.attachments;
             Ok(if left.is_empty() {
                 Ok(())
             } else {
                 Err(format!("force {force}: {left:?}"))
             })
         })?;
-        wait::until(wait::LONG, "no device is left", || {
+        wait::until(wait::LONG, "no device remains", || {
             Ok(driver.devices()?.is_empty() && !Path::new(&device).exists())
         })?;
     }
-    // Cut off, its copies may differ until the next engine has been there.
+    // After a forced detach, the replicas may differ until the next engine has run.
     let device = volume.attach(CLIENT, driver.transport(), false)?.device;
-    driver.leaves_nothing(volume, &device)
+    driver.detach_and_verify(volume, &device)
 }
 
-/// The agent dies at each of its steps: while a device is made, and while it is taken away.
-pub(crate) fn is_one_or_none_wherever_the_agent_dies(driver: Driver, test: &str) -> anyhow::Result<()> {
+/// Crashes the agent at each failpoint of creating and removing a device, and checks that there is exactly
+/// one device after an attach and none after a detach.
+pub(crate) fn check_agent_crash_at_each_step(driver: Driver, test: &str) -> anyhow::Result<()> {
     driver.with(test, |cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &NODES)?;
         let passed = || {
-            let all = cluster.points_passed()?.into_iter();
+            let all = cluster.failpoints_passed()?.into_iter();
             anyhow::Ok(
                 all.filter_map(|(node, point)| (node == CLIENT).then_some(point))
                     .collect::<Vec<_>>(),
@@ -279,54 +294,54 @@ pub(crate) fn is_one_or_none_wherever_the_agent_dies(driver: Driver, test: &str)
         };
         passed()?;
         volume.attach(CLIENT, driver.transport(), false)?;
-        let making = passed()?;
+        let attach_points = passed()?;
         volume.detach(CLIENT)?;
-        let taking = passed()?;
-        println!("steps to a device: {making:?}; from it: {taking:?}");
+        let detach_points = passed()?;
+        println!("attach failpoints: {attach_points:?}; detach failpoints: {detach_points:?}");
         let known = |steps: &[String], step: &str| steps.iter().any(|passed| passed == step);
-        ensure!(known(&making, "device-connected") && known(&taking, "device-taken-down"));
-        let dies = |point: &str| {
-            wait::until(wait::LONG, &format!("the agent dies at {point}"), || {
+        ensure!(known(&attach_points, "device-connected") && known(&detach_points, "device-taken-down"));
+        let restart_after_crash = |point: &str| {
+            wait::until(wait::LONG, &format!("the agent exits at {point}"), || {
                 Ok(cluster.pid(CLIENT).is_none())
             })?;
             cluster.start_again(&[CLIENT])
         };
-        for step in 0..making.len().max(taking.len()) {
-            if let Some(point) = making.get(step) {
-                cluster.die_at(CLIENT, point)?;
+        for step in 0..attach_points.len().max(detach_points.len()) {
+            if let Some(point) = attach_points.get(step) {
+                cluster.crash_at(CLIENT, point)?;
             }
-            let wish = volume::wish(CLIENT, driver.transport(), false);
-            cluster.run(cluster.client().attach("db1", &wish))?;
-            if let Some(point) = making.get(step) {
-                dies(point)?;
+            let spec = volume::attachment_spec(CLIENT, driver.transport(), false);
+            cluster.run(cluster.client().attach("db1", &spec))?;
+            if let Some(point) = attach_points.get(step) {
+                restart_after_crash(point)?;
             }
             let device = volume.wait_attached(CLIENT)?.device;
-            let there = driver.devices()?;
+            let devices = driver.devices()?;
             ensure!(
-                there.len() == 1 && Path::new(&device).exists(),
-                "{device}: {there:?}"
+                devices.len() == 1 && Path::new(&device).exists(),
+                "{device}: {devices:?}"
             );
-            if let Some(point) = taking.get(step) {
-                cluster.die_at(CLIENT, point)?;
+            if let Some(point) = detach_points.get(step) {
+                cluster.crash_at(CLIENT, point)?;
             }
             cluster.run(cluster.client().detach("db1", CLIENT, false))?;
-            if let Some(point) = taking.get(step) {
-                dies(point)?;
+            if let Some(point) = detach_points.get(step) {
+                restart_after_crash(point)?;
             }
-            wait::until(wait::LONG, "it is detached", || {
-                Ok(volume.shown()?.attachments.is_empty())
+            wait::until(wait::LONG, "the volume is detached", || {
+                Ok(volume.get()?.attachments.is_empty())
             })?;
             let left = driver.devices()?;
             ensure!(
                 left.is_empty() && !Path::new(&device).exists(),
-                "left after {:?}: {left:?}",
-                taking.get(step)
+                "devices remain after a crash at {:?}: {left:?}",
+                detach_points.get(step)
             );
         }
-        volume.copies_are_equal()
+        volume.check_replicas_identical()
     })
 }
 
-pub(crate) fn of(file: &Path) -> String {
+pub(crate) fn dd_output(file: &Path) -> String {
     format!("of={}", file.display())
 }

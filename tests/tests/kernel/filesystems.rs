@@ -1,4 +1,4 @@
-//! File systems on volumes as devices of a driver of the kernel.
+//! File system tests on volumes attached as kernel block devices.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,17 +13,17 @@ use stor_tests::filesystem::{FileSystem, Kind};
 use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 
-use super::device::{Driver, NODES, of};
+use super::device::{Driver, NODES, dd_output};
 use super::thin::storctl;
 
-/// xfs wants 300 MiB and more.
-const FOR_A_FILE_SYSTEM: u64 = 5 * volume::SIZE;
+/// XFS needs at least 300 MiB.
+const FILE_SYSTEM_SIZE: u64 = 5 * volume::SIZE;
 
-/// Writes files into a tree, each synced, until told to stop. Returns how many.
+/// Writes and syncs files in `tree` until `stop` is set. Returns the number of files written.
 fn keep_writing(tree: &Path, stop: &AtomicBool) -> anyhow::Result<u64> {
     let mut written = 0;
     while !stop.load(Ordering::Relaxed) {
-        // The same few again and again: the tree must not be filled.
+        // Reuse a few file names, so that the file system does not fill up.
         let path = tree.join(format!("load{}", written % 8));
         let file = fs::File::create(&path)?;
         std::io::Write::write_all(&mut &file, &vec![u8::try_from(written % 251)?; 64 << 10])?;
@@ -38,7 +38,7 @@ pub(crate) fn size_of(device: impl AsRef<Path>) -> anyhow::Result<u64> {
     Ok(run_ok("blockdev", &["--getsize64", &device])?.trim().parse()?)
 }
 
-/// Makes the file system as large as its device, while it is mounted.
+/// Grows the mounted file system to the size of its device.
 fn grow(kind: Kind, device: &str, tree: &Path) -> anyhow::Result<()> {
     match kind {
         Kind::Ext4 => run_ok("resize2fs", &[device]),
@@ -47,57 +47,64 @@ fn grow(kind: Kind, device: &str, tree: &Path) -> anyhow::Result<()> {
     .map(drop)
 }
 
-/// Whether devices of the driver learn a new size while they are there.
+/// Whether the driver can resize an attached device.
 pub(crate) fn grows_online(driver: Driver) -> bool {
     driver == Driver::Nbd || stor_device::kernel_version::version() >= (6, 16)
 }
 
-/// A file system's life on a device: made, written to while device and volume grow, trimmed, in use when it is to be taken
-/// away, and there again afterwards.
-pub(crate) fn carries_file_systems(driver: Driver, cluster: &Cluster) -> anyhow::Result<()> {
+/// Tests the life cycle of a file system on a device: creation, writes during a resize, trim, a detach while
+/// in use, and reattachment.
+pub(crate) fn check_file_systems(driver: Driver, cluster: &Cluster) -> anyhow::Result<()> {
     for (kind, name) in [(Kind::Ext4, "ext4"), (Kind::Xfs, "xfs")] {
-        let volume = Volume::create(cluster, name, FOR_A_FILE_SYSTEM, &NODES)?;
-        let device = first_choice(driver, cluster, volume)?;
-        let disk = FileSystem::make(
+        let volume = Volume::create(cluster, name, FILE_SYSTEM_SIZE, &NODES)?;
+        let device = attach_with_default_transport(driver, cluster, volume)?;
+        let disk = FileSystem::create(
             kind,
             Path::new(&device),
             cluster.scratch().join(format!("{name}.tree")),
         )?;
-        let (kept, original) = (disk.tree().join("kept"), cluster.scratch().join("original"));
-        run_ok("dd", &["if=/dev/urandom", &of(&original), "bs=1M", "count=24"])?;
+        let (kept, original) = (
+            disk.mount_point().join("kept"),
+            cluster.scratch().join("original"),
+        );
+        run_ok(
+            "dd",
+            &["if=/dev/urandom", &dd_output(&original), "bs=1M", "count=24"],
+        )?;
         fs::copy(&original, &kept)?;
-        let larger = 2 * FOR_A_FILE_SYSTEM;
+        let larger = 2 * FILE_SYSTEM_SIZE;
         grow_under_load(driver, cluster, volume, &disk, kind, &device, larger)?;
         trim(volume, &disk)?;
         if kind == Kind::Ext4 {
-            is_not_taken_from_its_users(driver, cluster, volume, &disk)?;
+            check_detach_waits_for_users(driver, cluster, volume, &disk)?;
         } else {
-            a_clone_is_mounted_beside_it(driver, cluster, volume, &original)?;
+            check_clone_mounts_alongside(driver, cluster, volume, &original)?;
             disk.unmount()?;
-            driver.leaves_nothing(volume, &device)?;
+            driver.detach_and_verify(volume, &device)?;
         }
-        // Whatever it was before, it is large when it comes back, and so is the file system.
+        // After reattachment the device has the new size even without online resize, and the file system can
+        // grow to it.
         let device = volume.attach(CLIENT, driver.transport(), false)?.device;
         ensure!(size_of(&device)? == larger);
         disk.check()?;
         disk.mount()?;
-        grow(kind, &device, disk.tree())?;
-        let room = rustix::fs::statvfs(disk.tree())?;
-        let bytes = room.f_blocks * room.f_frsize;
-        ensure!(bytes > FOR_A_FILE_SYSTEM, "{name} has {bytes} bytes");
+        grow(kind, &device, disk.mount_point())?;
+        let stats = rustix::fs::statvfs(disk.mount_point())?;
+        let bytes = stats.f_blocks * stats.f_frsize;
+        ensure!(bytes > FILE_SYSTEM_SIZE, "{name} has {bytes} bytes");
         ensure!(
             fs::read(&kept)? == fs::read(&original)?,
-            "{name}: the file is not what was written"
+            "{name}: the file differs from the written data"
         );
         disk.unmount()?;
         disk.check()?;
-        driver.leaves_nothing(volume, &device)?;
+        driver.detach_and_verify(volume, &device)?;
     }
     Ok(())
 }
 
-/// Of xfs, while that is mounted: the clone has the same id, and a log to replay.
-fn a_clone_is_mounted_beside_it(
+/// Clones a mounted XFS volume and mounts the clone too. The clone has the same UUID and a log to replay.
+fn check_clone_mounts_alongside(
     driver: Driver,
     cluster: &Cluster,
     volume: Volume<'_>,
@@ -121,27 +128,32 @@ fn a_clone_is_mounted_beside_it(
     storctl(cluster, &["volume", "delete", "clone", "--yes"]).map(drop)
 }
 
-/// Attaches without naming a transport, where this driver is the first choice; the device is what it is said to be.
-fn first_choice(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<String> {
-    let first = Path::new("/dev/ublk-control").exists() == (driver == Driver::Ublk);
-    let wish = AttachmentSpec {
-        transport: (!first).then(|| driver.transport().to_owned()),
-        ..volume::wish(CLIENT, "", false)
+/// Attaches the volume, without naming a transport if this driver is the default, and checks that the device
+/// matches the reported attachment.
+fn attach_with_default_transport(
+    driver: Driver,
+    cluster: &Cluster,
+    volume: Volume<'_>,
+) -> anyhow::Result<String> {
+    let is_default = Path::new("/dev/ublk-control").exists() == (driver == Driver::Ublk);
+    let spec = AttachmentSpec {
+        transport: (!is_default).then(|| driver.transport().to_owned()),
+        ..volume::attachment_spec(CLIENT, "", false)
     };
-    cluster.run(cluster.client().attach(volume.name, &wish))?;
+    cluster.run(cluster.client().attach(volume.name, &spec))?;
     let attached = volume.wait_attached(CLIENT)?;
     ensure!(
         attached.transport == driver.transport() && attached.nbd_uri.is_empty(),
         "{attached:?}"
     );
-    let (told, id) = (driver.devices()?, volume.shown()?.id);
-    let ours = |told: &String| driver == Driver::Ublk || told.contains(&id);
-    ensure!(told.len() == 1 && told.iter().all(ours), "{told:?}");
-    ensure!(size_of(&attached.device)? == FOR_A_FILE_SYSTEM);
+    let (devices, id) = (driver.devices()?, volume.get()?.id);
+    let ours = |devices: &String| driver == Driver::Ublk || devices.contains(&id);
+    ensure!(devices.len() == 1 && devices.iter().all(ours), "{devices:?}");
+    ensure!(size_of(&attached.device)? == FILE_SYSTEM_SIZE);
     Ok(attached.device)
 }
 
-/// Grows the volume and, where its device follows, the file system on it, while files are written.
+/// Grows the volume while files are written, and also the file system if the device supports online resize.
 pub(crate) fn grow_under_load(
     driver: Driver,
     cluster: &Cluster,
@@ -153,35 +165,41 @@ pub(crate) fn grow_under_load(
 ) -> anyhow::Result<()> {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let load = scope.spawn(|| keep_writing(disk.tree(), &stop));
+        let load = scope.spawn(|| keep_writing(disk.mount_point(), &stop));
         let grown = grow_volume(driver, cluster, volume, device, larger).and_then(|online| {
             if online {
-                grow(kind, device, disk.tree())
+                grow(kind, device, disk.mount_point())
             } else {
                 Ok(())
             }
         });
         stop.store(true, Ordering::Relaxed);
-        let written = load.join().map_err(|_| anyhow::anyhow!("the load panicked"))?;
+        let written = load
+            .join()
+            .map_err(|_| anyhow::anyhow!("the load thread panicked"))?;
         let written = written.context("under load")?;
-        println!("{kind:?}: {written} files written while it grew");
+        println!("{kind:?}: {written} files written during the resize");
         grown
     })
 }
 
-/// Detaching tells who uses the device, and waits for him; everything he writes meanwhile is kept.
-fn is_not_taken_from_its_users(
+/// Checks that a detach reports the device's users and waits for them, and that their writes in the meantime
+/// are kept.
+fn check_detach_waits_for_users(
     driver: Driver,
     cluster: &Cluster,
     volume: Volume<'_>,
     disk: &FileSystem,
 ) -> anyhow::Result<()> {
-    let (file, text) = (disk.tree().join("late"), "written while it is being detached");
+    let (file, text) = (
+        disk.mount_point().join("late"),
+        "written while it is being detached",
+    );
     cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
-    wait::that(wait::LONG, "it is told who uses the device", || {
-        let attachments = volume.shown()?.attachments;
-        let told = attachments.iter().any(|one| one.reason.contains("mounted on"));
-        Ok(if told {
+    wait::that(wait::LONG, "the attachment reports the mount", || {
+        let attachments = volume.get()?.attachments;
+        let reported = attachments.iter().any(|one| one.reason.contains("mounted on"));
+        Ok(if reported {
             Ok(())
         } else {
             Err(format!("{attachments:?}"))
@@ -189,8 +207,8 @@ fn is_not_taken_from_its_users(
     })?;
     fs::write(&file, text)?;
     disk.unmount()?;
-    wait::until(wait::LONG, "it is detached", || {
-        Ok(volume.shown()?.attachments.is_empty())
+    wait::until(wait::LONG, "the volume is detached", || {
+        Ok(volume.get()?.attachments.is_empty())
     })?;
     ensure!(driver.devices()?.is_empty());
     let device = volume.attach(CLIENT, driver.transport(), false)?.device;
@@ -199,30 +217,35 @@ fn is_not_taken_from_its_users(
     ensure!(found == text, "{found}");
     disk.unmount()?;
 
-    // Somebody has a partition open, and has not claimed it.
+    // A process has a partition open, but not exclusively.
     let node = fs::canonicalize(&device)?;
     run_ok("addpart", &[&node.display().to_string(), "1", "2048", "2048"])?;
     let open = fs::File::open(format!("{}p1", node.display()))?;
     cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
-    let this = format!("(pid {})", std::process::id());
-    wait::that(wait::LONG, "it is told who has a partition open", || {
-        let attachments = volume.shown()?.attachments;
-        let told = attachments.iter().any(|one| one.reason.contains(&this));
-        Ok(if told {
-            Ok(())
-        } else {
-            Err(format!("{attachments:?}"))
-        })
-    })?;
+    let own_pid = format!("(pid {})", std::process::id());
+    wait::that(
+        wait::LONG,
+        "the attachment reports the process that has a partition open",
+        || {
+            let attachments = volume.get()?.attachments;
+            let reported = attachments.iter().any(|one| one.reason.contains(&own_pid));
+            Ok(if reported {
+                Ok(())
+            } else {
+                Err(format!("{attachments:?}"))
+            })
+        },
+    )?;
     drop(open);
-    wait::until(wait::LONG, "it is detached", || {
-        Ok(volume.shown()?.attachments.is_empty())
+    wait::until(wait::LONG, "the volume is detached", || {
+        Ok(volume.get()?.attachments.is_empty())
     })?;
     ensure!(driver.devices()?.is_empty());
     Ok(())
 }
 
-/// Whether the device has grown with the volume; if not, it is said why.
+/// Resizes the volume and returns whether the device grew with it. If not, checks that the attachment reports
+/// the reason.
 fn grow_volume(
     driver: Driver,
     cluster: &Cluster,
@@ -230,55 +253,69 @@ fn grow_volume(
     device: &str,
     size: u64,
 ) -> anyhow::Result<bool> {
-    let name = volume.shown()?.name;
-    let (status, _, why) = cluster.storctl(&["volume", "resize", &name, &size.to_string()])?;
-    ensure!(status == 0, "{why}");
+    let name = volume.get()?.name;
+    let (status, _, stderr) = cluster.storctl(&["volume", "resize", &name, &size.to_string()])?;
+    ensure!(status == 0, "{stderr}");
     if grows_online(driver) {
         wait::until(wait::LONG, "the device grows", || Ok(size_of(device)? == size))?;
         return Ok(true);
     }
-    wait::that(wait::LONG, "it is told that the device does not grow", || {
-        let reason = volume.attachment(CLIENT)?.reason;
-        Ok(if reason.contains("attached anew") {
-            Ok(())
-        } else {
-            Err(reason)
-        })
-    })?;
+    wait::that(
+        wait::LONG,
+        "the attachment reports that the device cannot grow",
+        || {
+            let reason = volume.attachment(CLIENT)?.reason;
+            Ok(if reason.contains("attached anew") {
+                Ok(())
+            } else {
+                Err(reason)
+            })
+        },
+    )?;
     ensure!(size_of(device)? < size);
     Ok(false)
 }
 
-/// Bytes that each copy takes on its node's disk.
-fn used(volume: Volume<'_>) -> anyhow::Result<Vec<u64>> {
+/// The bytes that each replica occupies on its node's disk.
+fn allocated_bytes(volume: Volume<'_>) -> anyhow::Result<Vec<u64>> {
     let of = |node: &&str| Ok(fs::metadata(volume.files(node)?.0)?.blocks() * 512);
     NODES.iter().map(of).collect()
 }
 
-/// What a file took is given back by every copy when it is gone.
+/// Checks that every replica releases the space of a deleted file after a trim.
 fn trim(volume: Volume<'_>, disk: &FileSystem) -> anyhow::Result<()> {
-    const FILE: u64 = 64 << 20;
-    let file = disk.tree().join("file");
+    const FILE_BYTES: u64 = 64 << 20;
+    let file = disk.mount_point().join("file");
     run_ok(
         "dd",
-        &["if=/dev/urandom", &of(&file), "bs=1M", "count=64", "conv=fsync"],
+        &[
+            "if=/dev/urandom",
+            &dd_output(&file),
+            "bs=1M",
+            "count=64",
+            "conv=fsync",
+        ],
     )?;
-    // And what was written before. A replica that has left the set for being slow gives nothing back before it is in again.
-    run_ok("sync", &["-f", &disk.tree().to_string_lossy()])?;
+    // Sync earlier writes too. A replica that was ejected for being slow releases no space until it is in
+    // sync again.
+    run_ok("sync", &["-f", &disk.mount_point().to_string_lossy()])?;
     volume.wait_in_sync()?;
-    let full = used(volume)?;
-    ensure!(full.iter().all(|bytes| *bytes >= FILE), "{full:?}");
+    let full = allocated_bytes(volume)?;
+    ensure!(full.iter().all(|bytes| *bytes >= FILE_BYTES), "{full:?}");
     fs::remove_file(&file)?;
-    // What was freed is committed then, or there is nothing to trim.
+    // Remount to commit the freed blocks; otherwise there is nothing to trim.
     disk.unmount()?;
     disk.mount()?;
-    run_ok("fstrim", &[disk.tree().to_string_lossy()])?;
-    let trimmed = used(volume)?;
-    println!("the copies took {full:?} bytes, and {trimmed:?} after the trim");
-    let gave = full
+    run_ok("fstrim", &[disk.mount_point().to_string_lossy()])?;
+    let trimmed = allocated_bytes(volume)?;
+    println!("the replicas used {full:?} bytes before the trim and {trimmed:?} after it");
+    let released = full
         .iter()
         .zip(&trimmed)
-        .all(|(full, trimmed)| trimmed + FILE * 9 / 10 <= *full);
-    ensure!(gave, "trimmed from {full:?} to {trimmed:?}");
+        .all(|(full, trimmed)| trimmed + FILE_BYTES * 9 / 10 <= *full);
+    ensure!(
+        released,
+        "the trim released too little: from {full:?} to {trimmed:?} bytes"
+    );
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! An nbd device grows while its engine or its agent dies. Linux 6.12 takes no command for any nbd device while one grows, and
-//! waits for that one's requests; with 6.1, which does not wait, less can go wrong.
+//! Resize of an nbd device while its engine or agent crashes. While one device is resized, Linux 6.12 waits
+//! for its requests and accepts no command for any nbd device. Linux 6.1 does not wait, so less can go wrong
+//! there.
 
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::volume::{SIZE, Volume};
@@ -10,7 +11,7 @@ use super::device::{Driver, NODES};
 use super::filesystems::size_of;
 use super::thin::storctl;
 
-pub(crate) fn goes_on_whoever_dies(cluster: &Cluster) -> anyhow::Result<()> {
+pub(crate) fn check_resize_survives_crashes(cluster: &Cluster) -> anyhow::Result<()> {
     let volume = Volume::create(cluster, "grows", SIZE, &NODES)?;
     let attached = volume.attach(CLIENT, "nbd", false)?;
     let medium = volume.medium(&attached)?;
@@ -19,31 +20,32 @@ pub(crate) fn goes_on_whoever_dies(cluster: &Cluster) -> anyhow::Result<()> {
         let size = size(nth).to_string();
         storctl(cluster, &["volume", "resize", volume.name, &size, "--no-wait"]).map(drop)
     };
-    let grown = |nth| {
+    let wait_grown = |nth| {
         wait::until(wait::LONG, "the device grows", || {
             Ok(size_of(&attached.device)? == size(nth))
         })
     };
-    let engine_dies = || process::kill(volume.engine(CLIENT)?, &cluster.dir());
+    let kill_engine = || process::kill(volume.engine(CLIENT)?, &cluster.dir());
 
     let writer = Writer::start(&medium, OnLoss::Fail)?;
     writer.wait_for(50)?;
-    cluster.hold_at(CLIENT, "nbd-to-grow", || grow(1), engine_dies)?;
-    grown(1)?;
+    cluster.pause_at(CLIENT, "nbd-to-grow", || grow(1), kill_engine)?;
+    wait_grown(1)?;
     writer.wait_for(50)?;
-    cluster.hold_at(CLIENT, "nbd-growing", || grow(2), || cluster.kill(&[CLIENT]))?;
+    cluster.pause_at(CLIENT, "nbd-growing", || grow(2), || cluster.kill(&[CLIENT]))?;
     cluster.start_again(&[CLIENT])?;
-    grown(2)?;
+    wait_grown(2)?;
     writer.wait_for(50)?;
 
-    // The one moment in which requests may fail. Nothing hangs for good, and nothing that was acknowledged is lost.
-    let writer = Writer::go_on(&medium, OnLoss::End, writer.stop()?)?;
+    // This is the only point at which requests may fail. Nothing may hang permanently, and no acknowledged
+    // write may be lost.
+    let writer = Writer::resume(&medium, OnLoss::End, writer.stop()?)?;
     writer.wait_for(50)?;
-    cluster.hold_at(CLIENT, "nbd-growing", || grow(3), engine_dies)?;
-    grown(3)?;
+    cluster.pause_at(CLIENT, "nbd-growing", || grow(3), kill_engine)?;
+    wait_grown(3)?;
     let mut history = writer.stop()?;
     volume.detach(CLIENT)?;
     let attached = volume.attach(CLIENT, "nbd", false)?;
-    volume.holds(&volume.medium(&attached)?, &mut history)?;
-    Driver::Nbd.leaves_nothing(volume, &attached.device)
+    volume.verify(&volume.medium(&attached)?, &mut history)?;
+    Driver::Nbd.detach_and_verify(volume, &attached.device)
 }

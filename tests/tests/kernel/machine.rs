@@ -1,4 +1,4 @@
-//! The virtual machine itself: it is what the other tests take it for.
+//! Tests of the virtual machine itself, on whose behaviour the other tests rely.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use stor_tests::vm::{self, Setup, Share, Vm};
 use stor_tests::{leftovers, process, skip, wait};
 
-/// Runs `test` with a directory of its own, unless there can be no machine here.
+/// Runs `test` with its own directory, or skips it if this host cannot run a VM.
 fn with(name: &str, test: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
     if let Some(missing) = vm::missing() {
         skip::skipped(name, &missing);
@@ -20,8 +20,8 @@ fn with(name: &str, test: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::R
 }
 
 #[test]
-fn it_has_the_drivers_that_are_wanted_of_it() -> anyhow::Result<()> {
-    with("it_has_the_drivers_that_are_wanted_of_it", |root| {
+fn vm_has_required_drivers() -> anyhow::Result<()> {
+    with("vm_has_required_drivers", |root| {
         let mut vm = Vm::start(&Setup {
             disks: vec![vm::disk(&root.join("disk"), 300 << 20)?],
             ..Setup::default()
@@ -47,8 +47,8 @@ fn it_has_the_drivers_that_are_wanted_of_it() -> anyhow::Result<()> {
 }
 
 #[test]
-fn disks_and_shares_stay_and_all_else_goes_with_the_power() -> anyhow::Result<()> {
-    with("disks_and_shares_stay_and_all_else_goes_with_the_power", |root| {
+fn only_disks_and_shares_survive_power_cut() -> anyhow::Result<()> {
+    with("only_disks_and_shares_survive_power_cut", |root| {
         let share = root.join("share");
         fs::create_dir(&share)?;
         fs::write(share.join("in"), "from the host")?;
@@ -67,11 +67,11 @@ fn disks_and_shares_stay_and_all_else_goes_with_the_power() -> anyhow::Result<()
             "cp /srv/share/in /srv/share/out; echo 1 >{name}; echo kept >/srv/tree/kept; sync"
         ))?;
         vm.run("echo lost >/srv/tree/lost")?;
-        vm.pull_the_plug();
+        vm.cut_power();
         assert_eq!(fs::read_to_string(share.join("out"))?, "from the host");
         assert!(
             !Path::new(&name).exists(),
-            "the guest has written to the host's own files"
+            "the VM wrote to the host's root file system"
         );
         let mut vm = Vm::start(&setup)?;
         vm.run("mkdir -p /srv/tree && mount /dev/ubda /srv/tree")?;
@@ -85,8 +85,8 @@ fn disks_and_shares_stay_and_all_else_goes_with_the_power() -> anyhow::Result<()
 }
 
 #[test]
-fn what_does_not_end_is_ended_and_nothing_is_left() -> anyhow::Result<()> {
-    with("what_does_not_end_is_ended_and_nothing_is_left", |_| {
+fn hung_command_times_out_and_drop_kills_all_processes() -> anyhow::Result<()> {
+    with("hung_command_times_out_and_drop_kills_all_processes", |_| {
         let mut vm = Vm::start(&Setup::default())?;
         let error = vm
             .run_within(Duration::from_secs(2), "echo so far; sleep 1000")
@@ -95,11 +95,11 @@ fn what_does_not_end_is_ended_and_nothing_is_left() -> anyhow::Result<()> {
         assert_eq!(vm.run("echo goes on")?, "goes on\n");
         let group = vm.pid();
         drop(vm);
-        // On a busy machine it takes a moment until one that was killed has ended.
-        wait::that(wait::LONG, "no process of the machine is left", || {
+        // On a busy host, a killed process takes a moment to exit.
+        wait::that(wait::LONG, "all processes of the VM have exited", || {
             let left: Vec<_> = fs::read_dir("/proc")?
                 .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
-                .filter(|pid| process::group(*pid) == Some(group) && !process::is_gone(*pid))
+                .filter(|pid| process::group(*pid) == Some(group) && !process::has_exited(*pid))
                 .collect();
             Ok(if left.is_empty() {
                 Ok(())

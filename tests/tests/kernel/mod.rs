@@ -1,8 +1,9 @@
-//! What needs a kernel with drivers that the machine's own may lack: in virtual machines.
+//! Tests that need drivers the host kernel may lack, and therefore run in virtual machines.
 
-#![expect(clippy::print_stdout, reason = "what a test measured is read in its output")]
+#![expect(clippy::print_stdout, reason = "tests print their measurements")]
 
 mod device;
+mod device_io;
 mod filesystems;
 mod growth;
 mod machine;
@@ -11,11 +12,10 @@ mod pods;
 mod power;
 mod thin;
 mod thin_adopt;
+mod thin_cleanup;
 mod thin_discard;
 mod thin_full;
-mod thin_left;
 mod thin_life;
-mod thin_mended;
+mod thin_repair;
 mod thin_steps;
 mod ublk;
-mod uses;

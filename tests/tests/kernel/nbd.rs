@@ -1,4 +1,4 @@
-//! Volumes as devices of the kernel's nbd driver.
+//! Volumes attached through the kernel's nbd driver.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -10,7 +10,7 @@ use std::thread;
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::AttachmentSpec;
-use stor_device::nbddev::{self, Control, Device, NewDevice, Waits};
+use stor_device::nbddev::{self, Control, Device, NewDevice, Timeouts};
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::volume::{self, Volume};
@@ -20,58 +20,64 @@ use uuid::Uuid;
 
 use super::device::{self, Driver, run};
 use super::thin::storctl;
-use super::{filesystems, growth, uses};
+use super::{device_io, filesystems, growth};
 
-const MEMORY: u32 = 1536;
+const VM_MEMORY_MIB: u32 = 1536;
 
-/// Keeps modules from being loaded.
-const KEPT_OUT: &str = "/etc/modprobe.d/stor-test.conf";
+/// The modprobe configuration file that prevents the drivers from loading.
+const MODULE_BLOCKLIST: &str = "/etc/modprobe.d/stor-test.conf";
 
 #[test]
-fn without_the_driver_the_remedy_is_told_and_with_it_file_systems_live_on_it() -> anyhow::Result<()> {
-    let test = "nbd::without_the_driver_the_remedy_is_told_and_with_it_file_systems_live_on_it";
-    vm::inside(&Driver::Nbd.kernel(), test, MEMORY, &[], || {
+fn missing_driver_is_reported_and_loaded_driver_supports_file_systems() -> anyhow::Result<()> {
+    let test = "nbd::missing_driver_is_reported_and_loaded_driver_supports_file_systems";
+    vm::inside(&Driver::Nbd.kernel(), test, VM_MEMORY_MIB, &[], || {
         if Path::new("/dev/nbd0").exists() {
             skip::skipped(test, "a kernel whose nbd is a module");
             return cluster::with(|cluster| {
                 run(cluster, |cluster| {
-                    filesystems::carries_file_systems(Driver::Nbd, cluster)
+                    filesystems::check_file_systems(Driver::Nbd, cluster)
                 })
             });
         }
         fs::create_dir_all("/etc/modprobe.d")?;
-        fs::write(KEPT_OUT, "install nbd /bin/false\ninstall ublk_drv /bin/false\n")?;
+        fs::write(
+            MODULE_BLOCKLIST,
+            "install nbd /bin/false\ninstall ublk_drv /bin/false\n",
+        )?;
         cluster::with(|cluster| {
             run(cluster, |cluster| {
-                without_the_driver(cluster)?;
-                // The satellite loads it by itself, where it can.
-                fs::remove_file(KEPT_OUT)?;
+                check_without_driver(cluster)?;
+                // The satellite loads the driver automatically if it can.
+                fs::remove_file(MODULE_BLOCKLIST)?;
                 cluster.kill(&[CLIENT])?;
                 cluster.start_again(&[CLIENT])?;
                 wait::until(wait::LONG, "the node has the driver", || {
                     let node = cluster.run(cluster.client().node(CLIENT))?;
                     Ok(node.transports.iter().any(|t| t.name == "nbd" && t.available))
                 })?;
-                filesystems::carries_file_systems(Driver::Nbd, cluster)
+                filesystems::check_file_systems(Driver::Nbd, cluster)
             })
         })
     })
 }
 
-fn without_the_driver(cluster: &Cluster) -> anyhow::Result<()> {
+fn check_without_driver(cluster: &Cluster) -> anyhow::Result<()> {
     let node = cluster.run(cluster.client().node(CLIENT))?;
     let order: Vec<_> = node.transports.iter().map(|probe| probe.name.as_str()).collect();
     ensure!(order == ["ublk", "nbd", "fuse", "socket"], "{order:?}");
     let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1"])?;
     for (transport, remedy) in [("nbd", "modprobe nbd"), ("ublk", "modprobe ublk_drv")] {
-        let wish = volume::wish(CLIENT, transport, false);
-        let forced = cluster.run(cluster.client().attach("db1", &wish));
-        let refused = format!("{:?}", forced.err().context("attached without a driver")?);
-        ensure!(refused.contains(remedy), "{refused}");
+        let spec = volume::attachment_spec(CLIENT, transport, false);
+        let forced = cluster.run(cluster.client().attach("db1", &spec));
+        let error = format!(
+            "{:?}",
+            forced.err().context("the attach succeeded without a driver")?
+        );
+        ensure!(error.contains(remedy), "{error}");
     }
     let any = AttachmentSpec {
         transport: None,
-        ..volume::wish(CLIENT, "", false)
+        ..volume::attachment_spec(CLIENT, "", false)
     };
     cluster.run(cluster.client().attach("db1", &any))?;
     ensure!(volume.wait_attached(CLIENT)?.transport == "socket");
@@ -82,7 +88,7 @@ fn without_the_driver(cluster: &Cluster) -> anyhow::Result<()> {
 fn data_threads_are_io_flushers(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     /// `PF_MEMALLOC_NOIO` in the flags of a task.
     const NO_IO: u64 = 0x8_0000;
-    let satellite = cluster.pid("s1").context("s1 does not run")?;
+    let satellite = cluster.pid("s1").context("s1 is not running")?;
     let replica_thread = fs::read_dir(format!("/proc/{satellite}/task"))?
         .filter_map(|task| fs::read_to_string(task.ok()?.path().join("stat")).ok())
         .find(|stat| stat.contains("(replicas)"))
@@ -136,90 +142,92 @@ fn discards_are_sent_in_small_requests_also_after_a_resize() -> anyhow::Result<(
 }
 
 #[test]
-fn it_goes_on_without_an_error_when_engine_and_agent_are_killed() -> anyhow::Result<()> {
-    let test = "nbd::it_goes_on_without_an_error_when_engine_and_agent_are_killed";
+fn nbd_device_survives_engine_and_agent_crashes_without_io_error() -> anyhow::Result<()> {
+    let test = "nbd::nbd_device_survives_engine_and_agent_crashes_without_io_error";
     Driver::Nbd.with(test, |cluster| {
-        let theirs = Foreign::connect("another program's")?;
-        device::outlives_engine_and_agent(Driver::Nbd, cluster)?;
-        only_what_this_node_has_left_goes(cluster)?;
-        a_name_that_leads_elsewhere_is_not_told(cluster, &theirs)?;
-        theirs.is_untouched()
+        let foreign = ForeignDevice::connect("another program's")?;
+        device::check_survives_engine_and_agent_crashes(Driver::Nbd, cluster)?;
+        check_only_own_stale_device_is_removed(cluster)?;
+        check_foreign_link_is_not_reported(cluster, &foreign)?;
+        foreign.check_untouched()
     })
 }
 
-/// An agent takes down what an earlier one of its node has left, of a volume that is not attached; of another node of the
-/// same machine it takes nothing.
-fn only_what_this_node_has_left_goes(cluster: &Cluster) -> anyhow::Result<()> {
+/// Checks that an agent removes a stale device that an earlier agent of its node left for a detached volume,
+/// but not a device of another node on the same machine.
+fn check_only_own_stale_device_is_removed(cluster: &Cluster) -> anyhow::Result<()> {
     let volume = Volume::of(cluster, "db1");
     volume.attach(CLIENT, "nbd", false)?;
     let ours = Driver::Nbd.devices()?.pop().context("no device")?;
     volume.detach(CLIENT)?;
-    let left = ours.replace(&volume.shown()?.id, &Uuid::new_v4().to_string());
+    let stale = ours.replace(&volume.get()?.id, &Uuid::new_v4().to_string());
     let node = format!(":{CLIENT}:");
-    ensure!(left != ours && left.contains(&node), "{ours}");
-    let of_another = Foreign::connect(&left.replace(&node, ":k2:"))?;
-    let _left = Foreign::connect(&left)?;
+    ensure!(stale != ours && stale.contains(&node), "{ours}");
+    let other_node_device = ForeignDevice::connect(&stale.replace(&node, ":k2:"))?;
+    let _stale = ForeignDevice::connect(&stale)?;
     cluster.kill(&[CLIENT])?;
     cluster.start_again(&[CLIENT])?;
-    wait::that(wait::LONG, "what was left is taken down", || {
-        let there = Driver::Nbd.devices()?;
-        Ok(if there.contains(&left) {
-            Err(format!("{there:?}"))
+    wait::that(wait::LONG, "the stale device is removed", || {
+        let devices = Driver::Nbd.devices()?;
+        Ok(if devices.contains(&stale) {
+            Err(format!("{devices:?}"))
         } else {
             Ok(())
         })
     })?;
-    of_another.is_untouched()
+    other_node_device.check_untouched()
 }
 
-/// Nobody is sent to another's device that is found under the volume's name, and that name is not taken from it.
-fn a_name_that_leads_elsewhere_is_not_told(cluster: &Cluster, theirs: &Foreign) -> anyhow::Result<()> {
+/// Checks that a link with the volume's name that points to a foreign device is neither reported as the
+/// volume's device nor replaced.
+fn check_foreign_link_is_not_reported(cluster: &Cluster, foreign: &ForeignDevice) -> anyhow::Result<()> {
     let volume = Volume::of(cluster, "db1");
     let name = volume.attach(CLIENT, "nbd", false)?.device;
     volume.detach(CLIENT)?;
-    symlink(theirs.device.path(), &name)?;
+    symlink(foreign.device.path(), &name)?;
     cluster.run(
         cluster
             .client()
-            .attach("db1", &volume::wish(CLIENT, "nbd", false)),
+            .attach("db1", &volume::attachment_spec(CLIENT, "nbd", false)),
     )?;
-    wait::that(wait::LONG, "it is told what is in the way", || {
+    wait::that(wait::LONG, "the attachment reports the conflicting link", || {
         let now = volume.attachment(CLIENT)?;
         ensure!(now.device.is_empty(), "{now:?}");
-        let told = now.reason.contains("is not this volume's");
-        Ok(if told { Ok(()) } else { Err(now.reason) })
+        let reported = now.reason.contains("is not this volume's");
+        Ok(if reported { Ok(()) } else { Err(now.reason) })
     })?;
-    ensure!(fs::read_link(&name)? == theirs.device.path());
+    ensure!(fs::read_link(&name)? == foreign.device.path());
     fs::remove_file(&name)?;
     ensure!(volume.wait_attached(CLIENT)?.device == name);
     volume.detach(CLIENT)
 }
 
-/// A device that Stor did not make, served by this process from its memory. It is taken down at the end.
-struct Foreign {
+/// An nbd device that Stor did not create, served from this process's memory. Dropping the value disconnects
+/// it.
+struct ForeignDevice {
     device: Device,
     written: Vec<u8>,
 }
 
-impl Foreign {
+impl ForeignDevice {
     const SIZE: u64 = 1 << 20;
 
-    /// `backend`: who it says it is of.
+    /// Creates the device. `backend` is the string that identifies its owner.
     fn connect(backend: &str) -> anyhow::Result<Self> {
-        let (kernels, ours) = UnixStream::pair()?;
-        thread::spawn(move || serve(ours));
+        let (kernel_socket, server_socket) = UnixStream::pair()?;
+        thread::spawn(move || serve(server_socket));
         let new = NewDevice {
             size: Self::SIZE,
             block_size: 4096,
-            // Nothing but reads and writes.
+            // Only reads and writes are supported.
             flags: 1,
-            waits: Waits {
-                timeout: wait::LONG,
-                patience: wait::LONG,
+            timeouts: Timeouts {
+                request: wait::LONG,
+                reconnect: wait::LONG,
             },
             backend,
         };
-        let index = Control::open()?.connect(&new, &[kernels.as_fd()])?;
+        let index = Control::open()?.connect(&new, &[kernel_socket.as_fd()])?;
         let device = Self::find(index)?;
         ensure!(device.backend == backend, "{device:?}");
         let written = Uuid::new_v4().as_bytes().repeat(256);
@@ -234,39 +242,41 @@ impl Foreign {
         let found = nbddev::devices()?
             .into_iter()
             .find(|device| device.index == index);
-        found.with_context(|| format!("nbd{index} is gone"))
+        found.with_context(|| format!("nbd{index} no longer exists"))
     }
 
-    fn is_untouched(&self) -> anyhow::Result<()> {
+    fn check_untouched(&self) -> anyhow::Result<()> {
         let now = Self::find(self.device.index)?;
         ensure!(now == self.device, "{:?} became {now:?}", self.device);
         let mut read = vec![0; self.written.len()];
         File::open(now.path())?.read_exact(&mut read)?;
-        ensure!(read == self.written, "something else is on {now:?}");
+        ensure!(read == self.written, "the data on {now:?} has changed");
         Ok(())
     }
 }
 
-impl Drop for Foreign {
+impl Drop for ForeignDevice {
     fn drop(&mut self) {
-        // It may be gone: that is what one of them is for.
+        // The device may already be gone, because the test expects the agent to remove one of them.
         if Self::find(self.device.index).is_ok_and(|now| now == self.device) {
             let done = Control::open().and_then(|mut control| control.disconnect(self.device.index));
-            println!("{:?} taken down: {done:?}", self.device);
+            println!("disconnected {:?}: {done:?}", self.device);
         }
     }
 }
 
-/// Answers the kernel until it has no more to ask.
+/// Serves the kernel's requests until it disconnects.
 fn serve(mut kernel: UnixStream) -> anyhow::Result<()> {
-    let mut content = vec![0; usize::try_from(Foreign::SIZE)?];
+    let mut content = vec![0; usize::try_from(ForeignDevice::SIZE)?];
     loop {
-        let mut head = [0; REQUEST_BYTES];
-        kernel.read_exact(&mut head)?;
-        let request = parse_request(&head)?;
+        let mut header = [0; REQUEST_BYTES];
+        kernel.read_exact(&mut header)?;
+        let request = parse_request(&header)?;
         let from = usize::try_from(request.offset)?;
         let range = from..from + usize::try_from(request.length)?;
-        let part = content.get_mut(range).context("beyond the end")?;
+        let part = content
+            .get_mut(range)
+            .context("the request is beyond the end of the device")?;
         match request.command {
             Command::Disconnect => return Ok(()),
             Command::Write => kernel.read_exact(part)?,
@@ -280,18 +290,18 @@ fn serve(mut kernel: UnixStream) -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_agent_killed_at_any_step_leaves_one_device_or_none() -> anyhow::Result<()> {
-    let test = "nbd::an_agent_killed_at_any_step_leaves_one_device_or_none";
-    device::is_one_or_none_wherever_the_agent_dies(Driver::Nbd, test)
+fn agent_crash_at_any_step_leaks_no_nbd_device() -> anyhow::Result<()> {
+    let test = "nbd::agent_crash_at_any_step_leaks_no_nbd_device";
+    device::check_agent_crash_at_each_step(Driver::Nbd, test)
 }
 
 #[test]
-fn it_fails_is_zeroed_is_only_read_and_grows_whoever_dies() -> anyhow::Result<()> {
+fn nbd_device_handles_errors_zeroing_read_only_and_resize_crashes() -> anyhow::Result<()> {
     Driver::Nbd.with(
-        "nbd::it_fails_is_zeroed_is_only_read_and_grows_whoever_dies",
+        "nbd::nbd_device_handles_errors_zeroing_read_only_and_resize_crashes",
         |cluster| {
-            uses::it_fails_is_zeroed_and_only_read(Driver::Nbd, cluster)?;
-            growth::goes_on_whoever_dies(cluster)
+            device_io::check_failure_zeroing_and_read_only(Driver::Nbd, cluster)?;
+            growth::check_resize_survives_crashes(cluster)
         },
     )
 }

@@ -1,5 +1,5 @@
-//! Pods of a Kubernetes cluster on devices of a driver of the kernel. Who asks is the same as in the suite `kubernetes`, where volumes
-//! are devices by FUSE.
+//! Kubernetes pods on kernel block devices. The simulated Kubernetes is the same as in the `kubernetes`
+//! suite, which uses FUSE devices.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use stor_api::client::Filter;
 use stor_api::objects::TenantSpec;
 use stor_proto::csi::volume_content_source::{SnapshotSource, Type as Source};
-use stor_tests::kubernetes::{Access, Claim, Diary, Kubernetes, Pod, Settings};
+use stor_tests::kubernetes::{Access, Claim, Kubernetes, LineWriter, Pod, Settings};
 use stor_tests::medium::Medium;
 use stor_tests::volume::Volume;
 use stor_tests::wait;
@@ -16,23 +16,24 @@ use stor_tests::writer::{OnLoss, Writer};
 use super::device::Driver;
 use super::filesystems::{grows_online, size_of};
 
-/// A file system's; one grows by 16 MiB or not at all.
-const FILES: i64 = 32 << 20;
-/// A block device's: twice what the writer writes to.
-const DISK: i64 = 16 << 20;
+/// Size of the file system claim. A file system grows by at least 16 MiB or not at all.
+const FILE_SYSTEM_BYTES: i64 = 32 << 20;
+/// Size of the block device claim: twice the range that the writer uses.
+const BLOCK_DEVICE_BYTES: i64 = 16 << 20;
 
 #[test]
-fn they_write_on_whatever_dies_on_nbd() -> anyhow::Result<()> {
-    write_on_whatever_dies(Driver::Nbd, "pods::they_write_on_whatever_dies_on_nbd")
+fn pods_keep_writing_through_crashes_on_nbd() -> anyhow::Result<()> {
+    check_pods_survive_crashes(Driver::Nbd, "pods::pods_keep_writing_through_crashes_on_nbd")
 }
 
 #[test]
-fn they_write_on_whatever_dies_on_ublk() -> anyhow::Result<()> {
-    write_on_whatever_dies(Driver::Ublk, "pods::they_write_on_whatever_dies_on_ublk")
+fn pods_keep_writing_through_crashes_on_ublk() -> anyhow::Result<()> {
+    check_pods_survive_crashes(Driver::Ublk, "pods::pods_keep_writing_through_crashes_on_ublk")
 }
 
-/// Two pods write, one files and one to a block device, from the first call for them to the last.
-fn write_on_whatever_dies(driver: Driver, test: &str) -> anyhow::Result<()> {
+/// Runs two pods through their whole life cycle while processes crash. One writes files, and the other writes
+/// to a block device.
+fn check_pods_survive_crashes(driver: Driver, test: &str) -> anyhow::Result<()> {
     driver.with(test, |cluster| {
         let tenant = TenantSpec {
             name: "kc1".to_owned(),
@@ -43,96 +44,120 @@ fn write_on_whatever_dies(driver: Driver, test: &str) -> anyhow::Result<()> {
             ..Settings::default()
         };
         let kubernetes = Kubernetes::start_with(cluster, &tenant, 1, settings)?;
-        let files = kubernetes.claim("pvc-files", FILES, Access::files("ext4"))?;
-        let disk = kubernetes.claim("pvc-disk", DISK, Access::block())?;
+        let files = kubernetes.claim("pvc-files", FILE_SYSTEM_BYTES, Access::files("ext4"))?;
+        let disk = kubernetes.claim("pvc-disk", BLOCK_DEVICE_BYTES, Access::block())?;
         let (app, machine) = (files.pod(0, "app")?, disk.pod(0, "machine")?);
         let devices = driver.devices()?;
         ensure!(devices.len() == 2, "{devices:?}");
 
-        let diary = Diary::begin(&app.path)?;
+        let diary = LineWriter::start(&app.path)?;
         let writer = Writer::start(&Medium::Device(machine.path.clone()), OnLoss::Fail)?;
-        let write_on = |after: &str| {
+        let check_progress = |after: &str| {
             let both = diary.wait_for(10).and_then(|()| writer.wait_for(50));
-            println!("{after}: longest wait {:?}", writer.longest());
+            println!("{after}: longest wait {:?}", writer.max_latency());
             both.with_context(|| format!("after {after}"))
         };
-        write_on("the beginning")?;
+        check_progress("startup")?;
         kubernetes.kill_engines(0)?;
-        write_on("the engines' end")?;
+        check_progress("killing the engines")?;
         kubernetes.restart_driver(0)?;
         kubernetes.restart_satellite(0)?;
-        write_on("the driver's and the agent's end")?;
-        // Of these the agent knows only what it found.
+        check_progress("restarting the CSI driver and the agent")?;
+        // The restarted agent did not start these engines; it only discovered them.
         kubernetes.kill_engines(0)?;
-        write_on("the end of engines that were found")?;
-        ensure!(driver.devices()? == devices, "other devices than {devices:?}");
+        check_progress("killing the rediscovered engines")?;
+        ensure!(
+            driver.devices()? == devices,
+            "the devices {devices:?} were replaced"
+        );
 
         grow(driver, &app, &machine)?;
-        write_on("growth")?;
-        is_copied_beside(&kubernetes, &files, &diary)?;
-        is_not_taken_from_its_user(&kubernetes, &disk, &writer)?;
+        check_progress("the resize")?;
+        check_restore_from_snapshot(&kubernetes, &files, &diary)?;
+        check_detach_waits_for_pod(&kubernetes, &disk, &writer)?;
 
         let written = writer.stop()?;
-        diary.end()?;
-        app.end()?;
-        machine.end()?;
+        diary.finish()?;
+        app.stop()?;
+        machine.stop()?;
         let on_disk = Volume::of(cluster, disk.id());
-        on_disk.copies_are_equal()?;
-        on_disk.copies_hold(&written)?;
+        on_disk.check_replicas_identical()?;
+        on_disk.verify_replicas(&written)?;
         files.delete()?;
         disk.delete()?;
-        nothing_is_left(driver, &kubernetes)
+        check_cleaned_up(driver, &kubernetes)
     })
 }
 
-fn room(pod: &Pod<'_>) -> anyhow::Result<i64> {
-    let told = pod.stats()?;
-    Ok(told.usage.first().context("no usage is told")?.total)
+fn capacity(pod: &Pod<'_>) -> anyhow::Result<i64> {
+    let stats = pod.stats()?;
+    Ok(stats.usage.first().context("no usage is reported")?.total)
 }
 
-/// Claims grow under their pods. Where a device can't, the kubelet is told why, and everything else goes on.
+/// Expands the claims while their pods run. If a device cannot grow online, the kubelet gets the reason and
+/// everything else continues.
 fn grow(driver: Driver, app: &Pod<'_>, machine: &Pod<'_>) -> anyhow::Result<()> {
-    let before = room(app)?;
-    app.claim().expand(2 * FILES)?;
-    machine.claim().expand(2 * DISK)?;
+    let before = capacity(app)?;
+    app.claim().expand(2 * FILE_SYSTEM_BYTES)?;
+    machine.claim().expand(2 * BLOCK_DEVICE_BYTES)?;
     if grows_online(driver) {
-        ensure!(app.expand(2 * FILES)? == 2 * FILES);
-        let now = room(app)?;
-        ensure!(now > before + before / 2, "{before} bytes became {now}");
+        ensure!(app.expand(2 * FILE_SYSTEM_BYTES)? == 2 * FILE_SYSTEM_BYTES);
+        let now = capacity(app)?;
+        ensure!(
+            now > before + before / 2,
+            "the capacity went from {before} to only {now} bytes"
+        );
         return wait::until(wait::LONG, "the block device grows", || {
-            Ok(i64::try_from(size_of(&machine.path)?)? == 2 * DISK)
+            Ok(i64::try_from(size_of(&machine.path)?)? == 2 * BLOCK_DEVICE_BYTES)
         });
     }
-    let refused = app.expand(2 * FILES).err().context("a device has grown")?;
-    ensure!(format!("{refused:?}").contains("attached anew"), "{refused:?}");
-    // As by a kubelet that was restarted.
+    let error = app
+        .expand(2 * FILE_SYSTEM_BYTES)
+        .err()
+        .context("the device grew unexpectedly")?;
+    ensure!(format!("{error:?}").contains("attached anew"), "{error:?}");
+    // Repeat the calls, as a restarted kubelet does.
     app.stage()?;
     app.publish()
 }
 
-/// A claim that is made of a snapshot is mounted beside the first, with all that was on the disk then.
-fn is_copied_beside(kubernetes: &Kubernetes<'_>, files: &Claim<'_>, diary: &Diary) -> anyhow::Result<()> {
+/// Checks that a claim restored from a snapshot can be mounted alongside the original and contains all data
+/// that was on disk at that time.
+fn check_restore_from_snapshot(
+    kubernetes: &Kubernetes<'_>,
+    files: &Claim<'_>,
+    diary: &LineWriter,
+) -> anyhow::Result<()> {
     let written = diary.written();
     let snapshot = files.snapshot("snapshot-files")?;
-    let of = Source::Snapshot(SnapshotSource {
+    let source = Source::Snapshot(SnapshotSource {
         snapshot_id: snapshot.snapshot_id.clone(),
     });
-    let copy = kubernetes.claim_of("pvc-copy", 2 * FILES, Access::files("ext4"), Some(of))?;
-    let beside = copy.pod(0, "beside")?;
-    let found = Diary::lines(&beside.path)?;
+    let copy = kubernetes.claim_from_source(
+        "pvc-copy",
+        2 * FILE_SYSTEM_BYTES,
+        Access::files("ext4"),
+        Some(source),
+    )?;
+    let restored_pod = copy.pod(0, "beside")?;
+    let found = LineWriter::lines(&restored_pod.path)?;
     ensure!(
         found >= written,
-        "{written} lines were on the disk, {found} are there"
+        "{written} lines were on the disk, but the restored claim has {found}"
     );
-    // It takes all of its volume, whatever the first one's device could.
-    ensure!(room(&beside)? > FILES, "the copy has not grown");
-    beside.end()?;
+    // The restored file system fills its whole volume, even if the original's device could not grow.
+    ensure!(
+        capacity(&restored_pod)? > FILE_SYSTEM_BYTES,
+        "the restored file system has not grown"
+    );
+    restored_pod.stop()?;
     copy.delete()?;
     kubernetes.delete_snapshot(snapshot.snapshot_id)
 }
 
-/// An administrator asks for a device that a pod has open, by a name of the pod's own: he is told who has it.
-fn is_not_taken_from_its_user(
+/// An administrator detaches a device that a pod has open under its own path. The detach must wait and report
+/// the user.
+fn check_detach_waits_for_pod(
     kubernetes: &Kubernetes<'_>,
     disk: &Claim<'_>,
     writer: &Writer,
@@ -141,31 +166,34 @@ fn is_not_taken_from_its_user(
     let volume = Volume::of(cluster, disk.id());
     volume.wait_in_sync()?;
     cluster.run(cluster.client().detach(disk.id(), node, false))?;
-    wait::that(wait::LONG, "it is told who uses the device", || {
+    wait::that(wait::LONG, "the attachment reports the device's user", || {
         writer.healthy()?;
-        let told = volume.attachment(node)?.reason;
-        Ok(if told.contains("open in") {
+        let reason = volume.attachment(node)?.reason;
+        Ok(if reason.contains("open in") {
             Ok(())
         } else {
-            Err(told)
+            Err(reason)
         })
     })?;
     writer.wait_for(50)
 }
 
-fn nothing_is_left(driver: Driver, kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
-    let place = kubernetes.dir().display().to_string();
+fn check_cleaned_up(driver: Driver, kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
+    let dir = kubernetes.dir().display().to_string();
     let mounts = fs::read_to_string("/proc/self/mounts")?;
-    let mounts: Vec<_> = mounts.lines().filter(|line| line.contains(&place)).collect();
+    let mounts: Vec<_> = mounts.lines().filter(|line| line.contains(&dir)).collect();
     let (devices, engines) = (driver.devices()?, kubernetes.engines(0));
     ensure!(
         mounts.is_empty() && devices.is_empty() && engines.is_empty(),
         "mounts {mounts:?}, devices {devices:?}, engines {engines:?}"
     );
     let log = fs::read_to_string(kubernetes.dir().join("log/controller.log"))?;
-    ensure!(!log.contains("cut off"), "the node was cut off from a volume");
+    ensure!(
+        !log.contains("cut off"),
+        "the node was forcibly detached from a volume"
+    );
     let cluster = kubernetes.cluster();
-    wait::that(wait::LONG, "no volume is left", || {
+    wait::that(wait::LONG, "no volume remains", || {
         let left = cluster.run(cluster.client().volumes(&Filter::default()))?;
         Ok(if left.is_empty() {
             Ok(())

@@ -1,4 +1,4 @@
-//! The plug of a whole cluster is pulled while a volume of it is in use, whose replicas are in LVM thin pools.
+//! Power failure of a whole cluster while a volume with replicas in LVM thin pools is in use.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,27 +9,27 @@ use stor_tests::{cluster, leftovers, skip};
 
 use super::device::Driver;
 
-/// For all but the data.
-const DISK: u64 = 4 << 30;
-/// Becomes a thin pool.
-const RAW: u64 = 1 << 30;
-const MEMORY: u32 = 1536;
-/// A cluster that starts, or a volume that comes back, in a machine with one slow processor.
-const START: Duration = Duration::from_mins(3);
+/// Size of the disk that holds everything except the volume data.
+const SYSTEM_DISK_BYTES: u64 = 4 << 30;
+/// Size of each disk that becomes a thin pool.
+const POOL_DISK_BYTES: u64 = 1 << 30;
+const VM_MEMORY_MIB: u32 = 1536;
+/// Time limit for the cluster to start, or a volume to reappear, in a VM with one slow CPU.
+const START_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// Boots the machine and starts its cluster, which is on its first disk.
+/// Boots the VM and starts the cluster that is stored on its first disk.
 fn start(driver: Driver, disks: &[PathBuf], programs: &Path) -> anyhow::Result<Vm> {
     let mut vm = Vm::start(&Setup {
         kernel: driver.kernel(),
-        memory: MEMORY,
+        memory: VM_MEMORY_MIB,
         disks: disks.to_vec(),
         ..Setup::default()
     })?;
-    // A file system is made once.
+    // The file system is created only on the first boot.
     vm.run("modprobe -a nbd ublk_drv dm-thin-pool; blkid /dev/ubda >/dev/null || mkfs.ext4 -q -E nodiscard /dev/ubda")?;
     vm.run("mkdir /srv/d && mount /dev/ubda /srv/d")?;
     vm.run_within(
-        START,
+        START_TIMEOUT,
         &format!(
             "export PATH={}:$PATH STOR_TEST_SLOWNESS=8
              storctl quickstart --empty --dir /srv/d/q >/srv/d/log 2>&1 &
@@ -44,14 +44,14 @@ fn start(driver: Driver, disks: &[PathBuf], programs: &Path) -> anyhow::Result<V
 }
 
 #[test]
-fn what_was_synced_on_an_nbd_device_is_there_when_the_machine_is_back() -> anyhow::Result<()> {
-    let test = "power::what_was_synced_on_an_nbd_device_is_there_when_the_machine_is_back";
+fn synced_data_on_nbd_device_survives_power_failure() -> anyhow::Result<()> {
+    let test = "power::synced_data_on_nbd_device_survives_power_failure";
     with(Driver::Nbd, test)
 }
 
 #[test]
-fn what_was_synced_on_a_ublk_device_is_there_when_the_machine_is_back() -> anyhow::Result<()> {
-    let test = "power::what_was_synced_on_a_ublk_device_is_there_when_the_machine_is_back";
+fn synced_data_on_ublk_device_survives_power_failure() -> anyhow::Result<()> {
+    let test = "power::synced_data_on_ublk_device_survives_power_failure";
     with(Driver::Ublk, test)
 }
 
@@ -61,15 +61,21 @@ fn with(driver: Driver, test: &str) -> anyhow::Result<()> {
         return Ok(());
     }
     let root = leftovers::new_root()?;
-    let done = pull_it(driver, &root);
+    let done = check_power_failure(driver, &root);
     leftovers::remove(&root);
     done
 }
 
-fn pull_it(driver: Driver, root: &Path) -> anyhow::Result<()> {
+fn check_power_failure(driver: Driver, root: &Path) -> anyhow::Result<()> {
     let storctl = cluster::built("storctl")?;
-    let programs = storctl.parent().context("a program in no directory")?;
-    let disks = [("disk", DISK), ("raw1", RAW), ("raw2", RAW)];
+    let programs = storctl
+        .parent()
+        .context("the path of storctl has no parent directory")?;
+    let disks = [
+        ("disk", SYSTEM_DISK_BYTES),
+        ("raw1", POOL_DISK_BYTES),
+        ("raw2", POOL_DISK_BYTES),
+    ];
     let disks: Vec<_> = disks
         .into_iter()
         .map(|(name, size)| vm::disk(&root.join(name), size))
@@ -82,7 +88,7 @@ fn pull_it(driver: Driver, root: &Path) -> anyhow::Result<()> {
     };
     let mut vm = start(driver, &disks, programs)?;
     vm.run_within(
-        START,
+        START_TIMEOUT,
         &with_env(&format!(
             "for place in 's1 /dev/ubdb vga' 's2 /dev/ubdc vgb'; do
                  set -- $place
@@ -97,13 +103,13 @@ fn pull_it(driver: Driver, root: &Path) -> anyhow::Result<()> {
     )?;
     vm.run("cd /srv/tree && head -c 20M /dev/urandom >synced && sha256sum synced >sums && sync -f .")?;
     vm.run("cd /srv/tree && head -c 20M /dev/urandom >unsynced")?;
-    vm.pull_the_plug();
+    vm.cut_power();
 
     vm = start(driver, &disks, programs)?;
-    // The volume was attached, and is again.
-    if let Err(error) = vm.run_within(START, "until [ -b /dev/stor/db ]; do sleep 0.2; done") {
-        let why = "tail -n 30 /srv/d/log /srv/d/q/log/*; storctl volume describe db; tail -n 20 /srv/d/q/log/k1.log /srv/d/q/k1/engines/*/engine.log";
-        eprintln!("{:#?}", vm.try_run(&with_env(why))?);
+    // The volume was attached before the power failure, so its device must reappear.
+    if let Err(error) = vm.run_within(START_TIMEOUT, "until [ -b /dev/stor/db ]; do sleep 0.2; done") {
+        let diagnostics = "tail -n 30 /srv/d/log /srv/d/q/log/*; storctl volume describe db; tail -n 20 /srv/d/q/log/k1.log /srv/d/q/k1/engines/*/engine.log";
+        eprintln!("{:#?}", vm.try_run(&with_env(diagnostics))?);
         return Err(error);
     }
     vm.run("mkdir /srv/tree && mount /dev/stor/db /srv/tree && umount /srv/tree")?;
@@ -112,7 +118,7 @@ fn pull_it(driver: Driver, root: &Path) -> anyhow::Result<()> {
     let sums = vm.run("cd /srv/tree && sha256sum -c sums")?;
     ensure!(sums.lines().count() == 1, "{sums}");
     vm.run_within(
-        START,
+        START_TIMEOUT,
         &with_env(
             "umount /srv/tree
              storctl volume detach db --node k1

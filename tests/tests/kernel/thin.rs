@@ -1,4 +1,4 @@
-//! LVM thin pools on disks of the machine's own: made, used, filled up, cut short, given back.
+//! LVM thin pools on the VM's own disks: creation, use, exhaustion, interrupted operations and deletion.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -9,23 +9,24 @@ use stor_api::client::{Error, Filter};
 use stor_api::objects::{Pool, PoolSpec, PoolState};
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{self, CLIENT, Cluster, STORAGE};
-use stor_tests::medium::Open;
+use stor_tests::medium::VolumeHandle;
 use stor_tests::vm::{self, Kernel};
 use stor_tests::volume::Volume;
 use stor_tests::{skip, wait};
 
 use super::device::run;
-use super::{thin_mended, thin_steps};
+use super::{thin_repair, thin_steps};
 
-const MEMORY: u32 = 1280;
+const VM_MEMORY_MIB: u32 = 1280;
 pub(crate) const MIB: u64 = 1 << 20;
-/// The pool of these tests.
+/// The name of the pool in these tests.
 pub(crate) const POOL: &str = "thin";
-/// Node, disk, and what is made of it: all nodes are one machine to LVM.
-pub(crate) const FIRST: Place = Place("s1", Disk::B, "vga/thin");
-pub(crate) const SECOND: Place = Place("s2", Disk::C, "vgb/thin");
+/// The node, disk and thin pool of each pool. The volume groups differ because all nodes share one LVM
+/// instance.
+pub(crate) const FIRST: PoolLocation = PoolLocation("s1", Disk::B, "vga/thin");
+pub(crate) const SECOND: PoolLocation = PoolLocation("s2", Disk::C, "vgb/thin");
 
-/// The empty disks of a machine, in the order in which they were asked for.
+/// The VM's empty disks, in the order in which they were requested.
 #[derive(Clone, Copy)]
 pub(crate) enum Disk {
     B,
@@ -35,7 +36,7 @@ pub(crate) enum Disk {
 }
 
 impl Disk {
-    /// As the kernel names it, and so `disk list`.
+    /// The kernel's path for the disk, which `disk list` also shows.
     pub(crate) fn path(self) -> &'static str {
         let (user_mode, virtio) = match self {
             Self::B => ("/dev/ubdb", "/dev/vdb"),
@@ -51,17 +52,17 @@ impl Disk {
     }
 }
 
-/// Node, disk, thin pool.
+/// The location of a pool: node, disk, and thin pool as `GROUP/NAME`.
 #[derive(Clone, Copy)]
-pub(crate) struct Place(pub(crate) &'static str, pub(crate) Disk, pub(crate) &'static str);
+pub(crate) struct PoolLocation(pub(crate) &'static str, pub(crate) Disk, pub(crate) &'static str);
 
-impl Place {
+impl PoolLocation {
     pub(crate) fn group(self) -> &'static str {
         self.2.split('/').next().unwrap_or_default()
     }
 }
 
-/// Runs a test in a virtual machine with disks of these sizes.
+/// Runs a test in a virtual machine with empty disks of the given sizes.
 pub(crate) fn with(
     test: &str,
     disks: &[u64],
@@ -72,39 +73,45 @@ pub(crate) fn with(
         skip::skipped(test, "lvm2 and thin-provisioning-tools (Debian's packages)");
         return Ok(());
     }
-    vm::inside(&Kernel::chosen(), test, MEMORY, disks, || {
+    vm::inside(&Kernel::chosen(), test, VM_MEMORY_MIB, disks, || {
         run_ok("modprobe", &["dm-thin-pool"])?;
         prepare()?;
-        cluster::with_points(|cluster| run(cluster, body))
+        cluster::with_failpoints(|cluster| run(cluster, body))
     })
 }
 
-/// Runs `storctl`, which has to succeed.
+/// Runs `storctl`, which must succeed, and returns its standard output.
 pub(crate) fn storctl(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
-    let (status, said, complained) = cluster.storctl(args)?;
+    let (status, stdout, stderr) = cluster.storctl(args)?;
     ensure!(
         status == 0,
-        "storctl {}: {status}\n{said}{complained}",
+        "storctl {}: {status}\n{stdout}{stderr}",
         args.join(" ")
     );
-    Ok(said)
+    Ok(stdout)
 }
 
-/// Waits until every storage node reports a disk as one that can become a pool, or why not: they are one machine.
-pub(crate) fn disk_is(cluster: &Cluster, path: &str, good: impl Fn(&str) -> bool) -> anyhow::Result<()> {
-    wait::that(wait::LONG, &format!("{path} is as it should be"), || {
+/// Waits until every storage node reports the disk with an `in_use` reason that `accept` approves. An empty
+/// reason means that the disk is free. All nodes run on one machine and see the same disks.
+pub(crate) fn wait_disk(cluster: &Cluster, path: &str, accept: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+    wait::that(wait::LONG, &format!("{path} has the expected status"), || {
         let disks = cluster.run(cluster.client().disks(&Filter::default()))?;
-        let said: Vec<_> = disks.iter().filter(|disk| disk.path == path).collect();
-        let all = STORAGE
-            .iter()
-            .all(|node| said.iter().any(|disk| disk.node == *node && good(&disk.in_use)));
-        Ok(if all { Ok(()) } else { Err(format!("{said:?}")) })
+        let reported: Vec<_> = disks.iter().filter(|disk| disk.path == path).collect();
+        let all = STORAGE.iter().all(|node| {
+            reported
+                .iter()
+                .any(|disk| disk.node == *node && accept(&disk.in_use))
+        });
+        Ok(if all { Ok(()) } else { Err(format!("{reported:?}")) })
     })
 }
 
-pub(crate) fn make(cluster: &Cluster, Place(node, disk, thin): Place) -> anyhow::Result<Pool> {
+pub(crate) fn create_pool(
+    cluster: &Cluster,
+    PoolLocation(node, disk, thin): PoolLocation,
+) -> anyhow::Result<Pool> {
     let disk = disk.path();
-    disk_is(cluster, disk, str::is_empty)?;
+    wait_disk(cluster, disk, str::is_empty)?;
     storctl(
         cluster,
         &[
@@ -120,7 +127,7 @@ pub(crate) fn make(cluster: &Cluster, Place(node, disk, thin): Place) -> anyhow:
         ],
     )?;
     let pool = pool(cluster, node)?;
-    // For disks of this size LVM by itself would take 4 MiB.
+    // For disks of this size, LVM's default would be 4 MiB.
     let metadata = pool.metadata_capacity_bytes;
     ensure!((16 * MIB..=20 * MIB).contains(&metadata), "{pool:?}");
     Ok(pool)
@@ -135,12 +142,12 @@ pub(crate) fn pool(cluster: &Cluster, node: &str) -> anyhow::Result<Pool> {
     Ok(pool)
 }
 
-pub(crate) fn used(cluster: &Cluster, node: &str) -> anyhow::Result<u64> {
+pub(crate) fn used_bytes(cluster: &Cluster, node: &str) -> anyhow::Result<u64> {
     let pool = pool(cluster, node)?;
     Ok(pool.capacity_bytes - pool.free_bytes)
 }
 
-/// A volume with a replica in both pools.
+/// Creates a volume with a replica in each of the two pools.
 pub(crate) fn create<'a>(cluster: &'a Cluster, name: &'static str, size: &str) -> anyhow::Result<Volume<'a>> {
     storctl(
         cluster,
@@ -151,64 +158,69 @@ pub(crate) fn create<'a>(cluster: &'a Cluster, name: &'static str, size: &str) -
     Ok(volume)
 }
 
-/// Takes everything away, and sees that nothing of it is left on the machine.
-pub(crate) fn take_away(cluster: &Cluster, volumes: &[&str], places: &[Place]) -> anyhow::Result<()> {
+/// Deletes the volumes and pools, and checks that no LVM or device-mapper state remains.
+pub(crate) fn delete_all(
+    cluster: &Cluster,
+    volumes: &[&str],
+    locations: &[PoolLocation],
+) -> anyhow::Result<()> {
     for name in volumes {
         storctl(cluster, &["volume", "delete", name, "--yes"])?;
     }
-    for Place(node, ..) in places {
+    for PoolLocation(node, ..) in locations {
         storctl(cluster, &["pool", "delete", POOL, "--node", node, "--yes"])?;
     }
-    for Place(_, disk, _) in places {
-        disk_is(cluster, disk.path(), str::is_empty).context("a disk is not given back")?;
+    for PoolLocation(_, disk, _) in locations {
+        wait_disk(cluster, disk.path(), str::is_empty).context("a disk was not released")?;
     }
     let left = run_ok("lvm", &["pvs", "--noheadings"])?;
     ensure!(left.trim().is_empty(), "LVM still has {left}");
     let mapped = run_ok("dmsetup", &["ls"])?;
     ensure!(
         mapped.contains("No devices found"),
-        "mapped devices are left: {mapped}"
+        "mapped devices remain: {mapped}"
     );
     Ok(())
 }
 
-/// Finds something that belongs to nothing, and has it removed; then there is nothing.
-fn checked(cluster: &Cluster, stray: &str) -> anyhow::Result<()> {
-    wait::until(wait::LONG, "the stray volume is found", || {
-        let (status, said, _) = cluster.storctl(&["pool", "check"])?;
-        Ok(status == 0 && said.contains(stray))
+/// Checks that `pool check` finds the orphan `stray` and removes it, and that no orphans remain.
+fn check_orphan_removal(cluster: &Cluster, stray: &str) -> anyhow::Result<()> {
+    wait::until(wait::LONG, "the orphaned volume is found", || {
+        let (status, stdout, _) = cluster.storctl(&["pool", "check"])?;
+        Ok(status == 0 && stdout.contains(stray))
     })?;
     storctl(cluster, &["pool", "check", "--remove", "--yes"])?;
     let left = Path::new("/dev").join(FIRST.group()).join(stray).exists();
-    ensure!(!left, "{stray} is still there");
+    ensure!(!left, "{stray} still exists");
     ensure!(
         !storctl(cluster, &["pool", "check"])?.contains("stor."),
-        "something is left"
+        "orphans remain"
     );
     Ok(())
 }
 
-/// A satellite dies between the end of a volume group and that of its disks' labels. When it is back, its disks are others',
-/// though nobody has written over what LVM had written of the pool.
-fn a_disk_in_other_use_outlives_its_pool(cluster: &Cluster) -> anyhow::Result<()> {
+/// A satellite crashes after removing a volume group but before removing the labels of its disks. Before it
+/// restarts, the disks are reused for other data without overwriting the pool's old LVM metadata. The
+/// satellite must leave them untouched.
+fn check_reused_disk_survives_pool_deletion(cluster: &Cluster) -> anyhow::Result<()> {
     let disks = [Disk::D.path(), Disk::E.path()];
-    let make = [
+    let create_args = [
         "pool", "create", POOL, "--node", "s3", "--device", disks[0], "--device", disks[1],
     ];
-    // Its node has to tell first that the disk was given back.
-    wait::that(wait::LONG, "the disks are taken", || {
-        let (status, _, complained) = cluster.storctl(&make)?;
-        Ok(if status == 0 { Ok(()) } else { Err(complained) })
+    // Retry until the node has reported that the disk was released.
+    wait::that(wait::LONG, "the pool is created on the disks", || {
+        let (status, _, stderr) = cluster.storctl(&create_args)?;
+        Ok(if status == 0 { Ok(()) } else { Err(stderr) })
     })?;
-    cluster.die_at("s3", "after-vgremove")?;
+    cluster.crash_at("s3", "after-vgremove")?;
     storctl(
         cluster,
         &["pool", "delete", POOL, "--node", "s3", "--yes", "--no-wait"],
     )?;
-    wait::until(wait::LONG, "the satellite has died", || {
+    wait::until(wait::LONG, "the satellite has exited", || {
         Ok(cluster.pid("s3").is_none())
     })?;
-    ensure!(cluster.has_died("s3")?);
+    ensure!(cluster.has_crashed("s3")?);
     let partition = format!("{}1", disks[0]);
     partition_from(disks[0], 2048)?;
     run_ok("mkfs.ext4", &["-q", &partition])?;
@@ -219,20 +231,20 @@ fn a_disk_in_other_use_outlives_its_pool(cluster: &Cluster) -> anyhow::Result<()
             "lvcreate", "-q", "-y", "-an", "-Zn", "-L", "16M", "-n", "lv", "theirs",
         ],
     )?;
-    let begin = |disk: &str| {
+    let read_start = |disk: &str| {
         let mut bytes = Vec::new();
         File::open(disk)?.take(4 * MIB).read_to_end(&mut bytes)?;
         anyhow::Ok(bytes)
     };
-    let before = (begin(disks[0])?, begin(disks[1])?);
-    let names = before.0.windows(8).any(|part| part == b"stor.id=");
+    let before = (read_start(disks[0])?, read_start(disks[1])?);
+    let has_old_metadata = before.0.windows(8).any(|part| part == b"stor.id=");
     ensure!(
-        names,
-        "nothing is left that tells of the pool, and nothing is shown"
+        has_old_metadata,
+        "the pool's old metadata is gone, so the test would prove nothing"
     );
 
     cluster.start_again(&["s3"])?;
-    wait::that(wait::LONG, "the pool is gone", || {
+    wait::that(wait::LONG, "the pool is deleted", || {
         let pools = cluster.run(cluster.client().pools())?;
         let left: Vec<_> = pools.into_iter().filter(|pool| pool.name == POOL).collect();
         Ok(if left.is_empty() {
@@ -242,38 +254,39 @@ fn a_disk_in_other_use_outlives_its_pool(cluster: &Cluster) -> anyhow::Result<()
         })
     })?;
     ensure!(
-        (begin(disks[0])?, begin(disks[1])?) == before,
-        "a disk of others was written to"
+        (read_start(disks[0])?, read_start(disks[1])?) == before,
+        "a reused disk was modified"
     );
     run_ok("e2fsck", &["-fn", &partition])?;
     run_ok("lvm", &["vgremove", "-q", "-y", "theirs"])?;
     run_ok("lvm", &["pvremove", "-q", "-y", disks[1]])?;
-    what_was_not_shown_outlives_consent(cluster, disks[0], &partition)
+    check_changed_disk_is_not_wiped(cluster, disks[0], &partition)
 }
 
-/// Somebody agreed to lose a file system, and its partition has another one by the time the node hears of it.
-fn what_was_not_shown_outlives_consent(cluster: &Cluster, disk: &str, partition: &str) -> anyhow::Result<()> {
-    disk_is(cluster, disk, |why| why == "has 1 partition")?;
+/// The user confirms wiping a file system, but the partition has a different one by the time the node
+/// receives the request. The disk must not be wiped.
+fn check_changed_disk_is_not_wiped(cluster: &Cluster, disk: &str, partition: &str) -> anyhow::Result<()> {
+    wait_disk(cluster, disk, |reason| reason == "has 1 partition")?;
     let mut disks = cluster.run(cluster.client().disks(&Filter::default()))?;
-    disks.retain(|shown| shown.node == "s3" && shown.path == disk);
+    disks.retain(|listed| listed.node == "s3" && listed.path == disk);
     run_ok("mkfs.ext4", &["-q", "-F", partition])?;
     let spec = PoolSpec {
         name: POOL.to_owned(),
         node: "s3".to_owned(),
         devices: vec![disk.to_owned()],
         wipe: true,
-        shown: disks.into_iter().map(|shown| shown.version).collect(),
+        shown: disks.into_iter().map(|listed| listed.version).collect(),
         ..PoolSpec::default()
     };
     match cluster.run(cluster.client().create_pool(&spec)) {
-        // The node has looked at its disks again just now.
+        // The node has just rescanned its disks, so the controller already rejects the request.
         Err(Error::Conflict(problem)) if problem.code() == "disk-changed" => {}
-        made => {
-            made?;
-            wait::that(wait::LONG, "the node refuses the disk", || {
+        result => {
+            result?;
+            wait::that(wait::LONG, "the node rejects the disk", || {
                 let error = cluster.run(cluster.client().pool(POOL, "s3"))?.error;
-                let refused = error.contains("when somebody was asked, it held something else");
-                Ok(if refused { Ok(()) } else { Err(error) })
+                let rejected = error.contains("when somebody was asked, it held something else");
+                Ok(if rejected { Ok(()) } else { Err(error) })
             })?;
             storctl(cluster, &["pool", "delete", POOL, "--node", "s3", "--yes"])?;
         }
@@ -281,7 +294,7 @@ fn what_was_not_shown_outlives_consent(cluster: &Cluster, disk: &str, partition:
     run_ok("e2fsck", &["-fn", partition]).map(drop)
 }
 
-/// Gives a disk a partition from a sector on, in a table that touches nothing but the first sector.
+/// Creates a partition from sector `first` to the end of the disk. Only the first sector is written.
 fn partition_from(disk: &str, first: u32) -> anyhow::Result<()> {
     let sectors = run_ok("blockdev", &["--getsz", disk])?.trim().parse::<u32>()?;
     let mut table = vec![0; 446];
@@ -294,104 +307,113 @@ fn partition_from(disk: &str, first: u32) -> anyhow::Result<()> {
     run_ok("blockdev", &["--rereadpt", disk]).map(drop)
 }
 
-/// The thin volume that has the data of a volume's replica.
-pub(crate) fn replica(volume: Volume<'_>, place: Place) -> anyhow::Result<String> {
-    let shown = volume.shown()?;
-    let replica = shown.replicas.iter().find(|replica| replica.node == place.0);
-    let number = replica.context("no replica there")?.id;
+/// The name of the thin volume that holds the data of a volume's replica.
+pub(crate) fn data_lv_name(volume: Volume<'_>, location: PoolLocation) -> anyhow::Result<String> {
+    let shown = volume.get()?;
+    let replica = shown.replicas.iter().find(|replica| replica.node == location.0);
+    let number = replica.context("the node has no replica")?.id;
     Ok(format!("stor.{}.r{number}.data", shown.id.replace('-', "")))
 }
 
-/// That data, and how much there is.
-fn data(volume: Volume<'_>, place: Place) -> anyhow::Result<(File, u64)> {
-    let name = replica(volume, place)?;
-    let device = File::open(Path::new("/dev").join(place.group()).join(&name)).context(name)?;
-    Ok((device, volume.shown()?.size_bytes))
+/// Opens a replica's data device, and returns it with the volume's size.
+fn open_data(volume: Volume<'_>, location: PoolLocation) -> anyhow::Result<(File, u64)> {
+    let name = data_lv_name(volume, location)?;
+    let device = File::open(Path::new("/dev").join(location.group()).join(&name)).context(name)?;
+    Ok((device, volume.get()?.size_bytes))
 }
 
-pub(crate) fn are_equal(volume: Volume<'_>) -> anyhow::Result<()> {
-    let ((mut one, size), (mut other, _)) = (data(volume, FIRST)?, data(volume, SECOND)?);
-    // Piece by piece: new memory is dear in a virtual machine.
-    let piece = || vec![0; usize::try_from(MIB).unwrap_or_default()];
-    let (mut here, mut there) = (piece(), piece());
-    for at in (0..size).step_by(here.len()) {
-        one.read_exact(&mut here)?;
-        other.read_exact(&mut there)?;
-        ensure!(here == there, "the copies differ in the MiB from {at} on");
+pub(crate) fn check_replicas_identical(volume: Volume<'_>) -> anyhow::Result<()> {
+    let ((mut one, size), (mut other, _)) = (open_data(volume, FIRST)?, open_data(volume, SECOND)?);
+    // Compare in chunks, because allocating new memory is slow in a virtual machine.
+    let buffer = || vec![0; usize::try_from(MIB).unwrap_or_default()];
+    let (mut first_chunk, mut second_chunk) = (buffer(), buffer());
+    for at in (0..size).step_by(first_chunk.len()) {
+        one.read_exact(&mut first_chunk)?;
+        other.read_exact(&mut second_chunk)?;
+        ensure!(
+            first_chunk == second_chunk,
+            "the replicas differ in the MiB at offset {at}"
+        );
     }
     Ok(())
 }
 
-/// A satellite finds its volumes active and nothing of them in /dev, as in a new container.
-fn nodes_are_made_without_udev(cluster: &Cluster, volume: Volume<'_>, open: &mut Open) -> anyhow::Result<()> {
+/// Checks that a satellite recovers when its logical volumes are active but have no entries in /dev, as in a
+/// new container.
+fn check_device_nodes_without_udev(
+    cluster: &Cluster,
+    volume: Volume<'_>,
+    open: &mut VolumeHandle,
+) -> anyhow::Result<()> {
     cluster.kill(&["s1"])?;
     let links = Path::new("/dev").join(FIRST.group());
-    fs::remove_file(fs::canonicalize(links.join(replica(volume, FIRST)?))?)?;
+    fs::remove_file(fs::canonicalize(links.join(data_lv_name(volume, FIRST)?))?)?;
     fs::remove_dir_all(links)?;
     open.write(104 * MIB, &[0x3e; 4096])?;
-    volume.wait_member("s1", false)?;
+    volume.wait_membership("s1", false)?;
     cluster.start_again(&["s1"])?;
     volume.wait_in_sync().map(drop)
 }
 
-/// A thin volume does not say where it has holes; a copy of it has them all the same.
-fn a_new_replica_takes_what_is_used(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
+/// A thin volume does not report its holes, but a replica that is rebuilt from it must still be sparse.
+fn check_rebuilt_replica_is_sparse(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     storctl(cluster, &["replica", "remove", "db1", "--node", "s2", "--yes"])?;
-    wait::until(wait::LONG, "the pool has the replica's space back", || {
-        Ok(used(cluster, "s2")? < 8 * MIB)
+    wait::until(wait::LONG, "the pool has reclaimed the replica's space", || {
+        Ok(used_bytes(cluster, "s2")? < 8 * MIB)
     })?;
     storctl(cluster, &["replica", "add", "db1", "--node", "s2"])?;
     volume.wait_in_sync()?;
-    are_equal(volume)?;
-    let (from, to) = (used(cluster, "s1")?, used(cluster, "s2")?);
+    check_replicas_identical(volume)?;
+    let (from, to) = (used_bytes(cluster, "s1")?, used_bytes(cluster, "s2")?);
     println!("{from} bytes are used on s1, {to} on s2");
-    ensure!(to <= from + 4 * MIB, "{from} bytes became {to}");
+    ensure!(
+        to <= from + 4 * MIB,
+        "the source uses {from} bytes, but the new replica uses {to}"
+    );
     Ok(())
 }
 
 #[test]
-fn disks_become_pools_in_which_volumes_live() -> anyhow::Result<()> {
-    let test = "thin::disks_become_pools_in_which_volumes_live";
+fn thin_pools_are_created_from_disks_and_store_volumes() -> anyhow::Result<()> {
+    let test = "thin::thin_pools_are_created_from_disks_and_store_volumes";
     let prepare = || run_ok("mkfs.ext4", &["-q", Disk::D.path()]).map(drop);
     let disks = [1024, 1024, 300, 300].map(|size| size * MIB);
     with(test, &disks, prepare, |cluster| {
-        // A disk with something on it.
-        disk_is(cluster, Disk::D.path(), |why| !why.is_empty())?;
-        let taken = ["pool", "create", POOL, "--node", "s3", "--device", Disk::D.path()];
-        let (status, _, complained) = cluster.storctl(&taken)?;
-        ensure!(
-            status == 4 && complained.contains("--wipe"),
-            "{status} {complained}"
-        );
-        // And without consent on the terminal.
-        let (status, ..) = cluster.storctl(&[&taken[..], &["--wipe"]].concat())?;
-        ensure!(status != 0, "a disk is wiped without being asked about");
-        storctl(cluster, &[&taken[..], &["--wipe", "--yes"]].concat())?;
+        // A disk that contains data is rejected without `--wipe`.
+        wait_disk(cluster, Disk::D.path(), |reason| !reason.is_empty())?;
+        let create_args = ["pool", "create", POOL, "--node", "s3", "--device", Disk::D.path()];
+        let (status, _, stderr) = cluster.storctl(&create_args)?;
+        ensure!(status == 4 && stderr.contains("--wipe"), "{status} {stderr}");
+        // It is also rejected with `--wipe` but without confirmation.
+        let (status, ..) = cluster.storctl(&[&create_args[..], &["--wipe"]].concat())?;
+        ensure!(status != 0, "a disk was wiped without confirmation");
+        storctl(cluster, &[&create_args[..], &["--wipe", "--yes"]].concat())?;
         ensure!(pool(cluster, "s3")?.devices == [Disk::D.path()]);
         storctl(cluster, &["pool", "delete", POOL, "--node", "s3", "--yes"])?;
-        a_disk_in_other_use_outlives_its_pool(cluster)?;
-        thin_steps::each_is_survived(cluster)?;
+        check_reused_disk_survives_pool_deletion(cluster)?;
+        thin_steps::check_crash_recovery(cluster)?;
 
-        make(cluster, FIRST)?;
-        make(cluster, SECOND)?;
+        create_pool(cluster, FIRST)?;
+        create_pool(cluster, SECOND)?;
         let volume = create(cluster, "db1", "200Mi")?;
         let medium = volume.attach_socket()?;
         let mut open = medium.open()?;
-        let before = used(cluster, "s1")?;
+        let before = used_bytes(cluster, "s1")?;
         let written = vec![0xa7; usize::try_from(MIB)?];
         for at in 0..64 {
             open.write(at * MIB, &written)?;
         }
         open.flush()?;
-        wait::until(wait::LONG, "the pool has what was written", || {
-            Ok(used(cluster, "s1")? >= before + 64 * MIB)
+        wait::until(wait::LONG, "the pool's usage includes the written data", || {
+            Ok(used_bytes(cluster, "s1")? >= before + 64 * MIB)
         })?;
-        // From the middle of a chunk to the middle of another: what is between goes, what is around stays.
+        // Zero from the middle of one chunk to the middle of another. The chunks in between are released, and
+        // the surrounding data is kept.
         let (from, length) = (8192, 30 * MIB);
         open.zero(from, usize::try_from(length)?, true)?;
         open.flush()?;
-        wait::until(wait::LONG, "the pool has its space back", || {
-            Ok(used(cluster, "s1")? <= before + 36 * MIB)
+        wait::until(wait::LONG, "the pool has reclaimed the space", || {
+            Ok(used_bytes(cluster, "s1")? <= before + 36 * MIB)
         })?;
         let mut back = written.clone();
         for at in (0..64 * MIB).step_by(back.len()) {
@@ -399,29 +421,30 @@ fn disks_become_pools_in_which_volumes_live() -> anyhow::Result<()> {
             let mut expected = written.clone();
             let zeros = from.clamp(at, at + MIB) - at..(from + length).clamp(at, at + MIB) - at;
             expected[usize::try_from(zeros.start)?..usize::try_from(zeros.end)?].fill(0);
-            ensure!(back == expected, "something else is in the MiB from {at} on");
+            ensure!(back == expected, "unexpected data in the MiB at offset {at}");
         }
 
-        // Killed, and its volumes inactive as after a boot: found again, by their tags.
+        // Kill the satellite and deactivate its volumes, as after a reboot. It must find them again by their
+        // tags.
         cluster.kill(&["s1"])?;
-        // Without a write nobody misses it.
+        // The replica is ejected only when a write fails to reach it.
         open.write(100 * MIB, &written)?;
-        volume.wait_member("s1", false)?;
+        volume.wait_membership("s1", false)?;
         run_ok("lvm", &["vgchange", "-an", FIRST.group()])?;
         cluster.start_again(&["s1"])?;
         volume.wait_in_sync()?;
-        nodes_are_made_without_udev(cluster, volume, &mut open)?;
+        check_device_nodes_without_udev(cluster, volume, &mut open)?;
         open.write(101 * MIB, &written)?;
         open.flush()?;
-        thin_mended::what_waits_goes_on(cluster, volume, &mut open)?;
+        thin_repair::check_suspended_device_is_resumed(cluster, volume, &mut open)?;
         let stray = "stor.00000000000000000000000000000001.r1.data";
-        thin_mended::a_snapshot_is_not_in_the_way(cluster, volume, &mut open, stray)?;
-        checked(cluster, stray)?;
+        thin_repair::check_interrupted_snapshot_is_repaired(cluster, volume, &mut open, stray)?;
+        check_orphan_removal(cluster, stray)?;
         drop(open);
         volume.detach(CLIENT)?;
         volume.wait_in_sync()?;
-        are_equal(volume)?;
-        a_new_replica_takes_what_is_used(cluster, volume)?;
-        take_away(cluster, &["db1"], &[FIRST, SECOND])
+        check_replicas_identical(volume)?;
+        check_rebuilt_replica_is_sparse(cluster, volume)?;
+        delete_all(cluster, &["db1"], &[FIRST, SECOND])
     })
 }

@@ -10,13 +10,13 @@ use crate::catalogue::commands::wait_check;
 use crate::catalogue::disks_only::{enroll, reinstall};
 
 #[test]
-fn a_volume_is_adopted_from_thin_pools() -> anyhow::Result<()> {
-    let test = "thin_adopt::a_volume_is_adopted_from_thin_pools";
+fn volume_is_adopted_from_thin_pools() -> anyhow::Result<()> {
+    let test = "thin_adopt::volume_is_adopted_from_thin_pools";
     let disks = [256 * thin::MIB; 2];
-    let places = [thin::FIRST, thin::SECOND];
+    let locations = [thin::FIRST, thin::SECOND];
     let body = |cluster: &mut Cluster| {
-        for place in places {
-            thin::make(cluster, place)?;
+        for location in locations {
+            thin::create_pool(cluster, location)?;
         }
         storctl(cluster, &["volume", "create", "db", "16Mi", "--pool", thin::POOL])?;
         let volume = Volume::of(cluster, "db");
@@ -27,7 +27,7 @@ fn a_volume_is_adopted_from_thin_pools() -> anyhow::Result<()> {
         // As after a reboot.
         run_ok("lvm", &["vgchange", "-an"])?;
         reinstall(cluster)?;
-        for thin::Place(node, _, pool) in places {
+        for thin::PoolLocation(node, _, pool) in locations {
             enroll(cluster, node, &[])?;
             let create = ["pool", "create", thin::POOL, "--node", node, "--lvm-thin", pool];
             storctl(cluster, &[create.as_slice(), &["--adopt"]].concat())?;
@@ -35,9 +35,9 @@ fn a_volume_is_adopted_from_thin_pools() -> anyhow::Result<()> {
         wait_check(cluster, "REPLICA_UNKNOWN", &format!("volume/{id}"))?;
         let (_, _, notes) = cluster.storctl(&["pool", "check"])?;
         ensure!(notes.contains(&format!("--id {id}")), "{notes}");
-        let said = storctl(cluster, &["volume", "adopt", "db", "--id", &id])?;
-        ensure!(said.contains("s1") && said.contains("s2"), "{said}");
-        volume.holds(&volume.attach_socket()?, &mut history)?;
+        let stdout = storctl(cluster, &["volume", "adopt", "db", "--id", &id])?;
+        ensure!(stdout.contains("s1") && stdout.contains("s2"), "{stdout}");
+        volume.verify(&volume.attach_socket()?, &mut history)?;
         volume.detach(CLIENT)?;
         cluster.wait_healthy()
     };

@@ -8,14 +8,14 @@ use anyhow::{Context as _, ensure};
 use stor_device::{Buf, blockdev, device_mapper};
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{CLIENT, Cluster};
-use stor_tests::medium::Open;
+use stor_tests::medium::VolumeHandle;
 use stor_tests::volume::Volume;
 
 use super::thin::{Disk, MIB, storctl, with};
 
-/// Bytes that each case writes and then zeroes.
+/// Number of bytes that each case writes and then zeroes.
 const WRITTEN: u64 = 16 * MIB;
-/// Bytes of one zeroing request.
+/// Size of one zeroing request in bytes.
 const REQUEST: u64 = 4 * MIB;
 
 fn lvm(line: &str) -> anyhow::Result<()> {
@@ -31,7 +31,7 @@ fn thin_pool(group: &str, disk: Disk, chunk: &str) -> anyhow::Result<()> {
 }
 
 /// Adopts `NAME/pool` and fills the start of a volume whose only replica is in it.
-fn filled_volume(cluster: &Cluster, name: &'static str) -> anyhow::Result<Open> {
+fn filled_volume(cluster: &Cluster, name: &'static str) -> anyhow::Result<VolumeHandle> {
     for line in [
         format!("pool create {name} --node s1 --lvm-thin {name}/pool --adopt"),
         format!("volume create {name} 32Mi --pool {name} --replicas 1"),
@@ -48,7 +48,7 @@ fn filled_volume(cluster: &Cluster, name: &'static str) -> anyhow::Result<Open> 
 }
 
 /// Zeroes what was written and returns the number of bytes that are not zero afterwards.
-fn bytes_left_after_zeroing(open: &mut Open) -> anyhow::Result<usize> {
+fn bytes_left_after_zeroing(open: &mut VolumeHandle) -> anyhow::Result<usize> {
     let mut back = vec![0; usize::try_from(REQUEST)?];
     let mut left = 0;
     for at in (0..WRITTEN).step_by(back.len()) {
@@ -63,15 +63,15 @@ fn bytes_left_after_zeroing(open: &mut Open) -> anyhow::Result<usize> {
 /// Fills the metadata of a pool with empty thin devices, until the kernel makes the pool read-only.
 fn make_read_only(group: &str) -> anyhow::Result<()> {
     let layer = format!("{group}-pool-tpool");
-    let refused =
+    let rejected =
         (100_000..110_000).any(|id| device_mapper::message(&layer, &format!("create_thin {id}")).is_err());
     let status = run_ok("dmsetup", &["status", &layer])?;
-    ensure!(refused && status.contains(" ro "), "{status}");
+    ensure!(rejected && status.contains(" ro "), "{status}");
     Ok(())
 }
 
-/// A discard of a large unmapped range reads next to nothing, with and without data beyond it.
-fn unmapped_ranges_are_not_read(group: &str, with_data: bool) -> anyhow::Result<()> {
+/// Checks that discarding a large unmapped range reads almost nothing, with and without data at its end.
+fn check_unmapped_ranges_are_not_read(group: &str, with_data: bool) -> anyhow::Result<()> {
     const SIZE: u64 = 3 << 30;
     const PART: u64 = 32 * MIB;
     lvm(&format!(
@@ -99,15 +99,18 @@ fn unmapped_ranges_are_not_read(group: &str, with_data: bool) -> anyhow::Result<
     ensure!(read <= PART, "{read} bytes were read");
     let mut back = Buf::new(4096);
     rustix::io::pread(&device, &mut *back, SIZE - 4096)?;
-    ensure!(back.iter().all(|byte| *byte == 0), "the data is still there");
+    ensure!(
+        back.iter().all(|byte| *byte == 0),
+        "the discarded data is still present"
+    );
     Ok(())
 }
 
 #[test]
-fn a_zeroed_range_reads_as_zeroes_where_the_pool_ignores_discards() -> anyhow::Result<()> {
-    let test = "thin_discard::a_zeroed_range_reads_as_zeroes_where_the_pool_ignores_discards";
+fn zeroed_range_reads_as_zeroes_when_pool_ignores_discards() -> anyhow::Result<()> {
+    let test = "thin_discard::zeroed_range_reads_as_zeroes_when_pool_ignores_discards";
     let prepare = || {
-        // Adopting a pool must not depend on how the machine has LVM print flags.
+        // Adopting a pool must not depend on how LVM is configured to print flags.
         let config = fs::read_to_string("/etc/lvm/lvmlocal.conf")?;
         fs::write(
             "/etc/lvm/lvmlocal.conf",
@@ -115,8 +118,8 @@ fn a_zeroed_range_reads_as_zeroes_where_the_pool_ignores_discards() -> anyhow::R
         )?;
         thin_pool("odd", Disk::B, "192k")?;
         thin_pool("frozen", Disk::C, "64k")?;
-        unmapped_ranges_are_not_read("odd", false)?;
-        unmapped_ranges_are_not_read("frozen", true)
+        check_unmapped_ranges_are_not_read("odd", false)?;
+        check_unmapped_ranges_are_not_read("frozen", true)
     };
     with(test, &[256 * MIB; 2], prepare, |cluster| {
         let odd_chunks = bytes_left_after_zeroing(&mut filled_volume(cluster, "odd")?)?;

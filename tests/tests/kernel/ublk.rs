@@ -1,4 +1,5 @@
-//! Volumes as devices of the kernel's ublk driver. They need a kernel that has it: `tests/kernels/build uml-6.12`.
+//! Tests of volumes attached as ublk devices. They need a kernel with the ublk driver: `tests/kernels/build
+//! uml-6.12`.
 
 use std::path::Path;
 
@@ -10,12 +11,12 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 
 use super::device::{self, Driver};
-use super::{filesystems, uses};
+use super::{device_io, filesystems};
 
-/// An agent that was killed in the midst of taking a device down leaves it so.
+/// An agent that is killed while it removes a device leaves the device in the stopped state.
 #[test]
-fn a_device_that_was_stopped_is_made_anew_with_another_engine() -> anyhow::Result<()> {
-    let test = "ublk::a_device_that_was_stopped_is_made_anew_with_another_engine";
+fn stopped_device_is_recreated_with_new_engine() -> anyhow::Result<()> {
+    let test = "ublk::stopped_device_is_recreated_with_new_engine";
     Driver::Ublk.with(test, |cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let before = volume.attach(CLIENT, "ublk", false)?;
@@ -23,14 +24,14 @@ fn a_device_that_was_stopped_is_made_anew_with_another_engine() -> anyhow::Resul
         let of = format!("of={}", before.device);
         write(&of)?;
         cluster.kill(&[CLIENT])?;
-        let numbers = stor_device::ublk::numbers()?;
+        let numbers = stor_device::ublk::indexes()?;
         let [index] = numbers.as_slice() else {
-            anyhow::bail!("devices {numbers:?}");
+            anyhow::bail!("expected exactly one ublk device, found {numbers:?}");
         };
         Control::open()?.stop(*index)?;
         ensure!(!Path::new(&format!("/sys/block/ublkb{index}")).exists());
         cluster.start_again(&[CLIENT])?;
-        wait::that(wait::LONG, "another engine serves another device", || {
+        wait::that(wait::LONG, "a new engine serves a new device", || {
             let now = volume.wait_attached(CLIENT)?;
             Ok(if now.epoch > before.epoch && now.device == before.device {
                 Ok(())
@@ -39,37 +40,38 @@ fn a_device_that_was_stopped_is_made_anew_with_another_engine() -> anyhow::Resul
             })
         })?;
         write(&of)?;
-        // The stopped device, started again, would be there for a while and fail everything.
-        let said = run_ok("dmesg", &[] as &[&str])?;
-        ensure!(!said.contains("I/O error, dev ublkb"), "{said}");
-        Driver::Ublk.leaves_nothing(volume, &before.device)
+        // If the agent restarted the stopped device, the device would exist briefly and fail all I/O.
+        let kernel_log = run_ok("dmesg", &[] as &[&str])?;
+        ensure!(!kernel_log.contains("I/O error, dev ublkb"), "{kernel_log}");
+        Driver::Ublk.detach_and_verify(volume, &before.device)
     })
 }
 
 #[test]
-fn file_systems_live_on_it_and_nothing_is_left() -> anyhow::Result<()> {
-    Driver::Ublk.with("ublk::file_systems_live_on_it_and_nothing_is_left", |cluster| {
-        filesystems::carries_file_systems(Driver::Ublk, cluster)
+fn file_systems_work_and_detach_cleans_up() -> anyhow::Result<()> {
+    Driver::Ublk.with("ublk::file_systems_work_and_detach_cleans_up", |cluster| {
+        filesystems::check_file_systems(Driver::Ublk, cluster)
     })
 }
 
 #[test]
-fn it_goes_on_without_an_error_when_engine_and_agent_are_killed() -> anyhow::Result<()> {
-    let test = "ublk::it_goes_on_without_an_error_when_engine_and_agent_are_killed";
+fn io_continues_when_engine_and_agent_are_killed() -> anyhow::Result<()> {
+    let test = "ublk::io_continues_when_engine_and_agent_are_killed";
     Driver::Ublk.with(test, |cluster| {
-        device::outlives_engine_and_agent(Driver::Ublk, cluster)
+        device::check_survives_engine_and_agent_crashes(Driver::Ublk, cluster)
     })
 }
 
 #[test]
-fn an_agent_killed_at_any_step_leaves_one_device_or_none() -> anyhow::Result<()> {
-    let test = "ublk::an_agent_killed_at_any_step_leaves_one_device_or_none";
-    device::is_one_or_none_wherever_the_agent_dies(Driver::Ublk, test)
+fn agent_crash_at_any_step_leaves_at_most_one_device() -> anyhow::Result<()> {
+    let test = "ublk::agent_crash_at_any_step_leaves_at_most_one_device";
+    device::check_agent_crash_at_each_step(Driver::Ublk, test)
 }
 
 #[test]
-fn it_fails_is_zeroed_and_is_only_read() -> anyhow::Result<()> {
-    Driver::Ublk.with("ublk::it_fails_is_zeroed_and_is_only_read", |cluster| {
-        uses::it_fails_is_zeroed_and_only_read(Driver::Ublk, cluster)
-    })
+fn engine_failure_zeroing_and_read_only_attach_are_handled() -> anyhow::Result<()> {
+    Driver::Ublk.with(
+        "ublk::engine_failure_zeroing_and_read_only_attach_are_handled",
+        |cluster| device_io::check_failure_zeroing_and_read_only(Driver::Ublk, cluster),
+    )
 }

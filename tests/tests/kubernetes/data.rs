@@ -1,5 +1,6 @@
-//! What pods find on their volumes: after a move to another node, on a snapshot made into a larger volume, on a clone beside
-//! its source, after growth; and what is never done to data.
+//! Data integrity as pods see it: after a move to another node, after a restore into a larger volume, on a
+//! clone mounted next to its source, and after expansion. Also checks that a volume with data is never
+//! reformatted.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -16,150 +17,162 @@ use stor_tests::kubernetes::{Access, Kubernetes};
 use stor_tests::wait;
 use tonic::Code;
 
-use super::fitness::{made_and_mended, readers_on_two_nodes};
+use super::file_systems::{format_and_repair, readers_on_two_nodes};
 use super::{SIZE, tenant, with_mounts};
 
 #[test]
-fn pods_find_what_was_written() -> anyhow::Result<()> {
-    with_mounts("pods_find_what_was_written", |cluster| {
+fn pods_read_back_written_data() -> anyhow::Result<()> {
+    with_mounts("pods_read_back_written_data", |cluster| {
         let kubernetes = Kubernetes::start(cluster, &tenant("kc1"), 2)?;
         for kind in ["ext4", "xfs"] {
-            copies(&kubernetes, kind).with_context(|| kind.to_owned())?;
+            move_restore_clone_and_expand(&kubernetes, kind).with_context(|| kind.to_owned())?;
         }
         for kind in ["ext4", "xfs"] {
-            readers_find_all(&kubernetes, kind).with_context(|| kind.to_owned())?;
+            read_only_pod_sees_synced_data(&kubernetes, kind).with_context(|| kind.to_owned())?;
         }
-        deleted_before_its_snapshot(&kubernetes)?;
-        for satellite_answers in [true, false] {
-            slowly_written(&kubernetes, satellite_answers)?;
+        snapshot_outlives_deleted_claim(&kubernetes)?;
+        for satellite_running in [true, false] {
+            unstage_flushes_slow_volume(&kubernetes, satellite_running)?;
         }
         block_devices(&kubernetes)?;
         never_formatted_twice(&kubernetes)?;
-        made_and_mended(&kubernetes)?;
+        format_and_repair(&kubernetes)?;
         readers_on_two_nodes(&kubernetes)
     })
 }
 
-fn note(place: &Path, name: &str, text: &str) -> anyhow::Result<()> {
-    let mut file = File::create(place.join(name))?;
+fn write_synced(dir: &Path, name: &str, text: &str) -> anyhow::Result<()> {
+    let mut file = File::create(dir.join(name))?;
     file.write_all(text.as_bytes())?;
     Ok(file.sync_all()?)
 }
 
-fn size_of(place: &Path) -> anyhow::Result<u64> {
-    let found = rustix::fs::statvfs(place)?;
+fn size_of(dir: &Path) -> anyhow::Result<u64> {
+    let found = rustix::fs::statvfs(dir)?;
     Ok(found.f_blocks * found.f_frsize)
 }
 
-fn copies(kubernetes: &Kubernetes<'_>, kind: &'static str) -> anyhow::Result<()> {
+fn move_restore_clone_and_expand(kubernetes: &Kubernetes<'_>, kind: &'static str) -> anyhow::Result<()> {
     let claim = kubernetes.claim(&format!("pvc-{kind}"), SIZE, Access::files(kind))?;
     let pod = claim.pod(0, "writer")?;
-    note(&pod.path, "first", kind)?;
+    write_synced(&pod.path, "first", kind)?;
     let mounts = fs::read_to_string("/proc/self/mounts")?;
-    let here = format!(" {} {kind} ", pod.path.display());
-    ensure!(mounts.contains(&here), "{} is no {kind}", pod.path.display());
-    pod.end()?;
+    let mount_entry = format!(" {} {kind} ", pod.path.display());
+    ensure!(
+        mounts.contains(&mount_entry),
+        "{} is not mounted as {kind}",
+        pod.path.display()
+    );
+    pod.stop()?;
 
-    // On another node, where it is snapshotted and cloned in use; both are mounted beside it.
+    // Move to another node. Snapshot and clone the volume while it is in use, and mount both new volumes on
+    // the same node.
     let pod = claim.pod(1, "mover")?;
     ensure!(fs::read_to_string(pod.path.join("first"))? == kind);
     let snapshot = claim.snapshot(&format!("snapshot-{kind}"))?;
-    note(&pod.path, "later", "not in the snapshot")?;
-    let of = Source::Snapshot(SnapshotSource {
+    write_synced(&pod.path, "later", "not in the snapshot")?;
+    let source = Source::Snapshot(SnapshotSource {
         snapshot_id: snapshot.snapshot_id.clone(),
     });
-    let larger = kubernetes.claim_of(
+    let larger = kubernetes.claim_from_source(
         &format!("pvc-{kind}-restored"),
         2 * SIZE,
         Access::files(kind),
-        Some(of),
+        Some(source),
     )?;
     ensure!(larger.volume.content_source.is_some() && larger.volume.capacity_bytes == 2 * SIZE);
-    let beside = larger.pod(1, "beside")?;
-    ensure!(fs::read_to_string(beside.path.join("first"))? == kind);
+    let restored_pod = larger.pod(1, "beside")?;
+    ensure!(fs::read_to_string(restored_pod.path.join("first"))? == kind);
     ensure!(
-        !beside.path.join("later").exists(),
-        "the snapshot has what was written after it"
+        !restored_pod.path.join("later").exists(),
+        "the snapshot contains a file that was written after it was taken"
     );
-    let (small, large) = (size_of(&pod.path)?, size_of(&beside.path)?);
+    let (small, large) = (size_of(&pod.path)?, size_of(&restored_pod.path)?);
     ensure!(
         large > small + small / 2,
-        "{large} bytes on a volume of twice the size, {small} on the other"
+        "the file system has {large} bytes on the volume of twice the size, and {small} bytes on the source"
     );
-    let of = Source::Volume(VolumeSource {
+    let source = Source::Volume(VolumeSource {
         volume_id: claim.id().to_owned(),
     });
-    let clone = kubernetes.claim_of(&format!("pvc-{kind}-clone"), SIZE, Access::files(kind), Some(of))?;
-    let third = clone.pod(1, "third")?;
-    ensure!(fs::read_to_string(third.path.join("later"))? == "not in the snapshot");
+    let clone = kubernetes.claim_from_source(
+        &format!("pvc-{kind}-clone"),
+        SIZE,
+        Access::files(kind),
+        Some(source),
+    )?;
+    let clone_pod = clone.pod(1, "third")?;
+    ensure!(fs::read_to_string(clone_pod.path.join("later"))? == "not in the snapshot");
 
-    // Growth, in use.
+    // Online expansion.
     claim.expand(2 * SIZE)?;
     if kind == "ext4" && !stor_tests::skip::may_grow_ext4()? {
-        stor_tests::skip::skipped("ext4 grows in use", "CAP_SYS_RESOURCE");
+        stor_tests::skip::skipped("online expansion of ext4", "CAP_SYS_RESOURCE");
     } else {
         ensure!(pod.expand(2 * SIZE)? == 2 * SIZE);
         let grown = size_of(&pod.path)?;
         ensure!(
             grown > small + small / 2,
-            "{grown} bytes after the volume grew, {small} before"
+            "the file system has {grown} bytes after expansion, and had {small} before"
         );
     }
 
-    for (pod, claim) in [(beside, &larger), (third, &clone)] {
-        pod.end().with_context(|| claim.name.clone())?;
+    for (pod, claim) in [(restored_pod, &larger), (clone_pod, &clone)] {
+        pod.stop().with_context(|| claim.name.clone())?;
     }
     larger.delete()?;
     clone.delete()?;
     kubernetes.delete_snapshot(snapshot.snapshot_id)?;
-    pod.end()?;
+    pod.stop()?;
     claim.delete()
 }
 
-/// A snapshot of a file system in use has its last changes in the journal. Who may only read can't replay that: better no pod than
-/// one that misses what was synced.
-fn readers_find_all(kubernetes: &Kubernetes<'_>, kind: &'static str) -> anyhow::Result<()> {
+/// A snapshot of a mounted file system has its latest changes in the journal, and a read-only attachment
+/// cannot replay the journal. The driver must reject the pod rather than give it a file system that lacks
+/// synced data.
+fn read_only_pod_sees_synced_data(kubernetes: &Kubernetes<'_>, kind: &'static str) -> anyhow::Result<()> {
     let claim = kubernetes.claim("pvc-live", SIZE, Access::files(kind))?;
     let pod = claim.pod(0, "writer")?;
-    note(&pod.path, "synced", kind)?;
+    write_synced(&pod.path, "synced", kind)?;
     let snapshot = claim.snapshot("snapshot-live")?;
-    let of = Source::Snapshot(SnapshotSource {
+    let source = Source::Snapshot(SnapshotSource {
         snapshot_id: snapshot.snapshot_id.clone(),
     });
     let readers = Access::files(kind).mode(Mode::MultiNodeReaderOnly);
-    let mut copy = kubernetes.claim_of("pvc-readers", SIZE, readers, Some(of))?;
-    match copy.pod_with(0, "reader", true) {
+    let mut restored = kubernetes.claim_from_source("pvc-readers", SIZE, readers, Some(source))?;
+    match restored.pod_with(0, "reader", true) {
         Ok(reader) => {
             let found = fs::read_to_string(reader.path.join("synced"));
-            found.context("a reader misses what was synced before the snapshot")?;
-            reader.end()?;
+            found.context("a read-only pod cannot read a file that was synced before the snapshot")?;
+            reader.stop()?;
         }
-        Err(refused) => {
-            let refused = format!("{refused:?}");
-            ensure!(refused.contains("writable once"), "{refused}");
-            copy.detach(0)?;
+        Err(rejection) => {
+            let rejection = format!("{rejection:?}");
+            ensure!(rejection.contains("writable once"), "{rejection}");
+            restored.detach(0)?;
         }
     }
-    copy.access = Access::files(kind);
-    copy.pod(0, "once")?.end()?;
-    copy.access = readers;
-    let reader = copy.pod_with(0, "reader", true)?;
+    restored.access = Access::files(kind);
+    restored.pod(0, "once")?.stop()?;
+    restored.access = readers;
+    let reader = restored.pod_with(0, "reader", true)?;
     ensure!(fs::read_to_string(reader.path.join("synced"))? == kind);
-    reader.end()?;
-    copy.delete()?;
+    reader.stop()?;
+    restored.delete()?;
     kubernetes.delete_snapshot(snapshot.snapshot_id)?;
-    pod.end()?;
+    pod.stop()?;
     claim.delete()
 }
 
-/// A claim goes, its snapshot stays and can be used; what is left of the volume goes with the snapshot.
-fn deleted_before_its_snapshot(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
+/// The snapshot of a deleted claim can still be restored. The volume is removed completely when the snapshot
+/// is deleted.
+fn snapshot_outlives_deleted_claim(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     let cluster = kubernetes.cluster();
     let claim = kubernetes.claim("pvc-first", SIZE, Access::files("ext4"))?;
     let pod = claim.pod(0, "writer")?;
-    note(&pod.path, "data", "kept")?;
+    write_synced(&pod.path, "data", "kept")?;
     let snapshot = claim.snapshot("snapshot-kept")?;
-    pod.end()?;
+    pod.stop()?;
     let id = claim.id().to_owned();
     claim.delete()?;
 
@@ -167,27 +180,28 @@ fn deleted_before_its_snapshot(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()
     let listed = cluster.run(client.list_volumes(csi::ListVolumesRequest::default()))?;
     ensure!(
         listed.into_inner().entries.is_empty(),
-        "the claim's volume is listed"
+        "the volume of the deleted claim is still listed"
     );
-    let of = Source::Snapshot(SnapshotSource {
+    let source = Source::Snapshot(SnapshotSource {
         snapshot_id: snapshot.snapshot_id.clone(),
     });
-    let again = kubernetes.claim_of("pvc-second", SIZE, Access::files("ext4"), Some(of))?;
-    let pod = again.pod(0, "reader")?;
+    let restored = kubernetes.claim_from_source("pvc-second", SIZE, Access::files("ext4"), Some(source))?;
+    let pod = restored.pod(0, "reader")?;
     ensure!(fs::read_to_string(pod.path.join("data"))? == "kept");
-    pod.end()?;
-    again.delete()?;
+    pod.stop()?;
+    restored.delete()?;
 
     kubernetes.delete_snapshot(snapshot.snapshot_id)?;
-    wait::until(wait::LONG, "nothing is left of the volume", || {
+    wait::until(wait::LONG, "the volume is deleted", || {
         let found = cluster.run(cluster.client().volume(&id));
         Ok(matches!(found, Err(Error::NotFound { .. })))
     })
 }
 
-/// Who is told that a node needs a volume no more may take it away at once: everything is on it, however slow it is and however
-/// often the question was; also while the node's satellite is away, which could say that the volume serves.
-fn slowly_written(kubernetes: &Kubernetes<'_>, satellite_answers: bool) -> anyhow::Result<()> {
+/// After a successful unstage, Kubernetes may detach the volume immediately. All data must therefore be on
+/// the volume by then, however slow the volume is and however often the call was retried. This also holds
+/// while the node's satellite is down and cannot confirm that the volume is serving I/O.
+fn unstage_flushes_slow_volume(kubernetes: &Kubernetes<'_>, satellite_running: bool) -> anyhow::Result<()> {
     const LINES: usize = 2 << 20;
     let claim = kubernetes.claim("pvc-slow", SIZE, Access::files("ext4"))?;
     let pod = claim.pod(0, "app")?;
@@ -197,28 +211,31 @@ fn slowly_written(kubernetes: &Kubernetes<'_>, satellite_answers: bool) -> anyho
         .collect();
     fs::write(pod.path.join("unsynced"), &text)?;
     pod.unpublish()?;
-    if !satellite_answers {
+    if !satellite_running {
         kubernetes.kill_satellite(0)?;
     }
-    let asked = pod.unstage_within(Duration::from_secs(1))?;
-    ensure!(asked > 1, "16 MiB were written in a moment");
+    let attempts = pod.unstage_within(Duration::from_secs(1))?;
+    ensure!(
+        attempts > 1,
+        "unstage succeeded at the first attempt, too fast for 16 MiB at the rate limit"
+    );
     let cluster = kubernetes.cluster();
     let node = &kubernetes.node(0)?.name;
     cluster.run(cluster.client().detach(claim.id(), node, true))?;
-    if !satellite_answers {
+    if !satellite_running {
         kubernetes.start_satellite(0)?;
     }
     claim.detach(0)?;
     claim.modify(&[("bytesPerSecond", "0")])?;
     let pod = claim.pod(1, "app")?;
-    let found = fs::read(pod.path.join("unsynced")).context("what the pod wrote is lost")?;
+    let found = fs::read(pod.path.join("unsynced")).context("the file that the pod wrote is lost")?;
     ensure!(
         found == text,
-        "{} of {} bytes are as written",
+        "the file differs from the written data: read {} bytes, wrote {}",
         found.len(),
         text.len()
     );
-    pod.end()?;
+    pod.stop()?;
     claim.delete()
 }
 
@@ -232,7 +249,7 @@ fn block_devices(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     device.write_all_at(b"more", 5 << 20)?;
     device.sync_all()?;
     drop(device);
-    // ReadWriteOncePod: another pod of the node does not get it.
+    // ReadWriteOncePod: a second pod on the same node is rejected.
     let second = csi::NodePublishVolumeRequest {
         target_path: format!("{}-b", pod.path.display()),
         volume_capability: Some(claim.access.mode(Mode::SingleNodeSingleWriter).capability()),
@@ -243,12 +260,12 @@ fn block_devices(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
         .run(kubernetes.kubelet(0)?.node_publish_volume(second));
     ensure!(second.is_err_and(|status| status.code() == Code::FailedPrecondition));
     let after = claim.snapshot("after")?;
-    blocks_are_told(kubernetes, &before.snapshot_id, &after.snapshot_id)?;
+    check_snapshot_metadata(kubernetes, &before.snapshot_id, &after.snapshot_id)?;
     for one in [before, after] {
         kubernetes.delete_snapshot(one.snapshot_id)?;
     }
     ensure!(pod.stats()?.usage[0].total == 16 << 20);
-    pod.end()?;
+    pod.stop()?;
 
     let pod = claim.pod_with(1, "reader", true)?;
     let mut found = [0; 8];
@@ -258,78 +275,83 @@ fn block_devices(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
         device.write_all_at(b"no", 0)?;
         device.sync_all()
     });
-    ensure!(written.is_err(), "a volume attached read-only took a write");
-    pod.end()?;
+    ensure!(written.is_err(), "a volume attached read-only accepted a write");
+    pod.stop()?;
     claim.delete()
 }
 
-/// Backups copy what there is, and then what is new.
-fn blocks_are_told(kubernetes: &Kubernetes<'_>, before: &str, after: &str) -> anyhow::Result<()> {
+/// Checks the snapshot metadata that backups use: the allocated blocks for a full backup, and the changed
+/// blocks for an incremental one.
+fn check_snapshot_metadata(kubernetes: &Kubernetes<'_>, before: &str, after: &str) -> anyhow::Result<()> {
     const BLOCK: i64 = 64 << 10;
     let mut client = kubernetes.metadata();
-    let pairs = |parts: &[csi::BlockMetadata]| -> Vec<(i64, i64)> {
-        parts
+    let pairs = |extents: &[csi::BlockMetadata]| -> Vec<(i64, i64)> {
+        extents
             .iter()
-            .map(|part| (part.byte_offset, part.size_bytes))
+            .map(|extent| (extent.byte_offset, extent.size_bytes))
             .collect()
     };
     let request = csi::GetMetadataAllocatedRequest {
         snapshot_id: after.to_owned(),
         ..csi::GetMetadataAllocatedRequest::default()
     };
-    let mut answers = kubernetes
+    let mut stream = kubernetes
         .cluster()
         .run(client.get_metadata_allocated(request))?
         .into_inner();
-    let all = kubernetes
+    let allocated = kubernetes
         .cluster()
-        .run(answers.message())?
-        .context("no answer")?;
+        .run(stream.message())?
+        .context("the stream of allocated blocks is empty")?;
     ensure!(
-        all.volume_capacity_bytes == 16 << 20
-            && pairs(&all.block_metadata) == [(1 << 20, BLOCK), (5 << 20, BLOCK)],
-        "{all:?}"
+        allocated.volume_capacity_bytes == 16 << 20
+            && pairs(&allocated.block_metadata) == [(1 << 20, BLOCK), (5 << 20, BLOCK)],
+        "{allocated:?}"
     );
     let request = csi::GetMetadataDeltaRequest {
         base_snapshot_id: before.to_owned(),
         target_snapshot_id: after.to_owned(),
         ..csi::GetMetadataDeltaRequest::default()
     };
-    let mut answers = kubernetes
+    let mut stream = kubernetes
         .cluster()
         .run(client.get_metadata_delta(request))?
         .into_inner();
-    let new = kubernetes
+    let changed = kubernetes
         .cluster()
-        .run(answers.message())?
-        .context("no answer")?;
-    ensure!(pairs(&new.block_metadata) == [(5 << 20, BLOCK)], "{new:?}");
+        .run(stream.message())?
+        .context("the stream of changed blocks is empty")?;
+    ensure!(
+        pairs(&changed.block_metadata) == [(5 << 20, BLOCK)],
+        "{changed:?}"
+    );
     Ok(())
 }
 
-/// A file system is made on a volume that nobody has used, however often making it was cut short; and never on another.
+/// The driver formats a volume that has never been used, even if an earlier mkfs was interrupted. It never
+/// formats any other volume.
 fn never_formatted_twice(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     let claim = kubernetes.claim("pvc-cut", SIZE, Access::files("ext4"))?;
     claim.attach(0, false)?;
-    let shown = |name: &str| {
+    let get_volume = |name: &str| {
         kubernetes
             .cluster()
             .run(kubernetes.cluster().client().volume(name))
     };
-    ensure!(shown(claim.id())?.blank);
-    // As left by a death in the midst of mkfs: what looks like a file system, and is none.
-    let device = Path::new(&shown(claim.id())?.attachments[0].device).to_owned();
-    let half = OpenOptions::new().write(true).open(&device)?;
-    half.write_all_at(&0xEF53_u16.to_le_bytes(), 1024 + 56)?;
-    half.write_all_at(&[0x55; 4096], 8 << 20)?;
-    half.sync_all()?;
-    drop(half);
+    ensure!(get_volume(claim.id())?.blank);
+    // Simulate a crash during mkfs: the device has the ext4 magic number, but no valid file system.
+    let device = Path::new(&get_volume(claim.id())?.attachments[0].device).to_owned();
+    let partial = OpenOptions::new().write(true).open(&device)?;
+    partial.write_all_at(&0xEF53_u16.to_le_bytes(), 1024 + 56)?;
+    partial.write_all_at(&[0x55; 4096], 8 << 20)?;
+    partial.sync_all()?;
+    drop(partial);
     let pod = claim.pod(0, "first")?;
-    note(&pod.path, "data", "mine")?;
-    ensure!(!shown(claim.id())?.blank);
-    pod.end()?;
+    write_synced(&pod.path, "data", "mine")?;
+    ensure!(!get_volume(claim.id())?.blank);
+    pod.stop()?;
 
-    // Its file system can't be recognised any more: a human has to look.
+    // Destroy the superblock. The driver must leave the volume for an administrator to inspect.
     claim.attach(0, false)?;
     let broken = OpenOptions::new().write(true).open(&device)?;
     broken.write_all_at(&[0; 4096], 0)?;
@@ -342,11 +364,11 @@ fn never_formatted_twice(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
         ..csi::NodeStageVolumeRequest::default()
     };
     let mut kubelet = kubernetes.kubelet(0)?;
-    let refused = kubernetes.cluster().run(kubelet.node_stage_volume(request));
-    let refused = refused
+    let rejection = kubernetes.cluster().run(kubelet.node_stage_volume(request));
+    let rejection = rejection
         .err()
         .context("a volume without its superblock was staged")?;
-    ensure!(refused.code() == Code::FailedPrecondition, "{refused:?}");
+    ensure!(rejection.code() == Code::FailedPrecondition, "{rejection:?}");
     let mut found = [0; 4];
     File::open(&device)?.read_exact_at(&mut found, 8 << 20)?;
     claim.detach(0)?;

@@ -1,5 +1,5 @@
-//! Between a kubelet and the driver: calls that were cut short anywhere, directories that are not where the driver has them, and
-//! options that have to reach every pod.
+//! Interaction between the kubelet and the driver: interrupted calls, a kubelet directory that differs from
+//! the driver's, and mount options that must apply to every pod.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,44 +9,47 @@ use anyhow::{Context as _, ensure};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use stor_proto::csi;
 use stor_tests::cluster::STORAGE;
-use stor_tests::kubernetes::{Access, Diary, Kubernetes, Pod};
+use stor_tests::kubernetes::{Access, Kubernetes, LineWriter, Pod};
 use stor_tests::wait;
 use tonic::{Code, Request, Status};
 
-use super::{SIZE, moments, tenant, with_mounts};
+use super::{SIZE, kill_delays, tenant, with_mounts};
 
 #[test]
-fn a_pod_has_its_volume_as_asked_for_or_none() -> anyhow::Result<()> {
-    with_mounts("a_pod_has_its_volume_as_asked_for_or_none", |cluster| {
+fn volume_is_mounted_as_requested_or_not_at_all() -> anyhow::Result<()> {
+    with_mounts("volume_is_mounted_as_requested_or_not_at_all", |cluster| {
         let kubernetes = Kubernetes::start(cluster, &tenant("kc1"), 1)?;
-        let kept = Access::files("ext4").options(&["nosuid", "nodev", "noatime"]);
-        let mut claim = kubernetes.claim("pvc-kept", SIZE, kept)?;
+        let access = Access::files("ext4").options(&["nosuid", "nodev", "noatime"]);
+        let mut claim = kubernetes.claim("pvc-kept", SIZE, access)?;
         let pod = claim.pod(0, "app")?;
-        nothing_is_made_where_no_kubelet_looks(&kubernetes, &pod)?;
-        options_reach_readers(&kubernetes, &pod)?;
-        taken_away_by_hand(&pod)?;
-        is_staged_while_it_is_taken_away(&pod)?;
-        is_staged_again_while_storage_is_away(&pod)?;
-        pod.end()?;
+        wrong_kubelet_dir_is_rejected(&kubernetes, &pod)?;
+        read_only_mount_keeps_options(&kubernetes, &pod)?;
+        unpublish_after_manual_unmount(&pod)?;
+        stage_during_slow_unstage(&pod)?;
+        restage_during_storage_outage(&pod)?;
+        pod.stop()?;
 
-        // A class whose volumes are mounted read-only, and a kubelet that asks for everything twice.
+        // A StorageClass with the `ro` mount option, and a kubelet that repeats every call.
         claim.access = Access::files("ext4").options(&["ro"]);
         let pod = claim.pod(0, "reader")?;
         pod.stage()?;
         pod.publish()?;
         ensure!(options(&pod.path)?.contains(&"ro".to_owned()));
-        pod.end()?;
+        pod.stop()?;
         claim.delete()?;
-        the_driver_dies_at_work(&kubernetes)
+        driver_crashes_during_operations(&kubernetes)
     })
 }
 
 fn options(at: &Path) -> anyhow::Result<Vec<String>> {
     let mounts = fs::read_to_string("/proc/self/mounts")?;
-    let place = format!(" {} ", at.display());
-    let line = mounts.lines().rfind(|line| line.contains(&place));
+    let mount_point = format!(" {} ", at.display());
+    let line = mounts.lines().rfind(|line| line.contains(&mount_point));
     let line = line.with_context(|| format!("nothing is mounted at {}", at.display()))?;
-    let options = line.split(' ').nth(3).context("a line without options")?;
+    let options = line
+        .split(' ')
+        .nth(3)
+        .context("the line in /proc/self/mounts has no options")?;
     Ok(options.split(',').map(str::to_owned).collect())
 }
 
@@ -55,44 +58,46 @@ fn publish(
     request: csi::NodePublishVolumeRequest,
 ) -> anyhow::Result<Result<(), Status>> {
     let mut kubelet = kubernetes.kubelet(0)?;
-    let answer = kubernetes.cluster().run(kubelet.node_publish_volume(request));
-    Ok(answer.map(drop))
+    let response = kubernetes.cluster().run(kubelet.node_publish_volume(request));
+    Ok(response.map(drop))
 }
 
-/// With another `kubeletDir` than the kubelet's, its paths are the driver's container's own: what a pod found there would be a
-/// directory of its node's disk.
-fn nothing_is_made_where_no_kubelet_looks(kubernetes: &Kubernetes<'_>, pod: &Pod<'_>) -> anyhow::Result<()> {
+/// If `kubeletDir` differs from the kubelet's real directory, the requested paths exist only inside the
+/// driver's container. The driver must reject them, or the pod would get a plain directory on the node's
+/// disk.
+fn wrong_kubelet_dir_is_rejected(kubernetes: &Kubernetes<'_>, pod: &Pod<'_>) -> anyhow::Result<()> {
     let absent = kubernetes.dir().join("other-kubelet");
-    let refused = |answer: Result<(), Status>| {
-        let refused = answer
+    let rejected = |response: Result<(), Status>| {
+        let rejected = response
             .err()
-            .context("a volume was mounted where no kubelet looks")?;
+            .context("a volume was mounted outside the kubelet directory")?;
         ensure!(
-            refused.code() == Code::FailedPrecondition && refused.message().contains("kubeletDir"),
-            "{refused:?}"
+            rejected.code() == Code::FailedPrecondition && rejected.message().contains("kubeletDir"),
+            "{rejected:?}"
         );
-        ensure!(!absent.exists(), "{} was made", absent.display());
+        ensure!(!absent.exists(), "{} was created", absent.display());
         anyhow::Ok(())
     };
     let request = csi::NodePublishVolumeRequest {
         target_path: absent.join("pods/1/mount").display().to_string(),
         ..pod.publish_request()
     };
-    refused(publish(kubernetes, request)?)?;
+    rejected(publish(kubernetes, request)?)?;
     let request = csi::NodeStageVolumeRequest {
         staging_target_path: absent.join("plugins/1/globalmount").display().to_string(),
         ..pod.stage_request()
     };
     let mut kubelet = kubernetes.kubelet(0)?;
-    let answer = kubernetes.cluster().run(kubelet.node_stage_volume(request));
-    refused(answer.map(drop))
+    let response = kubernetes.cluster().run(kubelet.node_stage_volume(request));
+    rejected(response.map(drop))
 }
 
-/// A pod that may only read has the options of the volume, too; also when an earlier call was cut short before it was read-only.
-fn options_reach_readers(kubernetes: &Kubernetes<'_>, pod: &Pod<'_>) -> anyhow::Result<()> {
-    for (name, cut_short) in [("reader", false), ("again", true)] {
+/// A read-only mount keeps the volume's mount options. This also holds if an earlier call was interrupted
+/// before it remounted the target read-only.
+fn read_only_mount_keeps_options(kubernetes: &Kubernetes<'_>, pod: &Pod<'_>) -> anyhow::Result<()> {
+    for (name, interrupted) in [("reader", false), ("again", true)] {
         let target = PathBuf::from(format!("{}-{name}", pod.path.display()));
-        if cut_short {
+        if interrupted {
             fs::create_dir(&target)?;
             mount_bind(&pod.path, &target)?;
         }
@@ -105,10 +110,10 @@ fn options_reach_readers(kubernetes: &Kubernetes<'_>, pod: &Pod<'_>) -> anyhow::
             publish(kubernetes, request.clone())?.with_context(|| name.to_owned())?;
         }
         let found = options(&target)?;
-        for wanted in ["ro", "nosuid", "nodev", "noatime"] {
+        for expected in ["ro", "nosuid", "nodev", "noatime"] {
             ensure!(
-                found.iter().any(|one| one == wanted),
-                "{name}: no {wanted} in {found:?}"
+                found.iter().any(|one| one == expected),
+                "{name}: mount option {expected} is missing from {found:?}"
             );
         }
         let request = csi::NodeUnpublishVolumeRequest {
@@ -120,13 +125,13 @@ fn options_reach_readers(kubernetes: &Kubernetes<'_>, pod: &Pod<'_>) -> anyhow::
     }
     ensure!(
         !options(&pod.path)?.contains(&"ro".to_owned()),
-        "the first pod may write"
+        "the mount of the first pod became read-only"
     );
     Ok(())
 }
 
-/// Somebody tidied up before the kubelet asked.
-fn taken_away_by_hand(pod: &Pod<'_>) -> anyhow::Result<()> {
+/// Unpublish succeeds if the target was already unmounted or removed manually.
+fn unpublish_after_manual_unmount(pod: &Pod<'_>) -> anyhow::Result<()> {
     unmount(&pod.path, UnmountFlags::empty())?;
     pod.unpublish()?;
     pod.publish()?;
@@ -135,8 +140,8 @@ fn taken_away_by_hand(pod: &Pod<'_>) -> anyhow::Result<()> {
     pod.unpublish()
 }
 
-/// What a kubelet asks that waits for so long.
-pub(super) fn within<T>(seconds: u64, message: T) -> Request<T> {
+/// Wraps `message` in a request with a timeout of `seconds`.
+pub(super) fn request_with_timeout<T>(seconds: u64, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(Duration::from_secs(seconds));
     request
@@ -146,8 +151,9 @@ pub(super) fn is_mounted(at: &str) -> anyhow::Result<bool> {
     Ok(fs::read_to_string("/proc/self/mounts")?.contains(&format!(" {at} ")))
 }
 
-/// The last pod's end takes longer than the kubelet waits for it, and the next pod comes: what that one gets stays.
-fn is_staged_while_it_is_taken_away(pod: &Pod<'_>) -> anyhow::Result<()> {
+/// Unstage takes longer than the kubelet's timeout, and the volume is staged for the next pod in the
+/// meantime. The earlier unstage must not remove the new mount.
+fn stage_during_slow_unstage(pod: &Pod<'_>) -> anyhow::Result<()> {
     let kubernetes = pod.claim().kubernetes();
     pod.publish()?;
     pod.claim().modify(&[("bytesPerSecond", "4Mi")])?;
@@ -161,13 +167,16 @@ fn is_staged_while_it_is_taken_away(pod: &Pod<'_>) -> anyhow::Result<()> {
     let mut kubelet = kubernetes.kubelet(0)?;
     let unstaged = kubernetes
         .cluster()
-        .run(kubelet.node_unstage_volume(within(1, request)));
-    ensure!(unstaged.is_err(), "16 MiB were written in a moment");
+        .run(kubelet.node_unstage_volume(request_with_timeout(1, request)));
+    ensure!(
+        unstaged.is_err(),
+        "unstage finished within 1 s, too fast for 16 MiB at the rate limit"
+    );
     pod.stage()?;
     pod.claim().modify(&[("bytesPerSecond", "0")])?;
-    // Long enough for all of it to be written.
+    // Wait long enough for all data to be written.
     for _ in 0..30 {
-        ensure!(is_mounted(&staging)?, "what was staged is taken away");
+        ensure!(is_mounted(&staging)?, "the staged volume was unmounted");
         std::thread::sleep(Duration::from_millis(100));
     }
     pod.publish()?;
@@ -175,91 +184,101 @@ fn is_staged_while_it_is_taken_away(pod: &Pod<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A kubelet that was restarted asks for everything again, while a pod's I/O waits for the storage nodes; and another time when somebody
-/// has tidied up under the pod.
-fn is_staged_again_while_storage_is_away(pod: &Pod<'_>) -> anyhow::Result<()> {
+/// A restarted kubelet stages the volume again while the pod's I/O is blocked because the storage nodes are
+/// down. It stages the volume once more after the staging path was unmounted manually. The pod keeps its
+/// volume in both cases.
+fn restage_during_storage_outage(pod: &Pod<'_>) -> anyhow::Result<()> {
     let kubernetes = pod.claim().kubernetes();
     let cluster = kubernetes.cluster();
-    let diary = Diary::begin(&pod.path)?;
+    let diary = LineWriter::start(&pod.path)?;
     diary.wait_for(10)?;
     cluster.kill(&STORAGE)?;
     let request = pod.stage_request();
     let staging = request.staging_target_path.clone();
-    wait::until(wait::LONG, "the volume does not answer", || {
-        Ok(pod.stats()?.volume_condition.is_some_and(|is| is.abnormal))
+    wait::until(wait::LONG, "the volume condition is abnormal", || {
+        Ok(pod
+            .stats()?
+            .volume_condition
+            .is_some_and(|condition| condition.abnormal))
     })?;
     let mut kubelet = kubernetes.kubelet(0)?;
-    let staged = cluster.run(kubelet.node_stage_volume(within(8, request)));
-    ensure!(staged.is_err(), "it was staged without storage");
-    let kept = is_mounted(&staging);
+    let staged = cluster.run(kubelet.node_stage_volume(request_with_timeout(8, request)));
+    ensure!(
+        staged.is_err(),
+        "the volume was staged while all storage nodes were down"
+    );
+    let still_mounted = is_mounted(&staging);
     cluster.start_again(&STORAGE)?;
-    ensure!(kept?, "the volume was taken away under its pod");
+    ensure!(
+        still_mounted?,
+        "the volume was unmounted while its pod was using it"
+    );
     pod.stage()?;
     diary.wait_for(10)?;
     unmount(Path::new(&staging), UnmountFlags::empty())?;
     pod.stage()?;
     diary.wait_for(10)?;
-    diary.end()
+    diary.finish()
 }
 
-/// Before, in the midst of and after each thing that it does for a pod, from the making of the file system on.
-fn the_driver_dies_at_work(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
-    for (number, after) in moments(4, Duration::from_millis(250))?.enumerate() {
-        // ext4 grows in use only where containers may.
+/// Kills the driver before, during and after each operation that it performs for a pod, starting with mkfs.
+fn driver_crashes_during_operations(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
+    for (number, delay) in kill_delays(4, Duration::from_millis(250))?.enumerate() {
+        // Only xfs is expanded: online expansion of ext4 needs a capability that containers may lack.
         let kind = if number % 2 == 0 { "xfs" } else { "ext4" };
-        dies_after(kubernetes, after, kind, &format!("pvc-cut-{number}"))
-            .with_context(|| format!("{kind}, killed after {after:?}"))?;
+        pod_lifecycle_with_driver_crashes(kubernetes, delay, kind, &format!("pvc-cut-{number}"))
+            .with_context(|| format!("{kind}, killed after {delay:?}"))?;
     }
     Ok(())
 }
 
-fn dies_after(
+fn pod_lifecycle_with_driver_crashes(
     kubernetes: &Kubernetes<'_>,
-    after: Duration,
+    delay: Duration,
     kind: &'static str,
     name: &str,
 ) -> anyhow::Result<()> {
-    fn at_work<T: Send>(
+    fn with_driver_crash<T: Send>(
         kubernetes: &Kubernetes<'_>,
-        after: Duration,
+        delay: Duration,
         work: impl FnOnce() -> anyhow::Result<T> + Send,
     ) -> anyhow::Result<T> {
         std::thread::scope(|scope| {
-            let begun = scope.spawn(work);
-            std::thread::sleep(after);
+            let worker = scope.spawn(work);
+            std::thread::sleep(delay);
             kubernetes.restart_driver(0)?;
-            begun.join().expect("no panic")
+            worker.join().expect("no panic")
         })
     }
     let claim = kubernetes.claim(name, SIZE, Access::files(kind))?;
     claim.attach(0, false)?;
-    let pod = at_work(kubernetes, after, || claim.pod(0, "app"))?;
+    let pod = with_driver_crash(kubernetes, delay, || claim.pod(0, "app"))?;
     if kind == "xfs" {
         claim.expand(2 * SIZE)?;
-        at_work(kubernetes, after, || pod.expand(2 * SIZE))?;
+        with_driver_crash(kubernetes, delay, || pod.expand(2 * SIZE))?;
         let found = rustix::fs::statvfs(&pod.path)?;
         let bytes = found.f_blocks * found.f_frsize;
         ensure!(
             bytes > u64::try_from(SIZE + SIZE / 2)?,
-            "{bytes} bytes after growth"
+            "the file system has only {bytes} bytes after expansion"
         );
     }
     let text = vec![7; 16 << 20];
     fs::write(pod.path.join("unsynced"), &text)?;
-    at_work(kubernetes, after, || pod.unpublish())?;
-    at_work(kubernetes, after, || pod.unstage())?;
-    for left in [
+    with_driver_crash(kubernetes, delay, || pod.unpublish())?;
+    with_driver_crash(kubernetes, delay, || pod.unstage())?;
+    for mount_point in [
         pod.path.display().to_string(),
         pod.stage_request().staging_target_path,
     ] {
-        ensure!(!is_mounted(&left)?, "{left} is mounted still");
+        ensure!(!is_mounted(&mount_point)?, "{mount_point} is still mounted");
     }
     claim.detach(0)?;
     let pod = claim.pod(0, "app")?;
     ensure!(
         fs::read(pod.path.join("unsynced"))? == text,
-        "what the pod wrote is lost"
+        "the data that the pod wrote is lost"
     );
-    pod.end()?;
+    pod.stop()?;
     claim.delete()
 }

@@ -1,5 +1,5 @@
-//! The Kubernetes driver against real processes and real mounts: what the interface asks of every driver, what its own
-//! suite does not test, and what happens when parts of it die.
+//! Tests of the CSI driver with real processes and real mounts. They cover the requirements of the CSI
+//! specification, cases that the CSI sanity suite omits, and crashes of the driver's components.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,15 +10,15 @@
 )]
 
 mod clusters;
+mod crashes;
 mod data;
-mod fitness;
-mod killed;
+mod failed_create;
+mod file_systems;
 mod kubelet;
-mod machine;
 mod outages;
-mod places;
+mod placement;
 mod sanity;
-mod unmade;
+mod virtual_machine;
 
 use std::time::Duration;
 
@@ -26,14 +26,16 @@ use stor_api::objects::TenantSpec;
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::skip;
 
-/// Volumes of the tests. xfs wants 300 MiB and more; nothing of it is taken before it is used.
+/// Size of the test volumes. xfs needs at least 300 MiB. Space is allocated only when it is written.
 const SIZE: i64 = 384 << 20;
 
-/// When something dies: `usual` moments, or as many as the variable `STOR_KILLS` says, spread over `span` as evenly as so many can be.
-fn moments(usual: u32, span: Duration) -> anyhow::Result<impl Iterator<Item = Duration>> {
-    /// The golden ratio's: however many there are, the next one falls into the largest gap.
+/// Delays after which to kill a process, spread evenly over `span`. Their number is `STOR_KILLS`, or
+/// `default_count` if that variable is not set.
+fn kill_delays(default_count: u32, span: Duration) -> anyhow::Result<impl Iterator<Item = Duration>> {
+    /// Fractional part of the golden ratio. With this step, each new delay falls into the largest remaining
+    /// gap.
     const STEP: f64 = 0.618_033_988_749_895;
-    let count = std::env::var("STOR_KILLS").map_or(Ok(usual), |text| text.parse())?;
+    let count = std::env::var("STOR_KILLS").map_or(Ok(default_count), |text| text.parse())?;
     Ok((0..count).map(move |number| span.mul_f64((f64::from(number) * STEP).fract())))
 }
 
@@ -44,7 +46,8 @@ fn tenant(name: &str) -> TenantSpec {
     }
 }
 
-/// Runs a test where volumes can be mounted; devices of all clusters of a machine have names of one kind.
+/// Runs a test on a new cluster, or skips it if volumes cannot be mounted. All clusters on a machine share
+/// one namespace for device names.
 fn with_mounts(test: &str, body: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
     cluster::with(|cluster| if_mounts_work(test, cluster, body))
 }
@@ -55,7 +58,7 @@ fn if_mounts_work(
     cluster: &mut Cluster,
     body: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    match skip::without_lasting_devices(cluster, CLIENT, "fuse")? {
+    match skip::missing_device_recovery(cluster, CLIENT, "fuse")? {
         Some(missing) => {
             skip::skipped(test, &missing);
             Ok(())

@@ -1,5 +1,5 @@
-//! What comes back: storage that is away while volumes are made and staged, a node that was rebooted, a kubelet whose directory is
-//! another one now.
+//! Recovery from outages: storage nodes that are offline while volumes are created and staged, a node reboot,
+//! and a kubelet that restarts with a different directory.
 
 use std::fs;
 use std::time::Duration;
@@ -13,53 +13,53 @@ use stor_tests::cluster::STORAGE;
 use stor_tests::kubernetes::{Access, Kubernetes, Pod};
 use tonic::{Code, Status};
 
-use super::kubelet::{is_mounted, within};
+use super::kubelet::{is_mounted, request_with_timeout};
 use super::{SIZE, tenant, with_mounts};
 
 #[test]
-fn pods_start_again_after_an_outage() -> anyhow::Result<()> {
-    with_mounts("pods_start_again_after_an_outage", |cluster| {
+fn pods_restart_after_outage() -> anyhow::Result<()> {
+    with_mounts("pods_restart_after_outage", |cluster| {
         let kubernetes = Kubernetes::start(cluster, &tenant("kc1"), 1)?;
-        rebooted(&kubernetes)?;
-        kubelet_has_moved(&kubernetes)?;
-        storage_dies_while_a_volume_is_staged(&kubernetes)?;
-        made_without_storage(&kubernetes)?;
-        used_without_storage(&kubernetes)?;
-        made_while_a_node_is_away(&kubernetes)
+        node_reboot(&kubernetes)?;
+        kubelet_dir_changes(&kubernetes)?;
+        storage_fails_during_stage(&kubernetes)?;
+        create_during_storage_outage(&kubernetes)?;
+        use_during_storage_outage(&kubernetes)?;
+        restore_while_node_is_offline(&kubernetes)
     })
 }
 
-/// Every mount is gone, and the kubelet asks for the same as before.
-fn rebooted(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
+/// After a reboot all mounts are lost, and the kubelet repeats its earlier calls.
+fn node_reboot(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     let claim = kubernetes.claim("pvc-reboot", SIZE, Access::files("ext4"))?;
     let disk = kubernetes.claim("pvc-disk", 16 << 20, Access::block())?;
-    let (pod, machine) = (claim.pod(0, "app")?, disk.pod(0, "machine")?);
+    let (pod, vm_pod) = (claim.pod(0, "app")?, disk.pod(0, "machine")?);
     fs::write(pod.path.join("data"), "kept")?;
     fs::File::open(pod.path.join("data"))?.sync_all()?;
     kubernetes.reboot(0)?;
-    for pod in [&pod, &machine] {
+    for pod in [&pod, &vm_pod] {
         ensure!(!is_mounted(&pod.path.display().to_string())?);
         pod.claim().attach(0, false)?;
         pod.stage()?;
         pod.publish()?;
     }
     ensure!(fs::read_to_string(pod.path.join("data"))? == "kept");
-    pod.end()?;
-    machine.end()?;
+    pod.stop()?;
+    vm_pod.stop()?;
     disk.delete()?;
     claim.delete()
 }
 
-/// It was restarted with another directory, and knows nothing of what is mounted in the old one.
-fn kubelet_has_moved(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
+/// The kubelet restarts with a different directory and is unaware of the mounts in the old one.
+fn kubelet_dir_changes(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     let claim = kubernetes.claim("pvc-moved", SIZE, Access::files("ext4"))?;
     let pod = claim.pod(0, "app")?;
     let text = vec![7; 8 << 20];
     fs::write(pod.path.join("unsynced"), &text)?;
 
-    let new = kubernetes.dir().join("new-kubelet");
-    fs::create_dir_all(new.join("staging"))?;
-    let (staging, path) = (new.join("staging").display().to_string(), new.join("app"));
+    let new_dir = kubernetes.dir().join("new-kubelet");
+    fs::create_dir_all(new_dir.join("staging"))?;
+    let (staging, path) = (new_dir.join("staging").display().to_string(), new_dir.join("app"));
     let stage = csi::NodeStageVolumeRequest {
         staging_target_path: staging.clone(),
         ..pod.stage_request()
@@ -70,10 +70,10 @@ fn kubelet_has_moved(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
         ..pod.publish_request()
     };
     let kubelet = kubernetes.kubelet(0)?;
-    kubernetes.insist("staging", async || {
+    kubernetes.call_with_retry("staging", async || {
         kubelet.clone().node_stage_volume(stage.clone()).await
     })?;
-    kubernetes.insist("publishing", async || {
+    kubernetes.call_with_retry("publishing", async || {
         kubelet.clone().node_publish_volume(publish.clone()).await
     })?;
     ensure!(fs::read(path.join("unsynced"))? == text);
@@ -81,80 +81,94 @@ fn kubelet_has_moved(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
         volume_id: claim.id().to_owned(),
         target_path: publish.target_path,
     };
-    kubernetes.insist("unpublishing", async || {
+    kubernetes.call_with_retry("unpublishing", async || {
         kubelet.clone().node_unpublish_volume(unpublish.clone()).await
     })?;
     let unstage = csi::NodeUnstageVolumeRequest {
         volume_id: claim.id().to_owned(),
         staging_target_path: staging.clone(),
     };
-    kubernetes.insist("unstaging", async || {
+    kubernetes.call_with_retry("unstaging", async || {
         kubelet.clone().node_unstage_volume(unstage.clone()).await
     })?;
-    for left in [
+    for mount_point in [
         staging,
         pod.path.display().to_string(),
         pod.stage_request().staging_target_path,
     ] {
-        ensure!(!is_mounted(&left)?, "{left} keeps the volume in use");
+        ensure!(
+            !is_mounted(&mount_point)?,
+            "{mount_point} is still mounted and keeps the volume in use"
+        );
     }
     claim.detach(0)?;
 
     let pod = claim.pod(0, "app")?;
     ensure!(fs::read(pod.path.join("unsynced"))? == text);
-    pod.end()?;
+    pod.stop()?;
     claim.delete()
 }
 
-/// A pod comes, its volume stops to answer while its file system is made, and the pod is deleted: the node is rid of the volume as
-/// soon as of one that is mounted, and what the kernel was asked for before mounts nothing later.
-fn storage_dies_while_a_volume_is_staged(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
+/// The volume stops responding during mkfs, and its pod is deleted. Unstage must complete as quickly as for a
+/// mounted volume, and the interrupted stage operation must not mount the volume later.
+fn storage_fails_during_stage(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     let cluster = kubernetes.cluster();
     let claim = kubernetes.claim("pvc-hangs", SIZE, Access::files("ext4"))?;
     claim.modify(&[("iops", "2")])?;
     claim.attach(0, false)?;
-    let pod = claim.pod_to_be(0, "app")?;
+    let pod = claim.pending_pod(0, "app")?;
     let request = pod.stage_request();
     let staging = request.staging_target_path.clone();
     let mut kubelet = kubernetes.kubelet(0)?;
-    let staged = cluster.run(kubelet.node_stage_volume(within(4, request)));
-    ensure!(staged.is_err(), "a file system was made with a few requests");
-    is_at_work(&pod)?;
+    let staged = cluster.run(kubelet.node_stage_volume(request_with_timeout(4, request)));
+    ensure!(
+        staged.is_err(),
+        "staging finished within 4 s, too fast for mkfs at 2 IOPS"
+    );
+    check_concurrent_calls_are_rejected(&pod)?;
     cluster.kill(&STORAGE)?;
     let unstaged = pod.unstage();
     cluster.start_again(&STORAGE)?;
     unstaged?;
     for _ in 0..30 {
-        ensure!(!is_mounted(&staging)?, "it was mounted after it was taken away");
+        ensure!(
+            !is_mounted(&staging)?,
+            "the volume was mounted after it was unstaged"
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
     claim.detach(0)?;
     claim.modify(&[("iops", "0")])?;
     let pod = claim.pod(0, "app")?;
     fs::write(pod.path.join("data"), "there")?;
-    pod.end()?;
+    pod.stop()?;
 
-    // The same while a pod ends that has written to it: nobody waits for such a volume for ever.
+    // The same outage while a pod with unsynced writes terminates: unpublish and unstage must not block
+    // forever.
     let pod = claim.pod(0, "app")?;
     fs::write(pod.path.join("unsynced"), vec![7; 1 << 20])?;
     cluster.kill(&STORAGE)?;
-    let ended = pod.unpublish().and_then(|()| pod.unstage());
+    let teardown = pod.unpublish().and_then(|()| pod.unstage());
     cluster.start_again(&STORAGE)?;
-    ended?;
+    teardown?;
     ensure!(!is_mounted(&staging)?);
     claim.detach(0)?;
     let pod = claim.pod(0, "app")?;
     ensure!(fs::read_to_string(pod.path.join("data"))? == "there");
-    pod.end()?;
+    pod.stop()?;
     claim.delete()
 }
 
-/// Whatever else is asked about the volume meanwhile has to wait.
-fn is_at_work(pod: &Pod<'_>) -> anyhow::Result<()> {
+/// Checks that other calls for the volume are rejected as busy while an operation is in progress.
+fn check_concurrent_calls_are_rejected(pod: &Pod<'_>) -> anyhow::Result<()> {
     let kubernetes = pod.claim().kubernetes();
     let mut kubelet = kubernetes.kubelet(0)?;
-    fs::create_dir_all(pod.path.parent().context("a pod at the root")?)?;
-    let answers = kubernetes.cluster().run(async {
+    fs::create_dir_all(
+        pod.path
+            .parent()
+            .context("the pod's path has no parent directory")?,
+    )?;
+    let responses = kubernetes.cluster().run(async {
         [
             kubelet.node_stage_volume(pod.stage_request()).await.map(drop),
             kubelet.node_publish_volume(pod.publish_request()).await.map(drop),
@@ -164,29 +178,33 @@ fn is_at_work(pod: &Pod<'_>) -> anyhow::Result<()> {
                 .map(drop),
         ]
     });
-    for answer in answers {
-        let refused = answer.err().context("two calls were at work on one volume")?;
-        is_busy(&refused)?;
+    for response in responses {
+        let rejection = response
+            .err()
+            .context("two calls ran concurrently on one volume")?;
+        check_busy(&rejection)?;
     }
     Ok(())
 }
 
-fn is_busy(refused: &Status) -> anyhow::Result<()> {
-    let busy = refused.code() == Code::Aborted && refused.message().contains("still at work");
-    ensure!(busy, "{refused:?}");
+fn check_busy(rejection: &Status) -> anyhow::Result<()> {
+    let busy = rejection.code() == Code::Aborted && rejection.message().contains("still at work");
+    ensure!(busy, "{rejection:?}");
     Ok(())
 }
 
-/// That Kubernetes is told to ask again.
-fn comes_later<T: std::fmt::Debug>(what: &str, answer: Result<T, Status>) -> anyhow::Result<()> {
-    let refused = answer.err().with_context(|| format!("{what} without storage"))?;
-    let later = [Code::Aborted, Code::Unavailable, Code::DeadlineExceeded].contains(&refused.code());
-    ensure!(later, "{what}: {refused:?}");
+/// Checks that the call failed with a code that makes Kubernetes retry it.
+fn check_retryable<T: std::fmt::Debug>(operation: &str, response: Result<T, Status>) -> anyhow::Result<()> {
+    let rejection = response
+        .err()
+        .with_context(|| format!("{operation} succeeded while all storage nodes were down"))?;
+    let retryable = [Code::Aborted, Code::Unavailable, Code::DeadlineExceeded].contains(&rejection.code());
+    ensure!(retryable, "{operation}: {rejection:?}");
     Ok(())
 }
 
-/// A volume that is there when storage goes: Kubernetes asks again, and has everything in the end.
-fn used_without_storage(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
+/// Operations on an existing volume fail with retryable errors during a storage outage, and succeed after it.
+fn use_during_storage_outage(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     const BYTES: i64 = 16 << 20;
     let cluster = kubernetes.cluster();
     let claim = kubernetes.claim("pvc-there", BYTES, Access::block())?;
@@ -203,18 +221,18 @@ fn used_without_storage(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
         }),
         ..csi::ControllerExpandVolumeRequest::default()
     };
-    comes_later(
-        "growing",
-        cluster.run(client.controller_expand_volume(within(3, grow))),
+    check_retryable(
+        "expanding a volume",
+        cluster.run(client.controller_expand_volume(request_with_timeout(3, grow))),
     )?;
     let snapshot = csi::CreateSnapshotRequest {
         source_volume_id: claim.id().to_owned(),
         name: "snapshot-there".to_owned(),
         ..csi::CreateSnapshotRequest::default()
     };
-    comes_later(
-        "a snapshot",
-        cluster.run(client.create_snapshot(within(3, snapshot))),
+    check_retryable(
+        "creating a snapshot",
+        cluster.run(client.create_snapshot(request_with_timeout(3, snapshot))),
     )?;
     let attach = csi::ControllerPublishVolumeRequest {
         volume_id: claim.id().to_owned(),
@@ -222,93 +240,101 @@ fn used_without_storage(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
         volume_capability: Some(claim.access.capability()),
         ..csi::ControllerPublishVolumeRequest::default()
     };
-    comes_later(
-        "attaching",
-        cluster.run(client.controller_publish_volume(within(3, attach))),
+    check_retryable(
+        "attaching a volume",
+        cluster.run(client.controller_publish_volume(request_with_timeout(3, attach))),
     )?;
     cluster.start_again(&STORAGE)?;
     claim.expand(2 * BYTES)?;
     let snapshot = claim.snapshot("snapshot-there")?;
     let pod = claim.pod(0, "machine")?;
     ensure!(pod.stats()?.usage[0].total == 2 * BYTES);
-    pod.end()?;
+    pod.stop()?;
     kubernetes.delete_snapshot(snapshot.snapshot_id)?;
     claim.delete()
 }
 
-/// Whoever is told that there is no volume forgets it: then there must be none. Whoever is told to ask again has the one that is there,
-/// also of another process.
-fn made_without_storage(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
+/// `CreateVolume` during a storage outage. Kubernetes forgets a volume after a final error, so no volume may
+/// remain in that case. After a retryable error, the retry must return the existing volume, even if an
+/// earlier driver process created it.
+fn create_during_storage_outage(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     let cluster = kubernetes.cluster();
     let request = csi::CreateVolumeRequest {
         name: "pvc-early".to_owned(),
         volume_capabilities: vec![Access::block().capability()],
         ..csi::CreateVolumeRequest::default()
     };
-    let early = || -> anyhow::Result<usize> {
+    let count_early = || -> anyhow::Result<usize> {
         let all = cluster.run(cluster.client().volumes(&Filter::default()))?;
         Ok(all.iter().filter(|one| one.name.ends_with("pvc-early")).count())
     };
     let create = || cluster.run(kubernetes.controller().create_volume(request.clone()));
     cluster.kill(&STORAGE)?;
     std::thread::scope(|scope| {
-        // It is placed on nodes that are not known to be away yet.
+        // The volume is placed on nodes that the controller does not yet consider offline.
         let first = scope.spawn(create);
-        while early()? == 0 {
+        while count_early()? == 0 {
             ensure!(!first.is_finished(), "{:?}", first.join());
         }
-        is_busy(&create().err().context("a volume was made without storage")?)?;
+        check_busy(
+            &create()
+                .err()
+                .context("a volume was created while all storage nodes were down")?,
+        )?;
         kubernetes.restart_controller()?;
         ensure!(first.join().expect("no panic").is_err());
         anyhow::Ok(())
     })?;
     kubernetes.ready()?;
     let mut client = kubernetes.controller();
-    comes_later(
-        "a volume",
-        cluster.run(client.create_volume(within(3, request.clone()))),
+    check_retryable(
+        "creating a volume",
+        cluster.run(client.create_volume(request_with_timeout(3, request.clone()))),
     )?;
     for node in STORAGE {
         cluster.wait_node(node, NodeState::Offline)?;
     }
-    comes_later(
-        "a volume",
-        cluster.run(client.create_volume(within(3, request.clone()))),
+    check_retryable(
+        "creating a volume",
+        cluster.run(client.create_volume(request_with_timeout(3, request.clone()))),
     )?;
     let late = csi::CreateVolumeRequest {
         name: "pvc-late".to_owned(),
         ..request
     };
-    let refused = cluster.run(client.create_volume(within(3, late)));
-    let refused = refused.err().context("a volume was made without storage")?;
-    ensure!(refused.code() == Code::ResourceExhausted, "{refused:?}");
+    let rejection = cluster.run(client.create_volume(request_with_timeout(3, late)));
+    let rejection = rejection
+        .err()
+        .context("a volume was created while all storage nodes were down")?;
+    ensure!(rejection.code() == Code::ResourceExhausted, "{rejection:?}");
     let all = cluster.run(cluster.client().volumes(&Filter::default()))?;
     ensure!(!all.iter().any(|one| one.name.ends_with("pvc-late")), "{all:?}");
     cluster.start_again(&STORAGE)?;
     cluster.wait_healthy()?;
     let claim = kubernetes.claim("pvc-early", 1 << 30, Access::block())?;
-    ensure!(early()? == 1, "two volumes of one name");
+    ensure!(count_early()? == 1, "two volumes have the same name");
     claim.delete()
 }
 
-/// What is made of something then has as many copies as anything else, not as many as could be asked.
-fn made_while_a_node_is_away(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
+/// A volume that is restored while a node is offline gets the full number of replicas, not just the number of
+/// snapshot replicas that are reachable.
+fn restore_while_node_is_offline(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
     let cluster = kubernetes.cluster();
     let claim = kubernetes.claim("pvc-source", 16 << 20, Access::block())?;
     let snapshot = claim.snapshot("snapshot-source")?;
     let volume = cluster.run(cluster.client().volume(claim.id()))?;
-    let away = volume.replicas[0].node.as_str();
-    cluster.kill(&[away])?;
-    cluster.wait_node(away, NodeState::Offline)?;
+    let offline_node = volume.replicas[0].node.as_str();
+    cluster.kill(&[offline_node])?;
+    cluster.wait_node(offline_node, NodeState::Offline)?;
     let source = Source::Snapshot(SnapshotSource {
         snapshot_id: snapshot.snapshot_id.clone(),
     });
-    let made = kubernetes.claim_of("pvc-restored", 16 << 20, Access::block(), Some(source))?;
-    let volume = cluster.run(cluster.client().volume(made.id()))?;
+    let restored = kubernetes.claim_from_source("pvc-restored", 16 << 20, Access::block(), Some(source))?;
+    let volume = cluster.run(cluster.client().volume(restored.id()))?;
     ensure!(volume.replicas.len() == 2, "{:?}", volume.replicas);
-    cluster.start_again(&[away])?;
+    cluster.start_again(&[offline_node])?;
     cluster.wait_healthy()?;
-    made.delete()?;
+    restored.delete()?;
     kubernetes.delete_snapshot(snapshot.snapshot_id)?;
     claim.delete()
 }

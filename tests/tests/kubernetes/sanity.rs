@@ -1,5 +1,5 @@
-//! What the interface asks of every driver, row by row: which call fails how, what may be repeated, what a made-up name
-//! is. All rows are tried, and all that fail are told.
+//! Table-driven checks of the CSI specification: error codes, idempotency and the handling of unknown ids.
+//! All checks run, and all failures are reported together.
 
 mod blocks;
 mod identity;
@@ -15,108 +15,107 @@ use tonic::{Code, Response, Status};
 
 use blocks::blocks;
 use identity::{capabilities, identity};
-use nodes::{again_and_again, attachments, full_node, node};
+use nodes::{attachments, node, repeated_calls, volume_limit};
 use snapshots::{groups, snapshots};
-use volumes::{lists, twice_at_once, volumes};
+use volumes::{concurrent_create, lists, volumes};
 
-use super::{SIZE, tenant, unmade, with_mounts};
+use super::{SIZE, failed_create, tenant, with_mounts};
 
-/// Tries everything and remembers what was not as it should be.
-struct Rows<'a> {
+/// Runs checks and collects their failures.
+struct Checks<'a> {
     kubernetes: &'a Kubernetes<'a>,
-    wrong: Vec<String>,
-    tried: u32,
+    failures: Vec<String>,
+    total: u32,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type CallResult<T> = Result<Response<T>, Status>;
 
-impl<'a> Rows<'a> {
+impl<'a> Checks<'a> {
     fn new(kubernetes: &'a Kubernetes<'a>) -> Self {
         Self {
             kubernetes,
-            wrong: Vec::new(),
-            tried: 0,
+            failures: Vec::new(),
+            total: 0,
         }
     }
 
-    /// Says how many there were; fails with all that were wrong.
-    fn end(self) -> anyhow::Result<()> {
-        let Self { tried, wrong, .. } = self;
-        println!("{tried} rows");
+    /// Prints the number of checks. Returns an error that lists all failures, if there are any.
+    fn finish(self) -> anyhow::Result<()> {
+        let Self { total, failures, .. } = self;
+        println!("{total} checks");
         ensure!(
-            wrong.is_empty(),
-            "{} of {tried}:\n{}",
-            wrong.len(),
-            wrong.join("\n")
+            failures.is_empty(),
+            "{} of {total} checks failed:\n{}",
+            failures.len(),
+            failures.join("\n")
         );
         Ok(())
     }
 
-    /// What has to be so.
-    fn holds(&mut self, row: &str, is_so: bool, told: &dyn Debug) {
-        let done = if is_so {
+    /// Records a check that passes if `condition` is true. `details` is reported on failure.
+    fn check(&mut self, label: &str, condition: bool, details: &dyn Debug) {
+        let result = if condition {
             Ok(())
         } else {
-            Err(anyhow::anyhow!("{told:?}"))
+            Err(anyhow::anyhow!("{details:?}"))
         };
-        self.note(row, done);
+        self.record(label, result);
     }
 
-    fn note(&mut self, row: &str, done: anyhow::Result<()>) {
-        self.tried += 1;
-        if let Err(error) = done {
-            self.wrong.push(format!("{row}: {error:#}"));
+    fn record(&mut self, label: &str, result: anyhow::Result<()>) {
+        self.total += 1;
+        if let Err(error) = result {
+            self.failures.push(format!("{label}: {error:#}"));
         }
     }
 
-    fn ask<T>(&self, call: impl Future<Output = Answer<T>>) -> Result<T, Status> {
+    fn call<T>(&self, call: impl Future<Output = CallResult<T>>) -> Result<T, Status> {
         self.kubernetes.cluster().run(call).map(Response::into_inner)
     }
 
-    fn fails<T: Debug>(&mut self, row: &str, code: Code, call: impl Future<Output = Answer<T>>) {
-        let done = match self.ask(call) {
-            Ok(answer) => Err(anyhow::anyhow!(
-                "{code:?} was expected, and this came: {answer:?}"
-            )),
+    fn expect_error<T: Debug>(&mut self, label: &str, code: Code, call: impl Future<Output = CallResult<T>>) {
+        let result = match self.call(call) {
+            Ok(response) => Err(anyhow::anyhow!("expected {code:?}, got {response:?}")),
             Err(status) if status.code() == code && !status.message().is_empty() => Ok(()),
             Err(status) => Err(anyhow::anyhow!(
-                "{code:?} was expected, and this came: {status:?}"
+                "expected {code:?} with a message, got {status:?}"
             )),
         };
-        self.note(row, done);
+        self.record(label, result);
     }
 
-    fn works<T>(&mut self, row: &str, call: impl Future<Output = Answer<T>>) {
-        let done = self
-            .ask(call)
+    fn expect_ok<T>(&mut self, label: &str, call: impl Future<Output = CallResult<T>>) {
+        let result = self
+            .call(call)
             .map(drop)
             .map_err(|status| anyhow::anyhow!("{status:?}"));
-        self.note(row, done);
+        self.record(label, result);
     }
 }
 
 #[test]
-fn every_call_answers_as_the_interface_says() -> anyhow::Result<()> {
-    with_mounts("every_call_answers_as_the_interface_says", |cluster| {
-        // Names of volumes begin with it, and nodes are called after it and their machine, where that is short enough: here it is not.
+fn all_calls_conform_to_csi_specification() -> anyhow::Result<()> {
+    with_mounts("all_calls_conform_to_csi_specification", |cluster| {
+        // Volume and node names normally include the tenant name. This tenant name is too long for that,
+        // which tests the fallback.
         let kubernetes = Kubernetes::start(cluster, &tenant(&"t".repeat(55)), 1)?;
-        let mut rows = Rows::new(&kubernetes);
-        identity(&mut rows)?;
-        capabilities(&mut rows)?;
+        let mut checks = Checks::new(&kubernetes);
+        identity(&mut checks)?;
+        capabilities(&mut checks)?;
         let claim = kubernetes.claim("pvc-sanity", SIZE, Access::files("ext4"))?;
         ensure!(!claim.id().starts_with(kubernetes.tenant()), "{}", claim.id());
-        volumes(&mut rows, &claim)?;
-        twice_at_once(&mut rows)?;
-        lists(&mut rows, &claim)?;
-        attachments(&mut rows, &claim)?;
-        full_node(&mut rows)?;
-        snapshots(&mut rows, &claim)?;
-        groups(&mut rows, &claim)?;
-        blocks(&mut rows)?;
-        node(&mut rows, &claim)?;
-        again_and_again(&mut rows, &claim)?;
-        rows.end()?;
+        volumes(&mut checks, &claim)?;
+        concurrent_create(&mut checks)?;
+        lists(&mut checks, &claim)?;
+        attachments(&mut checks, &claim)?;
+        volume_limit(&mut checks)?;
+        snapshots(&mut checks, &claim)?;
+        groups(&mut checks, &claim)?;
+        blocks(&mut checks)?;
+        node(&mut checks, &claim)?;
+        repeated_calls(&mut checks, &claim)?;
+        checks.finish()?;
         claim.delete()?;
-        unmade::nothing_is_left(&kubernetes)
+        failed_create::check_no_leftovers(&kubernetes)
     })
 }

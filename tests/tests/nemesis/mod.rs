@@ -1,7 +1,7 @@
-//! Faults of all kinds for minutes on a cluster of machines of its own, under clients whose whole history is
-//! judged.
+//! Nemesis test. Injects faults of all kinds for minutes into a cluster of isolated machines, and checks the
+//! complete history of the clients' operations.
 //!
-//! `STOR_FAULTS_MINUTES` plays round after round for that long, `STOR_FAULTS_SEED` begins with another seed.
+//! `STOR_FAULTS_MINUTES` runs rounds for that many minutes. `STOR_FAULTS_SEED` sets the first seed.
 
 #![allow(clippy::print_stdout)]
 
@@ -15,14 +15,14 @@ use stor_tests::nemesis::{Report, Round};
 use stor_tests::network::Network;
 use stor_tests::skip;
 
-/// Faults of the only round when nothing else was asked for.
-const SHORT: Duration = Duration::from_mins(1);
-/// Faults of each of many rounds.
-const LONG: Duration = Duration::from_secs(150);
-/// Of the short round.
-const SEED: u64 = 1;
+/// Duration of the single round that runs by default.
+const DEFAULT_ROUND_DURATION: Duration = Duration::from_mins(1);
+/// Duration of each round when `STOR_FAULTS_MINUTES` is set.
+const LONG_ROUND_DURATION: Duration = Duration::from_secs(150);
+/// Seed of the first round, unless `STOR_FAULTS_SEED` is set.
+const DEFAULT_SEED: u64 = 1;
 
-fn number(variable: &str) -> anyhow::Result<Option<u64>> {
+fn env_number(variable: &str) -> anyhow::Result<Option<u64>> {
     let Some(text) = std::env::var_os(variable) else {
         return Ok(None);
     };
@@ -32,35 +32,39 @@ fn number(variable: &str) -> anyhow::Result<Option<u64>> {
 }
 
 #[test]
-fn one_history_under_faults_of_all_kinds() -> anyhow::Result<()> {
+fn history_stays_consistent_under_random_faults() -> anyhow::Result<()> {
     if let Some(missing) = Network::missing() {
-        skip::skipped("faults between machines", &missing);
+        skip::skipped("network faults between machines", &missing);
         return Ok(());
     }
-    if let Some(missing) = Cluster::without_clocks() {
-        skip::skipped("jumps of wall clocks", &missing);
+    if let Some(missing) = Cluster::missing_faketime() {
+        skip::skipped("wall clock jumps", &missing);
     }
-    let seed = number("STOR_FAULTS_SEED")?.unwrap_or(SEED);
-    let minutes = number("STOR_FAULTS_MINUTES")?;
+    let seed = env_number("STOR_FAULTS_SEED")?.unwrap_or(DEFAULT_SEED);
+    let minutes = env_number("STOR_FAULTS_MINUTES")?;
     let end = Instant::now() + Duration::from_mins(minutes.unwrap_or(0));
-    let length = if minutes.is_some() { LONG } else { SHORT };
+    let length = if minutes.is_some() {
+        LONG_ROUND_DURATION
+    } else {
+        DEFAULT_ROUND_DURATION
+    };
     cluster::with_machines(|cluster| {
-        let (mut faults, mut answered, mut operations) = (0, 0, 0);
+        let (mut faults, mut completed, mut operations) = (0, 0, 0);
         for number in 0.. {
             let round = Round {
                 seed: seed + u64::from(number),
                 length,
                 number,
             };
-            let report: Report = round.play(cluster)?;
+            let report: Report = round.run(cluster)?;
             println!("round {number}: {report}\n");
             faults += report.faults;
-            answered += report.answered;
+            completed += report.completed;
             operations += report.operations.0;
             if Instant::now() >= end {
                 println!(
-                    "{} rounds: {faults} faults, {answered} requests answered, {operations} operations on blocks, no \
-                     violation",
+                    "{} rounds: {faults} faults, {completed} requests completed, {operations} block \
+                     operations, no violation",
                     number + 1
                 );
                 break;

@@ -1,64 +1,75 @@
-//! The network in two, a replica on each side, and somebody who wants the volume on the other.
+//! Network partition with one replica on each side, and a forced attach on the side that does not have the
+//! engine.
 
 use std::process::Command;
 
 use anyhow::ensure;
-use stor_tests::cluster::{self, CLIENT, SECOND};
-use stor_tests::nemesis::{Partition, Stage, cuts};
+use stor_tests::cluster::{self, CLIENT, SECOND_CLIENT};
+use stor_tests::nemesis::{Partition, Scenario, cuts};
 use stor_tests::network::{self, Network};
 use stor_tests::{skip, volume, wait};
 
-/// Whoever listens on the way would read the token.
-fn the_api_is_for_others_over_tls_only(network: &Network) -> anyhow::Result<()> {
+/// Checks that the API rejects plaintext requests from other machines, because an eavesdropper could read the
+/// token.
+fn check_remote_api_requires_tls(network: &Network) -> anyhow::Result<()> {
     let (controller, port) = (network.address("n1")?, network::API_PORT);
-    let ask = format!(
+    let script = format!(
         r"exec 3<>/dev/tcp/{controller}/{port}; printf 'GET /api/v1/nodes HTTP/1.0\r\nAuthorization: Bearer x\r\n\r\n' >&3; cat <&3"
     );
     let output = Command::new("nsenter")
         .arg(format!("--net={}", network.namespace(CLIENT).display()))
-        .args(["bash", "-c", &ask])
+        .args(["bash", "-c", &script])
         .output()?;
-    let said = String::from_utf8_lossy(&output.stdout);
+    let response = String::from_utf8_lossy(&output.stdout);
     ensure!(
-        said.starts_with("HTTP/1.0 403") && said.contains("tls-only"),
-        "{said}{}",
+        response.starts_with("HTTP/1.0 403") && response.contains("tls-only"),
+        "{response}{}",
         String::from_utf8_lossy(&output.stderr)
     );
     Ok(())
 }
 
-/// The engine and `s2` on one side; `s1`, the controllers' majority and the other client on the other. Clients of
-/// both engines go on all the while.
+/// One side has the engine and `s2`. The other side has `s1`, the majority of the controllers and the second
+/// client node. The clients of both engines keep issuing I/O throughout.
 #[test]
-fn of_two_engines_in_two_halves_of_the_network_one_is_right() -> anyhow::Result<()> {
+fn only_one_engine_serves_after_takeover_in_partition() -> anyhow::Result<()> {
     if let Some(missing) = Network::missing() {
-        skip::skipped("a take-over in half a network", &missing);
+        skip::skipped("takeover during a network partition", &missing);
         return Ok(());
     }
     cluster::with_machines(|cluster| {
-        let stage = Stage::set(cluster, 0, &["s1", "s2"])?;
+        let stage = Scenario::start(cluster, 0, &["s1", "s2"])?;
         let volume = stage.volume();
         let network = cluster.network()?;
-        the_api_is_for_others_over_tls_only(network)?;
+        check_remote_api_requires_tls(network)?;
         network.cut(cuts(Partition::Halves(2), CLIENT, &network.machines()))?;
-        // From here on nobody may be right on the old side.
-        stage.crowd.supersede();
-        let wish = volume::wish(SECOND, "socket", true);
-        wait::that(wait::LONG, "the other half may take the volume", || {
-            let asked = cluster.run(cluster.client().attach(volume.name, &wish));
-            Ok(asked.map(drop).map_err(|error| error.to_string()))
-        })?;
+        // From now on, requests to the old engine are allowed to fail.
+        stage.workload.supersede();
+        let spec = volume::attachment_spec(SECOND_CLIENT, "socket", true);
+        wait::that(
+            wait::LONG,
+            "the forced attach on the majority side succeeds",
+            || {
+                let result = cluster.run(cluster.client().attach(volume.name, &spec));
+                Ok(result.map(drop).map_err(|error| error.to_string()))
+            },
+        )?;
         stage
-            .crowd
-            .serve(&volume.medium(&volume.wait_attached(SECOND)?)?)?;
-        stage.crowd.wait_for(1000)?;
-        let shown = volume.wait_member("s2", false)?;
-        println!("{SECOND} serves {:?}", shown.replicas);
-        ensure!(shown.attachments.iter().all(|a| a.node == SECOND), "{shown:?}");
+            .workload
+            .start_clients(&volume.medium(&volume.wait_attached(SECOND_CLIENT)?)?)?;
+        stage.workload.wait_for(1000)?;
+        let info = volume.wait_membership("s2", false)?;
+        println!("{SECOND_CLIENT} serves {:?}", info.replicas);
+        ensure!(
+            info.attachments.iter().all(|a| a.node == SECOND_CLIENT),
+            "{info:?}"
+        );
         network.heal_all()?;
-        let done = stage.end(SECOND)?;
-        let (operations, unknown, most) = done.record.counts();
-        println!("{operations} operations on blocks, {unknown} of unknown fate, at most {most} on one");
+        let outcome = stage.finish(SECOND_CLIENT)?;
+        let (operations, unknown, max_per_block) = outcome.record.counts();
+        println!(
+            "{operations} block operations, {unknown} with unknown outcome, at most {max_per_block} on one block"
+        );
         Ok(())
     })
 }

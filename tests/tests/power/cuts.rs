@@ -1,268 +1,295 @@
-//! All machines lose their power, again and again, under clients that flush often, seldom and never.
+//! Repeated power cuts of some or all machines, with clients that flush often, rarely or never.
 
 use anyhow::Context as _;
 use stor_tests::block::{self, BLOCK};
 use stor_tests::cluster::{CLIENT, CONTROLLERS};
-use stor_tests::lossy::chance::{Chance, Keeps};
+use stor_tests::lossy::rng::{LossRng, Survival};
 use stor_tests::medium::Medium;
 use stor_tests::volume::{self, Volume};
 use stor_tests::{lossy, process, skip};
 
-use super::catalogue::{self, Clerk, Told};
+use super::catalogue::{self, CatalogueLoad, ExpectedVolumes};
 use super::ledger::Ledger;
 use super::load::{self, Load};
 use super::machines::{self, Machines};
 
-/// Cuts of a run that was not told otherwise.
-const CUTS: u64 = 4;
-/// How many cuts, for a longer run.
-const CUTS_SET: &str = "STOR_POWER_CUTS";
-/// The first seed, to see a run again.
-const SEED_SET: &str = "STOR_POWER_SEED";
+/// Default number of power cuts in a run.
+const DEFAULT_CUTS: u64 = 4;
+/// Environment variable that sets the number of power cuts, for a longer run.
+const CUTS_VAR: &str = "STOR_POWER_CUTS";
+/// Environment variable that sets the first seed, to reproduce a run.
+const SEED_VAR: &str = "STOR_POWER_SEED";
 
-fn number(name: &str) -> anyhow::Result<Option<u64>> {
+fn env_number(name: &str) -> anyhow::Result<Option<u64>> {
     let text = std::env::var(name).ok();
     text.map(|text| text.parse().with_context(|| format!("{name}={text}")))
         .transpose()
 }
 
-/// What the clients of a volume and of the controllers were told.
-struct Known {
+/// The state that was acknowledged to the volume's clients and to the API client.
+struct ExpectedState {
     ledgers: Vec<Ledger>,
-    told: Told,
+    volumes: ExpectedVolumes,
 }
 
-/// Runs a test on machines of its own.
-fn with(name: &str, test: impl FnOnce(&mut Machines) -> anyhow::Result<()>) -> anyhow::Result<()> {
+/// Runs a test on a new set of machines, or skips it if lossy disks are not available.
+fn with_machines(name: &str, test: impl FnOnce(&mut Machines) -> anyhow::Result<()>) -> anyhow::Result<()> {
     if let Some(missing) = lossy::missing() {
         skip::skipped(name, &missing);
         return Ok(());
     }
     let mut machines = Machines::start()?;
-    let done = test(&mut machines);
-    if done.is_err() {
+    let result = test(&mut machines);
+    if result.is_err() {
         machines.cluster.keep_logs();
     }
-    done
+    result
 }
 
-/// Works for a while, and cuts the power of everything.
-fn work_and_cut(
+/// Runs I/O and catalogue load for a while, then cuts the power of all machines.
+fn run_load_and_cut_power(
     machines: &mut Machines,
     medium: &Medium,
-    known: Known,
-    chance: &mut Chance,
+    expected: ExpectedState,
+    rng: &mut LossRng,
     seed: u64,
-) -> anyhow::Result<Known> {
-    let clerk = Clerk::start(&machines.cluster, known.told)?;
-    let load = Load::start(medium, known.ledgers, seed)?;
-    load.wait_for(100 + chance.below(900))?;
-    let lost = machines.cut(&machines::all(), chance)?;
-    let answered = load.answered();
-    let ledgers = load.ended()?;
-    let told = clerk.stop()?;
+) -> anyhow::Result<ExpectedState> {
+    let catalogue_load = CatalogueLoad::start(&machines.cluster, expected.volumes)?;
+    let load = Load::start(medium, expected.ledgers, seed)?;
+    load.wait_for(100 + rng.below(900))?;
+    let lost = machines.cut(&machines::all(), rng)?;
+    let completed = load.completed();
+    let ledgers = load.join()?;
+    let volumes = catalogue_load.stop()?;
     println!(
-        "seed {seed}: {answered} requests and {} changes answered; {:?}: {} blocks and {} names lost",
-        told.answered(),
-        chance.keeps(),
+        "seed {seed}: {completed} requests and {} changes acknowledged; {:?}: {} blocks and {} directory \
+         entries lost",
+        volumes.acknowledged(),
+        rng.survival(),
         lost.blocks,
         lost.names
     );
-    Ok(Known { ledgers, told })
+    Ok(ExpectedState { ledgers, volumes })
 }
 
-/// Everything is on again: what is there, is it what it has to be?
-fn check(machines: &Machines, volume: Volume<'_>, known: &mut Known) -> anyhow::Result<Medium> {
+/// After the machines have booted, checks the volume's data and the catalogue against the expected state.
+fn check(machines: &Machines, volume: Volume<'_>, expected: &mut ExpectedState) -> anyhow::Result<Medium> {
     let attached = volume
         .wait_attached(CLIENT)
         .and_then(|attachment| volume.medium(&attachment));
-    machines.all_run()?;
+    machines.check_all_running()?;
     let medium = attached?;
-    load::check(&medium, &mut known.ledgers, true)?;
-    known.told.check(&machines.cluster)?;
+    load::check(&medium, &mut expected.ledgers, true)?;
+    expected.volumes.check(&machines.cluster)?;
     Ok(medium)
 }
 
-/// One connection writes, another one flushes, nobody else does anything, and all power goes: the export offers
-/// CAN_MULTI_CONN, so that it has to be there.
-fn flushed_by_another(machines: &mut Machines, medium: &Medium) -> anyhow::Result<Medium> {
+/// One connection writes, a second one flushes, and all machines lose power without any other I/O. The write
+/// must survive, because the export advertises CAN_MULTI_CONN.
+fn check_flush_covers_other_connection(machines: &mut Machines, medium: &Medium) -> anyhow::Result<Medium> {
     const SLOT: u64 = 3;
-    let (mut writes, mut flushes) = (medium.open()?, medium.open()?);
-    writes.write(SLOT * BLOCK as u64, &block::fill(SLOT, 1))?;
-    flushes.flush()?;
-    machines.cut(&machines::all(), &mut Chance::keeping(1, Keeps::Nothing))?;
+    let (mut writer, mut flusher) = (medium.open()?, medium.open()?);
+    writer.write(SLOT * BLOCK as u64, &block::fill(SLOT, 1))?;
+    flusher.flush()?;
+    machines.cut(
+        &machines::all(),
+        &mut LossRng::with_survival(1, Survival::Nothing),
+    )?;
     machines.boot(&machines::all())?;
     let volume = Volume::of(&machines.cluster, "db1");
     let medium = volume.medium(&volume.wait_attached(CLIENT)?)?;
-    let mut open = medium.open()?;
+    let mut reader = medium.open()?;
     let mut bytes = vec![0; BLOCK];
-    open.read(SLOT * BLOCK as u64, &mut bytes)?;
+    reader.read(SLOT * BLOCK as u64, &mut bytes)?;
     let number = block::number(SLOT, &bytes)?;
-    anyhow::ensure!(number == 1, "what another connection flushed is gone: {number}");
-    // Those that come find the volume as if it was never written.
-    open.zero(SLOT * BLOCK as u64, BLOCK, false)?;
-    open.flush()?;
+    anyhow::ensure!(
+        number == 1,
+        "a write that another connection flushed is lost: the block holds write {number}"
+    );
+    // Zero the block again, because the clients that follow expect an unwritten volume.
+    reader.zero(SLOT * BLOCK as u64, BLOCK, false)?;
+    reader.flush()?;
     Ok(medium)
 }
 
 fn run(machines: &mut Machines, nodes: &[&str], seeds: std::ops::Range<u64>) -> anyhow::Result<()> {
-    let made = Volume::create(&machines.cluster, "db1", volume::SIZE, nodes)?;
-    let medium = made.attach_socket()?;
-    let mut medium = flushed_by_another(machines, &medium)?;
-    let mut known = Known {
-        ledgers: load::nothing_written(),
-        told: Told::default(),
+    let created = Volume::create(&machines.cluster, "db1", volume::SIZE, nodes)?;
+    let medium = created.attach_socket()?;
+    let mut medium = check_flush_covers_other_connection(machines, &medium)?;
+    let mut expected = ExpectedState {
+        ledgers: load::empty_ledgers(),
+        volumes: ExpectedVolumes::default(),
     };
     for seed in seeds {
-        let mut chance = Chance::new(seed);
-        known = work_and_cut(machines, &medium, known, &mut chance, seed)?;
+        let mut rng = LossRng::new(seed);
+        expected = run_load_and_cut_power(machines, &medium, expected, &mut rng, seed)?;
         machines.boot(&machines::all())?;
-        if chance.below(3) == 0 {
-            // Again, while everything still comes back.
-            std::thread::sleep(std::time::Duration::from_millis(chance.below(4000)));
-            let lost = machines.cut(&machines::all(), &mut chance)?;
+        if rng.below(3) == 0 {
+            // Cut the power again during recovery.
+            std::thread::sleep(std::time::Duration::from_millis(rng.below(4000)));
+            let lost = machines.cut(&machines::all(), &mut rng)?;
             println!(
-                "seed {seed}: again while coming back, {} blocks and {} names lost",
+                "seed {seed}: second power cut during recovery, {} blocks and {} directory entries lost",
                 lost.blocks, lost.names
             );
             machines.boot(&machines::all())?;
         }
         let volume = Volume::of(&machines.cluster, "db1");
-        medium = check(machines, volume, &mut known).with_context(|| format!("seed {seed}"))?;
+        medium = check(machines, volume, &mut expected).with_context(|| format!("seed {seed}"))?;
     }
     let volume = Volume::of(&machines.cluster, "db1");
     volume.wait_in_sync()?;
-    load::check(&medium, &mut known.ledgers, false)?;
-    known.told.settle(&machines.cluster)?;
+    load::check(&medium, &mut expected.ledgers, false)?;
+    expected.volumes.wait_until_converged(&machines.cluster)?;
     machines.cluster.wait_healthy()?;
-    catalogue::are_equal(&machines.cluster)?;
+    catalogue::wait_until_identical(&machines.cluster)?;
     volume.detach(CLIENT)?;
-    volume.copies_are_equal()?;
-    machines.cluster.leaves_nothing()
+    volume.check_replicas_identical()?;
+    machines.cluster.check_no_orphans()
 }
 
 #[test]
-fn nothing_flushed_is_lost_when_all_power_goes_again_and_again() -> anyhow::Result<()> {
-    with("power cuts of everything", |machines| {
-        let first = number(SEED_SET)?.unwrap_or(1);
-        let cuts = number(CUTS_SET)?.unwrap_or(CUTS);
+fn flushed_writes_survive_repeated_full_power_cuts() -> anyhow::Result<()> {
+    with_machines("power cuts of all machines", |machines| {
+        let first = env_number(SEED_VAR)?.unwrap_or(1);
+        let cuts = env_number(CUTS_VAR)?.unwrap_or(DEFAULT_CUTS);
         run(machines, &["s1", "s2"], first..first + cuts)
     })
 }
 
-/// One machine at a time, in turn: as long as another has kept its power, nothing acknowledged is lost at all.
+/// Cuts the power of one machine at a time. As long as another replica keeps its power, no acknowledged write
+/// is lost, even if it was not flushed.
 #[test]
-fn nothing_acknowledged_is_lost_while_one_machine_keeps_its_power() -> anyhow::Result<()> {
-    with("power cuts of single machines", |machines| {
-        let first = number(SEED_SET)?.unwrap_or(1);
-        let cuts = number(CUTS_SET)?.unwrap_or(CUTS);
+fn acknowledged_writes_survive_single_machine_power_cuts() -> anyhow::Result<()> {
+    with_machines("power cuts of single machines", |machines| {
+        let first = env_number(SEED_VAR)?.unwrap_or(1);
+        let cuts = env_number(CUTS_VAR)?.unwrap_or(DEFAULT_CUTS);
         Volume::create(&machines.cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = Volume::of(&machines.cluster, "db1").attach_socket()?;
-        let load = Load::start(&medium, load::nothing_written(), first)?;
+        let load = Load::start(&medium, load::empty_ledgers(), first)?;
         for seed in first..first + cuts {
-            let mut chance = Chance::new(seed);
-            load.wait_for(load.answered() + 200 + chance.below(400))?;
-            let machine = if chance.coin() { ["s1", "c1"] } else { ["s2", "c2"] };
-            let lost = machines.cut(&machine, &mut chance)?;
+            let mut rng = LossRng::new(seed);
+            load.wait_for(load.completed() + 200 + rng.below(400))?;
+            let machine = if rng.coin() { ["s1", "c1"] } else { ["s2", "c2"] };
+            let lost = machines.cut(&machine, &mut rng)?;
             println!(
-                "seed {seed}: {machine:?} off, {} blocks and {} names lost",
+                "seed {seed}: {machine:?} powered off, {} blocks and {} directory entries lost",
                 lost.blocks, lost.names
             );
-            if chance.coin() {
-                // Longer than it takes to be missed.
-                load.wait_for(load.answered() + 200)?;
+            if rng.coin() {
+                // Keep the machine off until the engine has detected the failure.
+                load.wait_for(load.completed() + 200)?;
             }
             machines.boot(&machine)?;
-            load.wait_for(load.answered() + 100)?;
+            load.wait_for(load.completed() + 100)?;
             let volume = Volume::of(&machines.cluster, "db1");
             volume.wait_in_sync().with_context(|| format!("seed {seed}"))?;
-            machines.all_run()?;
+            machines.check_all_running()?;
         }
         let volume = Volume::of(&machines.cluster, "db1");
         let mut ledgers = load.stop()?;
         load::check(&medium, &mut ledgers, false)?;
         machines.cluster.wait_healthy()?;
-        catalogue::are_equal(&machines.cluster)?;
+        catalogue::wait_until_identical(&machines.cluster)?;
         volume.detach(CLIENT)?;
-        volume.copies_are_equal()?;
-        machines.cluster.leaves_nothing()
+        volume.check_replicas_identical()?;
+        machines.cluster.check_no_orphans()
     })
 }
 
-/// A replica is missed, and nobody can remove it; it comes back, and then the other one loses its power. What was asked for while
-/// no controller answered may not be carried out any more: the one that was missed has everything, and nobody else.
+/// A replica times out while no controller is running to remove it from the in-sync set. It resumes, and then
+/// the other replica loses power. The removal that was requested during the controller outage must not be
+/// applied afterwards, because the replica that timed out is now the only one with all acknowledged writes.
 #[test]
-fn nothing_acknowledged_is_lost_when_no_controller_answers() -> anyhow::Result<()> {
-    with("a power cut without controllers", |machines| {
+fn acknowledged_writes_survive_power_cut_without_controllers() -> anyhow::Result<()> {
+    with_machines("a power cut without controllers", |machines| {
         Volume::create(&machines.cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = Volume::of(&machines.cluster, "db1").attach_socket()?;
-        let load = Load::start(&medium, load::nothing_written(), 1)?;
+        let load = Load::start(&medium, load::empty_ledgers(), 1)?;
         load.wait_for(300)?;
         machines.cluster.kill(&CONTROLLERS)?;
-        let (missed, dir) = (machines.cluster.pid("s1"), machines.cluster.dir());
-        let missed = missed.context("s1 does not run")?;
-        process::pause(missed, &dir)?;
-        // It is missed after three seconds at most.
+        let (paused_pid, dir) = (machines.cluster.pid("s1"), machines.cluster.dir());
+        let paused_pid = paused_pid.context("s1 is not running")?;
+        process::pause(paused_pid, &dir)?;
+        // The engine detects an unresponsive replica within three seconds.
         std::thread::sleep(std::time::Duration::from_secs(5));
-        process::resume(missed, &dir)?;
-        load.wait_for(load.answered() + 300)?;
-        let lost = machines.cut(&["s2"], &mut Chance::keeping(1, Keeps::Nothing))?;
-        anyhow::ensure!(lost.blocks > 0, "s2 had flushed everything");
+        process::resume(paused_pid, &dir)?;
+        load.wait_for(load.completed() + 300)?;
+        let lost = machines.cut(&["s2"], &mut LossRng::with_survival(1, Survival::Nothing))?;
+        anyhow::ensure!(
+            lost.blocks > 0,
+            "s2 lost no blocks, so the test did not cover unflushed writes"
+        );
         machines.boot(&["s2"])?;
         machines.cluster.start_again(&CONTROLLERS)?;
-        load.wait_for(load.answered() + 300)?;
+        load.wait_for(load.completed() + 300)?;
         let volume = Volume::of(&machines.cluster, "db1");
         volume.wait_in_sync()?;
         load::check(&medium, &mut load.stop()?, false)?;
         volume.detach(CLIENT)?;
-        volume.copies_are_equal()
+        volume.check_replicas_identical()
     })
 }
 
-/// Disks that say "durable" too early must be found out, or the tests above would find nothing either.
+/// Self-test: disks that acknowledge a flush without persisting the data must be detected. Otherwise the
+/// tests above would prove nothing.
 #[test]
-fn a_flush_that_does_not_flush_is_found_out() -> anyhow::Result<()> {
-    with("power cuts of disks that lie", |machines| {
+fn ignored_flush_is_detected() -> anyhow::Result<()> {
+    with_machines("power cuts of disks that ignore flushes", |machines| {
         Volume::create(&machines.cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = Volume::of(&machines.cluster, "db1").attach_socket()?;
         for name in ["s1", "s2"] {
-            machines.disk(name)?.lie_about(&[".data"]);
+            machines.disk(name)?.ignore_syncs_for(&[".data"]);
         }
-        let mut known = Known {
-            ledgers: load::nothing_written(),
-            told: Told::default(),
+        let mut expected = ExpectedState {
+            ledgers: load::empty_ledgers(),
+            volumes: ExpectedVolumes::default(),
         };
-        let mut chance = Chance::keeping(1, Keeps::Nothing);
-        known = work_and_cut(machines, &medium, known, &mut chance, 1)?;
+        let mut rng = LossRng::with_survival(1, Survival::Nothing);
+        expected = run_load_and_cut_power(machines, &medium, expected, &mut rng, 1)?;
         for name in ["s1", "s2"] {
-            machines.disk(name)?.lie_about(&[]);
+            machines.disk(name)?.ignore_syncs_for(&[]);
         }
         machines.boot(&machines::all())?;
         let volume = Volume::of(&machines.cluster, "db1");
-        let found = check(machines, volume, &mut known);
-        let error = format!("{:#}", found.err().context("lost writes were not noticed")?);
+        let found = check(machines, volume, &mut expected);
+        let error = format!("{:#}", found.err().context("lost writes were not detected")?);
         println!("{}", error.lines().take(3).collect::<Vec<_>>().join("\n"));
-        anyhow::ensure!(error.contains("violation"), "another failure: {error}");
+        anyhow::ensure!(
+            error.contains("violation"),
+            "the check failed for an unexpected reason: {error}"
+        );
         Ok(())
     })
 }
 
-/// The same for the controllers: their log says that it is durable, and is not.
+/// Self-test for the controllers: a Raft log on disks that ignore flushes must be detected.
 #[test]
-fn a_log_that_is_not_durable_is_found_out() -> anyhow::Result<()> {
-    with("controllers on disks that lie", |machines| {
+fn non_durable_raft_log_is_detected() -> anyhow::Result<()> {
+    with_machines("controllers on disks that ignore flushes", |machines| {
         for name in ["c1", "c2", "c3"] {
-            machines.disk(name)?.lie_about(&["log.db", "log.db-wal"]);
+            machines.disk(name)?.ignore_syncs_for(&["log.db", "log.db-wal"]);
         }
-        let clerk = Clerk::start(&machines.cluster, Told::default())?;
+        let catalogue_load = CatalogueLoad::start(&machines.cluster, ExpectedVolumes::default())?;
         std::thread::sleep(std::time::Duration::from_secs(2));
-        machines.cut(&machines::all(), &mut Chance::keeping(1, Keeps::Nothing))?;
-        let mut told = clerk.stop()?;
-        anyhow::ensure!(told.answered() > 0, "nothing was done");
+        machines.cut(
+            &machines::all(),
+            &mut LossRng::with_survival(1, Survival::Nothing),
+        )?;
+        let mut expected = catalogue_load.stop()?;
+        anyhow::ensure!(
+            expected.acknowledged() > 0,
+            "no catalogue change was acknowledged"
+        );
         machines.boot(&machines::all())?;
         std::thread::sleep(std::time::Duration::from_secs(1));
-        let found = machines.all_run().and_then(|()| told.check(&machines.cluster));
-        let error = format!("{:#}", found.err().context("a lost log was not noticed")?);
+        let found = machines
+            .check_all_running()
+            .and_then(|()| expected.check(&machines.cluster));
+        let error = format!(
+            "{:#}",
+            found.err().context("the loss of the Raft log was not detected")?
+        );
         println!("{error}");
         Ok(())
     })

@@ -1,36 +1,39 @@
-//! What each block of a volume may hold, and what it may hold after all power was lost.
+//! Oracle for the values that each block of a volume may hold, in normal operation and after a total power
+//! loss.
 //!
-//! Of every block, the values written since the last that must be durable are kept in their order. While the volume
-//! lives, a read shows the last acknowledged one, or a later one that was never answered; a value that was seen
-//! stays. After a cut of everything any value from the durable one on may be there, but never an older one.
+//! For each block, the ledger keeps the last durable value and all values written after it, in write order.
+//! In normal operation, a read returns the last acknowledged value or a later unacknowledged one, and a value
+//! that has been read must not change back. After a power cut of all machines, a block may hold the durable
+//! value or any later one, but never an older one.
 
 use anyhow::{Context as _, ensure};
 use stor_tests::block::{self, BLOCK};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
-    /// Answered, or seen by a read.
-    Known,
-    /// Sent, never answered: there or not.
+enum Outcome {
+    /// The write was acknowledged, or a read returned its value.
+    Applied,
+    /// The write was sent but not acknowledged. It may or may not have been applied.
     Unknown,
-    /// Never answered, and a read showed that it was not there. A disk that is no longer asked may have it still.
+    /// A read showed that the write is not in effect. The disk of a replica that no longer serves reads may
+    /// still hold it.
     Refuted,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Value {
-    /// Of the write; 0 for zeroes.
+    /// Sequence number of the write, or 0 for zeroes.
     number: u64,
-    fate: Fate,
+    outcome: Outcome,
 }
 
 #[derive(Clone, Debug)]
 struct Slot {
-    /// The first is durable. In the order written.
+    /// The possible values in write order. The first one is durable.
     values: Vec<Value>,
-    /// Index of the value that a read shows, if nothing unknown took its place.
-    shown: usize,
-    /// The last number given to a write.
+    /// Index of the value that a read must return, unless a write with unknown outcome has replaced it.
+    current: usize,
+    /// The sequence number of the most recent write.
     last: u64,
 }
 
@@ -38,11 +41,11 @@ impl Default for Slot {
     fn default() -> Self {
         let value = Value {
             number: 0,
-            fate: Fate::Known,
+            outcome: Outcome::Applied,
         };
         Self {
             values: vec![value],
-            shown: 0,
+            current: 0,
             last: 0,
         }
     }
@@ -54,57 +57,58 @@ impl Slot {
         let number = if zeroes { 0 } else { self.last };
         self.values.push(Value {
             number,
-            fate: Fate::Unknown,
+            outcome: Outcome::Unknown,
         });
         number
     }
 
-    /// The write sent last was answered.
-    fn answered(&mut self, durable: bool) {
-        self.shown = self.values.len() - 1;
+    /// Records that the most recent write was acknowledged.
+    fn acknowledge(&mut self, durable: bool) {
+        self.current = self.values.len() - 1;
         if let Some(value) = self.values.last_mut() {
-            value.fate = Fate::Known;
+            value.outcome = Outcome::Applied;
         }
         if durable {
-            self.values.drain(..self.shown);
-            self.shown = 0;
+            self.values.drain(..self.current);
+            self.current = 0;
         }
     }
 
-    /// All that is shown is durable.
+    /// Records a completed flush, which makes the current value durable.
     fn flushed(&mut self) {
-        self.values.drain(..self.shown);
-        self.shown = 0;
-        self.values.retain(|value| value.fate != Fate::Refuted);
+        self.values.drain(..self.current);
+        self.current = 0;
+        self.values.retain(|value| value.outcome != Outcome::Refuted);
     }
 
-    /// What a read showed, after a cut of everything or not.
-    fn seen(&mut self, number: u64, cut: bool) -> Result<(), String> {
-        let from = if cut { 0 } else { self.shown };
+    /// Checks and records the value that a read returned. `after_cut` is true after a power cut of all
+    /// machines.
+    fn observe(&mut self, number: u64, after_cut: bool) -> Result<(), String> {
+        let from = if after_cut { 0 } else { self.current };
         let allowed = |(at, value): (usize, &Value)| {
-            let may = cut || at == self.shown || value.fate == Fate::Unknown;
-            (at >= from && may && value.number == number).then_some(at)
+            let permitted = after_cut || at == self.current || value.outcome == Outcome::Unknown;
+            (at >= from && permitted && value.number == number).then_some(at)
         };
-        // The last of equal ones: zeroes may have been written more than once.
+        // Use the last matching value, because zeroes may have been written more than once.
         let Some(found) = self.values.iter().enumerate().rev().find_map(allowed) else {
             return Err(format!(
-                "write {number} is there, {}of {:?}{}",
-                if cut {
-                    "after a cut, instead of one "
+                "found write {number}, {}of {:?}{}",
+                if after_cut {
+                    "but after a power cut expected one "
                 } else {
-                    "instead of a later one "
+                    "but expected the current or a later one "
                 },
                 self.values,
-                format_args!(" (a read shows number {} of these)", self.shown),
+                format_args!(" (the current value has index {})", self.current),
             ));
         };
-        self.shown = found;
+        self.current = found;
         for (at, value) in self.values.iter_mut().enumerate() {
-            match value.fate {
-                Fate::Unknown if at == found => value.fate = Fate::Known,
-                // Later ones that were answered are gone with a cut; like those that were not, some disk may have
-                // them still.
-                Fate::Unknown | Fate::Known if at > found => value.fate = Fate::Refuted,
+            match value.outcome {
+                Outcome::Unknown if at == found => value.outcome = Outcome::Applied,
+                // The power cut has lost any later acknowledged writes. Like unacknowledged writes, they may
+                // still exist on some disk.
+                Outcome::Unknown | Outcome::Applied if at > found => value.outcome = Outcome::Refuted,
                 _ => {}
             }
         }
@@ -112,7 +116,7 @@ impl Slot {
     }
 }
 
-/// A range of blocks.
+/// The allowed values of a range of blocks.
 #[derive(Clone, Debug)]
 pub(crate) struct Ledger {
     first: u64,
@@ -120,7 +124,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Blocks never written.
+    /// Creates a ledger for blocks that have never been written.
     pub(crate) fn new(first: u64, slots: usize) -> Self {
         Self {
             first,
@@ -128,82 +132,83 @@ impl Ledger {
         }
     }
 
-    /// The blocks.
+    /// The range of block numbers that this ledger covers.
     pub(crate) fn slots(&self) -> std::ops::Range<u64> {
         self.first..self.first + self.slots.len() as u64
     }
 
-    fn some(&mut self, first: u64, count: usize) -> anyhow::Result<&mut [Slot]> {
+    fn slots_mut(&mut self, first: u64, count: usize) -> anyhow::Result<&mut [Slot]> {
         let at = usize::try_from(first - self.first)?;
         self.slots
             .get_mut(at..at + count)
-            .with_context(|| format!("blocks {first}+{count} are none of this ledger's"))
+            .with_context(|| format!("blocks {first}+{count} are outside the range of this ledger"))
     }
 
-    /// Bytes for a write of some blocks, which counts as sent.
+    /// Records a write of `count` blocks as sent, and returns its payload.
     pub(crate) fn send(&mut self, first: u64, count: usize) -> anyhow::Result<Vec<u8>> {
-        let slots = (first..).zip(self.some(first, count)?);
+        let slots = (first..).zip(self.slots_mut(first, count)?);
         Ok(slots
             .flat_map(|(slot, state)| block::fill(slot, state.send(false)))
             .collect())
     }
 
-    /// Zeroes for some blocks, which count as sent.
+    /// Records a write of zeroes to `count` blocks as sent.
     pub(crate) fn send_zeroes(&mut self, first: u64, count: usize) -> anyhow::Result<()> {
-        for slot in self.some(first, count)? {
+        for slot in self.slots_mut(first, count)? {
             slot.send(true);
         }
         Ok(())
     }
 
-    /// What was sent last was answered; `durable`: as one that is on stable storage.
-    pub(crate) fn answered(&mut self, first: u64, count: usize, durable: bool) -> anyhow::Result<()> {
-        for slot in self.some(first, count)? {
-            slot.answered(durable);
+    /// Records that the most recent write to these blocks was acknowledged. `durable` means that the
+    /// acknowledgement guarantees stable storage (FUA).
+    pub(crate) fn acknowledge(&mut self, first: u64, count: usize, durable: bool) -> anyhow::Result<()> {
+        for slot in self.slots_mut(first, count)? {
+            slot.acknowledge(durable);
         }
         Ok(())
     }
 
-    /// A flush that began after the last answer was answered.
+    /// Records the completion of a flush that was sent after the last acknowledgement.
     pub(crate) fn flushed(&mut self) {
         self.slots.iter_mut().for_each(Slot::flushed);
     }
 
-    /// What a read of some blocks showed.
-    pub(crate) fn seen(&mut self, first: u64, bytes: &[u8], cut: bool) -> anyhow::Result<()> {
-        let slots = self.some(first, bytes.len() / BLOCK)?;
-        let mut wrong = Vec::new();
+    /// Checks and records the data that a read of these blocks returned.
+    pub(crate) fn observe(&mut self, first: u64, bytes: &[u8], after_cut: bool) -> anyhow::Result<()> {
+        let slots = self.slots_mut(first, bytes.len() / BLOCK)?;
+        let mut violations = Vec::new();
         for ((slot, state), bytes) in (first..).zip(slots).zip(bytes.chunks(BLOCK)) {
-            let seen = block::number(slot, bytes).map_err(|error| error.to_string());
-            if let Err(error) = seen.and_then(|number| state.seen(number, cut)) {
-                wrong.push(format!("block {slot}: {error}"));
+            let decoded = block::number(slot, bytes).map_err(|error| error.to_string());
+            if let Err(error) = decoded.and_then(|number| state.observe(number, after_cut)) {
+                violations.push(format!("block {slot}: {error}"));
             }
         }
-        ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+        ensure!(violations.is_empty(), "{}", violations.join("\n"));
         Ok(())
     }
 
-    /// Reads all blocks.
+    /// Reads all blocks and checks that each holds an allowed value.
     pub(crate) fn check(
         &mut self,
-        cut: bool,
+        after_cut: bool,
         mut read: impl FnMut(u64, &mut [u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        const AT_ONCE: u64 = 64;
-        let mut wrong = Vec::new();
+        const BLOCKS_PER_READ: u64 = 64;
+        let mut violations = Vec::new();
         let range = self.slots();
         for first in range.clone().step_by(64) {
-            let count = AT_ONCE.min(range.end - first);
+            let count = BLOCKS_PER_READ.min(range.end - first);
             let mut bytes = vec![0; usize::try_from(count)? * BLOCK];
             read(first * BLOCK as u64, &mut bytes).with_context(|| format!("reading block {first}"))?;
-            if let Err(error) = self.seen(first, &bytes, cut) {
-                wrong.push(error.to_string());
+            if let Err(error) = self.observe(first, &bytes, after_cut) {
+                violations.push(error.to_string());
             }
         }
         ensure!(
-            wrong.is_empty(),
-            "a violation of what is promised:\n{}",
-            wrong.join("\n")
+            violations.is_empty(),
+            "violation of the durability guarantees:\n{}",
+            violations.join("\n")
         );
         Ok(())
     }
@@ -213,28 +218,28 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    /// What blocks a ledger would accept, of the writes 0 to 5.
-    fn accepted(ledger: &Ledger, cut: bool) -> Vec<u64> {
+    /// The write numbers from 0 to 5 that the ledger would accept as the result of a read.
+    fn accepted(ledger: &Ledger, after_cut: bool) -> Vec<u64> {
         let accepts = |number: &u64| {
             let bytes = if *number == 0 {
                 vec![0; BLOCK]
             } else {
                 block::fill(3, *number)
             };
-            ledger.clone().seen(3, &bytes, cut).is_ok()
+            ledger.clone().observe(3, &bytes, after_cut).is_ok()
         };
         (0..=5).filter(accepts).collect()
     }
 
-    fn write(ledger: &mut Ledger, answered: bool) {
+    fn write(ledger: &mut Ledger, acknowledged: bool) {
         ledger.send(3, 1).unwrap();
-        if answered {
-            ledger.answered(3, 1, false).unwrap();
+        if acknowledged {
+            ledger.acknowledge(3, 1, false).unwrap();
         }
     }
 
     #[test]
-    fn acknowledged_stays_and_only_a_cut_may_take_what_was_not_flushed() {
+    fn only_power_cut_may_lose_unflushed_acknowledged_writes() {
         let mut ledger = Ledger::new(3, 1);
         write(&mut ledger, true);
         write(&mut ledger, true);
@@ -249,36 +254,40 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_stays_until_a_cut() {
+    fn observed_value_is_stable_until_power_cut() {
         let mut ledger = Ledger::new(3, 1);
         write(&mut ledger, true);
         write(&mut ledger, false);
-        ledger.seen(3, &block::fill(3, 1), false).unwrap();
-        assert_eq!(accepted(&ledger, false), [1], "the second was not there");
+        ledger.observe(3, &block::fill(3, 1), false).unwrap();
+        assert_eq!(
+            accepted(&ledger, false),
+            [1],
+            "the read showed that write 2 was not applied"
+        );
         assert_eq!(accepted(&ledger, true), [0, 1, 2]);
         ledger.flushed();
         assert_eq!(accepted(&ledger, true), [1]);
         write(&mut ledger, true);
         write(&mut ledger, true);
-        ledger.seen(3, &block::fill(3, 3), true).unwrap();
+        ledger.observe(3, &block::fill(3, 3), true).unwrap();
         assert_eq!(
             accepted(&ledger, false),
             [3],
-            "after the cut a read does not go back or forth"
+            "the value that was read after the power cut must not change"
         );
         ledger.flushed();
         assert_eq!(accepted(&ledger, true), [3]);
     }
 
     #[test]
-    fn what_is_durable_by_itself_and_zeroes_count() {
+    fn fua_writes_and_zero_writes_are_tracked() {
         let mut ledger = Ledger::new(3, 1);
         write(&mut ledger, true);
         ledger.send(3, 1).unwrap();
-        ledger.answered(3, 1, true).unwrap();
+        ledger.acknowledge(3, 1, true).unwrap();
         assert_eq!(accepted(&ledger, true), [2]);
         ledger.send_zeroes(3, 1).unwrap();
-        ledger.answered(3, 1, false).unwrap();
+        ledger.acknowledge(3, 1, false).unwrap();
         assert_eq!(accepted(&ledger, false), [0]);
         assert_eq!(accepted(&ledger, true), [0, 2]);
         ledger.flushed();

@@ -1,4 +1,5 @@
-//! Clients of a volume that write, zero, read and flush, each on blocks of its own, until the power goes.
+//! I/O load for the power tests. Each client writes, zeroes, reads and flushes its own range of blocks until
+//! the power is cut.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,53 +9,53 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use stor_tests::block::BLOCK;
-use stor_tests::lossy::chance::{Chance, Keeps};
+use stor_tests::lossy::rng::{LossRng, Survival};
 use stor_tests::medium::Medium;
 use stor_tests::nbd::{FUA, Failure, NO_HOLE, Nbd};
 use stor_tests::wait;
 
 use super::ledger::Ledger;
 
-/// How a client goes about durability: one request in so many is a flush, one write in so many durable by itself;
-/// 0 is never.
+/// How often a client requests durability. On average, one in `flush` requests is a flush, and one in `fua`
+/// writes has the FUA flag. 0 means never.
 #[derive(Clone, Copy, Debug)]
-struct Habit {
+struct FlushPolicy {
     flush: u64,
     fua: u64,
 }
 
-/// One client each.
-const HABITS: [Habit; 4] = [
-    Habit { flush: 6, fua: 0 },
-    Habit { flush: 0, fua: 0 },
-    Habit { flush: 40, fua: 3 },
-    Habit { flush: 15, fua: 8 },
+/// The flush policy of each client.
+const FLUSH_POLICIES: [FlushPolicy; 4] = [
+    FlushPolicy { flush: 6, fua: 0 },
+    FlushPolicy { flush: 0, fua: 0 },
+    FlushPolicy { flush: 40, fua: 3 },
+    FlushPolicy { flush: 15, fua: 8 },
 ];
 
-/// Blocks of a client: few, so that they are written again and again.
-const BLOCKS: usize = 192;
-/// Between the blocks of one client and the next: they share no region of 1 MiB, but each lies in several.
-const APART: u64 = 1024;
-const LONGEST: u64 = 4;
-const PAUSE: Duration = Duration::from_millis(1);
-/// While a server is not there yet.
-const AGAIN: Duration = Duration::from_millis(50);
+/// Number of blocks per client. It is small so that each block is overwritten often.
+const BLOCKS_PER_CLIENT: usize = 192;
+/// Distance in blocks between the ranges of two clients, so that they share no 1 MiB region.
+const CLIENT_STRIDE_BLOCKS: u64 = 1024;
+const MAX_BLOCKS_PER_REQUEST: u64 = 4;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(1);
+/// Delay between connection attempts while the NBD server is not yet listening.
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the clients know of their blocks.
-pub(crate) fn nothing_written() -> Vec<Ledger> {
+/// Returns one ledger per client, for a volume that has never been written.
+pub(crate) fn empty_ledgers() -> Vec<Ledger> {
     (0..)
-        .zip(HABITS)
-        .map(|(client, _)| Ledger::new(client * APART, BLOCKS))
+        .zip(FLUSH_POLICIES)
+        .map(|(client, _)| Ledger::new(client * CLIENT_STRIDE_BLOCKS, BLOCKS_PER_CLIENT))
         .collect()
 }
 
 #[derive(Debug, Default)]
 struct Shared {
     stop: AtomicBool,
-    answered: AtomicU64,
+    completed: AtomicU64,
 }
 
-/// Clients at work.
+/// Handle of the running client threads.
 #[derive(Debug)]
 pub(crate) struct Load {
     shared: Arc<Shared>,
@@ -62,17 +63,17 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Begins.
+    /// Starts one client thread per ledger.
     pub(crate) fn start(medium: &Medium, ledgers: Vec<Ledger>, seed: u64) -> anyhow::Result<Self> {
         let shared = Arc::new(Shared::default());
         let mut clients = Vec::new();
-        for (number, (ledger, habit)) in (0..).zip(ledgers.into_iter().zip(HABITS)) {
+        for (number, (ledger, policy)) in (0..).zip(ledgers.into_iter().zip(FLUSH_POLICIES)) {
             let mut client = Client {
                 shared: Arc::clone(&shared),
                 nbd: connect(medium)?,
                 ledger,
-                habit,
-                chance: Chance::keeping(seed * 16 + number, Keeps::Nothing),
+                policy,
+                rng: LossRng::with_survival(seed * 16 + number, Survival::Nothing),
             };
             clients.push(thread::Builder::new().spawn(move || {
                 client.run()?;
@@ -82,30 +83,30 @@ impl Load {
         Ok(Self { shared, clients })
     }
 
-    /// Waits until so many requests were answered in all.
-    pub(crate) fn wait_for(&self, answered: u64) -> anyhow::Result<()> {
-        wait::until(wait::LONG, &format!("{answered} requests are answered"), || {
+    /// Waits until the clients have completed `count` requests in total.
+    pub(crate) fn wait_for(&self, count: u64) -> anyhow::Result<()> {
+        wait::until(wait::LONG, &format!("{count} requests have completed"), || {
             if self.clients.iter().any(JoinHandle::is_finished) {
-                bail!("a client ended");
+                bail!("a client exited unexpectedly");
             }
-            Ok(self.shared.answered.load(Ordering::SeqCst) >= answered)
+            Ok(self.shared.completed.load(Ordering::SeqCst) >= count)
         })
     }
 
-    /// Requests answered.
-    pub(crate) fn answered(&self) -> u64 {
-        self.shared.answered.load(Ordering::SeqCst)
+    /// The total number of completed requests.
+    pub(crate) fn completed(&self) -> u64 {
+        self.shared.completed.load(Ordering::SeqCst)
     }
 
-    /// Ends it after the requests under way.
+    /// Stops the clients after their current requests.
     pub(crate) fn stop(self) -> anyhow::Result<Vec<Ledger>> {
         self.shared.stop.store(true, Ordering::SeqCst);
-        self.ended()
+        self.join()
     }
 
-    /// Waits until all clients have lost their server.
-    pub(crate) fn ended(self) -> anyhow::Result<Vec<Ledger>> {
-        wait::until(wait::LONG, "the clients end", || {
+    /// Waits until all clients have exited, because they were stopped or lost their connection.
+    pub(crate) fn join(self) -> anyhow::Result<Vec<Ledger>> {
+        wait::until(wait::LONG, "the clients have exited", || {
             Ok(self.clients.iter().all(JoinHandle::is_finished))
         })?;
         let join =
@@ -114,31 +115,31 @@ impl Load {
     }
 }
 
-/// Reads everything, as a client that comes anew.
-pub(crate) fn check(medium: &Medium, ledgers: &mut [Ledger], cut: bool) -> anyhow::Result<()> {
+/// Reads all blocks over a new connection and checks them against the ledgers.
+pub(crate) fn check(medium: &Medium, ledgers: &mut [Ledger], after_cut: bool) -> anyhow::Result<()> {
     let mut nbd = connect(medium)?;
     for ledger in ledgers {
-        ledger.check(cut, |offset, into| Ok(nbd.read(offset, into)?))?;
+        ledger.check(after_cut, |offset, into| Ok(nbd.read(offset, into)?))?;
     }
     Ok(())
 }
 
 fn connect(medium: &Medium) -> anyhow::Result<Nbd> {
     let Medium::Socket { path, export } = medium else {
-        bail!("clients are made for sockets");
+        bail!("the load clients support only socket attachments");
     };
     let mut last = None;
-    let connected = wait::until(wait::LONG, "the volume's socket answers", || {
+    let connected = wait::until(wait::LONG, "the volume's socket accepts connections", || {
         last = Some(try_connect(path, export));
         if matches!(last, Some(Err(_))) {
-            thread::sleep(AGAIN);
+            thread::sleep(CONNECT_RETRY_INTERVAL);
         }
         Ok(matches!(last, Some(Ok(_))))
     });
     match last {
         Some(Ok(nbd)) => Ok(nbd),
-        Some(Err(error)) => Err(error).context("connecting"),
-        None => connected.and_then(|()| bail!("never tried")),
+        Some(Err(error)) => Err(error).context("cannot connect to the volume's socket"),
+        None => connected.and_then(|()| bail!("no connection attempt was made")),
     }
 }
 
@@ -150,15 +151,15 @@ struct Client {
     shared: Arc<Shared>,
     nbd: Nbd,
     ledger: Ledger,
-    habit: Habit,
-    chance: Chance,
+    policy: FlushPolicy,
+    rng: LossRng,
 }
 
 impl Client {
     fn run(&mut self) -> anyhow::Result<()> {
         while !self.shared.stop.load(Ordering::SeqCst) {
             match self.step() {
-                Ok(()) => self.shared.answered.fetch_add(1, Ordering::SeqCst),
+                Ok(()) => self.shared.completed.fetch_add(1, Ordering::SeqCst),
                 Err(error) => {
                     return match error.downcast_ref::<Failure>() {
                         Some(Failure::Lost(_)) => Ok(()),
@@ -166,47 +167,47 @@ impl Client {
                     };
                 }
             };
-            thread::sleep(PAUSE);
+            thread::sleep(REQUEST_INTERVAL);
         }
         Ok(())
     }
 
-    fn every(&mut self, so_many: u64) -> bool {
-        so_many > 0 && self.chance.below(so_many) == 0
+    fn one_in(&mut self, n: u64) -> bool {
+        n > 0 && self.rng.below(n) == 0
     }
 
     fn step(&mut self) -> anyhow::Result<()> {
-        if self.every(self.habit.flush) {
+        if self.one_in(self.policy.flush) {
             self.nbd.flush()?;
             self.ledger.flushed();
             return Ok(());
         }
         let slots = self.ledger.slots();
-        let count = 1 + self.chance.below(LONGEST);
-        let first = slots.start + self.chance.below(slots.end - slots.start - count);
+        let count = 1 + self.rng.below(MAX_BLOCKS_PER_REQUEST);
+        let first = slots.start + self.rng.below(slots.end - slots.start - count);
         let (offset, blocks) = (first * BLOCK as u64, usize::try_from(count)?);
-        match self.chance.below(10) {
+        match self.rng.below(10) {
             0 | 1 => {
                 let mut bytes = vec![0; blocks * BLOCK];
                 self.nbd.read(offset, &mut bytes)?;
-                self.ledger.seen(first, &bytes, false)
+                self.ledger.observe(first, &bytes, false)
             }
             2 => {
-                let durable = self.every(self.habit.fua);
+                let durable = self.one_in(self.policy.fua);
                 let mut flags = if durable { FUA } else { 0 };
-                if self.chance.coin() {
+                if self.rng.coin() {
                     flags |= NO_HOLE;
                 }
                 self.ledger.send_zeroes(first, blocks)?;
                 self.nbd.zero_with(flags, offset, blocks * BLOCK)?;
-                self.ledger.answered(first, blocks, durable)
+                self.ledger.acknowledge(first, blocks, durable)
             }
             _ => {
-                let durable = self.every(self.habit.fua);
+                let durable = self.one_in(self.policy.fua);
                 let bytes = self.ledger.send(first, blocks)?;
                 self.nbd
                     .write_with(if durable { FUA } else { 0 }, offset, &bytes)?;
-                self.ledger.answered(first, blocks, durable)
+                self.ledger.acknowledge(first, blocks, durable)
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Power cuts: every file of a cluster lies on disks that really lose what was not flushed.
+//! Power failure tests. All files of the cluster are on disks that lose unflushed data at a power cut.
 
 #![allow(
     clippy::unwrap_used,
@@ -14,4 +14,4 @@ mod disk;
 mod ledger;
 mod load;
 mod machines;
-mod restoring;
+mod restore;

@@ -1,13 +1,13 @@
-//! Command lines that are wrong in themselves or against what is there.
+//! Command lines that are invalid or that conflict with the state of the cluster.
 
 use anyhow::{Context as _, ensure};
 use stor_tests::cluster;
 use stor_tests::volume::Volume;
 
-use super::{catalogue, shortened};
+use super::{catalogue, truncated};
 
 #[test]
-fn wrong_command_lines_get_one_clear_error_and_their_exit_status() -> anyhow::Result<()> {
+fn invalid_commands_fail_with_clear_error_and_exit_status() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         Volume::create(cluster, "db1", 1 << 20, &["s1", "s2"])?;
         let before = catalogue(cluster)?;
@@ -54,26 +54,27 @@ fn wrong_command_lines_get_one_clear_error_and_their_exit_status() -> anyhow::Re
             (&["pigeon", "list"], 2, "pigeon"),
             (&["--url", "nonsense", "status"], 2, "nonsense"),
         ];
-        let mut wrong = Vec::new();
-        for (args, status, says) in table {
-            let (exit, out, said) = cluster.storctl(args)?;
-            println!("storctl {}\n{}", shortened(&args.join(" ")), said.trim_end());
-            let helps = said.contains("\nhelp: ") || said.contains("For more information");
-            if exit != *status || !said.contains(says) || !out.is_empty() || !helps {
-                wrong.push(format!(
-                    "storctl {}: exit status {exit}, not {status}, or without {says:?} or help:\n{said}{out}",
+        let mut failures = Vec::new();
+        for (args, status, expected) in table {
+            let (exit, stdout, stderr) = cluster.storctl(args)?;
+            println!("storctl {}\n{}", truncated(&args.join(" ")), stderr.trim_end());
+            let has_help = stderr.contains("\nhelp: ") || stderr.contains("For more information");
+            if exit != *status || !stderr.contains(expected) || !stdout.is_empty() || !has_help {
+                failures.push(format!(
+                    "storctl {}: expected exit status {status}, {expected:?}, a help line and empty stdout; \
+                     got exit status {exit}:\n{stderr}{stdout}",
                     args.join(" ")
                 ));
             }
         }
         ensure!(
-            wrong.is_empty(),
-            "{} of {} are wrong:\n{}",
-            wrong.len(),
+            failures.is_empty(),
+            "{} of {} cases failed:\n{}",
+            failures.len(),
             table.len(),
-            wrong.join("\n")
+            failures.join("\n")
         );
-        let after = catalogue(cluster).context("looking at what is there")?;
+        let after = catalogue(cluster).context("cannot list the catalogue")?;
         ensure!(after == before, "before: {before:?}\nafter: {after:?}");
         cluster.wait_healthy()
     })

@@ -1,4 +1,5 @@
-//! Wrong input of every kind: one clear error each, nothing half made, nothing lost.
+//! Tests with invalid input of all kinds. Each case must produce one clear error, leave no partial state and
+//! lose no data.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,7 +10,7 @@
 )]
 
 mod command_lines;
-mod damage;
+mod corruption;
 mod orphans;
 mod pools;
 mod requests;
@@ -18,7 +19,7 @@ mod start;
 use stor_api::client::Filter;
 use stor_tests::cluster::Cluster;
 
-/// All names in the catalogue.
+/// Lists all nodes, pools, classes and volumes, so that a test can check that the catalogue is unchanged.
 fn catalogue(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     let client = cluster.client();
     let mut all: Vec<String> = Vec::new();
@@ -37,7 +38,7 @@ fn catalogue(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     Ok(all)
 }
 
-fn shortened(text: &str) -> String {
+fn truncated(text: &str) -> String {
     let mut short: String = text.chars().take(160).collect();
     if short.len() < text.len() {
         short.push('…');

@@ -1,4 +1,4 @@
-//! Directories that can't be pools, and a pool that fills up.
+//! Directories that are unsuitable for a pool, and pools that run out of space.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,21 +25,21 @@ fn sh(line: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A small ext4 file system of its own, unmounted with the cluster's directory.
+/// Creates and mounts a small ext4 file system. It is unmounted together with the cluster's directory.
 fn small_disk(cluster: &Cluster, name: &str, mebibytes: u64) -> anyhow::Result<PathBuf> {
-    let (image, place) = (
+    let (image, mount_point) = (
         cluster.scratch().join(format!("{name}.img")),
         cluster.scratch().join(name),
     );
-    fs::create_dir(&place)?;
-    let (image, mount) = (image.display(), place.display());
+    fs::create_dir(&mount_point)?;
+    let (image, mount) = (image.display(), mount_point.display());
     sh(&format!(
         "truncate -s {mebibytes}M {image} && mkfs.ext4 -q -m 0 {image} && mount -o loop {image} {mount}"
     ))?;
-    Ok(place)
+    Ok(mount_point)
 }
 
-/// Takes all that is left of a small disk, by its file `fill`.
+/// Uses up all free space of a small disk by writing a file named `fill`.
 fn fill_up(disk: &Path) -> anyhow::Result<()> {
     sh(&format!(
         "dd if=/dev/zero of={}/fill bs=1M status=none || true",
@@ -47,43 +47,49 @@ fn fill_up(disk: &Path) -> anyhow::Result<()> {
     ))
 }
 
-/// `pool create` has to fail, say why, and leave nothing.
-fn refused(cluster: &Cluster, dir: &Path, says: &[&str]) -> anyhow::Result<()> {
+/// Checks that `pool create` fails with an error that contains all of `expected`, and leaves nothing behind.
+fn check_pool_rejected(cluster: &Cluster, dir: &Path, expected: &[&str]) -> anyhow::Result<()> {
     let before = fs::read_dir(dir).map(Iterator::count).ok();
     let dir_text = dir.display().to_string();
-    let (exit, out, said) =
+    let (exit, stdout, stderr) =
         cluster.storctl(&["pool", "create", "sp02", "--node", "s1", "--dir", &dir_text])?;
     println!(
         "storctl pool create sp02 --node s1 --dir {dir_text}\n{}",
-        said.trim_end()
+        stderr.trim_end()
     );
-    ensure!(exit != 0 && out.is_empty(), "exit status {exit}: {out}{said}");
-    for word in says {
-        ensure!(said.contains(word), "it does not say {word:?}: {said}");
+    ensure!(
+        exit != 0 && stdout.is_empty(),
+        "exit status {exit}: {stdout}{stderr}"
+    );
+    for word in expected {
+        ensure!(
+            stderr.contains(word),
+            "the error does not contain {word:?}: {stderr}"
+        );
     }
     match cluster.run(cluster.client().pool("sp02", "s1")) {
         Err(Error::NotFound { .. }) => {}
-        other => bail!("{dir_text} was refused, and there is {other:?}"),
+        other => bail!("{dir_text} was rejected, but the pool lookup returned {other:?}"),
     }
     let after = fs::read_dir(dir).map(Iterator::count).ok();
     ensure!(
         before == after,
-        "{before:?} entries in {dir_text} became {after:?}"
+        "the number of entries in {dir_text} changed from {before:?} to {after:?}"
     );
     Ok(())
 }
 
 #[test]
-fn a_directory_that_can_be_no_pool_is_refused_and_left_alone() -> anyhow::Result<()> {
+fn unsuitable_pool_directory_is_rejected_and_unchanged() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let scratch = cluster.scratch();
-        refused(cluster, &scratch.join("nowhere"), &["does not exist"])?;
+        check_pool_rejected(cluster, &scratch.join("nowhere"), &["does not exist"])?;
         fs::write(scratch.join("file"), "a file")?;
-        refused(cluster, &scratch.join("file"), &["not a directory"])?;
-        refused(cluster, Path::new("/etc"), &["of the system", "/srv/stor"])?;
+        check_pool_rejected(cluster, &scratch.join("file"), &["not a directory"])?;
+        check_pool_rejected(cluster, Path::new("/etc"), &["of the system", "/srv/stor"])?;
         for node in ["s1", "s2"] {
             let used = cluster.dir().join(node).join("pool");
-            refused(cluster, &used, &["sp01", node])?;
+            check_pool_rejected(cluster, &used, &["sp01", node])?;
         }
         match small_disk(cluster, "small", 64) {
             Err(error) => skip::skipped(
@@ -93,47 +99,48 @@ fn a_directory_that_can_be_no_pool_is_refused_and_left_alone() -> anyhow::Result
             Ok(disk) => {
                 // Full first, then read-only.
                 fill_up(&disk)?;
-                refused(cluster, &disk, &["full"])?;
+                check_pool_rejected(cluster, &disk, &["full"])?;
                 fs::remove_file(disk.join("fill"))?;
-                // The refusal is answered before the satellite has given the directory back.
-                wait::that(wait::LONG, "no file on it is open for writing", || {
+                // The command returns its error before the satellite has released the directory.
+                wait::that(wait::LONG, "no file on the disk is open for writing", || {
                     let remounted = sh(&format!("mount -o remount,ro {}", disk.display()));
                     Ok(remounted.map_err(|error| error.to_string()))
                 })?;
-                refused(cluster, &disk, &["read-only"])?;
+                check_pool_rejected(cluster, &disk, &["read-only"])?;
                 sh(&format!("mount -o remount,rw {}", disk.display()))?;
-                // Nothing was wrong with the directory itself.
+                // The same directory is accepted now that it is writable and has free space.
                 let dir = disk.display().to_string();
-                let (exit, _, said) =
+                let (exit, _, stderr) =
                     cluster.storctl(&["pool", "create", "sp02", "--node", "s1", "--dir", &dir])?;
-                ensure!(exit == 0, "{said}");
+                ensure!(exit == 0, "{stderr}");
                 let pool = cluster.run(cluster.client().pool("sp02", "s1"))?;
                 ensure!(pool.state == PoolState::Ready, "{pool:?}");
-                every_disk_under_a_directory(cluster)?;
+                discover_pools_under_directory(cluster)?;
             }
         }
         cluster.wait_healthy()
     })
 }
 
-/// One that can't be a pool keeps no other from being one, and the same command again makes what was missing.
-fn every_disk_under_a_directory(cluster: &Cluster) -> anyhow::Result<()> {
+/// With `--discover`, an unsuitable disk does not prevent pools on the other disks. Repeating the command
+/// creates the missing pool.
+fn discover_pools_under_directory(cluster: &Cluster) -> anyhow::Result<()> {
     let dir = cluster.scratch().join("disks");
     fs::create_dir(&dir)?;
     let disks = [
         small_disk(cluster, "disks/SSD_1", 64)?,
         small_disk(cluster, "disks/ssd2", 64)?,
     ];
-    let read_only = |wish: &str| sh(&format!("mount -o remount,{wish} {}", disks[1].display()));
-    read_only("ro")?;
-    wait::that(wait::LONG, "the node tells of both", || {
+    let remount = |mode: &str| sh(&format!("mount -o remount,{mode} {}", disks[1].display()));
+    remount("ro")?;
+    wait::that(wait::LONG, "the node reports both mounts", || {
         let mounts = cluster.run(cluster.client().mounts(&Filter::default()))?;
-        let told = |disk: &PathBuf| {
+        let is_reported = |disk: &PathBuf| {
             mounts
                 .iter()
                 .any(|one| one.node == "s1" && Path::new(&one.path) == disk)
         };
-        Ok(if disks.iter().all(told) {
+        Ok(if disks.iter().all(is_reported) {
             Ok(())
         } else {
             Err(format!("{mounts:?}"))
@@ -153,14 +160,14 @@ fn every_disk_under_a_directory(cluster: &Cluster) -> anyhow::Result<()> {
             "nvme",
         ])
     };
-    let (exit, _, said) = discover()?;
+    let (exit, _, stderr) = discover()?;
     ensure!(
-        exit != 0 && said.contains("1 of 2") && said.contains("read-only"),
-        "{exit}: {said}"
+        exit != 0 && stderr.contains("1 of 2") && stderr.contains("read-only"),
+        "{exit}: {stderr}"
     );
-    read_only("rw")?;
-    let (exit, _, said) = discover()?;
-    ensure!(exit == 0, "{exit}: {said}");
+    remount("rw")?;
+    let (exit, _, stderr) = discover()?;
+    ensure!(exit == 0, "{exit}: {stderr}");
     for (name, disk) in ["fast-ssd-1", "fast-ssd2"].iter().zip(&disks) {
         let pool = cluster.run(cluster.client().pool(name, "s1"))?;
         ensure!(
@@ -172,7 +179,7 @@ fn every_disk_under_a_directory(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_replica_whose_pool_is_full_is_out_until_there_is_room_and_nothing_is_lost() -> anyhow::Result<()> {
+fn replica_in_full_pool_is_resynced_once_space_is_freed() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let small = match small_disk(cluster, "small", 192) {
             Ok(small) => small,
@@ -187,11 +194,11 @@ fn a_replica_whose_pool_is_full_is_out_until_there_is_room_and_nothing_is_lost()
         fs::create_dir(&large)?;
         for (node, dir) in [("s1", &small), ("s2", &large)] {
             let dir = dir.display().to_string();
-            let (exit, _, said) =
+            let (exit, _, stderr) =
                 cluster.storctl(&["pool", "create", "sp02", "--node", node, "--dir", &dir])?;
-            ensure!(exit == 0, "{said}");
+            ensure!(exit == 0, "{stderr}");
         }
-        let (exit, _, said) = cluster.storctl(&[
+        let (exit, _, stderr) = cluster.storctl(&[
             "volume",
             "create",
             "db1",
@@ -201,16 +208,16 @@ fn a_replica_whose_pool_is_full_is_out_until_there_is_room_and_nothing_is_lost()
             "--replicas",
             "2",
         ])?;
-        ensure!(exit == 0, "{said}");
+        ensure!(exit == 0, "{stderr}");
         let volume = Volume::of(cluster, "db1");
         let medium = volume.attach_socket()?;
-        // 80 MiB: more than the small one has.
+        // Write 80 MiB, which exceeds the free space of the small pool.
         let mut history = volume.fill(&medium, 20 << 10)?;
-        let shown = volume.wait_member("s1", false)?;
-        let replica = shown.replicas.iter().find(|r| r.node == "s1").unwrap().clone();
+        let info = volume.wait_membership("s1", false)?;
+        let replica = info.replicas.iter().find(|r| r.node == "s1").unwrap().clone();
         println!("the replica on the full pool: {replica:?}");
         ensure!(replica.state != ReplicaState::InSync, "{replica:?}");
-        let status = wait::that(wait::LONG, "the status tells of the full pool", || {
+        let status = wait::that(wait::LONG, "the status reports the full pool", || {
             let (_, out, _) = cluster.storctl(&["status"])?;
             Ok(if out.contains("sp02") && out.contains("full") {
                 Ok(out)
@@ -219,53 +226,63 @@ fn a_replica_whose_pool_is_full_is_out_until_there_is_room_and_nothing_is_lost()
             })
         })?;
         println!("{status}");
-        volume.holds(&medium, &mut history)?;
-        // Enough for a resync to copy a part, were one begun; an attempt that failed is followed by the next after 10 s.
+        volume.verify(&medium, &mut history)?;
+        // Free enough space for a partial resync, to check that none starts. A failed attempt is retried
+        // after 10 s.
         let copied = || anyhow::Ok(volume.attachment(CLIENT)?.counters.resynced_bytes);
         sh(&format!("truncate -s 116M {}", ballast.display()))?;
-        std::thread::sleep(3 * SOME_TRIES);
-        ensure!(copied()? == 0, "it is brought up to date without room");
+        std::thread::sleep(3 * SPACE_RETRY_WINDOW);
+        ensure!(
+            copied()? == 0,
+            "a resync started although the pool lacks the space for it"
+        );
         fs::remove_file(ballast)?;
         volume.wait_in_sync()?;
-        wait::until(wait::LONG, "the resync is counted", || Ok(copied()? > 0))?;
+        wait::until(wait::LONG, "the resync counter has increased", || {
+            Ok(copied()? > 0)
+        })?;
         volume.detach(CLIENT)
     })
 }
 
-/// Clients that write have to wait, and it is said for what.
-fn waits_for_room(volume: Volume<'_>, writer: &Writer) -> anyhow::Result<()> {
-    wait::that(wait::LONG, "every client waits", || {
+/// Checks that writes are blocked and that the volume reports the lack of space as the reason.
+fn check_blocked_on_space(volume: Volume<'_>, writer: &Writer) -> anyhow::Result<()> {
+    wait::that(wait::LONG, "all clients are blocked", || {
         writer.healthy()?;
-        Ok(writer.has_to_wait(SOME_TRIES).map_err(|error| error.to_string()))
+        Ok(writer
+            .check_suspended(SPACE_RETRY_WINDOW)
+            .map_err(|error| error.to_string()))
     })?;
-    let shown = wait::that(wait::LONG, "the volume says what it waits for", || {
-        let shown = volume.shown()?;
-        let told = shown.state == VolumeState::Suspended && shown.reason.contains("on node s1 (no-space)");
-        Ok(if told {
-            Ok(shown)
+    let info = wait::that(wait::LONG, "the volume reports why it is suspended", || {
+        let info = volume.get()?;
+        let reported = info.state == VolumeState::Suspended && info.reason.contains("on node s1 (no-space)");
+        Ok(if reported {
+            Ok(info)
         } else {
-            Err(format!("{shown:?}"))
+            Err(format!("{info:?}"))
         })
     })?;
-    println!("{}", shown.reason);
+    println!("{}", info.reason);
     Ok(())
 }
 
-/// A full pool is asked for room once a second.
-const SOME_TRIES: Duration = Duration::from_secs(4);
-/// Written to in no order: 48 MiB, of which each new block takes space.
-const WIDE: usize = 12 << 10;
+/// Long enough for several retries: a full pool is checked for free space once per second.
+const SPACE_RETRY_WINDOW: Duration = Duration::from_secs(4);
+/// Size in blocks (48 MiB) of the range that is written in random order. Each first write to a block
+/// allocates space.
+const WRITE_RANGE_BLOCKS: usize = 12 << 10;
 
-/// A volume in use whose only copy is in a small pool: its disk is given too.
-fn with_only_copy(
-    what: &str,
+/// Runs a test on an attached volume whose only replica is in a small pool. The test also gets the pool's
+/// directory.
+fn with_single_replica(
+    name: &str,
     test: impl FnOnce(&Cluster, Volume<'_>, &Medium, &Path) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let small = match small_disk(cluster, "small", 96) {
             Ok(small) => small,
             Err(error) => {
-                skip::skipped(what, format_args!("{error:#}"));
+                skip::skipped(name, format_args!("{error:#}"));
                 return Ok(());
             }
         };
@@ -282,8 +299,8 @@ fn with_only_copy(
             "1",
         ];
         for args in [&pool[..], &volume[..]] {
-            let (exit, _, said) = cluster.storctl(args)?;
-            ensure!(exit == 0, "{said}");
+            let (exit, _, stderr) = cluster.storctl(args)?;
+            ensure!(exit == 0, "{stderr}");
         }
         let volume = Volume::of(cluster, "db1");
         let medium = volume.attach_socket()?;
@@ -293,63 +310,66 @@ fn with_only_copy(
 }
 
 #[test]
-fn writers_wait_for_a_full_pool_that_has_the_only_copy_and_go_on_when_it_has_room() -> anyhow::Result<()> {
-    with_only_copy("writers on a full pool", |cluster, volume, medium, small| {
-        let writer = Writer::go_on(medium, OnLoss::Fail, History::new(0, WIDE))?;
+fn writes_block_on_full_pool_and_resume_when_space_is_freed() -> anyhow::Result<()> {
+    with_single_replica("writers on a full pool", |cluster, volume, medium, small| {
+        let writer = Writer::resume(medium, OnLoss::Fail, History::new(0, WRITE_RANGE_BLOCKS))?;
         writer.wait_for(300)?;
 
         fill_up(small)?;
-        waits_for_room(volume, &writer)?;
-        let status = cluster.status()?.context("no controller answers")?;
+        check_blocked_on_space(volume, &writer)?;
+        let status = cluster.status()?.context("no controller responds")?;
         let remedy = "make room in pool sp02 on s1";
-        let is_told = |check: &Check| check.code == "VOLUME_SUSPENDED" && check.remedy.starts_with(remedy);
-        ensure!(status.checks.iter().any(is_told), "{status:?}");
+        let is_reported =
+            |check: &Check| check.code == "VOLUME_SUSPENDED" && check.remedy.starts_with(remedy);
+        ensure!(status.checks.iter().any(is_reported), "{status:?}");
         fs::remove_file(small.join("fill"))?;
         writer.wait_for(300)?;
 
-        // Its satellite begins anew while there is no room.
+        // Restart the satellite while the pool is full.
         fill_up(small)?;
-        waits_for_room(volume, &writer)?;
+        check_blocked_on_space(volume, &writer)?;
         cluster.kill(&["s1"])?;
         cluster.start_again(&["s1"])?;
-        waits_for_room(volume, &writer)?;
+        check_blocked_on_space(volume, &writer)?;
         fs::remove_file(small.join("fill"))?;
         writer.wait_for(300)?;
-        println!("longest wait {:?}", writer.longest());
-        volume.holds(medium, &mut writer.stop()?)
+        println!("longest wait {:?}", writer.max_latency());
+        volume.verify(medium, &mut writer.stop()?)
     })
 }
 
 #[test]
-fn what_a_full_pool_holds_is_read_while_writers_wait() -> anyhow::Result<()> {
-    with_only_copy("reads from a full pool", |_, volume, medium, small| {
+fn reads_from_full_pool_succeed_while_writes_are_blocked() -> anyhow::Result<()> {
+    with_single_replica("reads from a full pool", |_, volume, medium, small| {
         let mut history = volume.fill(medium, 256)?;
         fill_up(small)?;
         std::thread::scope(|scope| {
-            // Where nothing was written yet.
+            // Write to a range that is not yet allocated.
             let write = scope.spawn(|| -> anyhow::Result<()> {
-                let mut open = medium.open()?;
-                Ok(open.write(32 << 20, &vec![7; 16 << 20])?)
+                let mut connection = medium.open()?;
+                Ok(connection.write(32 << 20, &vec![7; 16 << 20])?)
             });
-            let told = wait::until(wait::LONG, "the volume waits for room", || {
-                Ok(volume.shown()?.reason.contains("no-space"))
+            let suspended = wait::until(wait::LONG, "the volume is waiting for free space", || {
+                Ok(volume.get()?.reason.contains("no-space"))
             });
             let read = scope.spawn(|| -> anyhow::Result<()> {
-                let mut open = medium.open()?;
-                let read = history.check(|offset, into| Ok(open.read(offset, into)?))?;
+                let mut connection = medium.open()?;
+                let read = history.check(|offset, into| Ok(connection.read(offset, into)?))?;
                 println!("{read} blocks were read from the full pool");
                 Ok(())
             });
-            let in_time = wait::until(wait::LONG, "what is there is read", || Ok(read.is_finished()));
+            let in_time = wait::until(wait::LONG, "the read of the existing data completes", || {
+                Ok(read.is_finished())
+            });
             let early = write.is_finished();
-            // Whatever went wrong: with room everybody comes to his end.
+            // Free the space even if a check failed, so that both threads can finish.
             fs::remove_file(small.join("fill"))?;
-            let ended = |done: std::thread::Result<anyhow::Result<()>>| {
-                done.map_err(|_| anyhow::anyhow!("a client panicked"))?
+            let thread_result = |joined: std::thread::Result<anyhow::Result<()>>| {
+                joined.map_err(|_| anyhow::anyhow!("a client panicked"))?
             };
-            ended(write.join()).and(ended(read.join()))?;
-            ensure!(!early, "it was written where there is no room");
-            told.and(in_time)
+            thread_result(write.join()).and(thread_result(read.join()))?;
+            ensure!(!early, "the write completed although the pool was full");
+            suspended.and(in_time)
         })
     })
 }

@@ -1,4 +1,4 @@
-//! Requests that are wrong in themselves or against what is there.
+//! API requests that are invalid or that conflict with the state of the cluster.
 
 use anyhow::ensure;
 use serde_json::{Value, json};
@@ -6,29 +6,29 @@ use stor_tests::cluster::{self, Cluster};
 use stor_tests::http;
 use stor_tests::volume::{self, Volume};
 
-use super::{catalogue, shortened};
+use super::{catalogue, truncated};
 
-/// A request, the status it has to get, and what its problem has to say.
+/// A request, its expected HTTP status, and the texts that the problem response must contain.
 struct Request {
     method: &'static str,
     path: String,
     body: String,
     status: u16,
-    says: Vec<String>,
+    expected: Vec<String>,
 }
 
-fn refused(method: &'static str, path: &str, body: &Value, status: u16, says: &[&str]) -> Request {
+fn rejected(method: &'static str, path: &str, body: &Value, status: u16, expected: &[&str]) -> Request {
     Request {
         method,
         path: path.to_owned(),
         body: body.to_string(),
         status,
-        says: says.iter().map(|word| (*word).to_owned()).collect(),
+        expected: expected.iter().map(|word| (*word).to_owned()).collect(),
     }
 }
 
-/// Names nothing may have.
-fn names() -> Vec<(String, &'static str)> {
+/// Names that are invalid for every kind of object, each with a text expected in the error.
+fn invalid_names() -> Vec<(String, &'static str)> {
     let mut names: Vec<(String, &'static str)> = [
         ("", "empty"),
         ("DB1", "'D'"),
@@ -49,7 +49,7 @@ fn names() -> Vec<(String, &'static str)> {
         ("new", "reserved"),
     ]
     .into_iter()
-    .map(|(name, says)| (name.to_owned(), says))
+    .map(|(name, expected)| (name.to_owned(), expected))
     .collect();
     names.push(("a".repeat(64), "64 characters"));
     names.push(("a".repeat(100_000), "100000 characters"));
@@ -58,7 +58,7 @@ fn names() -> Vec<(String, &'static str)> {
 
 fn bad_names() -> Vec<Request> {
     let mut requests = Vec::new();
-    for (name, says) in names() {
+    for (name, expected) in invalid_names() {
         let bodies = [
             ("volumes", json!({ "name": name, "size_bytes": 1 << 20 })),
             (
@@ -71,8 +71,14 @@ fn bad_names() -> Vec<Request> {
             ),
             ("classes", json!({ "name": name })),
         ];
-        for (what, body) in bodies {
-            requests.push(refused("POST", &format!("/api/v1/{what}"), &body, 422, &[says]));
+        for (collection, body) in bodies {
+            requests.push(rejected(
+                "POST",
+                &format!("/api/v1/{collection}"),
+                &body,
+                422,
+                &[expected],
+            ));
         }
     }
     requests
@@ -92,162 +98,162 @@ fn bad_sizes() -> Vec<Request> {
     ];
     sizes
         .into_iter()
-        .map(|(size, status, says)| {
+        .map(|(size, status, expected)| {
             let body = json!({ "name": "bad", "size_bytes": size });
-            refused("POST", "/api/v1/volumes", &body, status, &[says])
+            rejected("POST", "/api/v1/volumes", &body, status, &[expected])
         })
         .collect()
 }
 
-/// Against the volume `db1` and the nodes and pools of every cluster.
+/// Requests that conflict with the volume `db1` or with the nodes and pools of the standard test cluster.
 fn bad_references() -> Vec<Request> {
-    let volume = |more: Value| {
+    let volume = |extra: Value| {
         let mut body = json!({ "name": "bad", "size_bytes": 1 << 20 });
         body.as_object_mut()
             .unwrap()
-            .extend(more.as_object().unwrap().clone());
+            .extend(extra.as_object().unwrap().clone());
         body
     };
     let attach = |node: &str, transport: &str| json!({ "node": node, "transport": transport });
     vec![
         // Duplicates.
-        refused(
+        rejected(
             "POST",
             "/api/v1/volumes",
             &json!({ "name": "db1", "size_bytes": 2 << 20 }),
             409,
             &["db1"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/nodes",
             &json!({ "name": "s1", "address": "127.0.0.9", "kind": "storage" }),
             409,
             &["s1"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/pools",
             &json!({ "name": "sp01", "node": "s1", "dir": "/var/tmp/elsewhere" }),
             409,
             &["sp01", "s1"],
         ),
-        // What is not there.
-        refused(
+        // Objects that do not exist, and invalid values.
+        rejected(
             "POST",
             "/api/v1/volumes",
             &volume(json!({ "class": "nope" })),
             404,
             &["nope"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/volumes",
             &volume(json!({ "pool": "nope" })),
             422,
             &["nope"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/volumes",
             &volume(json!({ "tags": ["nope"] })),
             422,
             &["nope"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/volumes",
             &volume(json!({ "replicas": 4 })),
             422,
             &["4"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/volumes",
             &volume(json!({ "replicas": 0 })),
             422,
             &["replica"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/volumes",
             &volume(json!({ "replicas": 200 })),
             422,
             &["replica"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/volumes",
             &volume(json!({ "replicas": 2, "min_in_sync": 3 })),
             422,
             &["in-sync"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/pools",
             &json!({ "name": "sp01", "node": "nope", "dir": "/var/tmp/nowhere" }),
             404,
             &["nope"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/pools",
             &json!({ "name": "sp01", "node": "k1", "dir": "/var/tmp/nowhere" }),
             409,
             &["k1"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/pools",
             &json!({ "name": "sp02", "node": "s1", "dir": "relative/path" }),
             422,
             &["relative/path"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/pools",
             &json!({ "name": "sp02", "node": "s1", "dir": "/var/tmp/../.." }),
             422,
             &["absolute"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/volumes/nope/attachments",
             &attach("k1", "socket"),
             404,
             &["nope"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/volumes/db1/attachments",
             &attach("nope", "socket"),
             404,
             &["nope"],
         ),
-        refused(
+        rejected(
             "POST",
             "/api/v1/volumes/db1/attachments",
             &attach("k1", "pigeon"),
             422,
             &["pigeon", "socket"],
         ),
-        refused(
+        rejected(
             "DELETE",
             "/api/v1/volumes/db1/attachments/k1",
             &Value::Null,
             404,
             &["db1"],
         ),
-        refused("DELETE", "/api/v1/volumes/nope", &Value::Null, 404, &["nope"]),
-        refused("DELETE", "/api/v1/nodes/nope", &Value::Null, 404, &["nope"]),
-        refused("DELETE", "/api/v1/classes/nope", &Value::Null, 404, &["nope"]),
-        refused("GET", "/api/v1/volumes/nope", &Value::Null, 404, &["nope"]),
-        refused("GET", "/api/v1/volumes/..%2F..%2Fetc", &Value::Null, 404, &[]),
-        refused("GET", "/api/v1/nothing", &Value::Null, 404, &[]),
-        refused("DELETE", "/api/v1/volumes", &Value::Null, 405, &[]),
-        // What is in use.
-        refused("DELETE", "/api/v1/nodes/s1", &Value::Null, 409, &["s1"]),
-        refused(
+        rejected("DELETE", "/api/v1/volumes/nope", &Value::Null, 404, &["nope"]),
+        rejected("DELETE", "/api/v1/nodes/nope", &Value::Null, 404, &["nope"]),
+        rejected("DELETE", "/api/v1/classes/nope", &Value::Null, 404, &["nope"]),
+        rejected("GET", "/api/v1/volumes/nope", &Value::Null, 404, &["nope"]),
+        rejected("GET", "/api/v1/volumes/..%2F..%2Fetc", &Value::Null, 404, &[]),
+        rejected("GET", "/api/v1/nothing", &Value::Null, 404, &[]),
+        rejected("DELETE", "/api/v1/volumes", &Value::Null, 405, &[]),
+        // Objects that are in use.
+        rejected("DELETE", "/api/v1/nodes/s1", &Value::Null, 409, &["s1"]),
+        rejected(
             "DELETE",
             "/api/v1/pools/sp01/nodes/s1",
             &Value::Null,
@@ -282,12 +288,12 @@ fn bad_bodies() -> Vec<Request> {
     ];
     let mut requests: Vec<Request> = texts
         .into_iter()
-        .map(|(text, status, says)| Request {
+        .map(|(text, status, expected)| Request {
             method: "POST",
             path: "/api/v1/volumes".into(),
             body: text.into(),
             status,
-            says: vec![says.to_owned()],
+            expected: vec![expected.to_owned()],
         })
         .collect();
     requests.push(Request {
@@ -295,12 +301,12 @@ fn bad_bodies() -> Vec<Request> {
         path: "/api/v1/volumes".into(),
         body: format!("{{\"name\":\"{}\"}}", "x".repeat(3 << 20)),
         status: 413,
-        says: vec!["1 MiB".into()],
+        expected: vec!["1 MiB".into()],
     });
     requests
 }
 
-fn ask(cluster: &Cluster, request: &Request) -> anyhow::Result<()> {
+fn check_request(cluster: &Cluster, request: &Request) -> anyhow::Result<()> {
     let response = http::request(
         &cluster.socket("c2"),
         request.method,
@@ -309,7 +315,7 @@ fn ask(cluster: &Cluster, request: &Request) -> anyhow::Result<()> {
     )?;
     ensure!(
         response.status == request.status,
-        "status {}, not {}: {}",
+        "got status {}, expected {}: {}",
         response.status,
         request.status,
         response.body
@@ -319,7 +325,7 @@ fn ask(cluster: &Cluster, request: &Request) -> anyhow::Result<()> {
         "{} {} {}\n    {} {} | {} | {}",
         request.method,
         request.path,
-        shortened(&request.body),
+        truncated(&request.body),
         problem.status,
         problem.title,
         problem.detail,
@@ -329,36 +335,44 @@ fn ask(cluster: &Cluster, request: &Request) -> anyhow::Result<()> {
         "{} {} {} {:?}",
         problem.title, problem.detail, problem.remedy, problem.placement
     );
-    for word in &request.says {
-        ensure!(text.contains(word), "it does not say {word:?}: {}", response.body);
+    for word in &request.expected {
+        ensure!(
+            text.contains(word),
+            "the response does not contain {word:?}: {}",
+            response.body
+        );
     }
-    ensure!(text.len() < 4000, "a problem of {} characters", text.len());
+    ensure!(
+        text.len() < 4000,
+        "the problem text is too long: {} characters",
+        text.len()
+    );
     Ok(())
 }
 
 #[test]
-fn wrong_requests_get_one_clear_error_and_change_nothing() -> anyhow::Result<()> {
+fn invalid_requests_fail_with_clear_error_and_change_nothing() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         Volume::create(cluster, "db1", 1 << 20, &["s1", "s2"])?;
         let before = catalogue(cluster)?;
         let requests = [bad_names(), bad_sizes(), bad_references(), bad_bodies()].concat_all();
-        let mut wrong = Vec::new();
+        let mut failures = Vec::new();
         for request in &requests {
-            if let Err(error) = ask(cluster, request) {
-                wrong.push(format!(
+            if let Err(error) = check_request(cluster, request) {
+                failures.push(format!(
                     "{} {} {}: {error:#}",
                     request.method,
                     request.path,
-                    shortened(&request.body)
+                    truncated(&request.body)
                 ));
             }
         }
         ensure!(
-            wrong.is_empty(),
-            "{} of {} are wrong:\n{}",
-            wrong.len(),
+            failures.is_empty(),
+            "{} of {} requests were not rejected as expected:\n{}",
+            failures.len(),
             requests.len(),
-            wrong.join("\n")
+            failures.join("\n")
         );
         let after = catalogue(cluster)?;
         ensure!(after == before, "before: {before:?}\nafter: {after:?}");
@@ -378,17 +392,24 @@ impl<T, const N: usize> ConcatAll<T> for [Vec<T>; N] {
 }
 
 fn unaligned_sizes_are_rounded_up(cluster: &Cluster) -> anyhow::Result<()> {
-    let made = cluster.run(
+    let created = cluster.run(
         cluster
             .client()
             .create_volume(&volume::spec("odd", (1 << 20) + 1)),
     )?;
-    ensure!(made.size_bytes == (1 << 20) + 4096, "{} bytes", made.size_bytes);
+    ensure!(
+        created.size_bytes == (1 << 20) + 4096,
+        "{} bytes",
+        created.size_bytes
+    );
     let again = cluster.run(
         cluster
             .client()
             .create_volume(&volume::spec("odd", (1 << 20) + 1)),
     )?;
-    ensure!(again.id == made.id, "another volume");
+    ensure!(
+        again.id == created.id,
+        "the repeated request created a second volume"
+    );
     Ok(cluster.run(cluster.client().delete_volume("odd", false))?)
 }

@@ -1,4 +1,5 @@
-//! Daemons and quickstarts that can't start where they are told to, and must not change anything there.
+//! Startup failures of the daemons and of quickstart. A process that cannot start must leave its directory
+//! unchanged.
 
 use std::fs;
 use std::net::TcpListener;
@@ -12,35 +13,38 @@ use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
 use stor_tests::volume::{self, Volume};
 use stor_tests::{process, wait};
 
-/// Starts a killed daemon that has to end by itself, and returns what it said.
-fn ends_by_itself(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
+/// Restarts a killed daemon that is expected to exit on its own, and returns its new log output.
+fn start_expecting_exit(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
     let before = cluster.log(name).len();
     cluster.start_script(name, &[])?;
-    wait::until(wait::LONG, &format!("{name} has ended by itself"), || {
+    wait::until(wait::LONG, &format!("{name} has exited"), || {
         Ok(cluster.log(name).len() > before && cluster.pid(name).is_none())
     })?;
     let log = cluster.log(name);
-    let said = log.get(before..).unwrap_or_default().to_owned();
-    println!("{name}: {}", said.trim_end());
-    Ok(said)
+    let output = log.get(before..).unwrap_or_default().to_owned();
+    println!("{name}: {}", output.trim_end());
+    Ok(output)
 }
 
 #[test]
-fn a_daemon_whose_port_is_taken_says_so_and_starts_when_it_is_free() -> anyhow::Result<()> {
+fn daemon_reports_port_in_use_and_starts_once_it_is_free() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         for name in ["s1", "c3"] {
             let port = cluster.port(name)?;
             cluster.kill(&[name])?;
-            let taken = wait::that(wait::LONG, &format!("port {port} is ours"), || {
+            let listener = wait::that(wait::LONG, &format!("the test has bound port {port}"), || {
                 Ok(TcpListener::bind(("127.0.0.1", port)).map_err(|error| error.to_string()))
             })?;
-            let said = ends_by_itself(cluster, name)?;
+            let output = start_expecting_exit(cluster, name)?;
             ensure!(
-                said.contains(&port.to_string()),
-                "it does not name port {port}: {said}"
+                output.contains(&port.to_string()),
+                "the error does not name port {port}: {output}"
             );
-            ensure!(said.contains("in use"), "it does not say why: {said}");
-            drop(taken);
+            ensure!(
+                output.contains("in use"),
+                "the error does not give the reason: {output}"
+            );
+            drop(listener);
             cluster.start_again(&[name])?;
             cluster.wait_healthy()?;
         }
@@ -48,26 +52,26 @@ fn a_daemon_whose_port_is_taken_says_so_and_starts_when_it_is_free() -> anyhow::
     })
 }
 
-/// Runs a controller that has to end by itself; what it said.
-fn controller(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
+/// Runs a `stor-controller` command that is expected to fail, and returns its stderr.
+fn run_failing_controller(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
     let output = Command::new(cluster.program("stor-controller"))
         .args(args)
         .stdin(Stdio::null())
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    println!("stor-controller {}\n{}", args.join(" "), said.trim_end());
-    ensure!(!output.status.success(), "it did not fail");
-    Ok(said)
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    println!("stor-controller {}\n{}", args.join(" "), stderr.trim_end());
+    ensure!(!output.status.success(), "the command succeeded unexpectedly");
+    Ok(stderr)
 }
 
 #[test]
-fn a_controller_that_can_t_be_set_up_leaves_nothing_behind() -> anyhow::Result<()> {
+fn failed_controller_setup_leaves_nothing_behind() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let dir = cluster.scratch().join("c9");
         let path = dir.display().to_string();
         let address = |index| format!("127.0.0.1:{}", cluster.spare_port(index));
         let (peer, api) = (address(0), address(1));
-        let at = [
+        let common_args = [
             "--dir",
             &path,
             "--name",
@@ -77,11 +81,17 @@ fn a_controller_that_can_t_be_set_up_leaves_nothing_behind() -> anyhow::Result<(
             "--api-listen",
             &api,
         ];
-        for taken in [&peer, &api] {
-            let listener = TcpListener::bind(taken.as_str())?;
-            let said = controller(cluster, &[&["init", "--run"], &at[..]].concat())?;
-            ensure!(said.contains(taken.as_str()) && said.contains("in use"), "{said}");
-            ensure!(!dir.exists(), "a cluster was made though nobody could reach it");
+        for busy_address in [&peer, &api] {
+            let listener = TcpListener::bind(busy_address.as_str())?;
+            let stderr = run_failing_controller(cluster, &[&["init", "--run"], &common_args[..]].concat())?;
+            ensure!(
+                stderr.contains(busy_address.as_str()) && stderr.contains("in use"),
+                "{stderr}"
+            );
+            ensure!(
+                !dir.exists(),
+                "a cluster was initialized although its listen address was in use"
+            );
             drop(listener);
         }
         fs::create_dir(&dir)?;
@@ -93,65 +103,71 @@ fn a_controller_that_can_t_be_set_up_leaves_nothing_behind() -> anyhow::Result<(
             .to_string();
         let join = ["join", "--seed", &seed, "--join-token-file", &token];
         for verb in [&["init"][..], &join] {
-            let said = controller(cluster, &[verb, &at[..]].concat())?;
+            let stderr = run_failing_controller(cluster, &[verb, &common_args[..]].concat())?;
             ensure!(
-                said.contains("letters"),
-                "it does not say what is in the way: {said}"
+                stderr.contains("letters"),
+                "the error does not name the conflicting file: {stderr}"
             );
-            let left: Vec<_> = fs::read_dir(&dir)?.collect::<Result<_, _>>()?;
-            ensure!(left.len() == 1, "{left:?}");
+            let entries: Vec<_> = fs::read_dir(&dir)?.collect::<Result<_, _>>()?;
+            ensure!(entries.len() == 1, "{entries:?}");
         }
         fs::remove_dir_all(&dir)?;
-        let mut named = at;
+        let mut named = common_args;
         named[3] = "c1";
-        let said = controller(cluster, &[&join, &named[..]].concat())?;
+        let stderr = run_failing_controller(cluster, &[&join, &named[..]].concat())?;
         ensure!(
-            said.contains("c1") && said.contains("c9"),
-            "the token is for another: {said}"
+            stderr.contains("c1") && stderr.contains("c9"),
+            "the error does not say that the token is for another controller: {stderr}"
         );
-        let of_c1 = cluster
+        let c1_token = cluster
             .write_token(MemberRole::Controller, "c1")?
             .display()
             .to_string();
-        let again = ["join", "--seed", &seed, "--join-token-file", &of_c1];
-        let said = controller(cluster, &[&again, &named[..]].concat())?;
-        ensure!(said.contains("c1"), "{said}");
-        ensure!(!dir.exists(), "a controller that was refused is left");
+        let join_as_c1 = ["join", "--seed", &seed, "--join-token-file", &c1_token];
+        let stderr = run_failing_controller(cluster, &[&join_as_c1, &named[..]].concat())?;
+        ensure!(stderr.contains("c1"), "{stderr}");
+        ensure!(
+            !dir.exists(),
+            "the directory of the rejected controller was not removed"
+        );
         cluster.wait_healthy()?;
         let controllers = cluster.run(cluster.client().controllers())?;
         ensure!(controllers.len() == CONTROLLERS.len(), "{controllers:?}");
-        asks_in_vain(cluster, &at, &token)?;
+        join_retries_unreachable_seed(cluster, &common_args, &token)?;
         fs::remove_dir_all(&dir)?;
-        one_more(cluster, &path, &peer, &api)
+        add_and_remove_controller(cluster, &path, &peer, &api)
     })
 }
 
-/// A fourth controller gets a vote, and goes again.
-fn one_more(cluster: &Cluster, dir: &str, peer: &str, api: &str) -> anyhow::Result<()> {
-    let at = ["--dir", dir, "--peer-listen", peer, "--api-listen", api];
-    let add = |name: &str| cluster.storctl(&[&["controller", "add", name], &at[..]].concat());
-    let (exit, _, said) = add("c1")?;
+/// Adds a fourth controller as a voter, then removes it.
+fn add_and_remove_controller(cluster: &Cluster, dir: &str, peer: &str, api: &str) -> anyhow::Result<()> {
+    let common_args = ["--dir", dir, "--peer-listen", peer, "--api-listen", api];
+    let add = |name: &str| cluster.storctl(&[&["controller", "add", name], &common_args[..]].concat());
+    let (exit, _, output) = add("c1")?;
     ensure!(
-        exit == 4 && said.contains("there is a controller c1"),
-        "exit status {exit}: {said}"
+        exit == 4 && output.contains("there is a controller c1"),
+        "exit status {exit}: {output}"
     );
-    let (exit, said, complained) = add("c4")?;
-    println!("{said}{complained}");
+    let (exit, output, stderr) = add("c4")?;
+    println!("{output}{stderr}");
     ensure!(
-        exit == 0 && said.contains("has a vote"),
-        "exit status {exit}: {complained}"
+        exit == 0 && output.contains("has a vote"),
+        "exit status {exit}: {stderr}"
     );
-    // Cut off just before it had noted its end.
+    // Simulate an interruption just before the setup was marked as complete.
     let settings = Path::new(dir).join("controller.json");
     let text = fs::read_to_string(&settings)?;
-    let begun = text.replace(r#""complete": true"#, r#""complete": false"#);
-    ensure!(begun != text, "{text}");
-    fs::write(&settings, begun)?;
-    let (exit, _, complained) = add("c4")?;
-    ensure!(exit == 0, "said again: exit status {exit}: {complained}");
+    let incomplete = text.replace(r#""complete": true"#, r#""complete": false"#);
+    ensure!(incomplete != text, "{text}");
+    fs::write(&settings, incomplete)?;
+    let (exit, _, stderr) = add("c4")?;
+    ensure!(
+        exit == 0,
+        "the repeated command failed with exit status {exit}: {stderr}"
+    );
     ensure!(
         fs::read_to_string(&settings)? == text,
-        "it did not go on where it was"
+        "the repeated command did not resume the interrupted setup"
     );
     let voters = || -> anyhow::Result<Vec<String>> {
         let mut all = cluster.run(cluster.client().controllers())?;
@@ -159,14 +175,14 @@ fn one_more(cluster: &Cluster, dir: &str, peer: &str, api: &str) -> anyhow::Resu
         Ok(all.into_iter().map(|controller| controller.name).collect())
     };
     ensure!(voters()?.contains(&"c4".to_owned()), "{:?}", voters()?);
-    let (exit, _, said) = cluster.storctl(&["controller", "remove", "c4", "--yes"])?;
-    ensure!(exit == 0, "exit status {exit}: {said}");
+    let (exit, _, output) = cluster.storctl(&["controller", "remove", "c4", "--yes"])?;
+    ensure!(exit == 0, "exit status {exit}: {output}");
     ensure!(voters()?.len() == CONTROLLERS.len(), "{:?}", voters()?);
     cluster.wait_healthy()
 }
 
-/// One that finds nobody says so at once, and goes on asking.
-fn asks_in_vain(cluster: &Cluster, at: &[&str], token: &str) -> anyhow::Result<()> {
+/// A joining controller that cannot reach its seed logs this immediately and keeps retrying.
+fn join_retries_unreachable_seed(cluster: &Cluster, common_args: &[&str], token: &str) -> anyhow::Result<()> {
     let seed = format!("127.0.0.1:{}", cluster.spare_port(2));
     let log = cluster.scratch().join("join.log");
     let mut child = Command::new(cluster.program("stor-controller"))
@@ -177,28 +193,35 @@ fn asks_in_vain(cluster: &Cluster, at: &[&str], token: &str) -> anyhow::Result<(
             "--join-token-file",
             token,
         ])
-        .args(at)
+        .args(common_args)
         .stdin(Stdio::null())
         .stderr(fs::File::create(&log)?)
         .spawn()?;
-    let said = wait::that(wait::LONG, "it says that nobody is there", || {
-        let text = fs::read_to_string(&log)?;
-        Ok(if text.contains(&seed) && text.contains("cannot be reached") {
-            Ok(text)
-        } else {
-            Err(text)
-        })
-    });
-    let ended = child.try_wait()?;
+    let output = wait::that(
+        wait::LONG,
+        "the controller logs that the seed is unreachable",
+        || {
+            let text = fs::read_to_string(&log)?;
+            Ok(if text.contains(&seed) && text.contains("cannot be reached") {
+                Ok(text)
+            } else {
+                Err(text)
+            })
+        },
+    );
+    let exit_status = child.try_wait()?;
     child.kill()?;
     child.wait()?;
-    println!("{}", said?);
-    ensure!(ended.is_none(), "it gave up: a seed may be about to start");
+    println!("{}", output?);
+    ensure!(
+        exit_status.is_none(),
+        "the controller exited, but must keep retrying because the seed may start later"
+    );
     Ok(())
 }
 
 #[test]
-fn a_satellite_s_name_is_looked_at_before_anything_is_made() -> anyhow::Result<()> {
+fn satellite_validates_node_name_before_creating_state() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let state = cluster.scratch().join("state");
         let output = Command::new(cluster.program("stor-satellite"))
@@ -213,58 +236,64 @@ fn a_satellite_s_name_is_looked_at_before_anything_is_made() -> anyhow::Result<(
             .arg(&state)
             .stdin(Stdio::null())
             .output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        println!("{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        println!("{stderr}");
         ensure!(output.status.code() == Some(2), "{}", output.status);
-        ensure!(said.contains("Z Z") && said.contains("lower-case"), "{said}");
-        ensure!(!state.exists(), "it made its state");
+        ensure!(
+            stderr.contains("Z Z") && stderr.contains("lower-case"),
+            "{stderr}"
+        );
+        ensure!(!state.exists(), "the satellite created its state directory");
         Ok(())
     })
 }
 
 #[test]
-fn a_quickstart_goes_on_without_a_controller_that_is_damaged() -> anyhow::Result<()> {
+fn quickstart_starts_without_a_corrupt_controller() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let history = {
             let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
             let medium = volume.attach_socket()?;
             volume.fill(&medium, 512)?
         };
-        cluster.end()?;
+        cluster.stop_quickstart()?;
         let settings = cluster.dir().join("c2").join("controller.json");
         fs::write(&settings, "{")?;
-        cluster.begin_without("c2")?;
-        let said = cluster.said();
+        cluster.resume_quickstart_without("c2")?;
+        let output = cluster.quickstart_output();
         for word in ["controller c2", "controller.json", "storctl controller remove c2"] {
-            ensure!(said.contains(word), "it does not say {word}: {said}");
+            ensure!(
+                output.contains(word),
+                "the output does not contain {word}: {output}"
+            );
         }
         let volume = Volume::of(cluster, "db1");
         let medium = volume.medium(&volume.wait_attached(CLIENT)?)?;
-        volume.closes_well(CLIENT, &medium, history)?;
-        // What it says helps.
-        let (exit, _, said) = cluster.storctl(&["controller", "remove", "c2", "--yes"])?;
-        ensure!(exit == 0, "{said}");
-        cluster.end()?;
+        volume.verify_and_detach(CLIENT, &medium, history)?;
+        // The suggested command fixes the problem.
+        let (exit, _, output) = cluster.storctl(&["controller", "remove", "c2", "--yes"])?;
+        ensure!(exit == 0, "{output}");
+        cluster.stop_quickstart()?;
         fs::remove_dir_all(cluster.dir().join("c2"))?;
-        cluster.begin()?;
+        cluster.resume_quickstart()?;
         cluster.wait_healthy()
     })
 }
 
-/// Sets a number in a JSON file; returns the content before.
+/// Sets a version number in a JSON file, and returns the previous content of the file.
 fn set_version(path: &Path, key: &str, version: u32) -> anyhow::Result<String> {
     let before = fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
     let mut value: serde_json::Value = serde_json::from_str(&before)?;
-    let place = value
+    let field = value
         .get_mut(key)
         .with_context(|| format!("{} has no {key}", path.display()))?;
-    *place = version.into();
+    *field = version.into();
     fs::write(path, value.to_string())?;
     Ok(before)
 }
 
 #[test]
-fn data_of_a_newer_version_is_refused_and_left_alone() -> anyhow::Result<()> {
+fn state_from_newer_version_is_rejected_and_unchanged() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
@@ -278,10 +307,10 @@ fn data_of_a_newer_version_is_refused_and_left_alone() -> anyhow::Result<()> {
             cluster.kill(&[name])?;
             let before = set_version(&path, key, 99)?;
             let newer = fs::read_to_string(&path)?;
-            let said = ends_by_itself(cluster, name)?;
+            let output = start_expecting_exit(cluster, name)?;
             ensure!(
-                said.contains("99") && said.contains(file.trim_end_matches(".json")),
-                "{said}"
+                output.contains("99") && output.contains(file.trim_end_matches(".json")),
+                "{output}"
             );
             ensure!(
                 fs::read_to_string(&path)? == newer,
@@ -292,21 +321,21 @@ fn data_of_a_newer_version_is_refused_and_left_alone() -> anyhow::Result<()> {
             cluster.start_again(&[name])?;
             cluster.wait_healthy()?;
         }
-        newer_pool(cluster)?;
+        check_newer_pool_format(cluster)?;
         volume.wait_in_sync()?;
         let medium = volume.attach_socket()?;
-        volume.closes_well(CLIENT, &medium, history)
+        volume.verify_and_detach(CLIENT, &medium, history)
     })
 }
 
-/// A pool of a newer version is out of use; its satellite goes on with what it has else.
-fn newer_pool(cluster: &Cluster) -> anyhow::Result<()> {
+/// A pool with a newer format version is marked as failed, and its satellite keeps running.
+fn check_newer_pool_format(cluster: &Cluster) -> anyhow::Result<()> {
     let marker = cluster.dir().join("s1/pool/stor-pool.json");
     cluster.kill(&["s1"])?;
     let before = set_version(&marker, "version", 99)?;
     cluster.start_again(&["s1"])?;
     cluster.wait_node("s1", NodeState::Online)?;
-    let pool = wait::that(wait::LONG, "the pool's fault is told", || {
+    let pool = wait::that(wait::LONG, "the pool is reported as failed", || {
         let pool = cluster.run(cluster.client().pool("sp01", "s1"))?;
         Ok(if pool.state == PoolState::Failed {
             Ok(pool)
@@ -326,91 +355,101 @@ fn newer_pool(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.wait_healthy()
 }
 
-/// Spoils every page of a file but the first, as a disk that returns other sectors than were written.
-fn spoil(path: &Path) -> anyhow::Result<Vec<u8>> {
+/// Corrupts every page of a file except the first, like a disk that returns wrong data. Returns the original
+/// content.
+fn corrupt(path: &Path) -> anyhow::Result<Vec<u8>> {
     let before = fs::read(path).with_context(|| format!("reading {}", path.display()))?;
-    let mut spoilt = before.clone();
+    let mut corrupted = before.clone();
     ensure!(
-        spoilt.len() > 8192,
-        "{} has {} bytes only",
+        corrupted.len() > 8192,
+        "{} has only {} bytes",
         path.display(),
-        spoilt.len()
+        corrupted.len()
     );
-    spoilt
+    corrupted
         .iter_mut()
         .skip(4096)
         .step_by(7)
         .for_each(|byte| *byte ^= 0x5a);
-    fs::write(path, spoilt)?;
+    fs::write(path, corrupted)?;
     Ok(before)
 }
 
-/// The others go on without it, and it is back when its files are.
+/// The other controllers keep working, and the affected one rejoins when its files are restored.
 #[test]
-fn a_controller_with_a_damaged_log_says_so_and_does_not_run() -> anyhow::Result<()> {
+fn controller_with_corrupt_log_reports_it_and_exits() -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
-        // Ended in order, so that all of the log is in its own file.
-        let pid = cluster.pid("c3").context("c3 does not run")?;
+        // Shut down cleanly, so that the whole log is in `log.db` and not in its WAL file.
+        let pid = cluster.pid("c3").context("c3 is not running")?;
         process::signal(pid, Signal::TERM, &cluster.dir())?;
-        wait::until(wait::LONG, "c3 has ended", || Ok(process::is_gone(pid)))?;
+        wait::until(wait::LONG, "c3 has exited", || Ok(process::has_exited(pid)))?;
         let path = cluster.dir().join("c3/log.db");
-        let before = spoil(&path)?;
-        let said = ends_by_itself(cluster, "c3")?;
+        let before = corrupt(&path)?;
+        let output = start_expecting_exit(cluster, "c3")?;
         ensure!(
-            said.contains("log.db") && said.contains("corrupted"),
-            "it does not say what: {said}"
+            output.contains("log.db") && output.contains("corrupted"),
+            "the error does not report the corrupt file: {output}"
         );
-        ensure!(said.contains("join"), "it does not say what to do: {said}");
-        // Two of three decide.
+        ensure!(
+            output.contains("join"),
+            "the error does not say how to recover: {output}"
+        );
+        // Two of the three controllers still form a quorum.
         cluster.run(cluster.client().create_volume(&volume::spec("db1", 1 << 20)))?;
-        // Nothing was acknowledged by it meanwhile: the very files it ended with may be put back.
+        // c3 has acknowledged nothing since it stopped, so it is safe to restore the files that it had then.
         fs::write(&path, before)?;
         cluster.start_again(&["c3"])?;
         cluster.wait_healthy()
     })
 }
 
-/// Runs a quickstart that has to refuse, and returns its exit status and what it said.
-fn quickstart(cluster: &Cluster) -> anyhow::Result<(i32, String)> {
+/// Runs a quickstart that is expected to fail, and returns its exit status and stderr.
+fn run_failing_quickstart(cluster: &Cluster) -> anyhow::Result<(i32, String)> {
     let output = Command::new(cluster.program("storctl"))
         .args(["quickstart", "--dir"])
         .arg(cluster.dir())
         .stdin(Stdio::null())
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    println!("storctl quickstart\n{}", said.trim_end());
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    println!("storctl quickstart\n{}", stderr.trim_end());
     ensure!(
         output.stdout.is_empty(),
         "{}",
         String::from_utf8_lossy(&output.stdout)
     );
-    Ok((output.status.code().unwrap_or(-1), said))
+    Ok((output.status.code().unwrap_or(-1), stderr))
 }
 
-/// Where the first volume is, as the quickstart's screen says, which must be what the cluster says.
-fn demo(cluster: &Cluster) -> anyhow::Result<String> {
-    let said = wait::that(wait::LONG, "the quickstart says that it is up", || {
-        let said = cluster.said();
-        let is_up = said.contains("Ctrl-C stops the cluster");
-        Ok(if is_up { Ok(said) } else { Err(said) })
-    })?;
-    let mut lines = said
+/// Returns the device path or NBD URI of the demo volume from the quickstart output. Checks that it matches
+/// the attachment that the cluster reports.
+fn demo_location(cluster: &Cluster) -> anyhow::Result<String> {
+    let output = wait::that(
+        wait::LONG,
+        "quickstart reports that the cluster is running",
+        || {
+            let output = cluster.quickstart_output();
+            let is_up = output.contains("Ctrl-C stops the cluster");
+            Ok(if is_up { Ok(output) } else { Err(output) })
+        },
+    )?;
+    let mut lines = output
         .lines()
         .skip_while(|line| !line.starts_with("  volume demo "));
-    let place = lines.nth(1).and_then(|line| line.trim().strip_prefix("on k1: "));
-    let place = place.with_context(|| format!("it does not say where the volume is:\n{said}"))?;
+    let location = lines.nth(1).and_then(|line| line.trim().strip_prefix("on k1: "));
+    let location = location
+        .with_context(|| format!("the output does not give the location of the demo volume:\n{output}"))?;
     let attachment = Volume::of(cluster, "demo").attachment(CLIENT)?;
     ensure!(
-        [&attachment.device, &attachment.nbd_uri].contains(&&place.to_owned()),
-        "{place} is not {attachment:?}"
+        [&attachment.device, &attachment.nbd_uri].contains(&&location.to_owned()),
+        "location {location} does not match {attachment:?}"
     );
-    Ok(place.to_owned())
+    Ok(location.to_owned())
 }
 
 #[test]
-fn a_quickstart_that_can_t_be_is_refused_and_disturbs_nothing() -> anyhow::Result<()> {
+fn conflicting_quickstart_is_rejected_without_side_effects() -> anyhow::Result<()> {
     cluster::with_demo(|cluster| {
-        let place = demo(cluster)?;
+        let location = demo_location(cluster)?;
         let history = {
             let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
             let medium = volume.attach_socket()?;
@@ -418,43 +457,56 @@ fn a_quickstart_that_can_t_be_is_refused_and_disturbs_nothing() -> anyhow::Resul
         };
         let daemons = || CONTROLLERS.iter().chain(&STORAGE).chain([&CLIENT]);
         let before: Vec<_> = daemons().map(|name| cluster.pid(name)).collect();
-        let (exit, said) = quickstart(cluster)?;
+        let (exit, stderr) = run_failing_quickstart(cluster)?;
         ensure!(
-            exit == 4 && said.contains("already runs"),
-            "exit status {exit}: {said}"
+            exit == 4 && stderr.contains("already runs"),
+            "exit status {exit}: {stderr}"
         );
         let after: Vec<_> = daemons().map(|name| cluster.pid(name)).collect();
         ensure!(before == after, "{before:?} became {after:?}");
 
-        cluster.end()?;
+        cluster.stop_quickstart()?;
         let record = cluster.dir().join("quickstart.json");
         let content = set_version(&record, "version", 99)?;
         let newer = fs::read_to_string(&record)?;
-        let (exit, said) = quickstart(cluster)?;
-        ensure!(exit == 4 && said.contains("newer"), "exit status {exit}: {said}");
-        ensure!(fs::read_to_string(&record)? == newer, "the record was changed");
+        let (exit, stderr) = run_failing_quickstart(cluster)?;
+        ensure!(
+            exit == 4 && stderr.contains("newer"),
+            "exit status {exit}: {stderr}"
+        );
+        ensure!(
+            fs::read_to_string(&record)? == newer,
+            "quickstart.json was changed"
+        );
         fs::write(&record, content)?;
 
-        // A satellite's port would be changed for a free one; a controller's is known to the others.
+        // Quickstart would move a satellite to a free port. It cannot move a controller, because the other
+        // controllers store its address.
         let port = cluster.port("c2")?;
-        let taken = TcpListener::bind(("127.0.0.1", port))?;
-        let (exit, said) = quickstart(cluster)?;
+        let listener = TcpListener::bind(("127.0.0.1", port))?;
+        let (exit, stderr) = run_failing_quickstart(cluster)?;
         ensure!(
-            exit == 4 && said.contains(&port.to_string()),
-            "exit status {exit}: {said}"
+            exit == 4 && stderr.contains(&port.to_string()),
+            "exit status {exit}: {stderr}"
         );
-        let left = process::all_of(&cluster.dir());
-        ensure!(left.is_empty(), "it left processes {left:?}");
-        // What it had started already ended when it was told to.
-        ensure!(!said.contains("killing"), "{said}");
-        drop(taken);
+        let remaining = process::all_of(&cluster.dir());
+        ensure!(
+            remaining.is_empty(),
+            "quickstart left processes running: {remaining:?}"
+        );
+        // The processes that quickstart had already started shut down without being killed.
+        ensure!(!stderr.contains("killing"), "{stderr}");
+        drop(listener);
 
-        // The same cluster, with its volumes attached where they were.
-        cluster.begin()?;
-        let again = demo(cluster)?;
-        ensure!(again == place, "the first volume was {place} and is {again}");
+        // Restart the same cluster. Its volumes are attached at the same locations.
+        cluster.resume_quickstart()?;
+        let new_location = demo_location(cluster)?;
+        ensure!(
+            new_location == location,
+            "the demo volume moved from {location} to {new_location}"
+        );
         let volume = Volume::of(cluster, "db1");
         let medium = volume.medium(&volume.wait_attached(CLIENT)?)?;
-        volume.closes_well(CLIENT, &medium, history)
+        volume.verify_and_detach(CLIENT, &medium, history)
     })
 }

@@ -1,4 +1,4 @@
-//! Pools on btrfs: copies share their blocks as on XFS, and what is told of space is so.
+//! Pools on btrfs. Snapshots share blocks as on XFS, and space usage is reported correctly.
 
 use anyhow::ensure;
 use stor_api::objects::Snapshot;
@@ -7,41 +7,50 @@ use stor_tests::medium::Medium;
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::{reflink, wait};
 
-use super::copies::{equal, make, nothing_leaks, under_load};
+use super::consistency::{compare_replicas, create_snapshot, delete_all_and_check_no_leaks, under_load};
 
 const MIB: usize = 1 << 20;
-/// Written to each replica.
-const WRITTEN: usize = 40 * MIB;
-/// What logs, databases and the file system's own trees may take meanwhile.
-const OTHERS: usize = 16 * MIB;
+/// Bytes written to each replica.
+const WRITTEN_BYTES: usize = 40 * MIB;
+/// Allowance for the space that logs, databases and file system metadata use during the test.
+const OVERHEAD_BYTES: usize = 16 * MIB;
 
-/// Writes the same byte everywhere.
+/// Fills the first `WRITTEN_BYTES` of the volume with `byte`.
 fn write(medium: &Medium, byte: u8) -> anyhow::Result<()> {
-    let mut open = medium.open()?;
-    for at in (0..WRITTEN).step_by(MIB) {
-        open.write(at as u64, &vec![byte; MIB])?;
+    let mut connection = medium.open()?;
+    for at in (0..WRITTEN_BYTES).step_by(MIB) {
+        connection.write(at as u64, &vec![byte; MIB])?;
     }
-    Ok(open.flush()?)
+    Ok(connection.flush()?)
 }
 
-/// Waits until each copy's space is told: all it refers to, and what it has to itself.
-fn told(cluster: &Cluster, good: impl Fn(usize, usize) -> bool) -> anyhow::Result<Snapshot> {
-    wait::that(wait::LONG, "the copies' space is told", || {
-        let one = cluster.run(cluster.client().snapshot("db1", "first"))?;
-        let bytes = |told: Option<u64>| told.and_then(|told| usize::try_from(told).ok());
-        let all = one.copies.iter().all(|copy| {
-            let space = bytes(copy.allocated_bytes).zip(bytes(copy.own_bytes));
-            space.is_some_and(|(all, own)| good(all, own))
-        });
-        Ok(if all { Ok(one) } else { Err(format!("{one:?}")) })
-    })
+/// Waits until the referenced and exclusive bytes of every snapshot replica are reported and satisfy
+/// `accept`.
+fn wait_for_usage(cluster: &Cluster, accept: impl Fn(usize, usize) -> bool) -> anyhow::Result<Snapshot> {
+    wait::that(
+        wait::LONG,
+        "the space usage of the snapshot replicas is reported",
+        || {
+            let snapshot = cluster.run(cluster.client().snapshot("db1", "first"))?;
+            let bytes = |reported: Option<u64>| reported.and_then(|reported| usize::try_from(reported).ok());
+            let all = snapshot.copies.iter().all(|replica| {
+                let space = bytes(replica.allocated_bytes).zip(bytes(replica.own_bytes));
+                space.is_some_and(|(all, exclusive)| accept(all, exclusive))
+            });
+            Ok(if all {
+                Ok(snapshot)
+            } else {
+                Err(format!("{snapshot:?}"))
+            })
+        },
+    )
 }
 
-/// Waits until the pools, which are all on one file system, have so much free.
-fn free(cluster: &Cluster, good: impl Fn(u64) -> bool) -> anyhow::Result<u64> {
-    wait::that(wait::LONG, "the pool's free space is told", || {
+/// Waits until the free space of the pools satisfies `accept`. All pools are on the same file system.
+fn wait_for_free_space(cluster: &Cluster, accept: impl Fn(u64) -> bool) -> anyhow::Result<u64> {
+    wait::that(wait::LONG, "the pool reports the expected free space", || {
         let free = cluster.run(cluster.client().pool(POOL, "s1"))?.free_bytes;
-        Ok(if good(free) {
+        Ok(if accept(free) {
             Ok(free)
         } else {
             Err(free.to_string())
@@ -50,38 +59,42 @@ fn free(cluster: &Cluster, good: impl Fn(u64) -> bool) -> anyhow::Result<u64> {
 }
 
 #[test]
-fn copies_on_btrfs_share_blocks_and_their_space_is_told() -> anyhow::Result<()> {
-    let test = "copies_on_btrfs_share_blocks_and_their_space_is_told";
-    super::with_on(test, Setup::ONE_CONTROLLER, reflink::BTRFS, |cluster| {
+fn btrfs_snapshots_share_blocks_and_report_space_usage() -> anyhow::Result<()> {
+    let test = "btrfs_snapshots_share_blocks_and_report_space_usage";
+    super::with_file_system(test, Setup::ONE_CONTROLLER, reflink::BTRFS, |cluster| {
         let pool = cluster.run(cluster.client().pool(POOL, "s1"))?;
         ensure!(pool.snapshots == "reflink", "{pool:?}");
         let empty = pool.free_bytes;
         let volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
-        let (twice, others) = (2 * WRITTEN as u64, OTHERS as u64);
+        let (twice, overhead) = (2 * WRITTEN_BYTES as u64, OVERHEAD_BYTES as u64);
         write(&medium, 1)?;
-        let before = free(cluster, |free| free <= empty - twice + others)?;
+        let before = wait_for_free_space(cluster, |free| free <= empty - twice + overhead)?;
 
-        make(cluster, "db1", "first")?;
-        told(cluster, |all, own| all >= WRITTEN && own == 0)?;
-        let now = free(cluster, |_| true)?;
+        create_snapshot(cluster, "db1", "first")?;
+        wait_for_usage(cluster, |referenced, exclusive| {
+            referenced >= WRITTEN_BYTES && exclusive == 0
+        })?;
+        let now = wait_for_free_space(cluster, |_| true)?;
         ensure!(
-            now + others >= before,
-            "of {before} bytes free, a snapshot left {now}"
+            now + overhead >= before,
+            "the snapshot reduced the free space from {before} to {now} bytes"
         );
 
         write(&medium, 2)?;
-        let one = told(cluster, |all, own| all >= WRITTEN && own >= WRITTEN)?;
-        free(cluster, |free| free <= before - twice + others)?;
-        let held = equal(cluster, &one)?;
-        let (first, rest) = held.split_at(WRITTEN);
+        let snapshot = wait_for_usage(cluster, |referenced, exclusive| {
+            referenced >= WRITTEN_BYTES && exclusive >= WRITTEN_BYTES
+        })?;
+        wait_for_free_space(cluster, |free| free <= before - twice + overhead)?;
+        let content = compare_replicas(cluster, &snapshot)?;
+        let (first, rest) = content.split_at(WRITTEN_BYTES);
         ensure!(first.iter().all(|byte| *byte == 1) && rest.iter().all(|byte| *byte == 0));
         volume.detach(CLIENT)?;
-        volume.copies_are_equal()?;
+        volume.check_replicas_identical()?;
 
         cluster.run(cluster.client().delete_snapshot("db1", "first"))?;
-        free(cluster, |free| free + others >= before)?;
-        nothing_leaks(cluster)?;
+        wait_for_free_space(cluster, |free| free + overhead >= before)?;
+        delete_all_and_check_no_leaks(cluster)?;
         under_load(cluster, 5)
     })
 }

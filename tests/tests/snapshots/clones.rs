@@ -1,4 +1,5 @@
-//! A volume made of what another one holds is one wish: whoever dies, it is there in the end and nothing else is.
+//! Cloning a volume is a single request. Whichever process crashes, the clone is completed or rolled back,
+//! and no temporary snapshot remains.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -10,32 +11,37 @@ use stor_tests::cluster::{CLIENT, Cluster, Setup};
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::wait;
 
-use super::copies::nothing_leaks;
+use super::consistency::delete_all_and_check_no_leaks;
 
-/// Waits until nobody is at it any more; whether the volume is there. What failed is shown for a minute: `shown`: that
-/// is not waited for.
-fn over(cluster: &Cluster, name: &str, shown: bool) -> anyhow::Result<bool> {
-    wait::that(wait::LONG, &format!("the clone {name} is made or undone"), || {
-        let left = cluster.run(cluster.client().snapshots(&Filter::default()))?;
-        let failed = left.iter().all(|one| one.state == SnapshotState::Failed);
-        Ok(if left.is_empty() || (shown && failed) {
-            Ok(())
-        } else {
-            Err(format!("{left:?}"))
-        })
-    })?;
+/// Waits until the clone is completed or rolled back, and returns whether the volume exists. The snapshot of
+/// a failed clone stays listed for a minute. With `ignore_failed`, this function does not wait for its
+/// removal.
+fn wait_for_clone(cluster: &Cluster, name: &str, ignore_failed: bool) -> anyhow::Result<bool> {
+    wait::that(
+        wait::LONG,
+        &format!("the clone {name} is created or rolled back"),
+        || {
+            let remaining = cluster.run(cluster.client().snapshots(&Filter::default()))?;
+            let failed = remaining.iter().all(|one| one.state == SnapshotState::Failed);
+            Ok(if remaining.is_empty() || (ignore_failed && failed) {
+                Ok(())
+            } else {
+                Err(format!("{remaining:?}"))
+            })
+        },
+    )?;
     let all = cluster.run(cluster.client().volumes(&Filter::default()))?;
     Ok(all.iter().any(|volume| volume.name == name))
 }
 
 #[test]
-fn a_clone_is_made_or_not_there_whoever_dies() -> anyhow::Result<()> {
-    let name = "a_clone_is_made_or_not_there_whoever_dies";
+fn clone_is_atomic_under_crashes() -> anyhow::Result<()> {
+    let name = "clone_is_atomic_under_crashes";
     super::with_setup(name, Setup::THREE_CONTROLLERS, |cluster| {
         let volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let history = volume.fill(&medium, 256)?;
-        let mut made = 0;
+        let mut created = 0;
         for (round, delay) in [0_u64, 20, 50, 100, 150, 250, 400, 700].into_iter().enumerate() {
             let name = format!("copy{round}");
             let mut child = Command::new(cluster.program("storctl"))
@@ -46,7 +52,7 @@ fn a_clone_is_made_or_not_there_whoever_dies() -> anyhow::Result<()> {
                 .stderr(Stdio::null())
                 .spawn()?;
             std::thread::sleep(Duration::from_millis(delay));
-            // Who asked is gone, and with it whoever carries it out, or makes it.
+            // Kill the client. In some rounds, also kill the leader or a node that stores the clone.
             child.kill()?;
             child.wait()?;
             let victim = match round % 3 {
@@ -58,30 +64,30 @@ fn a_clone_is_made_or_not_there_whoever_dies() -> anyhow::Result<()> {
                 cluster.kill(&[victim])?;
                 cluster.start_again(&[victim])?;
             }
-            if over(cluster, &name, true)? {
-                made += 1;
+            if wait_for_clone(cluster, &name, true)? {
+                created += 1;
                 let clone = Volume::of(cluster, &name);
-                super::elsewhere::settled(&clone)?;
-                clone.copies_are_equal()?;
-                clone.copies_hold(&history)?;
+                super::restore_placement::wait_for_moves(&clone)?;
+                clone.check_replicas_identical()?;
+                clone.verify_replicas(&history)?;
             }
             volume.wait_in_sync()?;
             cluster.wait_healthy()?;
         }
-        println!("{made} of 8 were made");
-        ensure!(made > 0, "none was made");
+        println!("{created} of 8 clones were created");
+        ensure!(created > 0, "no clone was created");
         volume.detach(CLIENT)?;
-        nothing_leaks(cluster)
+        delete_all_and_check_no_leaks(cluster)
     })
 }
 
 #[test]
-fn a_clone_that_has_no_place_is_undone() -> anyhow::Result<()> {
+fn clone_that_cannot_be_placed_is_rolled_back() -> anyhow::Result<()> {
     // Still long enough for storctl to read the reason on a busy machine.
     let setup = Setup::ONE_CONTROLLER.with_timeouts("failed-clone-retention=15");
-    super::with_setup("a_clone_that_has_no_place_is_undone", setup, |cluster| {
+    super::with_setup("clone_that_cannot_be_placed_is_rolled_back", setup, |cluster| {
         let _volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
-        let (status, _, why) = cluster.storctl(&[
+        let (status, _, stderr) = cluster.storctl(&[
             "volume",
             "create",
             "wide",
@@ -91,18 +97,18 @@ fn a_clone_that_has_no_place_is_undone() -> anyhow::Result<()> {
             "5",
         ])?;
         ensure!(
-            status == 1 && why.contains("can't be made of snapshot"),
-            "{status} {why}"
+            status == 1 && stderr.contains("can't be made of snapshot"),
+            "{status} {stderr}"
         );
         let spec = RestoreSpec {
             name: "db2".to_owned(),
             replicas: Some(2),
             ..RestoreSpec::default()
         };
-        // Asked for twice, it is one.
+        // Repeating the request creates only one clone.
         cluster.run(cluster.client().clone_volume("db1", &spec))?;
         cluster.run(cluster.client().clone_volume("db1", &spec))?;
-        let (status, said, why) = cluster.storctl(&[
+        let (status, stdout, stderr) = cluster.storctl(&[
             "volume",
             "create",
             "db2",
@@ -111,15 +117,15 @@ fn a_clone_that_has_no_place_is_undone() -> anyhow::Result<()> {
             "--replicas",
             "2",
         ])?;
-        ensure!(status == 0, "{said}{why}");
-        let (status, _, why) = cluster.storctl(&["volume", "create", "db1", "--from-volume", "db2"])?;
-        ensure!(status == 4, "{status} {why}");
+        ensure!(status == 0, "{stdout}{stderr}");
+        let (status, _, stderr) = cluster.storctl(&["volume", "create", "db1", "--from-volume", "db2"])?;
+        ensure!(status == 4, "{status} {stderr}");
         // The failed clone is removed when its retention time is over.
         ensure!(
-            !over(cluster, "wide", false)?,
-            "there is a volume of five replicas"
+            !wait_for_clone(cluster, "wide", false)?,
+            "the clone with five replicas exists"
         );
-        ensure!(over(cluster, "db2", false)?);
-        nothing_leaks(cluster)
+        ensure!(wait_for_clone(cluster, "db2", false)?);
+        delete_all_and_check_no_leaks(cluster)
     })
 }

@@ -1,13 +1,14 @@
-//! Each operation of the satellites is killed at each of its steps: it completes or is undone, every copy holds what was written,
-//! and nothing is left over.
+//! Crash tests for every step of the satellites' operations. Each operation must complete or be rolled back,
+//! every replica must hold the written data, and nothing may be left behind.
 //!
-//! An operation runs once, to learn by which failure points it leads; once with a leader that dies when it has taken the wish; then
-//! once for each of these points. By default a point is
-//! tried in the first operation that passes it; `STOR_EVERY_STEP=1` tries every point of every node in every operation, and
-//! `STOR_EVERY_STEP=pool` in those only that have that word in their name.
+//! An operation first runs without a crash, to record the failpoints that it passes. It then runs once with a
+//! leader crash after the request is accepted, and once for each recorded failpoint. By default, a failpoint
+//! is tested only in the first operation that passes it. `STOR_EVERY_STEP=1` tests every failpoint of every
+//! node in every operation. `STOR_EVERY_STEP=pool` does the same, but only for operations that have that word
+//! in their name.
 //!
-//! Each group of operations is a test with its own cluster. By default a test first runs the operations of the earlier
-//! groups undisturbed, to learn which points those groups try.
+//! Each group of operations is a test with its own cluster. By default, a test first runs the operations of
+//! the earlier groups without crashes, to find out which failpoints those groups cover.
 
 mod operations;
 
@@ -25,14 +26,15 @@ use stor_tests::history::History;
 use stor_tests::volume::Volume;
 use stor_tests::{reflink, skip, wait};
 
-use self::operations::{GONE, NEW, OPERATIONS, Operation, directory, run};
-use super::copies::{equal, make, nothing_leaks};
+use self::operations::{CREATE_VOLUME, DELETE_VOLUME, OPERATIONS, Operation, extra_pool_dir, run};
+use super::consistency::{compare_replicas, create_snapshot, delete_all_and_check_no_leaks};
 
-/// Of a volume, at first.
+/// Initial size of each volume.
 const SIZE: u64 = 8 << 20;
 /// Blocks written to each volume.
 const SLOTS: usize = 512;
-/// The leader dies in every operation. A satellite that dies in an offline resync makes the controller back off.
+/// Three controllers, because the leader is killed in every operation. The resync backoff is short, because a
+/// satellite crash during an offline resync makes the controller back off.
 const SETUP: Setup = Setup::THREE_CONTROLLERS.with_timeouts("resync-backoff=2");
 
 /// A run of consecutive entries of [`OPERATIONS`].
@@ -45,22 +47,22 @@ enum Group {
 }
 
 #[test]
-fn a_killed_volume_operation_completes_or_is_undone() -> anyhow::Result<()> {
+fn crashed_volume_operation_completes_or_rolls_back() -> anyhow::Result<()> {
     kill_at_every_step(Group::Volumes)
 }
 
 #[test]
-fn a_killed_snapshot_operation_completes_or_is_undone() -> anyhow::Result<()> {
+fn crashed_snapshot_operation_completes_or_rolls_back() -> anyhow::Result<()> {
     kill_at_every_step(Group::Snapshots)
 }
 
 #[test]
-fn a_killed_resize_or_replica_operation_completes_or_is_undone() -> anyhow::Result<()> {
+fn crashed_resize_or_replica_operation_completes_or_rolls_back() -> anyhow::Result<()> {
     kill_at_every_step(Group::Replicas)
 }
 
 #[test]
-fn a_killed_node_or_pool_operation_completes_or_is_undone() -> anyhow::Result<()> {
+fn crashed_node_or_pool_operation_completes_or_rolls_back() -> anyhow::Result<()> {
     kill_at_every_step(Group::NodesAndPools)
 }
 
@@ -70,198 +72,214 @@ fn kill_at_every_step(group: Group) -> anyhow::Result<()> {
         return Ok(());
     }
     let cluster = Cluster::start_prepared(SETUP, |dir| {
-        Cluster::prepare_points(dir)?;
+        Cluster::enable_failpoints(dir)?;
         reflink::XFS.mount(dir)
     })?;
-    let done = run_group(&cluster, group).and_then(|()| cluster.leaves_nothing());
-    if done.is_err() {
+    let result = run_group(&cluster, group).and_then(|()| cluster.check_no_orphans());
+    if result.is_err() {
         cluster.keep_logs();
     }
-    done
+    result
 }
 
 fn run_group(cluster: &Cluster, group: Group) -> anyhow::Result<()> {
-    let every = std::env::var("STOR_EVERY_STEP").ok();
-    let only = every.as_deref().filter(|word| *word != "1");
-    let every = every.is_some();
-    fs::create_dir(directory(cluster))?;
+    let exhaustive = std::env::var("STOR_EVERY_STEP").ok();
+    let name_filter = exhaustive.as_deref().filter(|word| *word != "1");
+    let exhaustive = exhaustive.is_some();
+    fs::create_dir(extra_pool_dir(cluster))?;
     let base = Volume::create(cluster, "base", SIZE, &["s1", "s2"])?;
-    // `v` begins on the same nodes.
+    // Make sure that `v` is initially placed on the same nodes.
     Volume::create(cluster, "v", SIZE, &["s1", "s2"])?;
-    run(cluster, GONE)?;
-    let held = base.fill_and_detach(SLOTS)?;
-    make(cluster, "base", "kept")?;
+    run(cluster, DELETE_VOLUME)?;
+    let history = base.fill_and_detach(SLOTS)?;
+    create_snapshot(cluster, "base", "kept")?;
     let mut tried = BTreeSet::new();
     for operation in OPERATIONS
         .iter()
-        .filter(|operation| !every && operation.group < group)
+        .filter(|operation| !exhaustive && operation.group < group)
     {
-        let passed = round(cluster, operation, &held, Death::None)
-            .with_context(|| format!("{}, undisturbed", operation.name))?;
+        let passed = round(cluster, operation, &history, Crash::None)
+            .with_context(|| format!("{}, without a crash", operation.name))?;
         tried.extend(passed.into_iter().map(|(_, point)| point));
     }
-    let asked = |operation: &&Operation| {
-        operation.group == group && only.is_none_or(|word| operation.name.contains(word))
+    let is_selected = |operation: &&Operation| {
+        operation.group == group && name_filter.is_none_or(|word| operation.name.contains(word))
     };
-    for operation in OPERATIONS.iter().filter(asked) {
-        let begun = Instant::now();
-        let round = |death| round(cluster, operation, &held, death);
-        let mut points = round(Death::None).with_context(|| format!("{}, undisturbed", operation.name))?;
-        round(Death::Leader).with_context(|| format!("{}: the leader dies", operation.name))?;
-        if !every {
+    for operation in OPERATIONS.iter().filter(is_selected) {
+        let start = Instant::now();
+        let round = |crash| round(cluster, operation, &history, crash);
+        let mut points =
+            round(Crash::None).with_context(|| format!("{}, without a crash", operation.name))?;
+        round(Crash::Leader).with_context(|| format!("{}: leader crash", operation.name))?;
+        if !exhaustive {
             points.retain(|(_, point)| tried.insert(point.clone()));
         }
         let (mut missed, count) = (Vec::new(), points.len());
         for (node, point) in &points {
-            let at = || format!("{}: {node} dies at {point}", operation.name);
-            let dies = || {
-                let passed = round(Death::At(node, point)).with_context(at)?;
+            let context = || format!("{}: {node} crashes at {point}", operation.name);
+            let run_with_crash = || {
+                let passed = round(Crash::At(node, point)).with_context(context)?;
                 anyhow::Ok(passed.contains(&(node.clone(), point.clone())))
             };
-            // An engine may have been started on another node, and pools are looked at now and then.
-            if !dies()? && !dies()? {
+            // Try twice. A failpoint can be missed because the engine may start on another node, and because
+            // pools are only polled periodically.
+            if !run_with_crash()? && !run_with_crash()? {
                 missed.push(format!("{node} {point}"));
             }
         }
         println!(
-            "{}: {count} points, {:?}; not reached again: {missed:?}",
+            "{}: {count} failpoints, {:?}; not reached again: {missed:?}",
             operation.name,
-            begun.elapsed()
+            start.elapsed()
         );
         ensure!(missed.len() * 2 <= count, "{}: {missed:?}", operation.name);
-        if every {
+        if exhaustive {
             cluster
-                .leaves_nothing()
+                .check_no_orphans()
                 .with_context(|| operation.name.to_owned())?;
         }
     }
-    // Only the last group has seen the points of all operations.
+    // Only the last group has recorded the failpoints of all operations.
     if group != Group::NodesAndPools {
         cluster.wait_healthy()?;
-        return nothing_leaks(cluster);
+        return delete_all_and_check_no_leaks(cluster);
     }
-    ensure!(tried.len() >= 18 || every, "{tried:?}");
-    let held = kept(cluster, &base, held)?;
+    ensure!(tried.len() >= 18 || exhaustive, "{tried:?}");
+    let history = undo_interrupted_rollback(cluster, &base, history)?;
     cluster.wait_healthy()?;
-    base.copies_are_equal()?;
-    base.copies_hold(&held)?;
-    nothing_leaks(cluster)
+    base.check_replicas_identical()?;
+    base.verify_replicas(&history)?;
+    delete_all_and_check_no_leaks(cluster)
 }
 
-/// A node dies for good, as it seems, while the volume goes back to a snapshot: it is again what it was, with what was written
-/// since the snapshot.
-fn kept(cluster: &Cluster, base: &Volume<'_>, mut held: History) -> anyhow::Result<History> {
+/// A node crashes and stays down during a rollback to a snapshot. Undoing the rollback returns the volume to
+/// its previous state, including the data written since the snapshot.
+fn undo_interrupted_rollback(
+    cluster: &Cluster,
+    base: &Volume<'_>,
+    mut history: History,
+) -> anyhow::Result<History> {
     let medium = base.attach_socket()?;
-    let mut open = medium.open()?;
-    for slot in held.slots().step_by(7) {
-        let number = held.send(slot)?;
-        open.write(slot * 4096, &stor_tests::block::fill(slot, number))?;
-        held.acknowledged(slot, number)?;
+    let mut connection = medium.open()?;
+    for slot in history.slots().step_by(7) {
+        let number = history.send(slot)?;
+        connection.write(slot * 4096, &stor_tests::block::fill(slot, number))?;
+        history.acknowledged(slot, number)?;
     }
-    open.flush()?;
-    drop(open);
+    connection.flush()?;
+    drop(connection);
     base.detach(CLIENT)?;
-    cluster.die_at("s2", "restore-shared")?;
+    cluster.crash_at("s2", "restore-shared")?;
     run(
         cluster,
         &["snapshot", "rollback", "base@kept", "--yes", "--no-wait"],
     )?;
-    wait::until(LATE, "the node is gone", || Ok(cluster.pid("s2").is_none()))?;
-    let state = base.shown()?.state;
+    wait::until(EXIT_TIMEOUT, "the node has exited", || {
+        Ok(cluster.pid("s2").is_none())
+    })?;
+    let state = base.get()?.state;
     ensure!(state == VolumeState::Creating, "{state:?}");
     run(cluster, &["snapshot", "rollback", "base@kept", "--undo"])?;
     cluster.start_again(&["s2"])?;
     base.wait_in_sync()?;
-    Ok(held)
+    Ok(history)
 }
 
-/// Every copy of every volume and snapshot holds what was written; `v` zeroes, unless it was `filled`.
-fn all_hold(cluster: &Cluster, held: &History, filled: bool) -> anyhow::Result<()> {
-    let (blank, all) = (History::new(0, held.slots().count()), Filter::default());
-    for shown in cluster.run(cluster.client().volumes(&all))? {
-        let held = if shown.name == "v" && !filled {
+/// Checks that every replica of every volume and snapshot holds the written data. `v` must hold zeroes unless
+/// it was `filled`.
+fn check_all_content(cluster: &Cluster, history: &History, filled: bool) -> anyhow::Result<()> {
+    let (blank, all) = (History::new(0, history.slots().count()), Filter::default());
+    for volume in cluster.run(cluster.client().volumes(&all))? {
+        let history = if volume.name == "v" && !filled {
             &blank
         } else {
-            held
+            history
         };
-        Volume::of(cluster, &shown.name).copies_hold(held)?;
+        Volume::of(cluster, &volume.name).verify_replicas(history)?;
     }
-    for one in cluster.run(cluster.client().snapshots(&all))? {
-        if one.state == SnapshotState::Ready {
-            let mut bytes = Cursor::new(equal(cluster, &one)?);
+    for snapshot in cluster.run(cluster.client().snapshots(&all))? {
+        if snapshot.state == SnapshotState::Ready {
+            let mut bytes = Cursor::new(compare_replicas(cluster, &snapshot)?);
             let read = |offset, into: &mut [u8]| {
                 bytes.set_position(offset);
                 Ok(bytes.read_exact(into)?)
             };
-            let checked = held.clone().check(read);
-            checked.with_context(|| format!("{}@{}", one.volume, one.name))?;
+            let checked = history.clone().check(read);
+            checked.with_context(|| format!("{}@{}", snapshot.volume, snapshot.name))?;
         }
     }
     Ok(())
 }
 
-/// Who dies in an operation.
+/// The process that crashes during an operation.
 #[derive(Clone, Copy)]
-enum Death<'a> {
+enum Crash<'a> {
     None,
-    /// When it has taken the wish.
+    /// The leader, after it has accepted the request.
     Leader,
-    /// This satellite, at this point.
+    /// The named satellite, at the named failpoint.
     At(&'a str, &'a str),
 }
 
-/// Runs an operation to its end, with a death in it; the points that it passed.
+/// Runs an operation to completion with the given crash. Returns the failpoints that it passed, as (node,
+/// failpoint) pairs.
 fn round(
     cluster: &Cluster,
     operation: &Operation,
-    held: &History,
-    death: Death<'_>,
+    history: &History,
+    crash: Crash<'_>,
 ) -> anyhow::Result<BTreeSet<(String, String)>> {
     let _device = lock_device_name(operation)?;
     if !operation.prepare.is_empty() {
-        // A replica that rejoins after the last round's death would void a snapshot that the preparation takes.
+        // A replica that rejoins after the previous round's crash would abort a snapshot that the preparation
+        // takes.
         Volume::of(cluster, "base").wait_in_sync()?;
     }
     for command in operation.prepare {
         run(cluster, command)?;
-        if *command == NEW {
+        if *command == CREATE_VOLUME {
             Volume::of(cluster, "v").fill_and_detach(SLOTS)?;
         }
     }
-    cluster.points_passed()?;
-    if let Death::At(node, point) = death {
-        cluster.die_at(node, point)?;
+    cluster.failpoints_passed()?;
+    if let Crash::At(node, point) = crash {
+        cluster.crash_at(node, point)?;
     }
     let leader = cluster.leader()?;
     run(cluster, operation.run)?;
-    if let Death::Leader = death {
+    if let Crash::Leader = crash {
         cluster.kill(&[&leader])?;
         cluster.start_again(&[&leader])?;
     }
-    let mut died = false;
-    wait::that(wait::LONG, "it is over", || {
-        if let Death::At(node, _) = death
-            && !died
+    let mut crashed = false;
+    wait::that(wait::LONG, "the operation has finished", || {
+        if let Crash::At(node, _) = crash
+            && !crashed
             && cluster.pid(node).is_none()
         {
-            died = true;
+            crashed = true;
             cluster.start_again(&[node])?;
         }
-        Ok((operation.over)(cluster))
+        Ok((operation.finished)(cluster))
     })?;
-    if let Death::At(node, _) = death {
-        // It may be the last step that kills it, when all is done for everybody else.
-        if !died && cluster.has_died(node)? {
-            wait::until(LATE, "the node is gone", || Ok(cluster.pid(node).is_none()))?;
+    if let Crash::At(node, _) = crash {
+        // The node may crash at its last step, when the rest of the cluster already considers the operation
+        // finished.
+        if !crashed && cluster.has_crashed(node)? {
+            wait::until(EXIT_TIMEOUT, "the node has exited", || {
+                Ok(cluster.pid(node).is_none())
+            })?;
             cluster.start_again(&[node])?;
         }
-        wait::that(wait::LONG, "it is still so when the node is back", || {
-            Ok((operation.over)(cluster))
-        })?;
+        wait::that(
+            wait::LONG,
+            "the operation is still finished after the node has restarted",
+            || Ok((operation.finished)(cluster)),
+        )?;
     }
-    let passed = cluster.points_passed()?;
-    all_hold(cluster, held, operation.prepare.contains(&NEW))?;
-    for command in operation.clear {
+    let passed = cluster.failpoints_passed()?;
+    check_all_content(cluster, history, operation.prepare.contains(&CREATE_VOLUME))?;
+    for command in operation.cleanup {
         run(cluster, command)?;
     }
     Ok(passed)
@@ -279,5 +297,5 @@ fn lock_device_name(operation: &Operation) -> anyhow::Result<Option<fs::File>> {
     Ok(Some(file))
 }
 
-/// A process that was killed ends at once.
-const LATE: Duration = Duration::from_secs(20);
+/// Maximum time to wait for a crashing process to exit, which it normally does immediately.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! A file system in use when the snapshot is made: the clone mounts, and is whole.
+//! Snapshot of a mounted file system under write load. A clone of the snapshot must mount and pass fsck.
 
 use std::fs;
 use std::path::Path;
@@ -11,48 +11,51 @@ use stor_tests::filesystem::{FileSystem, Kind};
 use stor_tests::skip;
 use stor_tests::volume::Volume;
 
-use super::copies::{make, nothing_leaks};
+use super::consistency::{create_snapshot, delete_all_and_check_no_leaks};
 
 const SIZE: u64 = 128 << 20;
 
 #[test]
-fn ext4_is_whole_on_a_clone_made_while_it_was_written() -> anyhow::Result<()> {
-    super::with("ext4_is_whole_on_a_clone_made_while_it_was_written", |cluster| {
-        if let Some(missing) = skip::without_transport(cluster, CLIENT, "fuse")? {
-            skip::skipped("ext4_is_whole_on_a_clone_made_while_it_was_written", &missing);
+fn clone_of_ext4_under_write_load_is_consistent() -> anyhow::Result<()> {
+    super::with("clone_of_ext4_under_write_load_is_consistent", |cluster| {
+        if let Some(missing) = skip::missing_transport(cluster, CLIENT, "fuse")? {
+            skip::skipped("clone_of_ext4_under_write_load_is_consistent", &missing);
             return Ok(());
         }
-        // Devices of all clusters of a machine are in one directory.
+        // All clusters on a machine share one device directory, so the volume name must be unique.
         let name = format!("t{}", std::process::id());
         let volume = Volume::create(cluster, &name, SIZE, &["s1", "s2"])?;
         let attachment = volume.attach(CLIENT, "fuse", false)?;
         let tree = cluster.scratch().join("tree");
-        let disk = FileSystem::make(Kind::Ext4, Path::new(&attachment.device), tree)?;
-        fs::write(disk.tree().join("kept"), b"before the snapshot")?;
-        run_ok("sync", &["-f", &disk.tree().to_string_lossy()])?;
+        let disk = FileSystem::create(Kind::Ext4, Path::new(&attachment.device), tree)?;
+        fs::write(disk.mount_point().join("kept"), b"before the snapshot")?;
+        run_ok("sync", &["-f", &disk.mount_point().to_string_lossy()])?;
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| -> anyhow::Result<()> {
             let writing = scope.spawn(|| -> std::io::Result<u32> {
                 let mut files = 0;
                 while !stop.load(Ordering::Relaxed) {
-                    fs::write(disk.tree().join(format!("f{}", files % 200)), vec![7; 20_000])?;
+                    fs::write(
+                        disk.mount_point().join(format!("f{}", files % 200)),
+                        vec![7; 20_000],
+                    )?;
                     files += 1;
                 }
                 Ok(files)
             });
-            let made = make(cluster, &name, "in-use");
+            let result = create_snapshot(cluster, &name, "in-use");
             stop.store(true, Ordering::Relaxed);
             let files = writing
                 .join()
                 .map_err(|_| anyhow::anyhow!("the writer panicked"))??;
-            println!("{files} files written meanwhile");
-            made.map(drop)
+            println!("{files} files were written during the snapshot");
+            result.map(drop)
         })?;
         let clone_name = format!("{name}c");
         let from = format!("{name}@in-use");
-        let (status, said, complained) =
+        let (status, stdout, stderr) =
             cluster.storctl(&["volume", "create", &clone_name, "--from-snapshot", &from])?;
-        ensure!(status == 0, "{said} {complained}");
+        ensure!(status == 0, "{stdout} {stderr}");
         let clone = Volume::of(cluster, &clone_name);
         let attached = clone.attach(CLIENT, "fuse", false)?;
         let other = cluster.scratch().join("clone");
@@ -64,12 +67,12 @@ fn ext4_is_whole_on_a_clone_made_while_it_was_written() -> anyhow::Result<()> {
         let kept = fs::read(other.join("kept"))?;
         run_ok("umount", &[other.to_string_lossy()])?;
         ensure!(kept == b"before the snapshot");
-        // The journal was replayed by the mount.
+        // The mount has replayed the journal.
         run_ok("e2fsck", &["-fn", &attached.device])?;
         clone.detach(CLIENT)?;
         disk.unmount()?;
         disk.check()?;
         volume.detach(CLIENT)?;
-        nothing_leaks(cluster)
+        delete_all_and_check_no_leaks(cluster)
     })
 }

@@ -1,5 +1,5 @@
-//! Snapshots of volumes in use: their copies are equal, hold one moment, and become volumes again; whoever dies in
-//! the middle, nothing is left behind.
+//! Tests of snapshots of volumes in use. The replicas of a snapshot are identical, capture a single point in
+//! time and can be restored. A crash during any operation leaves nothing behind.
 
 #![allow(
     clippy::unwrap_used,
@@ -8,15 +8,15 @@
     reason = "tests"
 )]
 
-mod anew;
 mod btrfs;
 mod clones;
-mod copies;
-mod copying;
-mod deaths;
-mod elsewhere;
+mod consistency;
+mod copy_on_write;
+mod crashes;
 mod every_step;
 mod files;
+mod rebuild;
+mod restore_placement;
 mod restored;
 
 use std::path::Path;
@@ -24,22 +24,22 @@ use std::path::Path;
 use stor_tests::cluster::{Cluster, Setup};
 use stor_tests::{reflink, skip};
 
-/// Runs a test on a cluster with one controller whose pools can share blocks.
+/// Runs a test on a cluster with one controller and pools that support reflink.
 pub(crate) fn with(name: &str, test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
     with_setup(name, Setup::ONE_CONTROLLER, test)
 }
 
-/// The same with other controllers or timeouts.
+/// Like [`with`], but with a custom number of controllers or custom timeouts.
 pub(crate) fn with_setup(
     name: &str,
     setup: Setup,
     test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    with_on(name, setup, reflink::XFS, test)
+    with_file_system(name, setup, reflink::XFS, test)
 }
 
-/// The same on a file system of a certain kind.
-pub(crate) fn with_on(
+/// Like [`with_setup`], but with the pools on the given type of file system.
+pub(crate) fn with_file_system(
     name: &str,
     setup: Setup,
     kind: reflink::Kind,
@@ -50,9 +50,9 @@ pub(crate) fn with_on(
         return Ok(());
     }
     let mut cluster = Cluster::start_prepared(setup, |dir: &Path| kind.mount(dir))?;
-    let done = test(&mut cluster).and_then(|()| cluster.leaves_nothing());
-    if done.is_err() {
+    let result = test(&mut cluster).and_then(|()| cluster.check_no_orphans());
+    if result.is_err() {
         cluster.keep_logs();
     }
-    done
+    result
 }

@@ -1,4 +1,4 @@
-//! `storctl controller add`: makes a controller on this machine and has the cluster take it in, with
+//! `storctl controller add`: creates a controller on this machine and adds it to the cluster by running
 //! `stor-controller join`.
 
 use std::ffi::OsStr;
@@ -8,21 +8,21 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use stor_api::objects::{Controller, ControllerRole, JoinTokenSpec, MemberRole, Plan};
 
-use super::subprocess::{self, Here};
+use super::subprocess::{self, LocalController};
 use crate::context::Context;
 use crate::duration;
 use crate::error::{Exit, Failure};
 use crate::parse;
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
-/// Of `controller add`.
+/// Arguments of `controller add`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AddArgs {
-    /// Its name
+    /// Name of the new controller
     #[arg(value_parser = parse::controller_name)]
     name: String,
     #[command(flatten)]
-    here: Here,
+    local: LocalController,
 }
 
 #[derive(Debug, Serialize)]
@@ -34,108 +34,115 @@ struct Added<'a> {
 }
 
 pub(super) async fn add(context: &Context, args: AddArgs) -> Result<(), Failure> {
-    let AddArgs { name, here } = args;
+    let AddArgs { name, local } = args;
     let mut all = context.client.controllers().await?;
-    if let Some(at) = all.iter().position(|controller| controller.name == name) {
-        let known = all.remove(at);
-        if unfinished(&here.dir, &name) != Some(known.id) {
+    if let Some(index) = all.iter().position(|controller| controller.name == name) {
+        let existing = all.remove(index);
+        if interrupted_join_id(&local.dir, &name) != Some(existing.id) {
             return Err(
-                Failure::new(Exit::Conflict, format!("there is a controller {name}")).help(format!(
-                    "give another name; if its host is lost, take it out first: storctl controller remove {name}"
+                Failure::new(Exit::Conflict, format!("controller {name} already exists")).help(format!(
+                    "choose another name; if its host is lost, remove the controller first: storctl \
+                     controller remove {name}"
                 )),
             );
         }
     }
-    refuse_unreachable(&here, &all)?;
-    refuse_standstill(&name, &all)?;
+    check_reachable(&local, &all)?;
+    check_quorum(&name, &all)?;
     if context.dry_run {
         let names: Vec<&str> = all.iter().map(|controller| controller.name.as_str()).collect();
         return context.out.plan(&Plan {
             steps: vec![
                 format!(
-                    "make controller {name} on this machine, in {}",
-                    here.dir.display()
+                    "create controller {name} on this machine, in {}",
+                    local.dir.display()
                 ),
-                format!("have the cluster take it in, beside {}", names.join(", ")),
+                format!(
+                    "add it to the cluster, which has the controllers {}",
+                    names.join(", ")
+                ),
             ],
             placement: Vec::new(),
         });
     }
     let seeds = all.iter().filter(|controller| controller.online);
     let seeds = seeds.flat_map(|controller| ["--seed", &controller.peer_address]);
-    let words: Vec<&OsStr> = ["join"].into_iter().chain(seeds).map(OsStr::new).collect();
+    let arguments: Vec<&OsStr> = ["join"].into_iter().chain(seeds).map(OsStr::new).collect();
     let spec = JoinTokenSpec {
         role: MemberRole::Controller,
         name: name.clone(),
     };
     let token = context.client.create_join_token(&spec).await?;
     let joining = subprocess::run(
-        &here,
+        &local,
         &name,
-        &words,
+        &arguments,
         Some(&token.token),
-        "no controller was added",
+        "cannot add the controller",
     );
-    let left = context
+    let remaining = context
         .deadline
         .saturating_duration_since(std::time::Instant::now());
-    tokio::time::timeout(left, joining).await.map_err(|_| {
+    tokio::time::timeout(remaining, joining).await.map_err(|_| {
         let waited = duration::seconds(context.timeout);
         Failure::new(
             Exit::TimedOut,
-            format!("controller {name} was not taken in after {waited}"),
+            format!("timed out after {waited} waiting for controller {name} to join"),
         )
-        .help("say the same again: it goes on where it was; --timeout waits longer")
+        .help("run the same command again to resume; use --timeout to wait longer")
     })??;
-    let until_it_runs = if can_spare_one(&all) {
-        // What was asked may be a follower that has not heard of it yet.
+    let consequence = if keeps_quorum_with_new_voter(&all) {
+        // The request may reach a follower that has not applied the membership change yet.
         wait::until(context, &format!("controller {name}"), || async {
             let all = context.client.controllers().await?;
             let found = all.iter().find(|controller| controller.name == name);
             Ok(match found {
-                Some(controller) if controller.role != ControllerRole::Learner => Look::Done(()),
-                _ => Look::Pending("has no vote yet".to_owned(), None),
+                Some(controller) if controller.role != ControllerRole::Learner => PollResult::Done(()),
+                _ => PollResult::Pending("not a voting member yet".to_owned(), None),
             })
         })
         .await?;
-        "it counts as one that is away"
+        "it counts as offline"
     } else {
-        "nothing can be changed, for the other one alone is no majority"
+        "the cluster cannot accept changes, because the other controller alone has no quorum"
     };
     let added = Added {
         kind: "controller",
         name: &name,
-        dir: &here.dir,
+        dir: &local.dir,
         result: "added",
     };
     context.out.object(&added, |_| {
         format!(
-            "controller {name} is a member and has a vote; until it runs, {until_it_runs}\n\
-             start it:  stor-controller run --dir {}\n\
-             then give its address to satellites (--controller) and to storctl (STOR_URL)\n",
-            here.dir.display()
+            "controller {name} added as a voting member; until you start it, {consequence}\nstart it:  \
+             stor-controller run --dir {}\nthen add its address to the satellites (--controller) and to \
+             storctl (STOR_URL)\n",
+            local.dir.display()
         )
     })
 }
 
-/// What counts here of a controller's `controller.json`.
+/// The fields of a controller's `controller.json` that identify an interrupted join.
 #[derive(Debug, Deserialize)]
-struct Begun {
+struct JoinState {
     complete: bool,
     id: u64,
     name: String,
 }
 
-/// The id of the controller `name` whose joining was begun in `dir` and cut off. A file that can't be read is none to go on with.
-fn unfinished(dir: &Path, name: &str) -> Option<u64> {
+/// Returns the id of controller `name` if `dir` holds an interrupted join of it. An unreadable file means
+/// that there is no join to resume.
+fn interrupted_join_id(dir: &Path, name: &str) -> Option<u64> {
     let text = std::fs::read(dir.join("controller.json")).ok()?;
-    let begun: Begun = serde_json::from_slice(&text).ok()?;
-    (!begun.complete && begun.name == name).then_some(begun.id)
+    let state: JoinState = serde_json::from_slice(&text).ok()?;
+    (!state.complete && state.name == name).then_some(state.id)
 }
 
-/// The default is for a cluster on one machine. Elsewhere nobody would reach the new one, and it would wait in vain.
-fn refuse_unreachable(here: &Here, all: &[Controller]) -> Result<(), Failure> {
-    let address = here.peer_address.as_ref().or(here.peer_listen.as_ref());
+/// Rejects a loopback peer address if other controllers are not on loopback. The default address suits only a
+/// single-machine cluster; elsewhere the new controller would be unreachable and its join would never
+/// complete.
+fn check_reachable(local: &LocalController, all: &[Controller]) -> Result<(), Failure> {
+    let address = local.peer_address.as_ref().or(local.peer_listen.as_ref());
     let is_local = address.is_none_or(|address| is_loopback(address));
     let Some(other) = all
         .iter()
@@ -146,39 +153,48 @@ fn refuse_unreachable(here: &Here, all: &[Controller]) -> Result<(), Failure> {
     if !is_local {
         return Ok(());
     }
-    Err(
-        Failure::new(Exit::Usage, "the other controllers would not reach this one")
-            .why(format!(
-                "it would listen on loopback only, and {} is {}",
-                other.name, other.peer_address
-            ))
-            .help("say where they reach this machine: --peer-listen ADDRESS:3369 --api-listen ADDRESS:3370"),
+    Err(Failure::new(
+        Exit::Usage,
+        "the new controller would be unreachable from the other controllers",
     )
+    .detail(format!(
+        "it would listen only on loopback, but controller {} has the address {}",
+        other.name, other.peer_address
+    ))
+    .help("specify addresses that they can reach: --peer-listen ADDRESS:3369 --api-listen ADDRESS:3370"))
 }
 
-/// Whether those that answer decide also while there is one more that does not.
-fn can_spare_one(all: &[Controller]) -> bool {
-    let voters = || all.iter().filter(|one| one.role != ControllerRole::Learner);
-    voters().filter(|one| one.online).count() * 2 > voters().count() + 1
+/// Whether the online voters keep a quorum after one more voter is added that is not running yet.
+fn keeps_quorum_with_new_voter(all: &[Controller]) -> bool {
+    let voters = || {
+        all.iter()
+            .filter(|controller| controller.role != ControllerRole::Learner)
+    };
+    voters().filter(|controller| controller.online).count() * 2 > voters().count() + 1
 }
 
-/// It has a vote before it runs. Nobody could take out who is lost then.
-fn refuse_standstill(name: &str, all: &[Controller]) -> Result<(), Failure> {
-    let away: Vec<&str> = all
+/// Rejects the addition if offline voters would cost the cluster its quorum. The new controller becomes a
+/// voter before it runs, and without a quorum the lost controllers could not be removed.
+fn check_quorum(name: &str, all: &[Controller]) -> Result<(), Failure> {
+    let offline: Vec<&str> = all
         .iter()
-        .filter(|one| one.role != ControllerRole::Learner && !one.online)
-        .map(|one| one.name.as_str())
+        .filter(|controller| controller.role != ControllerRole::Learner && !controller.online)
+        .map(|controller| controller.name.as_str())
         .collect();
-    if away.is_empty() || can_spare_one(all) {
+    if offline.is_empty() || keeps_quorum_with_new_voter(all) {
         return Ok(());
     }
-    let away = away.join(", ");
+    let offline = offline.join(", ");
     Err(Failure::new(
         Exit::Conflict,
-        format!("until controller {name} runs, there would be no majority, and nothing could be changed"),
+        format!(
+            "cannot add controller {name}: the cluster would have no quorum until the new controller runs"
+        ),
     )
-    .why(format!("These are away: {away}."))
-    .help("take out first who is lost for good (storctl controller remove NAME), or bring them back"))
+    .detail(format!("Offline controllers: {offline}."))
+    .help(
+        "bring them online, or first remove those that are permanently lost: storctl controller remove NAME",
+    ))
 }
 
 fn is_loopback(address: &str) -> bool {
@@ -193,9 +209,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_one_is_refused_while_it_would_stop_the_others() {
-        let cluster = |online: u64, away: u64| -> Vec<Controller> {
-            let one = |id: u64| Controller {
+    fn add_is_rejected_if_it_would_lose_quorum() {
+        let cluster = |online: u64, offline: u64| -> Vec<Controller> {
+            let controller = |id: u64| Controller {
                 name: format!("c{id}"),
                 id,
                 api_address: String::new(),
@@ -204,24 +220,24 @@ mod tests {
                 online: id <= online,
                 lag: None,
             };
-            (1..=online + away).map(one).collect()
+            (1..=online + offline).map(controller).collect()
         };
-        for (online, away) in [(1, 0), (2, 0), (3, 0), (3, 1), (5, 2)] {
+        for (online, offline) in [(1, 0), (2, 0), (3, 0), (3, 1), (5, 2)] {
             assert!(
-                refuse_standstill("c9", &cluster(online, away)).is_ok(),
-                "{online} {away}"
+                check_quorum("c9", &cluster(online, offline)).is_ok(),
+                "{online} {offline}"
             );
         }
-        for (online, away) in [(2, 1), (3, 2)] {
-            let refused = refuse_standstill("c9", &cluster(online, away)).unwrap_err();
-            assert!(refused.help.contains("controller remove"), "{refused:?}");
+        for (online, offline) in [(2, 1), (3, 2)] {
+            let failure = check_quorum("c9", &cluster(online, offline)).unwrap_err();
+            assert!(failure.help.contains("controller remove"), "{failure:?}");
         }
     }
 
     #[test]
-    fn only_what_was_cut_off_here_is_gone_on_with() {
+    fn only_an_interrupted_join_of_the_same_controller_is_resumed() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(unfinished(dir.path(), "c4"), None);
+        assert_eq!(interrupted_join_id(dir.path(), "c4"), None);
         for (text, found) in [
             (r#"{"format":1,"complete":false,"id":7,"name":"c4"}"#, Some(7)),
             (r#"{"format":1,"complete":false,"id":7,"name":"c5"}"#, None),
@@ -229,12 +245,12 @@ mod tests {
             ("{", None),
         ] {
             std::fs::write(dir.path().join("controller.json"), text).unwrap();
-            assert_eq!(unfinished(dir.path(), "c4"), found, "{text}");
+            assert_eq!(interrupted_join_id(dir.path(), "c4"), found, "{text}");
         }
     }
 
     #[test]
-    fn addresses_of_this_machine_alone() {
+    fn loopback_addresses_are_recognised() {
         for address in [
             "127.0.0.1:3369",
             "https://127.0.0.5:1",

@@ -1,6 +1,7 @@
-//! `storctl controller backup`: a copy of the catalogue in a file.
+//! `storctl controller backup`: writes a copy of the catalogue to a file.
 //!
-//! The file gets its name only when it is whole, checked and on disk: whatever is cut off leaves the one before.
+//! The file gets its final name only after it is complete, verified and durable. An interrupted backup leaves
+//! the previous file intact.
 
 use std::fs::File;
 use std::io;
@@ -15,75 +16,86 @@ use stor_host::atomic_file::sync_directory;
 use crate::context::Context;
 use crate::error::Failure;
 
-/// A backup as it is shown.
+/// The result of a backup, as printed.
 #[derive(Debug, Serialize)]
-struct Made {
+struct BackupResult {
     file: PathBuf,
     bytes: u64,
     #[serde(flatten)]
-    of: Description,
+    description: Description,
 }
 
 pub(super) async fn backup(context: &Context, file: &Path, local: bool) -> Result<(), Failure> {
-    let draft = draft(file)?;
+    let temporary = temporary_path(file)?;
     if context.dry_run {
         return context.out.plan(&stor_api::objects::Plan {
             steps: vec![format!("write a backup of the catalogue to {}", file.display())],
             placement: Vec::new(),
         });
     }
-    let made = write(context, file, &draft, local).await;
-    if made.is_err()
-        && let Err(error) = std::fs::remove_file(&draft)
+    let result = write(context, file, &temporary, local).await;
+    if result.is_err()
+        && let Err(error) = std::fs::remove_file(&temporary)
         && error.kind() != io::ErrorKind::NotFound
     {
-        crate::output::note(&format!("{} is left: {error}", draft.display()));
+        crate::output::note(&format!(
+            "cannot remove temporary file {}: {error}",
+            temporary.display()
+        ));
     }
-    context.out.object(&made?, |made| {
-        let all = if made.of.complete {
+    context.out.object(&result?, |result| {
+        let caveat = if result.description.complete {
             ""
         } else {
-            " (what this one had; later entries may be missing)"
+            " (its local copy; the latest entries may be missing)"
         };
         format!(
-            "catalogue of cluster {} written to {}: {}, up to entry {}, from controller {}{all}\n",
-            made.of.cluster_id,
-            made.file.display(),
-            size::format(made.bytes),
-            made.of.applied,
-            made.of.controller
+            "catalogue of cluster {} written to {}: {}, up to entry {}, from controller {}{caveat}\n",
+            result.description.cluster_id,
+            result.file.display(),
+            size::format(result.bytes),
+            result.description.applied,
+            result.description.controller
         )
     })
 }
 
-fn failed(doing: &str, path: &Path) -> impl FnOnce(io::Error) -> Failure {
-    let text = format!("cannot {doing} {}", path.display());
-    move |error| Failure::failed(text).why(error.to_string())
+fn io_failure(action: &str, path: &Path) -> impl FnOnce(io::Error) -> Failure {
+    let text = format!("cannot {action} {}", path.display());
+    move |error| Failure::failed(text).detail(error.to_string())
 }
 
-/// In the same directory, so that it can be renamed.
-fn draft(file: &Path) -> Result<PathBuf, Failure> {
+/// Returns the temporary path for `file`. It is in the same directory, so that it can be renamed atomically.
+fn temporary_path(file: &Path) -> Result<PathBuf, Failure> {
     let name = file
         .file_name()
-        .ok_or_else(|| Failure::failed(format!("{} is not the name of a file", file.display())))?;
-    let mut draft = name.to_owned();
-    draft.push(format!(".{}.part", std::process::id()));
-    Ok(file.with_file_name(draft))
+        .ok_or_else(|| Failure::failed(format!("{} is not a valid file name", file.display())))?;
+    let mut temporary = name.to_owned();
+    temporary.push(format!(".{}.part", std::process::id()));
+    Ok(file.with_file_name(temporary))
 }
 
-async fn write(context: &Context, file: &Path, draft: &Path, local: bool) -> Result<Made, Failure> {
+async fn write(
+    context: &Context,
+    file: &Path,
+    temporary: &Path,
+    local: bool,
+) -> Result<BackupResult, Failure> {
     use std::os::unix::fs::OpenOptionsExt as _;
-    // The catalogue holds what users call secrets, and others may write to the directory: nobody is to have the file open already.
-    match std::fs::remove_file(draft) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove", draft)(error)),
+    // The catalogue contains secrets, and other users may be able to write to the directory. Create a new
+    // file, so that no other process can already have it open.
+    match std::fs::remove_file(temporary) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(io_failure("remove", temporary)(error));
+        }
         _ => {}
     }
     let mut out = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(draft)
-        .map_err(failed("write", draft))?;
+        .open(temporary)
+        .map_err(io_failure("write", temporary))?;
     context
         .client
         .backup(local, &mut out)
@@ -94,7 +106,8 @@ async fn write(context: &Context, file: &Path, draft: &Path, local: bool) -> Res
                 if local {
                     failure
                 } else {
-                    let help = "with --local, one controller that still runs gives what it has";
+                    let help =
+                        "use --local to back up the local catalogue of a controller that is still running";
                     let help = if failure.help.is_empty() {
                         help.to_owned()
                     } else {
@@ -103,25 +116,27 @@ async fn write(context: &Context, file: &Path, draft: &Path, local: bool) -> Res
                     failure.help(help)
                 }
             }
-            other => Failure::failed(other.to_string()).help("ask again"),
+            other => Failure::failed(other.to_string()).help("retry the command"),
         })?;
-    out.sync_all().map_err(failed("write", draft))?;
+    out.sync_all().map_err(io_failure("write", temporary))?;
     drop(out);
-    let of = backup::check(draft).map_err(|error| {
-        Failure::failed("what was received is no whole backup")
-            .why(error.to_string())
-            .help("ask again")
+    let description = backup::check(temporary).map_err(|error| {
+        Failure::failed("the received backup is incomplete or corrupt")
+            .detail(error.to_string())
+            .help("retry the command")
     })?;
-    let bytes = std::fs::metadata(draft).map_err(failed("look at", draft))?.len();
-    std::fs::rename(draft, file).map_err(failed("name", file))?;
+    let bytes = std::fs::metadata(temporary)
+        .map_err(io_failure("read the size of", temporary))?
+        .len();
+    std::fs::rename(temporary, file).map_err(io_failure("rename the temporary file to", file))?;
     let directory = match file.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
-    sync_directory(directory).map_err(failed("sync", directory))?;
-    Ok(Made {
+    sync_directory(directory).map_err(io_failure("sync", directory))?;
+    Ok(BackupResult {
         file: file.to_owned(),
         bytes,
-        of,
+        description,
     })
 }

@@ -1,4 +1,4 @@
-//! `storctl controller fsck`: the catalogue against what the nodes hold. It changes nothing.
+//! `storctl controller fsck`: read-only comparison of the catalogue with the state that the nodes report.
 
 use std::time::Duration;
 
@@ -8,28 +8,31 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::table::{Column, Table};
 
-/// What differs only now is about to be settled: it is looked at twice. Nodes tell all they hold once a second.
-const AGAIN: Duration = Duration::from_secs(3);
+/// Delay before the second check, which filters out transient differences. Nodes report their full state once
+/// per second.
+const RECHECK_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(context: &Context) -> Result<(), Failure> {
     let mut found = context.client.differences().await?;
     if !found.is_empty() && !context.no_wait {
-        tokio::time::sleep(AGAIN).await;
-        let now = context.client.differences().await?;
-        let is_there = |one: &Check| {
-            let same = |other: &Check| (&one.code, &one.objects) == (&other.code, &other.objects);
-            now.iter().any(same)
+        tokio::time::sleep(RECHECK_DELAY).await;
+        let rechecked = context.client.differences().await?;
+        let persists = |check: &Check| {
+            let same = |other: &Check| (&check.code, &check.objects) == (&other.code, &other.objects);
+            rechecked.iter().any(same)
         };
-        found.retain(is_there);
+        found.retain(persists);
     }
     let count = found.len();
-    context
-        .out
-        .list(found, "the catalogue and what the nodes hold are the same", table)?;
+    context.out.list(
+        found,
+        "no differences found between the catalogue and the nodes",
+        table,
+    )?;
     match count {
         0 => Ok(()),
-        1 => Err(Failure::new(Exit::Failed, "1 difference")),
-        count => Err(Failure::new(Exit::Failed, format!("{count} differences"))),
+        1 => Err(Failure::new(Exit::Failed, "found 1 difference")),
+        count => Err(Failure::new(Exit::Failed, format!("found {count} differences"))),
     }
 }
 
@@ -37,13 +40,13 @@ fn table(found: &[Check]) -> Table {
     let mut table = Table::new(&[
         Column::left("CODE"),
         Column::left("DIFFERENCE"),
-        Column::left("WHAT TO DO"),
+        Column::left("REMEDY"),
     ]);
-    for one in found {
+    for check in found {
         table.row([
-            one.code.clone().into(),
-            one.message.clone().into(),
-            one.remedy.clone().into(),
+            check.code.clone().into(),
+            check.message.clone().into(),
+            check.remedy.clone().into(),
         ]);
     }
     table

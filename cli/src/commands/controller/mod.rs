@@ -1,4 +1,4 @@
-//! `storctl controller …`
+//! The `storctl controller` commands.
 
 use clap::Subcommand;
 use stor_api::client::Wish;
@@ -11,7 +11,7 @@ use crate::error::Failure;
 use crate::output::table::{Cell, Column, Table, Tone};
 use crate::output::{Done, confirm};
 use crate::parse;
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
 mod add;
 mod backup;
@@ -20,55 +20,56 @@ mod restore;
 mod rotate_ca;
 mod subprocess;
 
-/// Verbs.
+/// Subcommands of `storctl controller`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ControllerVerb {
-    /// All controllers
+    /// List controllers
     List,
-    /// Make a controller on this machine, and have the cluster take it in
+    /// Create a controller on this machine and add it to the cluster
     Add(add::AddArgs),
-    /// Take a controller out of the cluster
+    /// Remove a controller from the cluster
     Remove {
-        /// Its name
+        /// Controller name
         #[arg(add = completion::controllers(), value_parser = parse::existing)]
         name: String,
     },
-    /// Make another controller the leader
+    /// Transfer leadership to another controller
     TransferLeader {
-        /// Its name
+        /// Name of the new leader
         #[arg(add = completion::controllers(), value_parser = parse::existing)]
         name: String,
     },
-    /// Compare the catalogue with what the nodes hold, and say what to do about each difference
+    /// Compare the catalogue with the state of the nodes, and suggest a fix for each difference
     Fsck,
-    /// Have another authority issue all certificates anew: what is in use goes on
+    /// Replace the cluster CA and reissue all certificates, without downtime
     RotateAuthority(rotate_ca::RotateArgs),
-    /// Make a token with which a new controller can join the cluster, once
+    /// Create a single-use join token for a new controller
     Token {
-        /// The name it will have
+        /// Name of the new controller
         #[arg(value_parser = parse::controller_name)]
         name: String,
     },
-    /// Write a backup of the catalogue: of what there is, not of the volumes' data
+    /// Back up the catalogue (cluster metadata only, not volume data)
     Backup {
-        /// The file; one that is there is replaced
+        /// Backup file; an existing file is replaced
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: std::path::PathBuf,
-        /// What the first controller that answers has, without asking the others: for when they are gone
+        /// Back up the local catalogue of the first controller that responds, without a quorum; use this if
+        /// the other controllers are down
         #[arg(long)]
         local: bool,
     },
-    /// Make a new cluster of one controller, here, out of a backup of a cluster whose controllers are lost
+    /// Restore a backup as a new single-controller cluster on this machine, after all controllers are lost
     Restore(restore::RestoreArgs),
 }
 
-/// Runs a verb.
+/// Runs a `storctl controller` subcommand.
 pub(crate) async fn run(context: &Context, verb: ControllerVerb) -> Result<(), Failure> {
     let client = &context.client;
     match verb {
         ControllerVerb::List => context
             .out
-            .list(client.controllers().await?, "no controllers", table),
+            .list(client.controllers().await?, "no controllers found", table),
         ControllerVerb::Add(args) => add::add(context, args).await,
         ControllerVerb::Backup { file, local } => backup::backup(context, &file, local).await,
         ControllerVerb::Restore(args) => restore::restore(context, args).await,
@@ -76,12 +77,15 @@ pub(crate) async fn run(context: &Context, verb: ControllerVerb) -> Result<(), F
         ControllerVerb::RotateAuthority(args) => rotate_ca::rotate(context, &args).await,
         ControllerVerb::Token { name } => join_token::create(context, MemberRole::Controller, name).await,
         ControllerVerb::Remove { name } => {
-            if context.planned(&Wish::RemoveController { name: &name }).await? {
+            if context
+                .handle_dry_run(&Wish::RemoveController { name: &name })
+                .await?
+            {
                 return Ok(());
             }
             if !context.yes {
                 confirm(
-                    &removal(&name, &client.controllers().await?),
+                    &removal_prompt(&name, &client.controllers().await?),
                     &format!("storctl controller remove {name}"),
                 )?;
             }
@@ -89,48 +93,54 @@ pub(crate) async fn run(context: &Context, verb: ControllerVerb) -> Result<(), F
             context.out.done(
                 &Done::new("controller", &name, "removed"),
                 &format!(
-                    "controller {name} removed; its process can be stopped. The certificate and the authority's key in its directory are \
-                     good until there is another authority: destroy them, or storctl controller rotate-authority"
+                    "controller {name} removed; you can stop its process. The certificate and the CA key \
+                     in its directory remain valid until the CA is rotated: destroy them, or run `storctl \
+                     controller rotate-authority`"
                 ),
             )
         }
         ControllerVerb::TransferLeader { name } => {
-            if context.planned(&Wish::TransferLeader { name: &name }).await? {
+            if context
+                .handle_dry_run(&Wish::TransferLeader { name: &name })
+                .await?
+            {
                 return Ok(());
             }
             client.transfer_leader(&name).await?;
             if !context.no_wait {
-                wait::until(context, &format!("leadership of {name}"), || async {
+                wait::until(context, &format!("leadership transfer to {name}"), || async {
                     let all = client.controllers().await?;
                     let leader = all.iter().find(|c| c.role == ControllerRole::Leader);
                     if leader.is_some_and(|c| c.name == name) {
-                        return Ok(Look::Done(()));
+                        return Ok(PollResult::Done(()));
                     }
-                    let now = leader.map_or("nobody leads", |c| c.name.as_str());
-                    Ok(Look::Pending(format!("the leader is {now}"), None))
+                    let current = leader.map_or("not elected yet", |c| c.name.as_str());
+                    Ok(PollResult::Pending(format!("the leader is {current}"), None))
                 })
                 .await?;
             }
             context.out.done(
                 &Done::new("controller", &name, "leads"),
-                &format!("controller {name} leads"),
+                &format!("controller {name} is now the leader"),
             )
         }
     }
 }
 
-/// What removing a controller means, for who is to confirm it.
-fn removal(name: &str, all: &[Controller]) -> String {
-    let left = all
+/// Builds the confirmation prompt for removing a controller.
+fn removal_prompt(name: &str, all: &[Controller]) -> String {
+    let remaining = all
         .iter()
         .filter(|c| c.name != name && c.role != ControllerRole::Learner)
         .count();
     let mut text = format!(
-        "Controller {name} is taken out of the cluster for good; {left} stay. It can't come back; \
-         `storctl controller add` makes a new one."
+        "Controller {name} will be permanently removed from the cluster, leaving {remaining} voting members. It \
+         cannot rejoin; use `storctl controller add` to create a new one."
     );
-    if left < 3 {
-        text.push_str(" With fewer than three, none of them may fail.");
+    if remaining < 3 {
+        text.push_str(
+            " With fewer than three controllers, the cluster cannot tolerate a controller failure.",
+        );
     }
     text
 }
@@ -190,24 +200,24 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_says_how_many_stay() {
+    fn removal_prompt_states_the_number_of_remaining_voters() {
         let all: Vec<Controller> = (1..=4)
             .map(|id| controller(&format!("c{id}"), id, ControllerRole::Follower, true, None))
             .collect();
-        let four = removal("c1", &all);
+        let four = removal_prompt("c1", &all);
         assert!(
-            four.contains("3 stay") && !four.contains("fewer than three"),
+            four.contains("leaving 3") && !four.contains("fewer than three"),
             "{four}"
         );
-        let three = removal("c1", &all[..3]);
+        let three = removal_prompt("c1", &all[..3]);
         assert!(
-            three.contains("2 stay") && three.contains("none of them may fail"),
+            three.contains("leaving 2") && three.contains("cannot tolerate a controller failure"),
             "{three}"
         );
     }
 
     #[test]
-    fn list() {
+    fn list_output() {
         let text = table(&[
             controller("c1", 1, ControllerRole::Leader, true, None),
             controller("c2", 2, ControllerRole::Follower, true, Some(0)),

@@ -1,8 +1,8 @@
-//! `storctl controller restore`: checks a backup and makes a new cluster of it on this machine, with
-//! `stor-controller init --restore`.
+//! `storctl controller restore`: verifies a backup and creates a new cluster from it on this machine by
+//! running `stor-controller init --restore`.
 //!
-//! Refused while a cluster answers: one that lives needs no backup, and a second one of the same volumes is what
-//! this must never make.
+//! The restore is rejected while a cluster responds. A running cluster needs no restore, and two clusters
+//! must never manage the same volumes.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -12,27 +12,27 @@ use stor_api::backup::{self, Description};
 use stor_api::client::Error;
 use stor_api::objects::Plan;
 
-use super::subprocess::{self, Here};
+use super::subprocess::{self, LocalController};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::confirm;
 
-/// Of `controller restore`.
+/// Arguments of `controller restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
-    /// The backup, as `storctl controller backup` wrote it
+    /// Backup file written by `storctl controller backup`
     #[arg(value_hint = clap::ValueHint::FilePath)]
     file: PathBuf,
-    /// Name of the controller that is made here
+    /// Name of the controller to create on this machine
     #[arg(long)]
     name: String,
     #[command(flatten)]
-    here: Here,
-    /// authority.pem out of the directory of a controller that was lost: with it the nodes know the new cluster; without it
-    /// each of them has to join again
+    local: LocalController,
+    /// The authority.pem file from the directory of a lost controller. With it, the nodes trust the restored
+    /// cluster; without it, every node must rejoin
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     authority: Option<PathBuf>,
-    /// Also while a cluster answers, which is then to be given up
+    /// Restore even if a cluster responds; you must then stop using that cluster
     #[arg(long)]
     force: bool,
 }
@@ -47,17 +47,17 @@ struct Restored<'a> {
 }
 
 pub(super) async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
-    let of = backup::check(&args.file)
-        .map_err(|error| Failure::failed("this backup can't be restored").why(error.to_string()))?;
+    let description = backup::check(&args.file)
+        .map_err(|error| Failure::failed("cannot restore this backup").detail(error.to_string()))?;
     if context.dry_run {
-        return context.out.plan(&plan(&args, &of));
+        return context.out.plan(&plan(&args, &description));
     }
     if !args.force {
-        refuse_alive(context, &of).await?;
+        check_no_cluster_responds(context, &description).await?;
     }
     if !context.yes {
         confirm(
-            &question(&args, &of),
+            &confirmation_prompt(&args, &description),
             "storctl controller restore FILE --name NAME",
         )?;
     }
@@ -65,83 +65,105 @@ pub(super) async fn restore(context: &Context, args: RestoreArgs) -> Result<(), 
     let restored = Restored {
         kind: "controller",
         name: &args.name,
-        dir: &args.here.dir,
+        dir: &args.local.dir,
         result: "restored",
-        backup: &of,
+        backup: &description,
     };
     context.out.object(&restored, |_| {
         format!(
-            "controller {name} holds the catalogue of {at}\n\
-             start it:      stor-controller run --dir {dir}\n\
-             join others:   storctl controller add NAME   (on their machines, with empty directories)\n\
-             then look at:  storctl status   (volumes are locked until every storage node was heard)\n",
+            "controller {name} restored from the backup taken at {at}\nstart it:         stor-controller \
+             run --dir {dir}\nadd controllers:  storctl controller add NAME   (on each machine, with an \
+             empty directory)\ncheck progress:   storctl status   (volumes stay locked until every storage \
+             node has reported)\n",
             name = args.name,
-            at = of.at,
-            dir = args.here.dir.display()
+            at = description.at,
+            dir = args.local.dir.display()
         )
     })
 }
 
-fn plan(args: &RestoreArgs, of: &Description) -> Plan {
-    let all = if of.complete {
+fn plan(args: &RestoreArgs, description: &Description) -> Plan {
+    let caveat = if description.complete {
         ""
     } else {
-        "; it was made of one controller alone and may lack entries"
+        "; it is the local copy of one controller and may lack the latest entries"
     };
     Plan {
         steps: vec![
             format!(
-                "use the catalogue of cluster {} of {} (entry {}, controllers {}){all}",
-                of.cluster_id,
-                of.at,
-                of.applied,
-                of.controllers.join(", ")
+                "restore the catalogue of cluster {} as of {} (entry {}, controllers {}){caveat}",
+                description.cluster_id,
+                description.at,
+                description.applied,
+                description.controllers.join(", ")
             ),
             format!(
-                "make a cluster of the one controller {} in {}",
+                "create a cluster with the single controller {} in {}",
                 args.name,
-                args.here.dir.display()
+                args.local.dir.display()
             ),
-            "lock every volume until every storage node was heard".to_owned(),
+            "lock all volumes until every storage node has reported".to_owned(),
         ],
         placement: Vec::new(),
     }
 }
 
-fn question(args: &RestoreArgs, of: &Description) -> String {
+fn confirmation_prompt(args: &RestoreArgs, description: &Description) -> String {
     format!(
-        "A new cluster of the one controller {} is made from the catalogue of {}. The controllers {} must never run \
-         again on the directories they had.",
+        "A new cluster with the single controller {} will be created from the backup taken at {}. Never \
+         start the controllers {} with their old directories again.",
         args.name,
-        of.at,
-        of.controllers.join(", ")
+        description.at,
+        description.controllers.join(", ")
     )
 }
 
-async fn refuse_alive(context: &Context, of: &Description) -> Result<(), Failure> {
-    let conflict = |what: String| Failure::new(Exit::Conflict, what);
+async fn check_no_cluster_responds(context: &Context, description: &Description) -> Result<(), Failure> {
+    let conflict = |title: String| Failure::new(Exit::Conflict, title);
     match context.client.catalogue().await {
-        Ok(info) if info.cluster_id == of.cluster_id => Err(conflict(
-            "the cluster of this backup answers; nothing has to be restored".to_owned(),
+        Ok(info) if info.cluster_id == description.cluster_id => Err(conflict(
+            "cannot restore: the cluster of this backup is still running".to_owned(),
         )
-        .why("As long as a majority of its controllers lives, lost ones are replaced: storctl controller remove, then join.")
-        .help("to give up what happened since the backup, stop all of its controllers for good first; or say --force")),
-        Ok(info) => Err(conflict(format!("another cluster ({}) answers there", info.cluster_id))
-            .why(format!("The backup is of cluster {}. A catalogue is never restored into another cluster.", of.cluster_id))
-            .help("name the controllers of the lost cluster with --url, or say --force to restore on this machine anyway")),
-        // Nobody, or too few: what a restore is for.
+        .detail(
+            "While a majority of its controllers is running, replace lost controllers instead: storctl \
+             controller remove, then storctl controller add.",
+        )
+        .help(
+            "to discard all changes since the backup, first stop all of its controllers permanently, or \
+             use --force",
+        )),
+        Ok(info) => Err(conflict(format!(
+            "cannot restore: a different cluster ({}) responds at this URL",
+            info.cluster_id
+        ))
+        .detail(format!(
+            "The backup belongs to cluster {}. A catalogue cannot be restored into a different cluster.",
+            description.cluster_id
+        ))
+        .help(
+            "pass the controllers of the lost cluster with --url, or use --force to restore on this \
+                 machine anyway",
+        )),
+        // No controller responds, or there is no quorum. This is the situation that a restore is for.
         Err(Error::Unreachable { .. } | Error::TimedOut { .. } | Error::Failed(_)) => Ok(()),
         Err(other) => Err(other.into()),
     }
 }
 
 async fn run(args: &RestoreArgs) -> Result<(), Failure> {
-    let mut words = vec![OsStr::new("init"), OsStr::new("--restore"), args.file.as_os_str()];
+    let mut arguments = vec![OsStr::new("init"), OsStr::new("--restore"), args.file.as_os_str()];
     if let Some(authority) = &args.authority {
-        words.extend([OsStr::new("--authority"), authority.as_os_str()]);
+        arguments.extend([OsStr::new("--authority"), authority.as_os_str()]);
     }
     if args.force {
-        words.push(OsStr::new("--force"));
+        arguments.push(OsStr::new("--force"));
     }
-    subprocess::run(&args.here, &args.name, &words, None, "nothing was restored").await
+    subprocess::run(
+        &args.local,
+        &args.name,
+        &arguments,
+        None,
+        "cannot restore the backup",
+    )
+    .await
 }

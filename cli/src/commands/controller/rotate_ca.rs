@@ -1,4 +1,5 @@
-//! `storctl controller rotate-authority`: all certificates anew, by another authority, while everything goes on.
+//! `storctl controller rotate-authority`: CA rotation. A new CA reissues all certificates while the cluster
+//! keeps running.
 
 use clap::Args;
 use stor_api::client::Wish;
@@ -7,15 +8,16 @@ use stor_api::objects::Authority;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::{Done, confirm};
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
-/// What the command is told.
+/// Arguments of `controller rotate-authority`.
 #[derive(Debug, Args)]
 pub(crate) struct RotateArgs {
-    /// Stop believing the former authority: its key, wherever it is, is worth nothing then
+    /// Finish the rotation: stop trusting the previous CA, so that its key no longer grants access
     #[arg(long)]
     finish: bool,
-    /// With --finish: also while somebody needs it, who has to join again or gets another token
+    /// With --finish: finish even if controllers, nodes or tokens still use the previous CA; they must rejoin
+    /// or be reissued
     #[arg(long, requires = "finish")]
     force: bool,
 }
@@ -25,108 +27,114 @@ pub(super) async fn rotate(context: &Context, args: &RotateArgs) -> Result<(), F
         return finish(context, args.force).await;
     }
     let client = &context.client;
-    if context.planned(&Wish::SucceedAuthority).await? {
+    if context.handle_dry_run(&Wish::SucceedAuthority).await? {
         return Ok(());
     }
     let before = client.authority().await?;
     if before.former.is_none() {
         if !context.yes {
             confirm(
-                "Every controller and node gets a new certificate; what is in use goes on.",
+                "Every controller and node will get a new certificate. Attached volumes are not interrupted.",
                 "storctl controller rotate-authority",
             )?;
         }
         client.succeed_authority().await?;
     }
     if !context.no_wait {
-        certificates(context).await?;
+        wait_for_certificates(context).await?;
     }
-    let now = client.authority().await?;
-    context.out.object(&now, told)
+    let ca = client.authority().await?;
+    context.out.object(&ca, render_status)
 }
 
-/// Waits until everybody shows and believes what the cluster does.
-async fn certificates(context: &Context) -> Result<(), Failure> {
-    wait::until(context, "the certificates", async || {
-        let now = context.client.authority().await?;
-        if now.behind.is_empty() {
-            return Ok(Look::Done(()));
+/// Waits until every controller and node has the current certificate and trust bundle.
+async fn wait_for_certificates(context: &Context) -> Result<(), Failure> {
+    wait::until(context, "certificate update", async || {
+        let ca = context.client.authority().await?;
+        if ca.behind.is_empty() {
+            return Ok(PollResult::Done(()));
         }
-        Ok(Look::Pending(behind(&now), None))
+        Ok(PollResult::Pending(pending_members(&ca), None))
     })
     .await
     .map_err(|failure| {
         failure.help(
-            "the cluster goes on with it: repeat the command to see how far it is. Bring back who is away, or take it out of \
-             the cluster; --finish --force goes on without",
+            "the rotation continues in the background; repeat the command to see its progress. Bring \
+             offline members online or remove them, or use --finish --force to finish without them",
         )
     })
 }
 
-fn behind(now: &Authority) -> String {
-    let each = now
+fn pending_members(ca: &Authority) -> String {
+    let members = ca
         .behind
         .iter()
-        .map(|one| format!("{} {}", one.object.replace('/', " "), one.reason));
-    each.collect::<Vec<_>>().join(", ")
+        .map(|member| format!("{} {}", member.object.replace('/', " "), member.reason));
+    members.collect::<Vec<_>>().join(", ")
 }
 
 async fn finish(context: &Context, force: bool) -> Result<(), Failure> {
-    let wish = Wish::DropFormerAuthority { force };
-    if context.planned(&wish).await? {
+    let request = Wish::DropFormerAuthority { force };
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
     if force && !context.yes {
         confirm(
-            "Who has no new certificate has to join again, and tokens that name the former authority are of no use.",
+            "Controllers and nodes without a new certificate will have to rejoin, and tokens that pin the \
+             previous CA will stop working.",
             "storctl controller rotate-authority --finish --force",
         )?;
     }
     context.client.drop_former_authority(force).await?;
     if !force && !context.no_wait {
-        certificates(context).await?;
+        wait_for_certificates(context).await?;
     }
     let fingerprint = context.client.authority().await?.fingerprint;
     context.out.done(
         &Done::new("authority", &fingerprint, "alone"),
-        &format!("everybody believes authority {} alone", short(&fingerprint)),
+        &format!(
+            "CA rotation complete; only CA {} is trusted",
+            short_fingerprint(&fingerprint)
+        ),
     )
 }
 
-/// Enough to tell two apart.
-fn short(fingerprint: &str) -> &str {
+/// Shortens a fingerprint to a prefix that is long enough to distinguish two CAs.
+fn short_fingerprint(fingerprint: &str) -> &str {
     fingerprint.get(..12).unwrap_or(fingerprint)
 }
 
-fn told(now: &Authority) -> String {
-    let Some(former) = &now.former else {
+fn render_status(ca: &Authority) -> String {
+    let Some(previous) = &ca.former else {
         return format!(
-            "certificates are of authority {}, the only one\n",
-            short(&now.fingerprint)
+            "certificates are issued by CA {}, the only trusted CA\n",
+            short_fingerprint(&ca.fingerprint)
         );
     };
     let mut text = format!(
-        "certificates are of authority {}; {} is believed as well\n",
-        short(&now.fingerprint),
-        short(former)
+        "certificates are issued by CA {}; the previous CA {} is still trusted\n",
+        short_fingerprint(&ca.fingerprint),
+        short_fingerprint(previous)
     );
-    if !now.behind.is_empty() {
-        text.extend([format!("not there yet: {}\n", behind(now))]);
+    if !ca.behind.is_empty() {
+        text.extend([format!("not updated yet: {}\n", pending_members(ca))]);
     }
-    if !now.tokens.is_empty() {
+    if !ca.tokens.is_empty() {
         text.extend([format!(
-            "tokens that name the former one: {}; where each is used: storctl token renew\n",
-            now.tokens.join(", ")
+            "tokens that pin the previous CA: {}; run `storctl token renew` wherever they are used\n",
+            ca.tokens.join(", ")
         )]);
     }
-    if !now.tenants.is_empty() {
+    if !ca.tenants.is_empty() {
         text.extend([format!(
-            "tenants whose nodes join by the former one: {}; for each: storctl tenant join-token NAME\n",
-            now.tenants.join(", ")
+            "tenants whose join token pins the previous CA: {}; run `storctl tenant join-token NAME` for \
+             each\n",
+            ca.tenants.join(", ")
         )]);
     }
     text.push_str(
-        "then, and where ca.pem was handed out after giving out the new one: storctl controller rotate-authority --finish\n",
+        "replace any distributed copies of ca.pem, then finish with: storctl controller rotate-authority \
+         --finish\n",
     );
     text
 }
@@ -138,22 +146,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_to_do_is_said() {
-        let mut now = Authority {
+    fn status_lists_the_remaining_rotation_steps() {
+        let mut ca = Authority {
             fingerprint: "0a1b2c3d4e5f60718293".into(),
             former: None,
             behind: Vec::new(),
             tokens: Vec::new(),
             tenants: Vec::new(),
         };
-        let alone = told(&now);
-        now.former = Some("f0e1d2c3b4a5968778".into());
-        now.tokens = vec!["backup".into(), "ci".into()];
-        now.tenants = vec!["kc1".into()];
-        now.behind.push(AuthorityBehind {
+        let finished = render_status(&ca);
+        ca.former = Some("f0e1d2c3b4a5968778".into());
+        ca.tokens = vec!["backup".into(), "ci".into()];
+        ca.tenants = vec!["kc1".into()];
+        ca.behind.push(AuthorityBehind {
             object: "node/s3".into(),
             reason: "is not connected".into(),
         });
-        insta::assert_snapshot!(format!("{alone}\n{}", told(&now)));
+        insta::assert_snapshot!(format!("{finished}\n{}", render_status(&ca)));
     }
 }

@@ -1,4 +1,4 @@
-//! `stor-controller`, run to make a controller on this machine.
+//! Subprocess wrapper that runs `stor-controller` to create a controller on this machine.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -6,59 +6,62 @@ use std::process::Stdio;
 
 use crate::error::Failure;
 
-/// Where a controller that is made here has its data, and where it listens.
+/// Data directory and addresses of a controller that is created on this machine.
 #[derive(Debug, clap::Args)]
-pub(super) struct Here {
-    /// Its directory, which must be empty
+pub(super) struct LocalController {
+    /// Data directory of the controller; must be empty
     #[arg(long, env = "STOR_CONTROLLER_DIR", default_value = "/var/lib/stor/controller")]
     pub(super) dir: PathBuf,
-    /// Where it listens for controllers and satellites [default: 127.0.0.1:3369]
+    /// Listen address for controllers and satellites [default: 127.0.0.1:3369]
     #[arg(long, env = "STOR_PEER_LISTEN", value_name = "ADDRESS")]
     pub(super) peer_listen: Option<String>,
-    /// Where it listens for the API [default: 127.0.0.1:3370]
+    /// Listen address for the API [default: 127.0.0.1:3370]
     #[arg(long, env = "STOR_API_LISTEN", value_name = "ADDRESS")]
     api_listen: Option<String>,
-    /// HOST:PORT under which others reach the first [default: where it listens]
+    /// HOST:PORT that controllers and satellites connect to [default: the value of --peer-listen]
     #[arg(long, env = "STOR_PEER_ADDRESS", value_name = "ADDRESS")]
     pub(super) peer_address: Option<String>,
-    /// HOST:PORT under which others reach the second [default: where it listens]
+    /// HOST:PORT that API clients connect to [default: the value of --api-listen]
     #[arg(long, env = "STOR_API_ADDRESS", value_name = "ADDRESS")]
     api_address: Option<String>,
 }
 
-/// Runs `stor-controller VERB` for a controller `name` to its end, with the token it joins with. The failure says why it could not, and `otherwise`.
-/// Cancelled, it is killed; it can be repeated then.
+/// Runs `stor-controller` with `arguments` for controller `name` and waits for it to exit. `token` is the
+/// join token, if one is needed. On failure, the error has the title `error_title` and the last line of the
+/// process's standard error as its detail.
+///
+/// Cancelling the future kills the process. The call can then be repeated.
 pub(super) async fn run(
-    here: &Here,
+    local: &LocalController,
     name: &str,
-    words: &[&OsStr],
+    arguments: &[&OsStr],
     token: Option<&str>,
-    otherwise: &str,
+    error_title: &str,
 ) -> Result<(), Failure> {
-    let beside = std::env::current_exe().map(|me| me.with_file_name("stor-controller"));
-    let program = beside
+    let sibling = std::env::current_exe().map(|exe| exe.with_file_name("stor-controller"));
+    let program = sibling
         .ok()
         .filter(|path| path.exists())
         .unwrap_or_else(|| PathBuf::from("stor-controller"));
     let mut command = tokio::process::Command::new(&program);
     command
-        .args(words)
+        .args(arguments)
         .arg("--name")
         .arg(name)
         .arg("--dir")
-        .arg(&here.dir);
+        .arg(&local.dir);
     for (flag, value) in [
-        ("--peer-listen", &here.peer_listen),
-        ("--api-listen", &here.api_listen),
-        ("--peer-address", &here.peer_address),
-        ("--api-address", &here.api_address),
+        ("--peer-listen", &local.peer_listen),
+        ("--api-listen", &local.api_listen),
+        ("--peer-address", &local.peer_address),
+        ("--api-address", &local.api_address),
     ] {
         if let Some(value) = value {
             command.arg(flag).arg(value);
         }
     }
     if let Some(token) = token {
-        // Not an argument: those can be seen by everybody on the machine.
+        // Pass the token in the environment, because every user on the machine can read a command line.
         command
             .env("STOR_JOIN_TOKEN", token)
             .env_remove("STOR_CONTROLLER_JOIN_TOKEN_FILE");
@@ -67,17 +70,20 @@ pub(super) async fn run(
     let output = command
         .output()
         .await
-        .map_err(|error| cannot_run(&program, &error))?;
+        .map_err(|error| spawn_failure(&program, &error))?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let why = said.lines().last().unwrap_or_default();
-    Err(Failure::failed(otherwise).why(why.trim_start_matches("stor-controller: ").to_owned()))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let last_line = stderr.lines().last().unwrap_or_default();
+    Err(Failure::failed(error_title).detail(last_line.trim_start_matches("stor-controller: ").to_owned()))
 }
 
-fn cannot_run(program: &Path, error: &std::io::Error) -> Failure {
+fn spawn_failure(program: &Path, error: &std::io::Error) -> Failure {
     Failure::failed(format!("cannot run {}", program.display()))
-        .why(error.to_string())
-        .help("a controller is made on the machine it is to run on: install stor-controller beside storctl")
+        .detail(error.to_string())
+        .help(
+            "run this command on the machine of the new controller, with stor-controller installed in the \
+             same directory as storctl",
+        )
 }

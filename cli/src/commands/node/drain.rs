@@ -1,96 +1,105 @@
-//! `storctl node drain`, `lost`: until nothing is left on the node.
+//! `storctl node drain` and `storctl node lost`: evacuate a node and wait until it holds no replicas.
 
 use stor_api::client::{Filter, Wish};
 use stor_api::objects::{PoolState, Replica, Snapshot, SnapshotCopy, SnapshotCopyState};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::{confirm, first};
-use crate::wait::{self, Look};
+use crate::output::{confirm, preview_steps};
+use crate::wait::{self, PollResult};
 
-/// How a node is emptied.
+/// The way a node is evacuated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum How {
+pub(super) enum Evacuation {
     Drain,
     Lost,
 }
 
-pub(super) async fn empty(context: &Context, name: &str, how: How) -> Result<(), Failure> {
-    let wish = match how {
-        How::Drain => Wish::DrainNode { name },
-        How::Lost => Wish::LoseNode { name },
+pub(super) async fn evacuate(context: &Context, name: &str, mode: Evacuation) -> Result<(), Failure> {
+    let request = match mode {
+        Evacuation::Drain => Wish::DrainNode { name },
+        Evacuation::Lost => Wish::LoseNode { name },
     };
-    if context.planned(&wish).await? {
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
-    let plan = context.client.plan(&wish).await?;
-    if how == How::Lost && !context.yes {
-        confirm(&question(name, &plan.steps), &format!("storctl node lost {name}"))?;
+    let plan = context.client.plan(&request).await?;
+    if mode == Evacuation::Lost && !context.yes {
+        confirm(
+            &confirmation_prompt(name, &plan.steps),
+            &format!("storctl node lost {name}"),
+        )?;
     } else {
-        context.out.ahead(&plan);
+        context.out.announce(&plan);
     }
-    let node = match how {
-        How::Drain => context.client.drain_node(name).await?,
-        How::Lost => context.client.lose_node(name).await?,
+    let node = match mode {
+        Evacuation::Drain => context.client.drain_node(name).await?,
+        Evacuation::Lost => context.client.lose_node(name).await?,
     };
     if !context.no_wait {
-        wait_empty(context, name, &wish).await?;
+        wait_until_evacuated(context, name, &request).await?;
     }
-    let word = match (how, context.no_wait) {
-        (_, false) => "holds no replicas any more",
-        (How::Drain, true) => "is being drained",
-        (How::Lost, true) => "was declared lost",
+    let outcome = match (mode, context.no_wait) {
+        (_, false) => "no longer holds any replicas",
+        (Evacuation::Drain, true) => "is being drained",
+        (Evacuation::Lost, true) => "was declared lost",
     };
     context
         .out
-        .object(&node, |node| format!("node {} {word}\n", node.name))
+        .object(&node, |node| format!("node {} {outcome}\n", node.name))
 }
 
-/// What is consented to.
-fn question(name: &str, steps: &[String]) -> String {
-    let steps: Vec<String> = first(steps).iter().map(|step| format!("  {step}\n")).collect();
+/// Builds the confirmation prompt for declaring a node lost.
+fn confirmation_prompt(name: &str, steps: &[String]) -> String {
+    let steps: Vec<String> = preview_steps(steps)
+        .iter()
+        .map(|step| format!("  {step}\n"))
+        .collect();
     let steps = if steps.is_empty() {
-        " Nothing on it has to be made anew. ".to_owned()
+        " No replicas need to be rebuilt. ".to_owned()
     } else {
-        format!(" That is to\n{}", steps.concat())
+        format!(" The cluster will:\n{}", steps.concat())
     };
-    format!("Node {name} is declared lost.{steps}If it comes back, it removes what it had.")
+    format!("Node {name} will be declared lost.{steps}If the node reconnects, it deletes its old replicas.")
 }
 
-async fn wait_empty(context: &Context, name: &str, wish: &Wish<'_>) -> Result<(), Failure> {
-    let done = wait::until(context, &format!("node {name}"), || async {
+async fn wait_until_evacuated(context: &Context, name: &str, request: &Wish<'_>) -> Result<(), Failure> {
+    let result = wait::until(context, &format!("evacuation of node {name}"), || async {
         let filter = Filter {
             node: Some(name.to_owned()),
             volume: None,
             tenant: None,
         };
-        let left = context.client.replicas(&filter).await?;
-        if !left.is_empty() {
-            return Ok(Look::Pending(what_is_left(&left), None));
+        let remaining = context.client.replicas(&filter).await?;
+        if !remaining.is_empty() {
+            return Ok(PollResult::Pending(describe_remaining_replicas(&remaining), None));
         }
-        // The copies of snapshots follow their replicas; those of a node that is gone can't be removed there.
-        let copies = match wish {
+        // Snapshot replicas move after their volume replicas. They cannot be removed from a lost node, so do
+        // not wait for them in that case.
+        let copies = match request {
             Wish::LoseNode { .. } => Vec::new(),
             _ => snapshots_to_wait_for(context, name, &filter).await?,
         };
         if copies.is_empty() {
-            return Ok(Look::Done(()));
+            return Ok(PollResult::Done(()));
         }
-        Ok(Look::Pending(copies_left(&copies), None))
+        Ok(PollResult::Pending(describe_remaining_snapshots(&copies), None))
     })
     .await;
-    match done {
+    match result {
         Err(failure) if failure.exit == Exit::TimedOut => {
-            let left = context.client.plan(wish).await?.steps;
-            Err(failure.why(left.join("\n")).help(
-                "the cluster goes on with it; the same command with --dry-run shows what is left, and what can't be done",
+            let remaining = context.client.plan(request).await?.steps;
+            Err(failure.detail(remaining.join("\n")).help(
+                "the evacuation continues in the background; repeat the command with --dry-run to see the \
+                 remaining and the blocked steps",
             ))
         }
-        done => done,
+        result => result,
     }
 }
 
-/// The snapshots with a copy on the node, except for copies that only wait to be deleted from a failed pool.
+/// Returns the snapshots that have a replica on the node, ignoring replicas that only await deletion from a
+/// failed pool.
 async fn snapshots_to_wait_for(
     context: &Context,
     node: &str,
@@ -105,37 +114,38 @@ async fn snapshots_to_wait_for(
     let is_abandoned = |copy: &SnapshotCopy| {
         copy.state == SnapshotCopyState::Deleting && failed.iter().any(|pool| pool.name == copy.pool)
     };
-    snapshots.retain(|one| {
-        one.copies
+    snapshots.retain(|snapshot| {
+        snapshot
+            .copies
             .iter()
             .any(|copy| copy.node == node && !is_abandoned(copy))
     });
     Ok(snapshots)
 }
 
-fn copies_left(left: &[Snapshot]) -> String {
-    let names = left
+fn describe_remaining_snapshots(remaining: &[Snapshot]) -> String {
+    let names = remaining
         .iter()
         .take(5)
-        .map(|one| format!("{}@{}", one.volume, one.name));
-    let more = if left.len() > 5 { ", …" } else { "" };
-    let word = if left.len() == 1 {
-        "copy of a snapshot is"
+        .map(|snapshot| format!("{}@{}", snapshot.volume, snapshot.name));
+    let more = if remaining.len() > 5 { ", …" } else { "" };
+    let noun = if remaining.len() == 1 {
+        "snapshot replica"
     } else {
-        "copies of snapshots are"
+        "snapshot replicas"
     };
     format!(
-        "{} {word} left: {}{more}",
-        left.len(),
+        "{} {noun} remaining: {}{more}",
+        remaining.len(),
         names.collect::<Vec<_>>().join(", ")
     )
 }
 
-fn what_is_left(left: &[Replica]) -> String {
-    let mut volumes: Vec<&str> = left.iter().map(|one| one.volume.as_str()).collect();
-    let all = volumes.len();
+fn describe_remaining_replicas(remaining: &[Replica]) -> String {
+    let mut volumes: Vec<&str> = remaining.iter().map(|replica| replica.volume.as_str()).collect();
+    let count = volumes.len();
     volumes.truncate(5);
-    let more = if all > volumes.len() { ", …" } else { "" };
-    let word = if all == 1 { "replica is" } else { "replicas are" };
-    format!("{all} {word} left: {}{more}", volumes.join(", "))
+    let more = if count > volumes.len() { ", …" } else { "" };
+    let noun = if count == 1 { "replica" } else { "replicas" };
+    format!("{count} {noun} remaining: {}{more}", volumes.join(", "))
 }

@@ -1,4 +1,4 @@
-//! `storctl node …`
+//! The `storctl node` commands.
 
 mod drain;
 
@@ -20,83 +20,83 @@ use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::{Done, Format, width};
 use crate::parse;
 
-/// Verbs.
+/// Subcommands of `storctl node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeVerb {
-    /// Register a node and print the line to run there
+    /// Register a node and print the command that starts its satellite
     Create {
-        /// Its name
+        /// Node name
         #[arg(value_parser = parse::node_name)]
         name: String,
-        /// Host name or IP address under which the other nodes reach it, without a port
+        /// Host name or IP address at which other nodes reach this node, without a port
         address: String,
-        /// It only attaches volumes, has no pools
+        /// Register a diskless node, which attaches volumes but has no pools
         #[arg(long)]
         diskless: bool,
         /// Property for placement, such as zone=a; repeatable
         #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property)]
         property: Vec<parse::PropertyList>,
-        /// Of a diskless node: whose it is [default: the cluster's own]
+        /// Tenant that owns the diskless node [default: none]
         #[arg(long, add = completion::tenants(), value_parser = parse::existing, requires = "diskless")]
         tenant: Option<String>,
     },
-    /// All nodes
+    /// List nodes
     List,
-    /// Everything about one node
+    /// Show the details of a node
     Describe {
-        /// Its name
+        /// Node name
         #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
-    /// Change the address or properties
+    /// Change the address or properties of a node
     Set {
-        /// Its name
+        /// Node name
         #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
-        /// New value; `KEY=` removes the property; repeatable
+        /// Set a property; `KEY=` removes it; repeatable
         #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property, required_unless_present = "address")]
         property: Vec<parse::PropertyList>,
         /// New host name or IP address, without a port
         #[arg(long, value_name = "HOST")]
         address: Option<String>,
     },
-    /// Move all replicas away from a node, and place none there
+    /// Move all replicas off a node and stop placing new replicas on it
     Drain {
-        /// Its name
+        /// Node name
         #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
-    /// Let a node hold replicas again
+    /// Allow replicas to be placed on a node again
     Undrain {
-        /// Its name
+        /// Node name
         #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
-    /// Declare a node that is not connected gone for good: its replicas are replaced on other nodes at once
+    /// Declare an offline node permanently lost and immediately rebuild its replicas on other nodes
     Lost {
-        /// Its name
+        /// Node name
         #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
-    /// Make a token with which a node's satellite can join the cluster, once
+    /// Create a single-use join token for a node's satellite
     Token {
-        /// Its name
+        /// Node name
         #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
-    /// Forget a node that has no pools and no attachments
+    /// Delete a node that has no pools and no attachments
     Delete {
-        /// Its name
+        /// Node name
         #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
-        /// The node is gone for good: forget its pools without replicas too, and what it still has to remove of
-        /// deleted volumes. A node that is connected is not treated so
+        /// Delete a permanently lost node together with its empty pools and its pending cleanup of deleted
+        /// volumes. Does not apply to a node that is online
         #[arg(long)]
         force: bool,
     },
 }
 
-/// Runs a verb.
+/// Runs a `storctl node` subcommand.
 pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure> {
     let client = &context.client;
     match verb {
@@ -127,7 +127,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
         }
         NodeVerb::List => context.out.list(
             client.nodes().await?,
-            "no nodes yet; register one with `storctl node create NAME ADDRESS`",
+            "no nodes found; register one with `storctl node create NAME ADDRESS`",
             table,
         ),
         NodeVerb::Describe { name } => {
@@ -137,12 +137,12 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
                 volume: None,
                 tenant: None,
             };
-            let left = tombstones(client, &filter).await?;
+            let pending_cleanup = tombstones(client, &filter).await?;
             context.out.object(&node, |node| {
                 let mut text = describe(node, jiff::Timestamp::now());
-                if !left.is_empty() {
-                    let table = left_behind(&left).render(width());
-                    text.extend([format!("\nTo be removed of deleted volumes\n{table}")]);
+                if !pending_cleanup.is_empty() {
+                    let table = left_behind(&pending_cleanup).render(width());
+                    text.extend([format!("\nReplicas of deleted volumes, pending removal\n{table}")]);
                 }
                 text
             })
@@ -156,26 +156,29 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
             (update.properties, update.address) = (parse::properties(property)?, address);
             set(context, &name, &update).await
         }
-        NodeVerb::Drain { name } => drain::empty(context, &name, drain::How::Drain).await,
-        NodeVerb::Lost { name } => drain::empty(context, &name, drain::How::Lost).await,
+        NodeVerb::Drain { name } => drain::evacuate(context, &name, drain::Evacuation::Drain).await,
+        NodeVerb::Lost { name } => drain::evacuate(context, &name, drain::Evacuation::Lost).await,
         NodeVerb::Undrain { name } => {
-            if context.planned(&Wish::UndrainNode { name: &name }).await? {
+            if context.handle_dry_run(&Wish::UndrainNode { name: &name }).await? {
                 return Ok(());
             }
             let node = client.undrain_node(&name).await?;
             context.out.object(&node, |node| {
-                format!("node {} may hold replicas again\n", node.name)
+                format!("node {} accepts replicas again\n", node.name)
             })
         }
         NodeVerb::Token { name } => join_token::create(context, MemberRole::Node, name).await,
         NodeVerb::Delete { name, force } => {
-            if context.planned(&Wish::DeleteNode { name: &name, force }).await? {
+            if context
+                .handle_dry_run(&Wish::DeleteNode { name: &name, force })
+                .await?
+            {
                 return Ok(());
             }
             client.delete_node(&name, force).await?;
             context.out.done(
                 &Done::new("node", &name, "deleted"),
-                &format!("node {name} forgotten"),
+                &format!("node {name} deleted"),
             )
         }
     }
@@ -189,21 +192,22 @@ async fn set(context: &Context, name: &str, update: &NodeUpdate) -> Result<(), F
     let node = context.client.update_node(name, update).await?;
     context
         .out
-        .object(&node, |node| format!("node {} changed\n", node.name))?;
+        .object(&node, |node| format!("node {} updated\n", node.name))?;
     if let Some((given, served)) = update.address.as_ref().zip(node.data_address.as_ref())
         && let Ok((host, Some(served_port))) = address::host_and_port(served)
         && let new_port = port(given).unwrap_or(served_port)
         && (host, served_port) != (node.address.as_str(), new_port)
     {
         context.out.remark(&format!(
-            "its replicas are still served at {served}; to move them, restart its satellite with {}",
+            "the node's replicas are still served at {served}; to use the new address, \
+             restart its satellite with {}",
             data_flags(&node.address, new_port)
         ));
     }
     Ok(())
 }
 
-/// The satellite's flags for serving replicas at `host`.
+/// Returns the satellite flags for serving replicas at `host`.
 fn data_flags(host: &str, port: u16) -> String {
     let host = host.trim_matches(['[', ']']);
     match host.parse::<IpAddr>() {
@@ -215,34 +219,36 @@ fn data_flags(host: &str, port: u16) -> String {
 }
 
 async fn create(context: &Context, spec: &NodeSpec) -> Result<(), Failure> {
-    if context.planned(&Wish::CreateNode(spec)).await? {
+    if context.handle_dry_run(&Wish::CreateNode(spec)).await? {
         return Ok(());
     }
     let node = context.client.create_node(spec).await?;
-    // Programs make a token when they want one.
+    // Create a join token only for table output. Scripts request one separately if they need it.
     let line = match context.out.format {
-        Format::Table => start_line(&context.client, &node, port(&spec.address).unwrap_or(DATA_PORT)).await,
+        Format::Table => start_command(&context.client, &node, port(&spec.address).unwrap_or(DATA_PORT)).await,
         Format::Json | Format::Yaml => Some(String::new()),
     };
     context.out.object(&node, |node| {
         format!(
-            "node {} registered; run on it:\n\n  {}\n",
+            "node {} registered; run this command on the node:\n\n  {}\n",
             node.name,
             line.as_deref().unwrap_or("stor-satellite run")
         )
     })?;
     if line.is_none() {
         context.out.remark(
-            "the controllers' addresses are not known just now: give one with --controller https://HOST:PORT",
+            "cannot determine the controller addresses at the moment; specify one with --controller \
+             https://HOST:PORT",
         );
     }
     Ok(())
 }
 
-/// The line that starts the node's satellite. Its controllers are all there are now; the satellite learns
-/// of others later.
-async fn start_line(client: &Client, node: &Node, data_port: u16) -> Option<String> {
-    // The node was made; without an answer the line is shown without its arguments.
+/// Builds the command that starts the node's satellite. It lists the current controllers; the satellite
+/// discovers later ones automatically.
+async fn start_command(client: &Client, node: &Node, data_port: u16) -> Option<String> {
+    // The node is already registered. If a request fails, the caller prints the command without its
+    // arguments.
     let controllers = client.controllers().await.ok()?;
     let spec = JoinTokenSpec {
         role: MemberRole::Node,
@@ -282,9 +288,9 @@ fn state(state: NodeState) -> Cell {
     }
 }
 
-/// With what is done to it.
-fn shown_state(node: &Node) -> Cell {
-    let how = match node.leaving {
+/// Formats the node's state, including whether it is draining or lost.
+fn state_with_evacuation(node: &Node) -> Cell {
+    let evacuation = match node.leaving {
         None => return state(node.state),
         Some(NodeLeaving::Drain) => "draining",
         Some(NodeLeaving::Lost) => "lost",
@@ -294,7 +300,7 @@ fn shown_state(node: &Node) -> Cell {
         NodeState::Offline => "offline",
         NodeState::New => "new",
     };
-    Cell::new(format!("{online}, {how}"), Tone::Warn)
+    Cell::new(format!("{online}, {evacuation}"), Tone::Warn)
 }
 
 fn properties(node: &Node) -> String {
@@ -326,7 +332,7 @@ fn table(nodes: &[Node]) -> Table {
         table.row([
             node.name.clone().into(),
             kind(node.kind).into(),
-            shown_state(node),
+            state_with_evacuation(node),
             node.address.clone().into(),
             transports(node).into(),
             node.version.clone().unwrap_or_default().into(),
@@ -341,12 +347,12 @@ fn describe(node: &Node, now: jiff::Timestamp) -> String {
     fields
         .field("Name", node.name.as_str())
         .field("Kind", kind(node.kind))
-        .field("State", shown_state(node))
+        .field("State", state_with_evacuation(node))
         .field("Address", node.address.as_str())
         .optional("Replica server", node.data_address.as_deref().unwrap_or_default())
         .optional("Version", node.version.as_deref().unwrap_or_default())
         .optional(
-            "Last heard",
+            "Last seen",
             &node.last_seen.as_deref().map(|t| ago(t, now)).unwrap_or_default(),
         )
         .optional(
@@ -385,7 +391,7 @@ fn describe(node: &Node, now: jiff::Timestamp) -> String {
     text
 }
 
-/// `2026-01-01T00:00:00Z (3 s ago)`.
+/// Formats a timestamp with its age, as in `2026-01-01 00:00:00Z (3 s ago)`.
 fn ago(time: &str, now: jiff::Timestamp) -> String {
     let Ok(then) = time.parse::<jiff::Timestamp>() else {
         return time.to_owned();
@@ -456,18 +462,18 @@ mod tests {
     }
 
     #[test]
-    fn list() {
+    fn list_output() {
         insta::assert_snapshot!(plain(&table(&nodes()).render(None)));
     }
 
     #[test]
-    fn one() {
+    fn describe_output() {
         let now = "2026-01-01T00:00:04Z".parse().unwrap();
         insta::assert_snapshot!(plain(&describe(&nodes()[0], now)));
     }
 
     #[test]
-    fn the_satellite_listens_in_the_family_of_its_address() {
+    fn data_flags_match_the_address_family() {
         for (host, flags) in [
             ("10.0.0.14", "--data-listen 10.0.0.14:3371"),
             ("[fd00::50]", "--data-listen [fd00::50]:3371"),
@@ -478,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn how_long_ago() {
+    fn timestamp_age_uses_a_suitable_unit() {
         let now: jiff::Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         for (time, text) in [
             ("2026-01-01T00:00:01Z", "(now)"),

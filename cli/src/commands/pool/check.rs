@@ -1,4 +1,5 @@
-//! `storctl pool check`: what is in pools and belongs to nothing.
+//! `storctl pool check`: lists and removes orphans, which are pool contents that belong to no volume or
+//! snapshot.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +11,9 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::table::{Column, Table};
 use crate::output::{confirm, note};
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
-/// Lists it; removes it when asked to.
+/// Lists the orphans, or removes them if `remove` is set.
 pub(super) async fn run(context: &Context, node: Option<String>, remove: bool) -> Result<(), Failure> {
     let filter = Filter {
         node: node.clone(),
@@ -28,19 +29,18 @@ pub(super) async fn run(context: &Context, node: Option<String>, remove: bool) -
     let orphans = context.client.orphans(&filter).await?;
     let adoptable = adoptable(context, &orphans).await?;
     if !remove || orphans.is_empty() {
-        context
-            .out
-            .list(orphans, "nothing is in the pools that belongs to nothing", table)?;
+        context.out.list(orphans, "no orphaned data found", table)?;
         for line in &adoptable {
             context.out.remark(line);
         }
-        return all_checked(&unchecked);
+        return require_all_checked(&unchecked);
     }
     remove_all(context, &filter, &orphans, &adoptable).await?;
-    all_checked(&unchecked)
+    require_all_checked(&unchecked)
 }
 
-/// A line for each volume that the catalogue does not know and that `orphans` are of, with the command that adopts it.
+/// Returns one line for each volume that has replicas among `orphans` but is not in the catalogue. The line
+/// includes the command that adopts the volume.
 async fn adoptable(context: &Context, orphans: &[Orphan]) -> Result<Vec<String>, Failure> {
     if orphans.is_empty() {
         return Ok(Vec::new());
@@ -49,11 +49,11 @@ async fn adoptable(context: &Context, orphans: &[Orphan]) -> Result<Vec<String>,
     let unknown = differences.iter().filter(|check| check.code == "REPLICA_UNKNOWN");
     let lines = unknown.filter_map(|check| {
         let id = check.objects.first()?.strip_prefix("volume/")?;
-        // The names of thin volumes have the id without hyphens.
-        let plain = id.replace('-', "");
-        let is_listed = |orphan: &Orphan| orphan.name.contains(id) || orphan.name.contains(&plain);
+        // Thin volume names contain the id without hyphens.
+        let compact_id = id.replace('-', "");
+        let is_listed = |orphan: &Orphan| orphan.name.contains(id) || orphan.name.contains(&compact_id);
         let line = format!(
-            "{}; to use it: storctl volume adopt NAME --id {id}",
+            "{}; to recover it: storctl volume adopt NAME --id {id}",
             check.message
         );
         orphans.iter().any(is_listed).then_some(line)
@@ -67,90 +67,103 @@ async fn remove_all(
     orphans: &[Orphan],
     adoptable: &[String],
 ) -> Result<(), Failure> {
-    let mut places = BTreeMap::new();
+    let mut by_pool = BTreeMap::new();
     for orphan in orphans {
-        let place = places.entry((&orphan.pool, &orphan.node));
-        let removal = place.or_insert(OrphanRemoval { names: Vec::new() });
+        let entry = by_pool.entry((&orphan.pool, &orphan.node));
+        let removal = entry.or_insert(OrphanRemoval { names: Vec::new() });
         removal.names.push(orphan.name.clone());
     }
-    let wishes: Vec<_> = places
+    let requests: Vec<_> = by_pool
         .iter()
         .map(|((name, node), removal)| Wish::RemoveOrphans { name, node, removal })
         .collect();
-    if context.all_planned(&wishes).await? {
+    if context.handle_dry_run_all(&requests).await? {
         return Ok(());
     }
     if !context.yes {
         let mut lines = vec![table(orphans).render(None)];
         lines.extend_from_slice(adoptable);
-        let question = format!("{}\nAll of this is removed for good.", lines.join("\n"));
+        let question = format!(
+            "{}\nAll data listed above will be permanently deleted.",
+            lines.join("\n")
+        );
         confirm(&question, "storctl pool check --remove")?;
     }
-    for ((pool, node), removal) in &places {
+    for ((pool, node), removal) in &by_pool {
         context.client.remove_orphans(pool, node, removal).await?;
     }
     if context.no_wait {
-        note(&format!("to be removed: {}", orphans.len()));
+        note(&format!("orphans scheduled for removal: {}", orphans.len()));
         return Ok(());
     }
-    let what = "removing what belongs to nothing";
-    let refused = wait::until(context, what, || refused(context, filter, orphans)).await?;
-    note(&format!("removed: {}", orphans.len() - refused.len()));
-    if refused.is_empty() {
+    let operation = "removal of orphaned data";
+    let failed = wait::until(context, operation, || poll_removal(context, filter, orphans)).await?;
+    note(&format!("orphans removed: {}", orphans.len() - failed.len()));
+    if failed.is_empty() {
         return Ok(());
     }
-    Err(Failure::failed(format!("not removed: {}", refused.len()))
-        .why(refused.join("; "))
-        .help("end what uses it on that node, and ask again"))
+    Err(
+        Failure::failed(format!("cannot remove {} of the orphans", failed.len()))
+            .detail(failed.join("; "))
+            .help("stop the processes that use them on the node, then retry"),
+    )
 }
 
-/// Once the nodes have dealt with all that was `asked`: what they could not remove, and why.
-async fn refused(context: &Context, filter: &Filter, asked: &[Orphan]) -> Result<Look<Vec<String>>, Failure> {
-    let left = context.client.orphans(filter).await?;
+/// Polls the removal of the `requested` orphans. Once the nodes have processed all of them, returns those
+/// that could not be removed, each with its error.
+async fn poll_removal(
+    context: &Context,
+    filter: &Filter,
+    requested: &[Orphan],
+) -> Result<PollResult<Vec<String>>, Failure> {
+    let remaining = context.client.orphans(filter).await?;
     let pools = context.client.pools().await?;
-    let mut refused = Vec::new();
+    let mut failed = Vec::new();
     for Orphan {
         node,
         pool,
         name,
         refusals,
         ..
-    } in asked
+    } in requested
     {
-        // Nothing is listed of a pool that could not be looked through, either.
+        // A pool that could not be scanned also lists no orphans, which must not be mistaken for success.
         if !pools
             .iter()
-            .any(|one| (&one.node, &one.name) == (node, pool) && one.checked)
+            .any(|candidate| (&candidate.node, &candidate.name) == (node, pool) && candidate.checked)
         {
-            return Ok(Look::Pending(
-                format!("pool {pool} on {node} can't be looked through"),
+            return Ok(PollResult::Pending(
+                format!("cannot scan pool {pool} on {node}"),
                 None,
             ));
         }
-        match left
+        match remaining
             .iter()
-            .find(|now| (&now.node, &now.pool, &now.name) == (node, pool, name))
+            .find(|current| (&current.node, &current.pool, &current.name) == (node, pool, name))
         {
             None => {}
-            Some(now) if now.refusals > *refusals => {
-                refused.push(format!("{name} in {pool} on {node}: {}", now.error));
+            Some(current) if current.refusals > *refusals => {
+                failed.push(format!("{name} in {pool} on {node}: {}", current.error));
             }
-            Some(_) => return Ok(Look::Pending(format!("{name} is still there"), None)),
+            Some(_) => return Ok(PollResult::Pending(format!("{name} is not removed yet"), None)),
         }
     }
-    Ok(Look::Done(refused))
+    Ok(PollResult::Done(failed))
 }
 
-/// What was not looked at is not clean.
-fn all_checked(unchecked: &[String]) -> Result<(), Failure> {
+/// Fails if any pool was not scanned, because such a pool may contain orphans.
+fn require_all_checked(unchecked: &[String]) -> Result<(), Failure> {
     if unchecked.is_empty() {
         return Ok(());
     }
-    Err(
-        Failure::new(Exit::Failed, format!("not checked: {}", unchecked.join(", "))).help(
-            "bring these nodes and pools back; while a restored catalogue is not settled, no pool is checked",
-        ),
+    Err(Failure::new(
+        Exit::Failed,
+        format!("cannot check these pools: {}", unchecked.join(", ")),
     )
+    .help(
+        "bring these nodes and pools online; after a catalogue restore, no pool is checked until \
+             recovery is complete",
+    ))
 }
 
 fn table(orphans: &[Orphan]) -> Table {
@@ -159,7 +172,7 @@ fn table(orphans: &[Orphan]) -> Table {
         Column::left("POOL"),
         Column::left("NAME"),
         Column::right("SIZE"),
-        Column::left("WHAT"),
+        Column::left("DESCRIPTION"),
     ]);
     for orphan in orphans {
         table.row([

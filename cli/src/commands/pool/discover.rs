@@ -1,60 +1,70 @@
-//! `storctl pool create --discover`: every mount point under a directory as a pool.
+//! `storctl pool create --discover`: creates a pool for every mount point under a directory.
 
 use stor_api::client::Filter;
 use stor_api::name;
 use stor_api::objects::{Mount, Page, Pool, PoolSpec};
 
-use super::{make, table};
+use super::{create_and_wait, table};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 
-/// Makes a pool of each mount point under `dir`; what `like` says else holds for all of them. Those that are there
-/// already are as they should be.
-pub(super) async fn run(context: &Context, dir: &str, like: &PoolSpec) -> Result<(), Failure> {
+/// Creates a pool for each mount point under `dir`, with all other settings taken from `template`. Pools that
+/// already exist count as success.
+pub(super) async fn run(context: &Context, dir: &str, template: &PoolSpec) -> Result<(), Failure> {
     let filter = Filter {
-        node: Some(like.node.clone()),
+        node: Some(template.node.clone()),
         volume: None,
         tenant: None,
     };
     let mounts = context.client.mounts(&filter).await?;
-    let specs: Vec<PoolSpec> = mounts.iter().filter_map(|mount| spec(mount, dir, like)).collect();
+    let specs: Vec<PoolSpec> = mounts
+        .iter()
+        .filter_map(|mount| spec(mount, dir, template))
+        .collect();
     if specs.is_empty() {
         return Err(Failure::new(
             Exit::NotFound,
-            format!("node {} has no file system mounted under {dir}", like.node),
+            format!("node {} has no file systems mounted under {dir}", template.node),
         )
-        .help("mount them first; the node looks every ten seconds"));
+        .help("mount the file systems first; the node scans for mounts every 10 seconds"));
     }
-    for (at, one) in specs.iter().enumerate() {
-        name::check(name::Kind::Pool, &one.name).map_err(|error| {
+    for (index, candidate) in specs.iter().enumerate() {
+        name::check(name::Kind::Pool, &candidate.name).map_err(|error| {
             Failure::new(
                 Exit::Usage,
-                format!("{} gives no name for a pool: {error}", one.dir),
+                format!("cannot derive a pool name from {}: {error}", candidate.dir),
             )
         })?;
-        if let Some(other) = specs.iter().take(at).find(|other| other.name == one.name) {
+        if let Some(other) = specs
+            .iter()
+            .take(index)
+            .find(|other| other.name == candidate.name)
+        {
             return Err(Failure::new(
                 Exit::Usage,
-                format!("{} and {} give the same name, {}", other.dir, one.dir, one.name),
+                format!(
+                    "{} and {} would both get the pool name {}",
+                    other.dir, candidate.dir, candidate.name
+                ),
             ));
         }
     }
-    let wishes: Vec<_> = specs.iter().map(stor_api::client::Wish::CreatePool).collect();
-    if context.all_planned(&wishes).await? {
+    let requests: Vec<_> = specs.iter().map(stor_api::client::Wish::CreatePool).collect();
+    if context.handle_dry_run_all(&requests).await? {
         return Ok(());
     }
-    let mut made: Vec<Pool> = Vec::new();
+    let mut created: Vec<Pool> = Vec::new();
     let mut failed: Vec<String> = Vec::new();
     for spec in &specs {
-        // One bad disk must not keep the others from use.
-        match make(context, spec).await {
-            Ok(pool) => made.push(pool),
-            Err(failure) => failed.push(format!("{}: {} {}", spec.dir, failure.what, failure.why)),
+        // One bad disk must not prevent the use of the others.
+        match create_and_wait(context, spec).await {
+            Ok(pool) => created.push(pool),
+            Err(failure) => failed.push(format!("{}: {} {}", spec.dir, failure.title, failure.detail)),
         }
     }
-    if !made.is_empty() {
+    if !created.is_empty() {
         let page = Page {
-            items: made,
+            items: created,
             next: None,
         };
         context
@@ -65,24 +75,24 @@ pub(super) async fn run(context: &Context, dir: &str, like: &PoolSpec) -> Result
         return Ok(());
     }
     Err(
-        Failure::failed(format!("{} of {} pools are not there", failed.len(), specs.len()))
-            .why(failed.join("\n"))
-            .help("the same command again makes those that are missing"),
+        Failure::failed(format!("cannot create {} of {} pools", failed.len(), specs.len()))
+            .detail(failed.join("\n"))
+            .help("run the same command again to create the missing pools"),
     )
 }
 
-/// The pool of a mount point, if it is under the directory.
-fn spec(mount: &Mount, dir: &str, like: &PoolSpec) -> Option<PoolSpec> {
+/// Returns the pool spec for a mount point, or `None` if the mount point is not under `dir`.
+fn spec(mount: &Mount, dir: &str, template: &PoolSpec) -> Option<PoolSpec> {
     let below = mount
         .path
         .strip_prefix(dir.trim_end_matches('/'))?
         .strip_prefix('/')?;
-    let words: Vec<&str> = std::iter::once(like.name.as_str())
+    let words: Vec<&str> = std::iter::once(template.name.as_str())
         .chain(below.split('/'))
         .filter(|word| !word.is_empty())
         .collect();
-    // What a name can't have is a hyphen in it.
-    let plain = |c: char| {
+    // Replace characters that are invalid in a name with hyphens.
+    let sanitize = |c: char| {
         if c.is_ascii_alphanumeric() {
             c.to_ascii_lowercase()
         } else {
@@ -90,9 +100,9 @@ fn spec(mount: &Mount, dir: &str, like: &PoolSpec) -> Option<PoolSpec> {
         }
     };
     Some(PoolSpec {
-        name: words.join("-").chars().map(plain).collect(),
+        name: words.join("-").chars().map(sanitize).collect(),
         dir: mount.path.clone(),
-        ..like.clone()
+        ..template.clone()
     })
 }
 
@@ -101,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_points_give_names() {
+    fn pool_names_are_derived_from_mount_points() {
         let mount = |path: &str| Mount {
             node: "s1".into(),
             path: path.into(),
@@ -109,24 +119,26 @@ mod tests {
             capacity_bytes: 1,
             free_bytes: 1,
         };
-        let like = PoolSpec {
+        let template = PoolSpec {
             name: "fast".into(),
             tags: vec!["nvme".into()],
             ..PoolSpec::default()
         };
-        let made = spec(&mount("/mnt/disks/SSD_1"), "/mnt/disks/", &like).unwrap();
+        let created = spec(&mount("/mnt/disks/SSD_1"), "/mnt/disks/", &template).unwrap();
         assert_eq!(
-            (made.name.as_str(), made.dir.as_str()),
+            (created.name.as_str(), created.dir.as_str()),
             ("fast-ssd-1", "/mnt/disks/SSD_1")
         );
-        assert_eq!(made.tags, ["nvme"]);
-        let plain = PoolSpec::default();
+        assert_eq!(created.tags, ["nvme"]);
+        let unnamed = PoolSpec::default();
         assert_eq!(
-            spec(&mount("/mnt/disks/a/b"), "/mnt/disks", &plain).unwrap().name,
+            spec(&mount("/mnt/disks/a/b"), "/mnt/disks", &unnamed)
+                .unwrap()
+                .name,
             "a-b"
         );
         for other in ["/mnt/disks", "/mnt/disks2/a", "/"] {
-            assert_eq!(spec(&mount(other), "/mnt/disks", &plain), None, "{other}");
+            assert_eq!(spec(&mount(other), "/mnt/disks", &unnamed), None, "{other}");
         }
     }
 }

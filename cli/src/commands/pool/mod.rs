@@ -1,4 +1,4 @@
-//! `storctl pool …`
+//! The `storctl pool` commands.
 
 mod check;
 mod discover;
@@ -16,125 +16,127 @@ use crate::error::{Exit, Failure};
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::{Done, confirm};
 use crate::parse;
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
-/// Verbs.
+/// Subcommands of `storctl pool`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoolVerb {
-    /// Make a pool on a node; pools of one name on several nodes are one pool to volumes
+    /// Create a pool on a node; for placement, pools with the same name on different nodes form one pool
     Create {
-        /// Its name; with --discover, the beginning of the names
+        /// Pool name; with --discover, the prefix of the pool names
         #[arg(value_parser = parse::pool_name, required_unless_present = "discover")]
         name: Option<String>,
-        /// The node
+        /// Node on which to create the pool
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: String,
         #[command(flatten)]
-        place: Place,
-        /// Tag, such as nvme, that volumes can ask for; repeatable
+        backing: Backing,
+        /// Tag that volumes can require, such as nvme; repeatable
         #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
         tag: Vec<String>,
-        /// How many times the capacity may be promised to volumes [default: 20]
+        /// Maximum ratio of provisioned size to pool capacity [default: 20]
         #[arg(long, value_name = "FACTOR", value_parser = parse::overprovision)]
         overprovision: Option<f64>,
     },
-    /// All pools, a line for each node
+    /// List pools, one row per node
     List,
-    /// Everything about a pool, on one node or all
+    /// Show the details of a pool, on one node or on all nodes
     Describe {
-        /// Its name
+        /// Pool name
         #[arg(add = completion::pools(), value_parser = parse::existing)]
         name: String,
-        /// Only on this node
+        /// Show only the pool on this node
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
     },
-    /// Change a pool on one node
+    /// Change the settings of a pool on one node
     Set {
-        /// Its name
+        /// Pool name
         #[arg(add = completion::pools(), value_parser = parse::existing)]
         name: String,
-        /// The node
+        /// Node that has the pool
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: String,
-        /// Replaces the tags; repeatable
+        /// New tag; replaces all existing tags; repeatable
         #[arg(long, value_delimiter = ',', value_parser = parse::tag, conflicts_with = "no_tags")]
         tag: Vec<String>,
-        /// Removes all tags
+        /// Remove all tags
         #[arg(long)]
         no_tags: bool,
-        /// How many times the capacity may be promised to volumes
+        /// Maximum ratio of provisioned size to pool capacity
         #[arg(long, value_name = "FACTOR", value_parser = parse::overprovision)]
         overprovision: Option<f64>,
     },
-    /// What is in pools and belongs to nothing: replicas and snapshots nobody asked for, leftovers
+    /// Find orphaned data in pools: replicas, snapshots and other leftovers that are not in the catalogue
     Check {
-        /// Only on this node
+        /// Check only the pools on this node
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
-        /// Remove it; asks first
+        /// Delete the orphaned data, after confirmation
         #[arg(long)]
         remove: bool,
     },
-    /// Give a pool a new disk after its own has died, and rebuild its replicas
+    /// Replace the failed disk of a pool and rebuild its replicas
     Replace(replace::ReplaceArgs),
-    /// Take an empty pool away from a node
+    /// Delete an empty pool from a node
     Delete {
-        /// Its name
+        /// Pool name
         #[arg(add = completion::pools(), value_parser = parse::existing)]
         name: String,
-        /// The node
+        /// Node that has the pool
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: String,
-        /// Also when the node still has to remove something there of deleted volumes, which is left behind
+        /// Delete the pool even if it still holds replicas of deleted volumes; their data stays on the disk
         #[arg(long)]
         force: bool,
     },
 }
 
-/// Where a pool is.
+/// Options that select the backing storage of a pool.
 #[derive(Debug, Args)]
 #[group(skip)]
-pub(crate) struct Place {
-    /// Directory on the node that holds the replicas as files
+pub(crate) struct Backing {
+    /// Directory on the node in which replicas are stored as files
     #[arg(long, value_name = "PATH", required_unless_present_any = ["lvm_thin", "device", "discover"], conflicts_with_all = ["lvm_thin", "device", "discover"])]
     dir: Option<String>,
-    /// LVM thin pool on the node; with --device, the names of what is made [default then: stor-NAME-NODE/thin]
+    /// Existing LVM thin pool on the node; with --device, the names to create [default with --device:
+    /// stor-NAME-NODE/thin]
     #[arg(long, value_name = "VG/POOL")]
     lvm_thin: Option<String>,
-    /// Unused disk of the node of which a volume group and thin pool are made; repeatable
+    /// Unused disk on which to create a volume group and thin pool; repeatable
     #[arg(long, value_name = "DEV")]
     device: Vec<String>,
-    /// A pool for each mount point under this directory of the node, named after it: NAME-MOUNT, or MOUNT without NAME
+    /// Create a pool for each mount point under this directory, named NAME-MOUNT, or MOUNT if NAME is omitted
     #[arg(long, value_name = "PATH", conflicts_with_all = ["lvm_thin", "device"])]
     discover: Option<String>,
-    /// Use a thin pool in a volume group that Stor did not make, or one that was this pool in a cluster that is gone
+    /// Use a thin pool in a volume group that Stor did not create, or one that backed this pool in a previous
+    /// cluster
     #[arg(long, requires = "lvm_thin", conflicts_with = "device")]
     adopt: bool,
-    /// Overwrite partitions, signatures and data on the disks; asks first
+    /// Overwrite partitions, signatures and data on the disks, after confirmation
     #[arg(long, requires = "device")]
     wipe: bool,
 }
 
-/// Runs a verb.
+/// Runs a `storctl pool` subcommand.
 pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure> {
     match verb {
         PoolVerb::Create {
             name,
             node,
-            place,
+            backing,
             tag,
             overprovision,
         } => {
-            let discover = place.discover;
+            let discover = backing.discover;
             let spec = PoolSpec {
                 name: name.unwrap_or_default(),
                 node,
-                dir: place.dir.unwrap_or_default(),
-                lvm_thin: place.lvm_thin.unwrap_or_default(),
-                devices: place.device,
-                adopt: place.adopt,
-                wipe: place.wipe,
+                dir: backing.dir.unwrap_or_default(),
+                lvm_thin: backing.lvm_thin.unwrap_or_default(),
+                devices: backing.device,
+                adopt: backing.adopt,
+                wipe: backing.wipe,
                 shown: Vec::new(),
                 tags: tag,
                 overprovision: overprovision.unwrap_or(0.0),
@@ -146,7 +148,7 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
         }
         PoolVerb::List => context.out.list(
             context.client.pools().await?,
-            "no pools yet; make one with `storctl pool create NAME --node NODE --dir PATH`",
+            "no pools found; create one with `storctl pool create NAME --node NODE --dir PATH`",
             table,
         ),
         PoolVerb::Describe {
@@ -164,8 +166,8 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
                 .filter(|p| p.name == name)
                 .collect();
             if pools.is_empty() {
-                return Err(Failure::new(Exit::NotFound, format!("there is no pool {name}"))
-                    .help("`storctl pool list` shows all pools"));
+                return Err(Failure::new(Exit::NotFound, format!("pool {name} not found"))
+                    .help("list the pools with `storctl pool list`"));
             }
             let page = stor_api::objects::Page {
                 items: pools,
@@ -192,15 +194,15 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
 }
 
 async fn create(context: &Context, spec: &PoolSpec) -> Result<(), Failure> {
-    if context.planned(&Wish::CreatePool(spec)).await? {
+    if context.handle_dry_run(&Wish::CreatePool(spec)).await? {
         return Ok(());
     }
     let mut spec = spec.clone();
     if spec.wipe && !context.yes {
-        spec.shown = wipe::agreed(context, &spec, "create").await?;
+        spec.shown = wipe::confirm_wipe(context, &spec, "create").await?;
         spec.wipe = !spec.shown.is_empty();
     }
-    let pool = make(context, &spec).await?;
+    let pool = create_and_wait(context, &spec).await?;
     context.out.object(&pool, |pool| match pool.state {
         PoolState::Ready => format!(
             "pool {} on {} is ready: {} of {} free\n",
@@ -209,12 +211,12 @@ async fn create(context: &Context, spec: &PoolSpec) -> Result<(), Failure> {
             size::format(pool.free_bytes),
             size::format(pool.capacity_bytes)
         ),
-        _ => format!("pool {} on {} is being made\n", pool.name, pool.node),
+        _ => format!("pool {} on {} is being created\n", pool.name, pool.node),
     })
 }
 
-/// Asks for a pool and waits until its node can use it. Nothing is left of one that it can't.
-async fn make(context: &Context, spec: &PoolSpec) -> Result<Pool, Failure> {
+/// Creates a pool and waits until it is ready. A new pool that the node cannot use is deleted again.
+async fn create_and_wait(context: &Context, spec: &PoolSpec) -> Result<Pool, Failure> {
     let client = &context.client;
     let is_new = matches!(
         client.pool(&spec.name, &spec.node).await,
@@ -224,42 +226,49 @@ async fn make(context: &Context, spec: &PoolSpec) -> Result<Pool, Failure> {
     if context.no_wait {
         return Ok(pool);
     }
-    ready(context, spec, is_new).await
+    wait_until_ready(context, spec, is_new).await
 }
 
-async fn ready(context: &Context, spec: &PoolSpec, is_new: bool) -> Result<Pool, Failure> {
-    let what = format!("pool {} on {}", spec.name, spec.node);
-    wait::until(context, &what, || async {
+async fn wait_until_ready(context: &Context, spec: &PoolSpec, is_new: bool) -> Result<Pool, Failure> {
+    let operation = format!("creation of pool {} on {}", spec.name, spec.node);
+    wait::until(context, &operation, || async {
         let pool = context.client.pool(&spec.name, &spec.node).await?;
         match pool.state {
-            PoolState::Ready => Ok(Look::Done(pool)),
-            PoolState::Pending => Ok(Look::Pending("the node has not reported it yet".to_owned(), None)),
-            PoolState::Offline => Ok(Look::Pending(format!("node {} is offline", spec.node), None)),
-            PoolState::Failed => Err(unusable(context, &pool, is_new).await),
+            PoolState::Ready => Ok(PollResult::Done(pool)),
+            PoolState::Pending => Ok(PollResult::Pending(
+                "the node has not reported the pool yet".to_owned(),
+                None,
+            )),
+            PoolState::Offline => Ok(PollResult::Pending(
+                format!("node {} is offline", spec.node),
+                None,
+            )),
+            PoolState::Failed => Err(handle_failed_pool(context, &pool, is_new).await),
         }
     })
     .await
 }
 
-/// A pool that its node can't use is taken away again when this very command made it: a directory that was
-/// mistyped should not stay behind as a failed pool.
-async fn unusable(context: &Context, pool: &Pool, is_new: bool) -> Failure {
-    let failure = Failure::failed(format!("pool {} on {} can't be used", pool.name, pool.node))
-        .why(pool.error.as_str());
+/// Builds the error for a pool that its node cannot use. If this command created the pool, it is deleted
+/// again, so that a mistyped directory does not leave a failed pool behind.
+async fn handle_failed_pool(context: &Context, pool: &Pool, is_new: bool) -> Failure {
+    let failure = Failure::failed(format!("cannot use pool {} on {}", pool.name, pool.node))
+        .detail(pool.error.as_str());
     if !is_new {
         return failure.help(format!(
-            "`storctl pool describe {} --node {}` shows its state",
+            "check its state with `storctl pool describe {} --node {}`",
             pool.name, pool.node
         ));
     }
     match context.client.delete_pool(&pool.name, &pool.node, false).await {
         Ok(()) => failure.help(format!(
-            "nothing was made; try again when {} on {} is right",
-            place(pool),
+            "the pool was not created; check {} on {}, then retry",
+            location(pool),
             pool.node
         )),
         Err(error) => failure.help(format!(
-            "it stays behind ({error}); take it away with `storctl pool delete {} --node {}`",
+            "the failed pool could not be deleted ({error}); delete it with `storctl pool delete {} --node \
+             {}`",
             pool.name, pool.node
         )),
     }
@@ -267,49 +276,59 @@ async fn unusable(context: &Context, pool: &Pool, is_new: bool) -> Failure {
 
 async fn set(context: &Context, name: &str, node: &str, change: &PoolChange) -> Result<(), Failure> {
     if change.tags.is_none() && change.overprovision.is_none() {
-        return Err(Failure::new(Exit::Usage, "nothing to change is given")
-            .help("say --tag, --no-tags or --overprovision"));
+        return Err(
+            Failure::new(Exit::Usage, "no change specified").help("use --tag, --no-tags or --overprovision")
+        );
     }
-    if context.planned(&Wish::ChangePool { name, node, change }).await? {
+    if context
+        .handle_dry_run(&Wish::ChangePool { name, node, change })
+        .await?
+    {
         return Ok(());
     }
     let pool = context.client.change_pool(name, node, change).await?;
     context.out.object(&pool, |pool| {
-        format!("pool {} on {} changed\n", pool.name, pool.node)
+        format!("pool {} on {} updated\n", pool.name, pool.node)
     })
 }
 
 async fn delete(context: &Context, name: &str, node: &str, force: bool) -> Result<(), Failure> {
-    if context.planned(&Wish::DeletePool { name, node, force }).await? {
+    if context
+        .handle_dry_run(&Wish::DeletePool { name, node, force })
+        .await?
+    {
         return Ok(());
     }
     if !context.yes {
-        let question = format!("Pool {name} is taken away from node {node}.");
+        let question = format!("Pool {name} will be deleted from node {node}.");
         confirm(&question, &format!("storctl pool delete {name} --node {node}"))?;
     }
-    let left = match context.client.pool(name, node).await {
-        Ok(pool) if pool.kind == "file" => "; its directory was left in place",
+    let suffix = match context.client.pool(name, node).await {
+        Ok(pool) if pool.kind == "file" => "; its directory was not removed",
         _ => "",
     };
     context.client.delete_pool(name, node, force).await?;
     if !context.no_wait {
-        wait::until(context, &format!("pool {name} on {node}"), || async {
+        wait::until(context, &format!("deletion of pool {name} on {node}"), || async {
             match context.client.pool(name, node).await {
-                Err(Error::NotFound { .. }) => Ok(Look::Done(())),
+                Err(Error::NotFound { .. }) => Ok(PollResult::Done(())),
                 Err(error) => Err(error.into()),
-                Ok(_) => Ok(Look::Pending("being taken away".to_owned(), None)),
+                Ok(_) => Ok(PollResult::Pending(
+                    "the node is releasing the pool".to_owned(),
+                    None,
+                )),
             }
         })
         .await?;
     }
     context.out.done(
         &Done::new("pool", name, "deleted").on(node),
-        &format!("pool {name} on {node} deleted{left}"),
+        &format!("pool {name} on {node} deleted{suffix}"),
     )
 }
 
-/// What makes up a pool, for people.
-fn place(pool: &Pool) -> String {
+/// Describes the pool's backing storage: its directory or thin pool, and its disks.
+fn location(pool: &Pool) -> String {
     if pool.devices.is_empty() {
         pool.dir.clone()
     } else {
@@ -326,7 +345,7 @@ fn state(state: PoolState) -> Cell {
     }
 }
 
-/// Sizes that were not reported yet are not zero.
+/// Formats `bytes`, or `-` if the node has not reported the pool's sizes yet.
 fn reported(pool: &Pool, bytes: u64) -> String {
     if pool.capacity_bytes == 0 {
         "-".to_owned()
@@ -342,12 +361,12 @@ fn table(pools: &[Pool]) -> Table {
         Column::left("STATE"),
         Column::right("CAPACITY"),
         Column::right("FREE"),
-        Column::right("PROMISED"),
+        Column::right("PROVISIONED"),
         Column::right("REPLICAS"),
         Column::optional("SNAPSHOTS"),
         Column::optional("TAGS"),
         Column::left("KIND"),
-        Column::left("PLACE"),
+        Column::left("LOCATION"),
         Column::optional("ERROR"),
     ]);
     for pool in pools {
@@ -369,7 +388,7 @@ fn table(pools: &[Pool]) -> Table {
     table
 }
 
-/// How full a thin pool's metadata is.
+/// Formats the metadata usage of a thin pool. Empty if no metadata capacity is reported.
 fn metadata(pool: &Pool) -> String {
     if pool.metadata_capacity_bytes == 0 {
         return String::new();
@@ -383,19 +402,19 @@ fn metadata(pool: &Pool) -> String {
 
 fn describe(pool: &Pool) -> String {
     let snapshots = match pool.snapshots.as_str() {
-        "reflink" => "reflink (instant, share space)",
+        "reflink" => "reflink (instant, space is shared)",
         "copy" => {
-            "copy (the file system has no reflinks: each takes time, and space of its own; writes go on meanwhile)"
+            "copy (no reflink support: each snapshot takes time and extra space; writes continue meanwhile)"
         }
-        "thin" => "thin (instant, share space)",
+        "thin" => "thin (instant, space is shared)",
         other => other,
     };
-    let promised = if pool.capacity_bytes == 0 {
+    let provisioned = if pool.capacity_bytes == 0 {
         size::format(pool.promised_bytes)
     } else {
         let limit = format!("{:.0} times the capacity", pool.overprovision);
         format!(
-            "{} to {} replica{}; limit {limit}",
+            "{} for {} replica{}; the limit is {limit}",
             size::format(pool.promised_bytes),
             pool.replicas,
             if pool.replicas == 1 { "" } else { "s" }
@@ -420,7 +439,7 @@ fn describe(pool: &Pool) -> String {
         .field("Capacity", reported(pool, pool.capacity_bytes))
         .field("Free", reported(pool, pool.free_bytes))
         .optional("Metadata", &metadata(pool))
-        .field("Promised", promised)
+        .field("Provisioned", provisioned)
         .optional("Snapshots", snapshots)
         .optional("Tags", &pool.tags.join(" "));
     fields.render()
@@ -463,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn list() {
+    fn list_output() {
         let failed = Pool {
             node: "s2".into(),
             state: PoolState::Failed,
@@ -478,12 +497,12 @@ mod tests {
     }
 
     #[test]
-    fn one() {
+    fn describe_output() {
         insta::assert_snapshot!(plain(&describe(&pool())));
     }
 
     #[test]
-    fn a_thin_one() {
+    fn describe_output_for_thin_pool() {
         let thin = Pool {
             kind: "lvm-thin".into(),
             dir: "stor-sp01/thin".into(),

@@ -1,4 +1,4 @@
-//! `storctl pool replace`: new storage for a failed pool.
+//! `storctl pool replace`: gives a failed pool new backing storage.
 
 use std::collections::BTreeSet;
 
@@ -12,35 +12,35 @@ use super::wipe;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::{confirm, first};
+use crate::output::{confirm, preview_steps};
 use crate::parse;
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
-/// The pool and its new storage.
+/// Arguments of `pool replace`.
 #[derive(Debug, Args)]
 pub(crate) struct ReplaceArgs {
-    /// Its name
+    /// Pool name
     #[arg(add = completion::pools(), value_parser = parse::existing)]
     name: String,
-    /// The node
+    /// Node that has the pool
     #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
     node: String,
     /// Directory in which the new disk is mounted [default: the pool's directory]
     #[arg(long, value_name = "PATH", conflicts_with_all = ["lvm_thin", "device"])]
     dir: Option<String>,
-    /// LVM thin pool on the node; with --device, the names to create
+    /// Existing LVM thin pool on the node; with --device, the names to create
     #[arg(long, value_name = "VG/POOL")]
     lvm_thin: Option<String>,
-    /// Unused disk from which a volume group and thin pool are created; repeatable
+    /// Unused disk on which to create a volume group and thin pool; repeatable
     #[arg(long, value_name = "DEV")]
     device: Vec<String>,
     /// Use a thin pool in a volume group that Stor did not create
     #[arg(long, requires = "lvm_thin", conflicts_with = "device")]
     adopt: bool,
-    /// Overwrite partitions, signatures and data on the disks; asks first
+    /// Overwrite partitions, signatures and data on the disks, after confirmation
     #[arg(long, requires = "device")]
     wipe: bool,
-    /// Proceed even if the old disk holds the last good copy of a volume or snapshot, which is lost
+    /// Proceed even if the old disk holds the last good replica of a volume or snapshot; that data is lost
     #[arg(long)]
     force: bool,
 }
@@ -55,22 +55,22 @@ pub(super) async fn run(context: &Context, args: ReplaceArgs) -> Result<(), Fail
         wipe: args.wipe,
         shown: Vec::new(),
     };
-    let wish = Wish::ReplacePool {
+    let request = Wish::ReplacePool {
         name,
         node,
         storage: &storage,
         force,
     };
-    if context.planned(&wish).await? {
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
-    let plan = context.client.plan(&wish).await?;
+    let plan = context.client.plan(&request).await?;
     if context.yes {
-        context.out.ahead(&plan);
+        context.out.announce(&plan);
     } else {
         let question = format!(
-            "The storage of pool {name} on {node} is replaced. This will\n  {}\n",
-            first(&plan.steps).join("\n  ")
+            "The storage of pool {name} on {node} will be replaced. The cluster will:\n  {}\n",
+            preview_steps(&plan.steps).join("\n  ")
         );
         confirm(&question, &command(&args))?;
         if storage.wipe {
@@ -81,7 +81,7 @@ pub(super) async fn run(context: &Context, args: ReplaceArgs) -> Result<(), Fail
                 devices: storage.devices.clone(),
                 ..PoolSpec::default()
             };
-            storage.shown = wipe::agreed(context, &spec, "replace").await?;
+            storage.shown = wipe::confirm_wipe(context, &spec, "replace").await?;
             storage.wipe = !storage.shown.is_empty();
         }
     }
@@ -91,18 +91,19 @@ pub(super) async fn run(context: &Context, args: ReplaceArgs) -> Result<(), Fail
         let text = format!("pool {name} on {node} is being replaced\n");
         return context.out.object(&pool, |_| text);
     }
-    let what = format!("pool {name} on {node}");
-    let pool = wait::until(context, &what, || progress(context, name, node, &lost)).await?;
+    let subject = format!("pool {name} on {node}");
+    let pool = wait::until(context, &subject, || progress(context, name, node, &lost)).await?;
     context.out.object(&pool, |pool| {
         format!(
-            "{what} replaced: {} of {} free\n",
+            "{subject} replaced: {} of {} free\n",
             size::format(pool.free_bytes),
             size::format(pool.capacity_bytes)
         )
     })
 }
 
-/// The pool's replicas, by volume and id, for which another replica is in sync.
+/// Returns the pool's replicas, as volume name and replica id, that can be rebuilt from an in-sync replica
+/// elsewhere.
 async fn rebuildable(context: &Context, name: &str, node: &str) -> Result<BTreeSet<(String, u32)>, Failure> {
     let filter = Filter {
         node: Some(node.to_owned()),
@@ -111,30 +112,37 @@ async fn rebuildable(context: &Context, name: &str, node: &str) -> Result<BTreeS
     let mut found = BTreeSet::new();
     for volume in context.client.volumes(&filter).await? {
         let replicas = volume.replicas.into_iter();
-        let (here, others): (Vec<_>, Vec<_>) = replicas.partition(|one| one.node == node && one.pool == name);
-        if others.iter().any(|one| one.state == ReplicaState::InSync) {
-            found.extend(here.into_iter().map(|one| (one.volume, one.id)));
+        let (in_pool, others): (Vec<_>, Vec<_>) =
+            replicas.partition(|replica| replica.node == node && replica.pool == name);
+        if others.iter().any(|replica| replica.state == ReplicaState::InSync) {
+            found.extend(in_pool.into_iter().map(|replica| (replica.volume, replica.id)));
         }
     }
     Ok(found)
 }
 
-/// Done when the pool is ready and none of the `lost` replicas is left.
+/// Polls the replacement. It is complete when the pool is ready and none of the `lost` replicas remains.
 async fn progress(
     context: &Context,
     name: &str,
     node: &str,
     lost: &BTreeSet<(String, u32)>,
-) -> Result<Look<Pool>, Failure> {
+) -> Result<PollResult<Pool>, Failure> {
     let pool = context.client.pool(name, node).await?;
     match pool.state {
         PoolState::Ready => {}
-        PoolState::Pending => return Ok(Look::Pending("the node has not reported it yet".to_owned(), None)),
-        PoolState::Offline => return Ok(Look::Pending(format!("node {node} is offline"), None)),
+        PoolState::Pending => {
+            return Ok(PollResult::Pending(
+                "the node has not reported the pool yet".to_owned(),
+                None,
+            ));
+        }
+        PoolState::Offline => return Ok(PollResult::Pending(format!("node {node} is offline"), None)),
         PoolState::Failed => {
-            let title = format!("the new storage of pool {name} on {node} cannot be used");
-            return Err(Failure::failed(title).why(pool.error.as_str()).help(
-                "the node keeps trying; fix the cause, or run storctl pool replace with other storage",
+            let title = format!("cannot use the new storage of pool {name} on {node}");
+            return Err(Failure::failed(title).detail(pool.error.as_str()).help(
+                "the node keeps retrying; fix the cause, or run `storctl pool replace` with different \
+                 storage",
             ));
         }
     }
@@ -142,18 +150,18 @@ async fn progress(
         node: Some(node.to_owned()),
         ..Filter::default()
     };
-    let mut left = context.client.replicas(&filter).await?;
-    left.retain(|one| lost.contains(&(one.volume.clone(), one.id)));
-    Ok(match left.len() {
-        0 => Look::Done(pool),
-        count => Look::Pending(
+    let mut remaining = context.client.replicas(&filter).await?;
+    remaining.retain(|replica| lost.contains(&(replica.volume.clone(), replica.id)));
+    Ok(match remaining.len() {
+        0 => PollResult::Done(pool),
+        count => PollResult::Pending(
             format!("{count} of {} replicas left to rebuild", lost.len()),
             None,
         ),
     })
 }
 
-/// The command line, for the hint that asks for `--yes`.
+/// Reconstructs the command line for the hint that suggests `--yes`.
 fn command(args: &ReplaceArgs) -> String {
     let mut words = vec![format!("storctl pool replace {} --node {}", args.name, args.node)];
     words.extend(args.dir.iter().map(|dir| format!("--dir {dir}")));

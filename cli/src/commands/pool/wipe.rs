@@ -1,4 +1,5 @@
-//! Consent to overwrite what is on disks. It counts for what was shown, and nothing else.
+//! Wipe confirmation. A confirmation applies only to the disks listed in the prompt, with the contents they
+//! had at that time.
 
 use stor_api::client::Filter;
 use stor_api::objects::{Disk, PoolSpec};
@@ -8,37 +9,44 @@ use crate::context::Context;
 use crate::error::Failure;
 use crate::output::confirm;
 
-/// Shows what would be lost, asks, and returns the disks that may be overwritten, as they were shown. Disks with nothing on them
-/// need no consent, and get none: what their node knows may be some seconds old, and it refuses what it finds since.
-pub(super) async fn agreed(context: &Context, spec: &PoolSpec, verb: &str) -> Result<Vec<String>, Failure> {
+/// Lists the disks whose data would be lost, asks for confirmation, and returns the fingerprints of the
+/// confirmed disks.
+///
+/// Empty disks need no confirmation and are not returned. The node's report may be a few seconds old, so the
+/// node refuses to wipe any contents that have appeared since.
+pub(super) async fn confirm_wipe(
+    context: &Context,
+    spec: &PoolSpec,
+    verb: &str,
+) -> Result<Vec<String>, Failure> {
     let filter = Filter {
         node: Some(spec.node.clone()),
         volume: None,
         tenant: None,
     };
-    let mut shown = context.client.disks(&filter).await?;
-    shown.retain(|disk| spec.devices.contains(&disk.path) && disk.wipeable);
-    if !shown.is_empty() {
-        let lost: Vec<_> = shown.iter().map(line).collect();
+    let mut disks = context.client.disks(&filter).await?;
+    disks.retain(|disk| spec.devices.contains(&disk.path) && disk.wipeable);
+    if !disks.is_empty() {
+        let lines: Vec<_> = disks.iter().map(describe_disk).collect();
         let question = format!(
-            "Everything on these disks of node {} is lost:\n  {}\n",
+            "All data on these disks of node {} will be lost:\n  {}\n",
             spec.node,
-            lost.join("\n  ")
+            lines.join("\n  ")
         );
-        confirm(&question, &again(spec, verb))?;
+        confirm(&question, &command_line(spec, verb))?;
     }
-    Ok(shown.into_iter().map(|disk| disk.version).collect())
+    Ok(disks.into_iter().map(|disk| disk.version).collect())
 }
 
-fn line(disk: &Disk) -> String {
+fn describe_disk(disk: &Disk) -> String {
     let size = format!("({})", size::format(disk.size_bytes));
     let words = [disk.path.as_str(), &size, &disk.model, &disk.serial, &disk.in_use];
     let words: Vec<_> = words.into_iter().filter(|word| !word.is_empty()).collect();
     words.join(" ")
 }
 
-/// The command that was given, without consent.
-fn again(spec: &PoolSpec, verb: &str) -> String {
+/// Reconstructs the user's command line, without `--yes`.
+fn command_line(spec: &PoolSpec, verb: &str) -> String {
     let mut words = vec![format!("storctl pool {verb} {} --node {}", spec.name, spec.node)];
     words.extend(spec.devices.iter().map(|path| format!("--device {path}")));
     if !spec.lvm_thin.is_empty() {

@@ -1,4 +1,4 @@
-//! `storctl token …` and `storctl audit …`: who may use the API, and who did what with it.
+//! The `storctl token` and `storctl audit` commands: API tokens and the audit log.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -18,59 +18,59 @@ use crate::parse;
 
 mod renew;
 
-/// Verbs.
+/// Subcommands of `storctl token`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenVerb {
-    /// Make a token, and print it: it is shown only now
+    /// Create an API token and print it; the token is shown only once
     Create {
-        /// Who or what uses it
+        /// Token name, such as the user or application that will use it
         #[arg(value_parser = parse::token_name)]
         name: String,
-        /// What it is good for
+        /// Role that the token grants
         #[arg(long, value_enum)]
         role: Role,
-        /// Days until it ends to be good [default: until it is deleted]
+        /// Days until the token expires [default: never]
         #[arg(long, value_name = "DAYS", value_parser = parse::token_days)]
         days: Option<u32>,
-        /// Write it into this file, readable by its owner only, instead of printing it
+        /// Write the token to this new file, readable only by its owner, instead of printing it
         #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
         file: Option<PathBuf>,
     },
-    /// Have the token in --token-file name the authority that the cluster has now: the file is written anew
+    /// Update the token in --token-file to pin the current cluster CA; the file is rewritten
     Renew,
-    /// All tokens, without their secrets
+    /// List tokens, without their secrets
     List,
-    /// Make a token worthless, at once
+    /// Revoke a token immediately
     Delete {
-        /// Its name
+        /// Token name
         #[arg(add = completion::tokens(), value_parser = parse::existing)]
         name: String,
     },
 }
 
-/// What a token is good for.
+/// The role that a token grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Role {
-    /// Look at everything but tokens
+    /// Read-only access to everything except tokens
     Viewer,
-    /// Everything with volumes, snapshots and classes; drain nodes
+    /// Manage volumes, snapshots and classes, and drain nodes
     Operator,
-    /// Everything
+    /// Full access
     Admin,
 }
 
-/// Verbs.
+/// Subcommands of `storctl audit`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuditVerb {
-    /// Who changed what, from where, and what became of it, oldest first
+    /// List changes with their actor, origin and outcome, oldest first
     List {
-        /// Only the newest N; 0: all that are kept
+        /// Show only the newest N entries; 0 shows all retained entries
         #[arg(long, value_name = "N", default_value_t = 100)]
         limit: usize,
     },
 }
 
-/// Runs a verb.
+/// Runs a `storctl token` subcommand.
 pub(crate) async fn run(context: &Context, verb: TokenVerb) -> Result<(), Failure> {
     match verb {
         TokenVerb::Create {
@@ -82,14 +82,14 @@ pub(crate) async fn run(context: &Context, verb: TokenVerb) -> Result<(), Failur
         TokenVerb::Renew => renew::renew(context).await,
         TokenVerb::List => context
             .out
-            .list(context.client.tokens().await?, "no tokens yet", table),
+            .list(context.client.tokens().await?, "no tokens found", table),
         TokenVerb::Delete { name } => {
-            if context.planned(&Wish::DeleteToken { name: &name }).await? {
+            if context.handle_dry_run(&Wish::DeleteToken { name: &name }).await? {
                 return Ok(());
             }
             if !context.yes {
                 confirm(
-                    &format!("Whoever uses token {name} is shut out at once."),
+                    &format!("Token {name} will be revoked. Clients that use it lose access immediately."),
                     &format!("storctl token delete {name}"),
                 )?;
             }
@@ -121,15 +121,19 @@ async fn create(
         tenant: None,
         nonce: None,
     };
-    make(context, &spec, file).await
+    create_and_output(context, &spec, file).await
 }
 
-/// Makes a token, and prints it or writes it into a file.
-pub(crate) async fn make(context: &Context, spec: &TokenSpec, file: Option<&Path>) -> Result<(), Failure> {
-    if context.planned(&Wish::CreateToken(spec)).await? {
+/// Creates a token, and prints it or writes it to `file`.
+pub(crate) async fn create_and_output(
+    context: &Context,
+    spec: &TokenSpec,
+    file: Option<&Path>,
+) -> Result<(), Failure> {
+    if context.handle_dry_run(&Wish::CreateToken(spec)).await? {
         return Ok(());
     }
-    let until = |expires: Option<&String>| match expires {
+    let validity = |expires: Option<&String>| match expires {
         Some(expires) => format!("until {}", short_time(expires)),
         None => "until it is deleted".to_owned(),
     };
@@ -137,39 +141,40 @@ pub(crate) async fn make(context: &Context, spec: &TokenSpec, file: Option<&Path
         let token = context.client.create_token(spec).await?;
         context.out.object(&token, |token| format!("{}\n", token.token))?;
         context.out.remark(&format!(
-            "keep it in a file and name that in STOR_TOKEN_FILE or --token-file; it is good {}",
-            until(token.expires_at.as_ref())
+            "save the token in a file and pass its path in STOR_TOKEN_FILE or with --token-file; the token \
+             is valid {}",
+            validity(token.expires_at.as_ref())
         ));
         return Ok(());
     };
-    // Before the token is made: one that can't be kept would be of no use.
-    let cannot = |error: std::io::Error| {
-        Failure::failed(format!("{} can't be written", path.display())).why(error.to_string())
+    // Open the file before creating the token, because a token that cannot be saved is useless.
+    let write_failure = |error: std::io::Error| {
+        Failure::failed(format!("cannot write {}", path.display())).detail(error.to_string())
     };
     let mut file = std::fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(path)
-        .map_err(cannot)?;
-    let made = context.client.create_token(spec).await;
-    let token = match made {
+        .map_err(write_failure)?;
+    let result = context.client.create_token(spec).await;
+    let token = match result {
         Ok(token) => token,
         Err(error) => {
-            std::fs::remove_file(path).map_err(cannot)?;
+            std::fs::remove_file(path).map_err(write_failure)?;
             return Err(error.into());
         }
     };
     writeln!(file, "{}", token.token)
         .and_then(|()| file.sync_all())
-        .map_err(cannot)?;
+        .map_err(write_failure)?;
     context.out.done(
         &Done::new("token", &token.name, "created"),
         &format!(
-            "token {} is in {}, good {}",
+            "token {} written to {}, valid {}",
             token.name,
             path.display(),
-            until(token.expires_at.as_ref())
+            validity(token.expires_at.as_ref())
         ),
     )
 }
@@ -198,36 +203,34 @@ fn table(tokens: &[Token]) -> Table {
     table
 }
 
-/// Runs a verb.
+/// Runs a `storctl audit` subcommand.
 pub(crate) async fn audit(context: &Context, verb: AuditVerb) -> Result<(), Failure> {
     let AuditVerb::List { limit } = verb;
-    let mut all = context.client.audit().await?;
-    let more = all.len().saturating_sub(limit);
-    if limit > 0 && more > 0 {
-        all.drain(..more);
+    let mut entries = context.client.audit().await?;
+    let excess = entries.len().saturating_sub(limit);
+    if limit > 0 && excess > 0 {
+        entries.drain(..excess);
     }
-    context
-        .out
-        .list(all, "nobody has changed anything yet", audit_table)
+    context.out.list(entries, "the audit log is empty", audit_table)
 }
 
-fn audit_table(all: &[Audited]) -> Table {
+fn audit_table(entries: &[Audited]) -> Table {
     let mut table = Table::new(&[
         Column::left("TIME"),
-        Column::left("WHO"),
+        Column::left("ACTOR"),
         Column::left("FROM"),
         Column::left("CHANGE"),
         Column::left("OUTCOME"),
         Column::left("REQUEST"),
     ]);
-    for one in all {
+    for entry in entries {
         table.row([
-            short_time(&one.time).into(),
-            one.who.clone().into(),
-            one.origin.clone().into(),
-            one.change.clone().into(),
-            one.outcome.clone().into(),
-            one.request.clone().into(),
+            short_time(&entry.time).into(),
+            entry.who.clone().into(),
+            entry.origin.clone().into(),
+            entry.change.clone().into(),
+            entry.outcome.clone().into(),
+            entry.request.clone().into(),
         ]);
     }
     table

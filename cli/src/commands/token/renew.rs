@@ -1,4 +1,4 @@
-//! `storctl token renew`: the same token, which knows the cluster by its present authority.
+//! `storctl token renew`: updates a token to pin the cluster's current CA. The secret does not change.
 
 use std::fs;
 use std::io;
@@ -13,33 +13,36 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::Done;
 
-/// The cluster names its authority over a connection for which the one before is believed.
+/// Renews the token file. The fingerprint of the current CA is fetched over a connection that is verified
+/// against the previous CA.
 pub(super) async fn renew(context: &Context) -> Result<(), Failure> {
     let Some(path) = &context.token_file else {
-        return Err(Failure::new(Exit::Usage, "there is no token to renew")
-            .help("name its file with --token-file or STOR_TOKEN_FILE, and a controller with --url https://HOST:PORT"));
+        return Err(Failure::new(Exit::Usage, "no token file specified").help(
+            "specify the file with --token-file or STOR_TOKEN_FILE, and a controller with --url \
+                 https://HOST:PORT",
+        ));
     };
-    if context.planned(&Wish::RenewToken).await? {
+    if context.handle_dry_run(&Wish::RenewToken).await? {
         return Ok(());
     }
-    let cannot = |error: String| Failure::failed(format!("{} is not renewed", path.display())).why(error);
-    let text = stor_input::text::read(path).map_err(|error| cannot(error.to_string()))?;
-    let token: AccessToken = text.parse().map_err(|error| cannot(format!("{error}")))?;
+    let renew_failure = |error: String| {
+        Failure::failed(format!("cannot renew the token in {}", path.display())).detail(error)
+    };
+    let text = stor_input::text::read(path).map_err(|error| renew_failure(error.to_string()))?;
+    let token: AccessToken = text.parse().map_err(|error| renew_failure(format!("{error}")))?;
     let renewed = context.client.renew_token().await?;
     let token = token
-        .naming(&renewed.fingerprint)
-        .ok_or_else(|| cannot("the cluster named no authority".to_owned()))?;
-    replace(path, &format!("{}\n", token.reveal())).map_err(|error| cannot(error.to_string()))?;
+        .with_fingerprint(&renewed.fingerprint)
+        .ok_or_else(|| renew_failure("the controller did not return a valid CA fingerprint".to_owned()))?;
+    replace(path, &format!("{}\n", token.reveal())).map_err(|error| renew_failure(error.to_string()))?;
     context.out.done(
         &Done::new("token", &token.id.to_string(), "renewed"),
-        &format!(
-            "the token in {} names the cluster's present authority",
-            path.display()
-        ),
+        &format!("the token in {} now pins the current cluster CA", path.display()),
     )
 }
 
-/// For those who could read the file before, and whole or as it was: it may be the only copy.
+/// Replaces the file atomically, because it may hold the only copy of the token. Preserves its owner and
+/// permissions.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let path = fs::canonicalize(path)?;
     let before = fs::metadata(&path)?;
@@ -49,15 +52,15 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     let write = || {
         let draft = Draft::create_at(&path, temporary.clone(), OWNER_ONLY)?;
         let file = draft.file();
-        let made = file.metadata()?;
-        if (made.uid(), made.gid()) != (before.uid(), before.gid()) {
+        let created = file.metadata()?;
+        if (created.uid(), created.gid()) != (before.uid(), before.gid()) {
             fchown(file, Some(before.uid()), Some(before.gid()))?;
         }
         file.set_permissions(before.permissions())?;
         draft.write(text.as_bytes())?.commit()
     };
     write().inspect_err(|_| {
-        // What could not be written is of no use; it may not be there.
+        // Remove the incomplete temporary file. It may not exist.
         _ = fs::remove_file(&temporary);
     })
 }

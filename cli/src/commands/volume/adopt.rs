@@ -1,4 +1,5 @@
-//! `storctl volume adopt`: the way out for a volume that is locked because the catalogue is older than its data.
+//! `storctl volume adopt`: recovers a volume that is locked because the catalogue is older than the data on
+//! its replicas.
 
 use stor_api::client::Wish;
 use stor_api::objects::VolumeAdoption;
@@ -9,19 +10,20 @@ use crate::error::Failure;
 use crate::output::confirm;
 use crate::parse;
 
-/// Of `volume adopt`.
+/// Arguments of `volume adopt`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AdoptArgs {
-    /// Its name; with --id the name it gets
+    /// Volume name; with --id, the name to give the volume
     #[arg(add = completion::volumes(), value_parser = parse::volume_name)]
     name: String,
-    /// Id of a volume that the catalogue does not know, as `storctl status` shows it
+    /// ID of a volume that is missing from the catalogue, as shown by `storctl status`
     #[arg(long, value_name = "VOLUME-ID")]
     id: Option<String>,
-    /// Also when not everything was heard that may hold later data; what only that has is lost
+    /// Adopt even if some replicas that may hold newer data have not reported; data stored only on them is
+    /// lost
     #[arg(long)]
     force: bool,
-    /// With --id: whose it is [default: the cluster's own]
+    /// With --id: tenant that will own the volume [default: none]
     #[arg(long, add = completion::tenants(), value_parser = parse::existing, requires = "id")]
     tenant: Option<String>,
 }
@@ -34,15 +36,15 @@ pub(super) async fn adopt(context: &Context, args: AdoptArgs) -> Result<(), Fail
         tenant,
     } = args;
     let adoption = VolumeAdoption { id, force, tenant };
-    let wish = Wish::AdoptVolume {
+    let request = Wish::AdoptVolume {
         name: &name,
         adoption: &adoption,
     };
-    if context.planned(&wish).await? {
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
     if force && !context.yes {
-        let plan = context.client.plan(&wish).await?;
+        let plan = context.client.plan(&request).await?;
         let risks: Vec<&str> = plan
             .steps
             .iter()
@@ -50,7 +52,8 @@ pub(super) async fn adopt(context: &Context, args: AdoptArgs) -> Result<(), Fail
             .filter(|step| step.contains("risk "))
             .collect();
         let question = format!(
-            "Volume {name} is taken over from the replicas that were heard ({}). What only others have is lost.",
+            "Volume {name} will be adopted from the replicas that have reported ({}). Data stored only on \
+             other replicas will be lost.",
             risks.join("; ")
         );
         confirm(&question, &format!("storctl volume adopt {name} --force"))?;

@@ -1,4 +1,4 @@
-//! `storctl volume attach` and `detach`.
+//! `storctl volume attach` and `storctl volume detach`.
 
 use clap::Args;
 use stor_api::client::{Client, Wish};
@@ -9,45 +9,44 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::{Done, confirm};
 use crate::parse;
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
-/// Of `volume attach`.
+/// Arguments of `volume attach`.
 #[derive(Debug, Args)]
 pub(crate) struct AttachArgs {
-    /// The volume
+    /// Volume name
     #[arg(add = completion::volumes(), value_parser = parse::existing)]
     name: String,
-    /// The node that gets it
+    /// Node to attach the volume on
     #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
     node: String,
-    /// How the device is reached: fuse (a device in /dev/stor) or socket (NBD on a unix socket) [default: the
-    /// class's, else the best the node has]
+    /// How the node accesses the volume: ublk, nbd or fuse (block device in /dev/stor), or socket (NBD on a
+    /// unix socket) [default: from the class, otherwise the best available on the node]
     #[arg(long, value_parser = ["ublk", "nbd", "fuse", "socket"])]
     transport: Option<String>,
-    /// Refuse writes
+    /// Attach the volume read-only
     #[arg(long)]
     read_only: bool,
-    /// Take it from the node that has it, whose engine can't write any more from then on
+    /// Take the volume over from the node where it is attached; that node is fenced and can no longer write
     #[arg(long)]
     force: bool,
-    /// Others may have it at the same time: nodes that are given it with --shared too. What is on it has to bear that: a live
-    /// migration, a cluster file system, readers
+    /// Allow attachments on several nodes at once; all of them must use --shared. Stor does not coordinate
+    /// writers: use this only for live migration, a cluster file system or read-only access
     #[arg(long)]
     shared: bool,
 }
 
-/// Of `volume detach`.
+/// Arguments of `volume detach`.
 #[derive(Debug, Args)]
 pub(crate) struct DetachArgs {
-    /// The volume
+    /// Volume name
     #[arg(add = completion::volumes(), value_parser = parse::existing)]
     name: String,
-    /// The node that has it [default: the one that has it]
+    /// Node to detach the volume from [default: the only node where it is attached]
     #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
     node: Option<String>,
-    /// Do not wait for the node, and take the volume from it although it is in use: its engine can't write any
-    /// more, what uses the device there gets I/O errors, and what a mounted file system has not written yet
-    /// is lost
+    /// Detach without waiting for the node, even if the volume is in use. The node is fenced: applications
+    /// get I/O errors, and data that a mounted file system has not written yet is lost
     #[arg(long)]
     force: bool,
 }
@@ -70,7 +69,7 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Fa
         ..AttachmentSpec::default()
     };
     if context
-        .planned(&Wish::Attach {
+        .handle_dry_run(&Wish::Attach {
             volume: &name,
             spec: &spec,
         })
@@ -82,57 +81,76 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Fa
     let attachment = if context.no_wait {
         attachment
     } else {
-        attached(context, &name, &spec.node).await?
+        wait_until_attached(context, &name, &spec.node).await?
     };
     context.out.object(&attachment, |a| match a.state {
         AttachmentState::Attached if !a.device.is_empty() => {
-            format!("volume {} is {} on node {}\n", a.volume, a.device, a.node)
+            format!(
+                "volume {} attached as {} on node {}\n",
+                a.volume, a.device, a.node
+            )
         }
-        AttachmentState::Attached => format!("volume {} on node {}: {}\n", a.volume, a.node, a.nbd_uri),
+        AttachmentState::Attached => {
+            format!("volume {} attached on node {}: {}\n", a.volume, a.node, a.nbd_uri)
+        }
         _ => format!("volume {} is being attached on node {}\n", a.volume, a.node),
     })
 }
 
-/// Waits until an attachment serves.
-pub(crate) async fn attached(context: &Context, name: &str, node: &str) -> Result<Attachment, Failure> {
-    let what = format!("volume {name} on node {node}");
-    wait::until(context, &what, || look_attached(&context.client, name, node)).await
+/// Waits until an attachment serves I/O.
+pub(crate) async fn wait_until_attached(
+    context: &Context,
+    name: &str,
+    node: &str,
+) -> Result<Attachment, Failure> {
+    let operation = format!("attach of volume {name} on node {node}");
+    wait::until(context, &operation, || {
+        poll_attachment(&context.client, name, node)
+    })
+    .await
 }
 
-async fn look_attached(client: &Client, name: &str, node: &str) -> Result<Look<Attachment>, Failure> {
+async fn poll_attachment(client: &Client, name: &str, node: &str) -> Result<PollResult<Attachment>, Failure> {
     let volume = client.volume(name).await?;
     let Some(attachment) = volume.attachments.into_iter().find(|a| a.node == node) else {
         return Err(Failure::new(
             Exit::Conflict,
             format!("volume {name} is no longer attached on node {node}"),
         )
-        .why("somebody detached it, or took it to another node")
-        .help(format!("`storctl volume describe {name}` shows where it is")));
+        .detail("another request detached the volume or attached it on another node")
+        .help(format!(
+            "check its attachments with `storctl volume describe {name}`"
+        )));
     };
-    let pending = |doing: &str| {
-        let doing = if attachment.reason.is_empty() {
-            doing.to_owned()
+    let pending = |status: &str| {
+        let status = if attachment.reason.is_empty() {
+            status.to_owned()
         } else {
-            format!("{doing}: {}", attachment.reason)
+            format!("{status}: {}", attachment.reason)
         };
-        Look::Pending(doing, None)
+        PollResult::Pending(status, None)
     };
     Ok(match attachment.state {
         AttachmentState::Attached if attachment.device.is_empty() && attachment.nbd_uri.is_empty() => {
-            pending("the device is being made")
+            pending("creating the device")
         }
-        AttachmentState::Attached => Look::Done(attachment),
+        AttachmentState::Attached => PollResult::Done(attachment),
         AttachmentState::Failed => {
-            return Err(Failure::failed(format!("volume {name} can't be attached on node {node}"))
-                .why(attachment.reason)
-                .help(format!("`storctl node describe {node}` shows what the node can do; `storctl volume detach {name}` gives up")));
+            return Err(
+                Failure::failed(format!("cannot attach volume {name} on node {node}"))
+                    .detail(attachment.reason)
+                    .help(format!(
+                        "check the node's transports with `storctl node describe {node}`, or cancel with \
+                     `storctl volume detach {name}`"
+                    )),
+            );
         }
-        // The engine says itself what it waits for.
+        // The engine has reported what it is waiting for.
         AttachmentState::Attaching if !attachment.reason.is_empty() => {
-            Look::Pending(attachment.reason.clone(), None)
+            PollResult::Pending(attachment.reason.clone(), None)
         }
-        AttachmentState::Attaching => pending("the engine is being started"),
-        AttachmentState::Suspended => pending("I/O waits"),
+        AttachmentState::Attaching => pending("starting the engine"),
+        AttachmentState::Suspended => pending("I/O is suspended"),
         AttachmentState::Detaching => pending("being detached"),
         AttachmentState::Unknown => pending("the node is offline"),
     })
@@ -145,7 +163,7 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Fa
         None => only_node(&context.client, &name).await?,
     };
     if context
-        .planned(&Wish::Detach {
+        .handle_dry_run(&Wish::Detach {
             volume: &name,
             node: &node,
             force,
@@ -155,7 +173,7 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Fa
         return Ok(());
     }
     if force && !context.yes {
-        confirm_cut(context, &name, &node).await?;
+        confirm_fencing(context, &name, &node).await?;
     }
     context.client.detach(&name, &node, force).await?;
     if context.no_wait {
@@ -164,29 +182,29 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Fa
             &format!("volume {name} is being detached from node {node}"),
         );
     }
-    detached(context, &name, &node).await?;
+    wait_until_detached(context, &name, &node).await?;
     context.out.done(
         &Done::new("volume", &name, "detached").on(&node),
         &format!("volume {name} detached from node {node}"),
     )
 }
 
-/// Asks before a node that is online is cut off. One that is away can't be asked to give the volume back: that
-/// is what the force is for.
-async fn confirm_cut(context: &Context, name: &str, node: &str) -> Result<(), Failure> {
+/// Asks for confirmation before fencing a node that is online. An offline node needs no confirmation: it
+/// cannot release the volume, which is the intended use of `--force`.
+async fn confirm_fencing(context: &Context, name: &str, node: &str) -> Result<(), Failure> {
     let volume = context.client.volume(name).await?;
     let found = volume.attachments.iter().find(|a| a.node == node);
     match found.filter(|a| a.state != AttachmentState::Unknown) {
         Some(attachment) => confirm(
-            &cut_off(attachment),
+            &fencing_warning(attachment),
             &format!("storctl volume detach {name} --node {node} --force"),
         ),
         None => Ok(()),
     }
 }
 
-/// What force does to a node that has a volume.
-pub(super) fn cut_off(attachment: &Attachment) -> String {
+/// Describes the effect of `--force` on the node where the volume is attached.
+pub(super) fn fencing_warning(attachment: &Attachment) -> String {
     let Attachment {
         volume, node, device, ..
     } = attachment;
@@ -196,8 +214,8 @@ pub(super) fn cut_off(attachment: &Attachment) -> String {
         format!(" as {device}")
     };
     format!(
-        "Volume {volume} is attached on node {node}{device}, which is cut off: what uses it there gets I/O \
-         errors, and what a mounted file system has not written yet is lost."
+        "Volume {volume} is attached on node {node}{device}. The node will be fenced: applications that \
+         use the volume get I/O errors, and data that a mounted file system has not written yet is lost."
     )
 }
 
@@ -210,8 +228,10 @@ async fn only_node(client: &Client, name: &str) -> Result<String, Failure> {
             Exit::Usage,
             format!("volume {name} is attached on more than one node"),
         )
-        .why(format!("it is on {node}, {}", nodes.join(", ")))
-        .help(format!("say which: `storctl volume detach {name} --node {node}`"))),
+        .detail(format!("attached on: {node}, {}", nodes.join(", ")))
+        .help(format!(
+            "specify the node: `storctl volume detach {name} --node {node}`"
+        ))),
         (None, _) => Err(Failure::new(
             Exit::NotFound,
             format!("volume {name} is not attached"),
@@ -219,15 +239,17 @@ async fn only_node(client: &Client, name: &str) -> Result<String, Failure> {
     }
 }
 
-/// Waits until a node has given a volume back.
-pub(crate) async fn detached(context: &Context, name: &str, node: &str) -> Result<(), Failure> {
-    let what = format!("detach of volume {name} from node {node}");
-    wait::until(context, &what, || async {
+/// Waits until the volume is detached from `node`.
+pub(crate) async fn wait_until_detached(context: &Context, name: &str, node: &str) -> Result<(), Failure> {
+    let operation = format!("detach of volume {name} from node {node}");
+    wait::until(context, &operation, || async {
         let volume = context.client.volume(name).await?;
         Ok(match volume.attachments.iter().find(|a| a.node == node) {
-            None => Look::Done(()),
-            Some(a) if a.reason.is_empty() => Look::Pending("the engine drains and stops".to_owned(), None),
-            Some(a) => Look::Pending(a.reason.clone(), None),
+            None => PollResult::Done(()),
+            Some(a) if a.reason.is_empty() => {
+                PollResult::Pending("draining I/O and stopping the engine".to_owned(), None)
+            }
+            Some(a) => PollResult::Pending(a.reason.clone(), None),
         })
     })
     .await

@@ -1,68 +1,81 @@
-//! `storctl volume create … --from-volume`: the cluster does it, whether anybody waits or not.
+//! `storctl volume create --from-volume`: clones a volume. The controller completes the clone even if the
+//! client stops waiting.
 
 use stor_api::client::{Error, Wish};
 use stor_api::name;
 use stor_api::objects::{RestoreSpec, SnapshotState, Volume, VolumeState};
 
-use super::made_of;
+use super::created_from_message;
 use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::Done;
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
-pub(super) async fn clone(context: &Context, of: &str, spec: &RestoreSpec) -> Result<(), Failure> {
-    if context.planned(&Wish::Clone { volume: of, spec }).await? {
+pub(super) async fn clone(context: &Context, source: &str, spec: &RestoreSpec) -> Result<(), Failure> {
+    if context
+        .handle_dry_run(&Wish::Clone { volume: source, spec })
+        .await?
+    {
         return Ok(());
     }
-    snapshot::warn_of_copying(context, &[of]).await?;
-    context.client.clone_volume(of, spec).await?;
+    snapshot::warn_of_copying(context, &[source]).await?;
+    context.client.clone_volume(source, spec).await?;
     if context.no_wait {
-        let said = format!("volume {} is being created of {of}", spec.name);
+        let message = format!("volume {} is being created from {source}", spec.name);
         return context
             .out
-            .done(&Done::new("volume", &spec.name, "creating"), &said);
+            .done(&Done::new("volume", &spec.name, "creating"), &message);
     }
-    let what = format!("volume {}", spec.name);
-    let volume = wait::until(context, &what, || look(context, of, &spec.name)).await?;
-    context.out.object(&volume, |volume| made_of(volume, of, true))
+    let operation = format!("creation of volume {}", spec.name);
+    let volume = wait::until(context, &operation, || poll_clone(context, source, &spec.name)).await?;
+    context
+        .out
+        .object(&volume, |volume| created_from_message(volume, source, true))
 }
 
-async fn look(context: &Context, of: &str, new: &str) -> Result<Look<Volume>, Failure> {
-    if let Some(there) = volume(context, new).await? {
-        return Ok(there);
+async fn poll_clone(context: &Context, source: &str, new: &str) -> Result<PollResult<Volume>, Failure> {
+    if let Some(result) = poll_volume(context, new).await? {
+        return Ok(result);
     }
-    match context.client.snapshot(of, &name::of_clone(new)).await {
-        Ok(one) if one.state == SnapshotState::Failed => {
-            Err(Failure::failed(format!("volume {new} was not made of {of}")).why(one.reason))
+    match context.client.snapshot(source, &name::of_clone(new)).await {
+        Ok(snapshot) if snapshot.state == SnapshotState::Failed => {
+            Err(Failure::failed(format!("cannot create volume {new} from {source}")).detail(snapshot.reason))
         }
-        Ok(one) if one.state == SnapshotState::Creating => {
-            let (doing, percent) = snapshot::being_made(&one);
-            Ok(Look::Pending(format!("a snapshot of {of} is {doing}"), percent))
+        Ok(snapshot) if snapshot.state == SnapshotState::Creating => {
+            let (status, percent) = snapshot::creation_progress(&snapshot);
+            Ok(PollResult::Pending(
+                format!("the snapshot of {source} is {status}"),
+                percent,
+            ))
         }
-        Ok(_) => Ok(Look::Pending("its replicas are being placed".to_owned(), None)),
-        // It goes when the volume is there.
-        Err(Error::NotFound { .. }) => match volume(context, new).await? {
-            Some(there) => Ok(there),
-            None => Err(Failure::failed(format!("volume {new} was not made of {of}"))
-                .why("It was undone, or deleted; `storctl event list` says why.")),
+        Ok(_) => Ok(PollResult::Pending("placing replicas".to_owned(), None)),
+        // The temporary snapshot is deleted once the volume exists, so check for the volume again.
+        Err(Error::NotFound { .. }) => match poll_volume(context, new).await? {
+            Some(result) => Ok(result),
+            None => Err(
+                Failure::failed(format!("cannot create volume {new} from {source}"))
+                    .detail("The clone was cancelled or deleted. Run `storctl event list` to see why."),
+            ),
         },
         Err(error) => Err(error.into()),
     }
 }
 
-async fn volume(context: &Context, name: &str) -> Result<Option<Look<Volume>>, Failure> {
+async fn poll_volume(context: &Context, name: &str) -> Result<Option<PollResult<Volume>>, Failure> {
     match context.client.volume(name).await {
         Ok(volume) if volume.state == VolumeState::Creating => {
             let copied = volume
                 .replicas
                 .iter()
-                .filter(|one| one.resync_left_bytes.is_some());
-            let copied = copied.filter_map(|one| one.resync_percent).min_by(f64::total_cmp);
-            let what = "its replicas are being made".to_owned();
-            Ok(Some(Look::Pending(what, copied)))
+                .filter(|replica| replica.resync_left_bytes.is_some());
+            let copied = copied
+                .filter_map(|replica| replica.resync_percent)
+                .min_by(f64::total_cmp);
+            let status = "creating replicas".to_owned();
+            Ok(Some(PollResult::Pending(status, copied)))
         }
-        Ok(volume) => Ok(Some(Look::Done(volume))),
+        Ok(volume) => Ok(Some(PollResult::Done(volume))),
         Err(Error::NotFound { .. }) => Ok(None),
         Err(error) => Err(error.into()),
     }

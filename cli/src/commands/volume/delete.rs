@@ -4,13 +4,13 @@ use stor_api::client::{Client, Error, Filter, Wish};
 use stor_api::objects::{Plan, Tombstone, TombstoneState, Volume};
 use stor_api::size;
 
-use super::attach::cut_off;
+use super::attach::fencing_warning;
 use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::table::{Column, Table};
 use crate::output::{Done, confirm, width};
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
 pub(super) async fn delete(
     context: &Context,
@@ -18,35 +18,43 @@ pub(super) async fn delete(
     force: bool,
     snapshots: bool,
 ) -> Result<(), Failure> {
-    let kept = if snapshots {
-        kept(context, name).await?
+    let to_delete = if snapshots {
+        snapshots_of(context, name).await?
     } else {
         Vec::new()
     };
-    if kept.is_empty() && context.planned(&Wish::DeleteVolume { name, force }).await? {
+    if to_delete.is_empty()
+        && context
+            .handle_dry_run(&Wish::DeleteVolume { name, force })
+            .await?
+    {
         return Ok(());
     }
-    // Its id tells what is left of it from what is left of others that had the name.
+    // Fetch the volume first: its id distinguishes its tombstones from those of earlier volumes with the same
+    // name.
     let volume = if force || !(context.yes || context.dry_run) {
         Some(context.client.volume(name).await?)
     } else {
         None
     };
     if let Some(volume) = volume.as_ref().filter(|_| !context.yes && !context.dry_run) {
-        confirm_loss(volume, force, kept.len())?;
+        confirm_deletion(volume, force, to_delete.len())?;
     }
     if context.dry_run {
-        let mut steps: Vec<String> = kept.iter().map(|one| format!("delete snapshot {one}")).collect();
+        let mut steps: Vec<String> = to_delete
+            .iter()
+            .map(|snapshot| format!("delete snapshot {snapshot}"))
+            .collect();
         steps.push(format!("delete volume {name}"));
         let placement = Vec::new();
         return context.out.plan(&Plan { steps, placement });
     }
-    for one in &kept {
-        snapshot::remove(context, one).await?;
+    for snapshot in &to_delete {
+        snapshot::remove(context, snapshot).await?;
     }
     context.client.delete_volume(name, force).await?;
     if let Some(volume) = volume.filter(|_| force) {
-        return deleted_now(context, &volume).await;
+        return finish_forced_delete(context, &volume).await;
     }
     if context.no_wait {
         return context.out.done(
@@ -54,81 +62,81 @@ pub(super) async fn delete(
             &format!("volume {name} is being deleted"),
         );
     }
-    gone(context, name).await?;
+    wait_until_deleted(context, name).await?;
     context.out.done(
         &Done::new("volume", name, "deleted"),
         &format!("volume {name} deleted"),
     )
 }
 
-/// Deletes a volume after its snapshots.
-pub(super) async fn retire(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.planned(&Wish::RetireVolume { name }).await? {
+/// Marks a volume for deferred deletion: it is deleted together with its last snapshot.
+pub(super) async fn delete_deferred(context: &Context, name: &str) -> Result<(), Failure> {
+    if context.handle_dry_run(&Wish::RetireVolume { name }).await? {
         return Ok(());
     }
     if !context.yes {
-        confirm_loss(&context.client.volume(name).await?, false, 0)?;
+        confirm_deletion(&context.client.volume(name).await?, false, 0)?;
     }
     context.client.retire_volume(name).await?;
     context.out.done(
         &Done::new("volume", name, "deleting"),
-        &format!("volume {name} is deleted as soon as it has no snapshot"),
+        &format!("volume {name} will be deleted when it has no more snapshots"),
     )
 }
 
-async fn kept(context: &Context, name: &str) -> Result<Vec<snapshot::Name>, Failure> {
+async fn snapshots_of(context: &Context, name: &str) -> Result<Vec<snapshot::Name>, Failure> {
     let filter = Filter {
         node: None,
         volume: Some(name.to_owned()),
         tenant: None,
     };
     let found = context.client.snapshots(&filter).await?;
-    let named = found.into_iter().map(|one| snapshot::Name {
-        volume: one.volume,
-        name: one.name,
+    let names = found.into_iter().map(|snapshot| snapshot::Name {
+        volume: snapshot.volume,
+        name: snapshot.name,
     });
-    Ok(named.collect())
+    Ok(names.collect())
 }
 
-fn confirm_loss(volume: &Volume, force: bool, snapshots: usize) -> Result<(), Failure> {
+fn confirm_deletion(volume: &Volume, force: bool, snapshots: usize) -> Result<(), Failure> {
     let name = &volume.name;
     let size = size::format(volume.size_bytes);
     let mut question = format!(
-        "Volume {name} ({size}) and its {} replicas are deleted.",
+        "Volume {name} ({size}) and its {} replicas will be deleted.",
         volume.replicas.len()
     );
     if snapshots > 0 {
-        question = format!("{question} Its {snapshots} snapshots are deleted, too.");
+        question = format!("{question} Its {snapshots} snapshots will also be deleted.");
     }
     if force {
         for attachment in &volume.attachments {
-            question = format!("{question} {}", cut_off(attachment));
+            question = format!("{question} {}", fencing_warning(attachment));
         }
     }
     let force = if force { " --force" } else { "" };
     confirm(&question, &format!("storctl volume delete {name}{force}"))
 }
 
-/// Waits until a volume that is being deleted is no more.
-pub(crate) async fn gone(context: &Context, name: &str) -> Result<(), Failure> {
-    let done = wait::until(context, &format!("deletion of volume {name}"), || async {
+/// Waits until the deletion of a volume is complete.
+pub(crate) async fn wait_until_deleted(context: &Context, name: &str) -> Result<(), Failure> {
+    let result = wait::until(context, &format!("deletion of volume {name}"), || async {
         match context.client.volume(name).await {
-            Err(Error::NotFound { .. }) => Ok(Look::Done(())),
+            Err(Error::NotFound { .. }) => Ok(PollResult::Done(())),
             Err(error) => Err(error.into()),
-            Ok(volume) => Ok(Look::Pending(removing(&volume), None)),
+            Ok(volume) => Ok(PollResult::Pending(deletion_progress(&volume), None)),
         }
     })
     .await;
-    done.map_err(|failure: Failure| match failure.exit {
+    result.map_err(|failure: Failure| match failure.exit {
         Exit::TimedOut => failure.help(format!(
-            "it goes on when the nodes can; `storctl volume delete {name} --force` does without them and says what \
-             they have left"
+            "the deletion continues when the nodes are available; to finish without them and list the \
+             replicas left behind, run `storctl volume delete {name} --force`"
         )),
         _ => failure,
     })
 }
 
-fn removing(volume: &Volume) -> String {
+fn deletion_progress(volume: &Volume) -> String {
     if !volume.reason.is_empty() {
         return volume.reason.clone();
     }
@@ -136,74 +144,76 @@ fn removing(volume: &Volume) -> String {
     format!("removing replicas on {}", nodes.join(", "))
 }
 
-/// The volume is gone already. Gives the nodes that are there the time to remove what they have, and names the rest.
-async fn deleted_now(context: &Context, volume: &Volume) -> Result<(), Failure> {
+/// Finishes a forced deletion, after the volume has been removed from the catalogue. Waits for the online
+/// nodes to remove their replicas, and lists the replicas that remain.
+async fn finish_forced_delete(context: &Context, volume: &Volume) -> Result<(), Failure> {
     let name = &volume.name;
-    let left = if context.no_wait {
-        left_behind(context, volume).await?
+    let remaining = if context.no_wait {
+        remaining_tombstones(context, volume).await?
     } else {
-        removed(context, volume).await?
+        wait_for_cleanup(context, volume).await?
     };
     let done = Done {
-        left_behind: Some(&left),
+        left_behind: Some(&remaining),
         ..Done::new("volume", name, "deleted")
     };
     let mut text = format!("volume {name} deleted");
-    if !left.is_empty() {
-        let table = table(&left).render(width());
+    if !remaining.is_empty() {
+        let table = table(&remaining).render(width());
         text = format!(
-            "{text}; left behind, to be removed by the nodes when they can:\n\n{}",
+            "{text}; these replicas remain and will be removed when their nodes are able to:\n\n{}",
             table.trim_end()
         );
     }
     context.out.done(&done, &text)
 }
 
-/// What is left once every node that can has removed its replica, or the time is over: the volume is gone all the
-/// same.
-async fn removed(context: &Context, volume: &Volume) -> Result<Vec<Tombstone>, Failure> {
-    let what = format!("deletion of volume {}", volume.name);
-    let waited = wait::until(context, &what, || async {
-        let left = left_behind(context, volume).await?;
-        let busy: Vec<&str> = left
+/// Waits until no node is still removing a replica, and returns the remaining tombstones. A timeout is not an
+/// error, because the volume is already deleted.
+async fn wait_for_cleanup(context: &Context, volume: &Volume) -> Result<Vec<Tombstone>, Failure> {
+    let operation = format!("deletion of volume {}", volume.name);
+    let result = wait::until(context, &operation, || async {
+        let remaining = remaining_tombstones(context, volume).await?;
+        let busy: Vec<&str> = remaining
             .iter()
-            .filter(|one| one.state == TombstoneState::Removing)
-            .map(|one| one.node.as_str())
+            .filter(|tombstone| tombstone.state == TombstoneState::Removing)
+            .map(|tombstone| tombstone.node.as_str())
             .collect();
         Ok(if busy.is_empty() {
-            Look::Done(left)
+            PollResult::Done(remaining)
         } else {
-            Look::Pending(format!("removing replicas on {}", busy.join(", ")), None)
+            PollResult::Pending(format!("removing replicas on {}", busy.join(", ")), None)
         })
     })
     .await;
-    match waited {
-        Err(failure) if failure.exit == Exit::TimedOut => left_behind(context, volume).await,
-        waited => waited,
+    match result {
+        Err(failure) if failure.exit == Exit::TimedOut => remaining_tombstones(context, volume).await,
+        result => result,
     }
 }
 
-async fn left_behind(context: &Context, volume: &Volume) -> Result<Vec<Tombstone>, Failure> {
+async fn remaining_tombstones(context: &Context, volume: &Volume) -> Result<Vec<Tombstone>, Failure> {
     let filter = Filter {
         node: None,
         volume: Some(volume.name.clone()),
         tenant: None,
     };
-    let mut left = tombstones(&context.client, &filter).await?;
-    left.retain(|one| one.volume_id == volume.id);
-    Ok(left)
+    let mut remaining = tombstones(&context.client, &filter).await?;
+    remaining.retain(|tombstone| tombstone.volume_id == volume.id);
+    Ok(remaining)
 }
 
-/// What nodes have of deleted volumes; nothing to whom that is not told.
+/// Lists the replicas of deleted volumes that nodes still hold. Returns an empty list if the caller is not
+/// authorized to see them.
 pub(crate) async fn tombstones(client: &Client, filter: &Filter) -> Result<Vec<Tombstone>, Failure> {
     match client.tombstones(filter).await {
         Err(Error::Unauthorized(_)) => Ok(Vec::new()),
-        told => Ok(told?),
+        result => Ok(result?),
     }
 }
 
-/// What nodes have of deleted volumes.
-pub(crate) fn table(left: &[Tombstone]) -> Table {
+/// Builds the table of replicas of deleted volumes that nodes still hold.
+pub(crate) fn table(remaining: &[Tombstone]) -> Table {
     let mut table = Table::new(&[
         Column::left("VOLUME"),
         Column::left("NODE"),
@@ -212,23 +222,23 @@ pub(crate) fn table(left: &[Tombstone]) -> Table {
         Column::left("STATE"),
         Column::optional("REASON"),
     ]);
-    for one in left {
-        let allocated = match one.allocated_bytes {
+    for tombstone in remaining {
+        let allocated = match tombstone.allocated_bytes {
             Some(bytes) => size::format(bytes),
-            None => format!("up to {}", size::format(one.size_bytes)),
+            None => format!("up to {}", size::format(tombstone.size_bytes)),
         };
-        let state = match one.state {
+        let state = match tombstone.state {
             TombstoneState::Removing => "being removed",
             TombstoneState::Offline => "offline",
             TombstoneState::Failed => "failed",
         };
         table.row([
-            one.volume.clone().into(),
-            one.node.clone().into(),
-            one.pool.clone().into(),
+            tombstone.volume.clone().into(),
+            tombstone.node.clone().into(),
+            tombstone.pool.clone().into(),
             allocated.into(),
             state.into(),
-            one.reason.clone().into(),
+            tombstone.reason.clone().into(),
         ]);
     }
     table
@@ -239,8 +249,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left() {
-        let left = |node: &str, allocated_bytes, state, reason: &str| Tombstone {
+    fn tombstone_table_output() {
+        let remaining = |node: &str, allocated_bytes, state, reason: &str| Tombstone {
             volume: "db1".into(),
             volume_id: "0191d5b4-0000-7000-8000-000000000001".into(),
             replica: 0,
@@ -253,14 +263,14 @@ mod tests {
             deleted: "2026-01-01T00:00:00Z".into(),
         };
         let all = [
-            left(
+            remaining(
                 "s1",
                 Some(3 << 30),
                 TombstoneState::Offline,
                 "node s1 is not connected",
             ),
-            left("s2", None, TombstoneState::Failed, "/srv/stor is gone"),
-            left("s3", Some(4096), TombstoneState::Removing, ""),
+            remaining("s2", None, TombstoneState::Failed, "/srv/stor is gone"),
+            remaining("s3", Some(4096), TombstoneState::Removing, ""),
         ];
         insta::assert_snapshot!(anstream::adapter::strip_str(&table(&all).render(None)).to_string());
     }

@@ -1,4 +1,4 @@
-//! `storctl volume …`
+//! The `storctl volume` commands.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::parse::{self, VolumeSize};
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
 mod adopt;
 mod attach;
@@ -26,97 +26,101 @@ mod unclaimed;
 
 use attach::{AttachArgs, DetachArgs};
 
-/// Verbs.
+/// Subcommands of `storctl volume`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeVerb {
-    /// Make a volume
+    /// Create a volume
     Create(CreateArgs),
-    /// All volumes
+    /// List volumes
     List {
-        /// Only those with a replica or an attachment on this node
+        /// Show only volumes with a replica or an attachment on this node
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
-        /// Only those of this tenant
+        /// Show only the volumes of this tenant
         #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
         tenant: Option<String>,
     },
-    /// Everything about one volume: replicas, attachments, counters
+    /// Show the details of a volume: replicas, attachments and I/O counters
     Describe {
-        /// Its name
+        /// Volume name
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
     },
     /// Delete a volume and its data
     Delete {
-        /// Its name
+        /// Volume name
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
-        /// Do not wait for nodes that are away or can't remove their copies: the volume is gone at once, its name
-        /// free, and what they have is named and removed when they are back. If such a node has the volume
-        /// attached, its engine is cut off
+        /// Delete immediately, without waiting for nodes that are offline or cannot remove their replicas.
+        /// The name can be reused at once; remaining replicas are listed and removed when their nodes
+        /// recover. If the volume is attached on such a node, that node is fenced
         #[arg(long)]
         force: bool,
-        /// Its snapshots, too
+        /// Also delete the volume's snapshots
         #[arg(long)]
         snapshots: bool,
-        /// Not its snapshots: nobody gets the volume any more, and it goes with the last of them
+        /// Keep the snapshots. The volume can no longer be attached and is deleted with its last snapshot
         #[arg(long, conflicts_with_all = ["force", "snapshots"])]
         keep_snapshots: bool,
     },
-    /// Make a volume larger; it may be in use
+    /// Increase the size of a volume; the volume may be in use
     Resize {
-        /// Its name
+        /// Volume name
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
-        /// Its new size: 20Gi, 1T; not smaller than it is. Replaces the target of a pending resize
+        /// New size, such as 20Gi or 1T; must not be smaller than the current size. Replaces the target of a
+        /// pending resize
         #[arg(value_parser = parse::volume_size, required_unless_present = "cancel")]
         size: Option<VolumeSize>,
         /// Cancel a pending resize: the volume keeps its size
         #[arg(long, conflicts_with = "size")]
         cancel: bool,
     },
-    /// Change how many replicas must be in sync for a volume to be written, its limits, its properties, its class
+    /// Change the minimum in-sync replicas, rate limits, properties or class of a volume
     Set(set::SetArgs),
     /// Compare a tenant's volumes with the PersistentVolumes of its Kubernetes cluster
     Unclaimed(unclaimed::UnclaimedArgs),
-    /// Compare all copies, block by block, and make them equal; it may be in use
+    /// Compare all replicas block by block and repair differences; the volume may be in use
     Scrub(scrub::ScrubArgs),
-    /// After the catalogue was restored from an old backup: take over what a volume's replicas say
+    /// Recover a volume from its replicas after the catalogue was restored from an older backup
     Adopt(adopt::AdoptArgs),
-    /// Give a node the volume as a device
+    /// Attach a volume to a node as a block device
     Attach(AttachArgs),
-    /// Take the volume from a node
+    /// Detach a volume from a node
     Detach(DetachArgs),
 }
 
-/// Of `volume create`.
+/// Arguments of `volume create`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CreateArgs {
-    /// Its name
+    /// Volume name
     #[arg(value_parser = parse::volume_name)]
     name: String,
-    /// Its size: 10Gi, 500Mi, 1T; from 1Mi to 64Ti, rounded up to a multiple of 4096 bytes [default: that of what it is made of]
+    /// Size, such as 10Gi, 500Mi or 1T; from 1Mi to 64Ti, rounded up to a multiple of 4096 bytes [default:
+    /// the size of the source snapshot or volume]
     #[arg(value_parser = parse::volume_size, allow_negative_numbers = true,
         required_unless_present_any = ["from_snapshot", "from_volume"])]
     size: Option<VolumeSize>,
-    /// Make it what a snapshot holds: at once, sharing its blocks, on the nodes that have copies
+    /// Create the volume from a snapshot, on the nodes that hold the snapshot; instant where the pool can
+    /// share blocks
     #[arg(long, value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot::existing,
         conflicts_with_all = ["from_volume", "near"])]
     from_snapshot: Option<snapshot::Name>,
-    /// Make it what another volume holds at this moment
+    /// Create the volume as a clone of another volume's current contents
     #[arg(long, value_name = "VOLUME", add = completion::volumes(), value_parser = parse::existing,
         conflicts_with = "near")]
     from_volume: Option<String>,
-    /// Class whose values fill what is not given here
+    /// Class that supplies defaults for the other options
     #[arg(long, add = completion::classes(), value_parser = parse::existing)]
     class: Option<String>,
-    /// Copies, each on another node [default: the class's, else 2, or as many as what it is made of]
+    /// Number of replicas, each on a different node [default: from the class, otherwise 2, or the same as the
+    /// source]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
     replicas: Option<u8>,
-    /// Pool to carve from [default: the class's, else any]
+    /// Pool to allocate replicas from [default: from the class, otherwise any]
     #[arg(long, add = completion::pools(), value_parser = parse::existing)]
     pool: Option<String>,
-    /// Tag the pool must have; repeatable
+    /// Tag that the pool must have; repeatable
     #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
     tag: Vec<String>,
     /// Node property, such as zone, that must differ between replicas
@@ -125,30 +129,34 @@ pub(crate) struct CreateArgs {
     /// Node property that must be the same for all replicas
     #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
     together: Option<String>,
-    /// Where it will be used, as in zone=a: with --together its replicas are there, if all of them can be; repeatable
+    /// Preferred location, such as zone=a; with --together, the replicas are placed there if all of them fit;
+    /// repeatable
     #[arg(long, value_name = "PROPERTY=VALUE", value_parser = parse::property)]
     near: Vec<parse::PropertyList>,
-    /// I/O waits rather than go on with fewer copies in sync [default: 1 of up to 2, 2 of more]
+    /// Minimum number of in-sync replicas; below it, I/O is suspended [default: 1, or 2 with 3 or more
+    /// replicas]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     min_in_sync: Option<u8>,
-    /// Whose it is [default: the cluster's own; to a tenant, its own]
+    /// Tenant that owns the volume [default: the tenant of your token, if any]
     #[arg(long, add = completion::tenants(), value_parser = parse::existing, conflicts_with_all = ["from_snapshot", "from_volume"])]
     tenant: Option<String>,
 }
 
-/// Runs a verb.
+/// Runs a `storctl volume` subcommand.
 pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failure> {
     let client = &context.client;
     match verb {
         VolumeVerb::Create(args) => create(context, args).await,
         VolumeVerb::List { node, tenant } => {
-            let none = match (&node, &tenant) {
-                // One that is not there has no volumes either, and a typo must not look like that.
+            let empty_message = match (&node, &tenant) {
+                // Look up the node or tenant, so that a mistyped name is an error rather than an empty list.
                 (Some(node), _) => format!("no volumes on node {}", client.node(node).await?.name),
                 (None, Some(tenant)) => {
                     format!("tenant {} has no volumes", client.tenant(tenant).await?.name)
                 }
-                (None, None) => "no volumes; make one with `storctl volume create NAME SIZE`".to_owned(),
+                (None, None) => {
+                    "no volumes found; create one with `storctl volume create NAME SIZE`".to_owned()
+                }
             };
             let volumes = {
                 let filter = Filter {
@@ -158,7 +166,7 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
                 };
                 client.volumes(&filter).await?
             };
-            context.out.list(volumes, &none, render::table)
+            context.out.list(volumes, &empty_message, render::table)
         }
         VolumeVerb::Describe { name } => context.out.object(&client.volume(&name).await?, render::describe),
         VolumeVerb::Resize {
@@ -174,7 +182,7 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
             name,
             keep_snapshots: true,
             ..
-        } => delete::retire(context, &name).await,
+        } => delete::delete_deferred(context, &name).await,
         VolumeVerb::Delete {
             name,
             force,
@@ -187,7 +195,7 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
     }
 }
 
-/// A volume that begins as a snapshot, or as what another volume holds now.
+/// Creates a volume from a snapshot, or as a clone of another volume.
 async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let spec = RestoreSpec {
         name: args.name,
@@ -203,45 +211,48 @@ async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let from = match (args.from_snapshot, args.from_volume) {
         (Some(from), _) => from,
         (None, Some(volume)) => return clone::clone(context, &volume, &spec).await,
-        (None, None) => return Err(Failure::new(Exit::Usage, "the size of the volume is missing")),
+        (None, None) => return Err(Failure::new(Exit::Usage, "no volume size specified")),
     };
-    let wish = Wish::Restore {
+    let request = Wish::Restore {
         volume: &from.volume,
         name: &from.name,
         spec: &spec,
     };
-    if context.planned(&wish).await? {
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
     snapshot::warn_of_copying(context, &[from.volume.as_str()]).await?;
     let volume = context.client.restore(&from.volume, &from.name, &spec).await?;
     if context.no_wait {
-        return context
-            .out
-            .object(&volume, |volume| made_of(volume, &from.to_string(), false));
+        return context.out.object(&volume, |volume| {
+            created_from_message(volume, &from.to_string(), false)
+        });
     }
-    let volume = created(context, &spec.name).await?;
-    context
-        .out
-        .object(&volume, |volume| made_of(volume, &from.to_string(), true))
+    let volume = wait_until_created(context, &spec.name).await?;
+    context.out.object(&volume, |volume| {
+        created_from_message(volume, &from.to_string(), true)
+    })
 }
 
-/// What is said of a volume that was made of something.
-fn made_of(volume: &Volume, of: &str, done: bool) -> String {
+/// Formats the result message for a volume created from a snapshot or another volume.
+fn created_from_message(volume: &Volume, source: &str, done: bool) -> String {
     let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
     let (name, size) = (&volume.name, size::format(volume.size_bytes));
-    let how = if done { "created" } else { "is being created" };
-    format!("volume {name} {how} of {of}: {size} on {}\n", nodes.join(", "))
+    let outcome = if done { "created" } else { "is being created" };
+    format!(
+        "volume {name} {outcome} from {source}: {size} on {}\n",
+        nodes.join(", ")
+    )
 }
 
 async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
-    let asked = match args.size {
-        Some(asked) if args.from_snapshot.is_none() && args.from_volume.is_none() => asked,
+    let requested = match args.size {
+        Some(requested) if args.from_snapshot.is_none() && args.from_volume.is_none() => requested,
         _ => return restore(context, args).await,
     };
     let spec = VolumeSpec {
         name: args.name,
-        size_bytes: asked.bytes,
+        size_bytes: requested.bytes,
         class: args.class,
         replicas: args.replicas,
         pool: args.pool,
@@ -252,31 +263,31 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         min_in_sync: args.min_in_sync,
         tenant: args.tenant,
     };
-    if let Some(asked) = asked.rounded_from {
+    if let Some(requested) = requested.rounded_from {
         context.out.remark(&format!(
-            "{asked} bytes are rounded up to {}, a multiple of {}",
+            "size rounded up from {requested} to {} bytes, a multiple of {}",
             spec.size_bytes,
             size::BLOCK
         ));
     }
-    if context.planned(&Wish::CreateVolume(&spec)).await? {
+    if context.handle_dry_run(&Wish::CreateVolume(&spec)).await? {
         return Ok(());
     }
     let volume = context.client.create_volume(&spec).await?;
-    // A new one always has its replicas still to be made when the wish is answered.
-    let was_there = volume.state != VolumeState::Creating;
+    // A new volume is always in the state `Creating` in the response to the create request.
+    let already_existed = volume.state != VolumeState::Creating;
     let volume = if context.no_wait {
         volume
     } else {
-        created(context, &spec.name).await?
+        wait_until_created(context, &spec.name).await?
     };
     context.out.object(&volume, |volume| {
         let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
         let (name, size) = (&volume.name, size::format(volume.size_bytes));
         let state = if volume.state == VolumeState::Creating {
             "is being created"
-        } else if was_there {
-            "was there already, nothing was changed"
+        } else if already_existed {
+            "already exists, nothing was changed"
         } else {
             "created"
         };
@@ -285,74 +296,83 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
 }
 
 /// Waits until a volume can be attached.
-pub(crate) async fn created(context: &Context, name: &str) -> Result<Volume, Failure> {
-    let mut refused = None;
-    wait::until(context, &format!("volume {name}"), async || {
-        look_created(&context.client, name, &mut refused).await
+pub(crate) async fn wait_until_created(context: &Context, name: &str) -> Result<Volume, Failure> {
+    let mut failing_since = None;
+    wait::until(context, &format!("creation of volume {name}"), async || {
+        poll_creation(&context.client, name, &mut failing_since).await
     })
     .await
 }
 
-/// A node that says for so long that it can't make a replica won't in a minute either: its pool filled up, its disk broke.
-const REFUSED_FOR: Duration = Duration::from_secs(5);
+/// How long a replica may stay failed before the creation is reported as failed. A failure that lasts this
+/// long, such as a full pool or a broken disk, is unlikely to resolve soon.
+const REPLICA_FAILURE_TIMEOUT: Duration = Duration::from_secs(5);
 
-async fn look_created(
+async fn poll_creation(
     client: &Client,
     name: &str,
-    refused: &mut Option<Instant>,
-) -> Result<Look<Volume>, Failure> {
+    failing_since: &mut Option<Instant>,
+) -> Result<PollResult<Volume>, Failure> {
     let volume = client.volume(name).await?;
     if !volume
         .replicas
         .iter()
         .any(|replica| replica.state == ReplicaState::Failed)
     {
-        *refused = None;
-    } else if refused.get_or_insert_with(Instant::now).elapsed() >= REFUSED_FOR
+        *failing_since = None;
+    } else if failing_since.get_or_insert_with(Instant::now).elapsed() >= REPLICA_FAILURE_TIMEOUT
         && volume.state == VolumeState::Creating
     {
-        return Err(Failure::failed(format!("volume {name} can't be made as it was placed"))
-            .why(volume.reason)
-            .help(format!(
-                "put that right, and it goes on by itself; or take it away and make it again, which places it elsewhere: \
-                 storctl volume delete {name}"
-            )));
+        return Err(Failure::failed(format!(
+            "cannot create the replicas of volume {name} on the selected nodes"
+        ))
+        .detail(volume.reason)
+        .help(format!(
+            "fix the cause and the creation resumes automatically; or delete the volume and create it \
+                 again to place it elsewhere: storctl volume delete {name}"
+        )));
     }
     Ok(match volume.state {
         VolumeState::Creating => {
-            let there = volume.replicas.iter().filter(|replica| is_there(replica)).count();
-            let mut doing = format!("making replicas, {there} of {} there", volume.replicas.len());
+            let ready = volume
+                .replicas
+                .iter()
+                .filter(|replica| is_created(replica))
+                .count();
+            let mut status = format!("creating replicas, {ready} of {} ready", volume.replicas.len());
             if !volume.reason.is_empty() {
-                doing = format!("{doing}; {}", volume.reason);
+                status = format!("{status}; {}", volume.reason);
             }
             let copied = volume
                 .replicas
                 .iter()
-                .filter(|one| one.resync_left_bytes.is_some());
-            let copied = copied.filter_map(|one| one.resync_percent).min_by(f64::total_cmp);
+                .filter(|candidate| candidate.resync_left_bytes.is_some());
+            let copied = copied
+                .filter_map(|candidate| candidate.resync_percent)
+                .min_by(f64::total_cmp);
             if copied.is_some() {
-                doing = format!("{doing}; the snapshot is copied");
+                status = format!("{status}; copying the snapshot");
             }
-            Look::Pending(doing, copied)
+            PollResult::Pending(status, copied)
         }
         VolumeState::Failed => {
-            return Err(Failure::failed(format!("volume {name} can't be made"))
-                .why(volume.reason)
+            return Err(Failure::failed(format!("cannot create volume {name}"))
+                .detail(volume.reason)
                 .help(format!(
-                    "put right what is wrong, or take it away with `storctl volume delete {name}`"
+                    "fix the cause, or delete the volume with `storctl volume delete {name}`"
                 )));
         }
-        VolumeState::Unknown => Look::Pending("nothing was heard of it yet".to_owned(), None),
+        VolumeState::Unknown => PollResult::Pending("no node has reported the volume yet".to_owned(), None),
         VolumeState::Healthy
         | VolumeState::Degraded
         | VolumeState::Suspended
-        | VolumeState::CatalogueBehind => Look::Done(volume),
+        | VolumeState::CatalogueBehind => PollResult::Done(volume),
         VolumeState::Deleting => return Err(Failure::failed(format!("volume {name} is being deleted"))),
     })
 }
 
-/// Its node has reported it.
-fn is_there(replica: &Replica) -> bool {
+/// Whether the replica's node has reported that the replica exists.
+fn is_created(replica: &Replica) -> bool {
     match replica.state {
         ReplicaState::InSync | ReplicaState::Stale | ReplicaState::Syncing => true,
         ReplicaState::Creating | ReplicaState::Offline | ReplicaState::Failed | ReplicaState::Deleting => {
@@ -361,6 +381,6 @@ fn is_there(replica: &Replica) -> bool {
     }
 }
 
-pub(crate) use attach::{attached, detached};
-pub(crate) use delete::{gone, table as left_behind, tombstones};
+pub(crate) use attach::{wait_until_attached, wait_until_detached};
+pub(crate) use delete::{table as left_behind, tombstones, wait_until_deleted};
 pub(crate) use render::{replica_table, volume_and_replicas};

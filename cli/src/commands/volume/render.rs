@@ -1,4 +1,4 @@
-//! How volumes are shown to people.
+//! Human-readable rendering of volumes, replicas and attachments.
 
 use std::time::Duration;
 
@@ -38,19 +38,20 @@ fn replica_state(state: ReplicaState) -> Cell {
     Cell::new(word, tone)
 }
 
-/// One that is to go is in sync until it is gone.
-fn shown_state(replica: &Replica) -> Cell {
+/// Formats a replica's state. A replica that is pending removal is shown as `leaving`, although it stays in
+/// sync until it is removed.
+fn displayed_state(replica: &Replica) -> Cell {
     if replica.leaving {
         return Cell::new("leaving", Tone::Warn);
     }
     replica_state(replica.state)
 }
 
-fn shown_reason(replica: &Replica) -> String {
-    let place = replica.replaces.map(|old| format!("takes the place of {old}"));
-    match place {
-        Some(place) if replica.reason.is_empty() => place,
-        Some(place) => format!("{}; {place}", replica.reason),
+fn displayed_reason(replica: &Replica) -> String {
+    let replacement = replica.replaces.map(|old| format!("replaces replica {old}"));
+    match replacement {
+        Some(replacement) if replica.reason.is_empty() => replacement,
+        Some(replacement) => format!("{}; {replacement}", replica.reason),
         None => replica.reason.clone(),
     }
 }
@@ -71,10 +72,10 @@ fn joined<'a>(items: impl Iterator<Item = &'a str>) -> String {
     items.collect::<Vec<_>>().join(" ")
 }
 
-/// What it is to Kubernetes: the claim by its namespace and name.
+/// Returns the volume's Kubernetes claim as `namespace/name`, or as much of that as is known.
 pub(super) fn claim(volume: &Volume) -> String {
-    let of = |key: &str| volume.properties.get(key).map(String::as_str);
-    match (of("kubernetes/namespace"), of("kubernetes/claim")) {
+    let property = |key: &str| volume.properties.get(key).map(String::as_str);
+    match (property("kubernetes/namespace"), property("kubernetes/claim")) {
         (Some(namespace), Some(claim)) => format!("{namespace}/{claim}"),
         (one, other) => one.or(other).unwrap_or_default().to_owned(),
     }
@@ -151,12 +152,12 @@ pub(super) fn describe(volume: &Volume) -> String {
         .optional("Tenant", volume.tenant.as_deref().unwrap_or_default())
         .optional("Class", volume.class.as_deref().unwrap_or_default())
         .optional("Properties", &properties(volume))
-        .field("Least in sync", volume.min_in_sync.to_string())
+        .field("Min in sync", volume.min_in_sync.to_string())
         .field(
-            "Limits",
+            "Rate limits",
             super::set::limits(volume.limits).unwrap_or_else(|| "none".to_owned()),
         )
-        .field("Epoch", format!("{} (attaches so far)", volume.epoch))
+        .field("Epoch", format!("{} (number of attaches)", volume.epoch))
         .field(
             "In-sync set",
             match volume.config {
@@ -166,7 +167,7 @@ pub(super) fn describe(volume: &Volume) -> String {
             },
         )
         .field("Created", crate::commands::event::short_time(&volume.created))
-        .optional("Scrub", &scrubbed(volume));
+        .optional("Scrub", &scrub_summary(volume));
     let mut text = fields.render();
     text.extend([format!(
         "\nReplicas\n{}",
@@ -177,7 +178,7 @@ pub(super) fn describe(volume: &Volume) -> String {
     }
     if volume.attachments.is_empty() {
         let attach = format!("storctl volume attach {} --node NODE", volume.name);
-        text.extend([format!("\nNot attached; `{attach}` does it.\n")]);
+        text.extend([format!("\nNot attached. To attach it, run `{attach}`.\n")]);
     } else {
         text.extend([format!(
             "\nAttachments\n{}",
@@ -185,7 +186,7 @@ pub(super) fn describe(volume: &Volume) -> String {
         )]);
         for attachment in &volume.attachments {
             text.extend([format!(
-                "\nSince the engine on {} began\n{}",
+                "\nI/O since the engine on {} started\n{}",
                 attachment.node,
                 counters(attachment)
             )]);
@@ -194,7 +195,8 @@ pub(super) fn describe(volume: &Volume) -> String {
     text
 }
 
-/// What a list says of scrubs: one that is under way, and what nobody has looked at.
+/// Builds the scrub column of the volume list: the progress of a running scrub and the number of
+/// unacknowledged mismatches.
 fn scrub_cell(volume: &Volume) -> Cell {
     let Some(scrub) = &volume.scrub else {
         return "".into();
@@ -202,37 +204,37 @@ fn scrub_cell(volume: &Volume) -> Cell {
     match (scrub.state, scrub.unacknowledged) {
         (ScrubState::Running, 0) => Cell::new(format!("{:.0} %", scrub.percent), Tone::Warn),
         (ScrubState::Running, found) => {
-            Cell::new(format!("{:.0} %, {found} found", scrub.percent), Tone::Bad)
+            Cell::new(format!("{:.0} %, {found} mismatched", scrub.percent), Tone::Bad)
         }
         (_, 0) => "".into(),
-        (_, found) => Cell::new(format!("{found} found"), Tone::Bad),
+        (_, found) => Cell::new(format!("{found} mismatched"), Tone::Bad),
     }
 }
 
-/// How its last scrub went, and when the copies were last known to be compared.
-fn scrubbed(volume: &Volume) -> String {
+/// Describes the current or last scrub, and when the replicas were last compared.
+fn scrub_summary(volume: &Volume) -> String {
     let Some(scrub) = &volume.scrub else {
         return String::new();
     };
     let when = match (&scrub.ended, &scrub.last_complete) {
         (Some(ended), _) => format!(", {}", crate::commands::event::short_time(ended)),
         (None, Some(last)) => format!(
-            "; the last one ended {}",
+            "; last complete scrub: {}",
             crate::commands::event::short_time(last)
         ),
         (None, None) => String::new(),
     };
-    let seen = match scrub.unacknowledged {
+    let acknowledgement = match scrub.unacknowledged {
         0 => String::new(),
         _ => format!(
             "; not acknowledged (storctl volume scrub {} --acknowledge)",
             volume.name
         ),
     };
-    format!("{}{when}{seen}", super::scrub::in_words(scrub))
+    format!("{}{when}{acknowledgement}", super::scrub::summary(scrub))
 }
 
-/// A volume in one line, and its replicas.
+/// Renders a one-line summary of a volume, followed by its replica table.
 pub(crate) fn volume_and_replicas(volume: &Volume) -> String {
     let table = replica_table(&volume.replicas, false).render(width());
     format!(
@@ -242,10 +244,10 @@ pub(crate) fn volume_and_replicas(volume: &Volume) -> String {
     )
 }
 
-/// Replicas; `of`: say of which volume.
-pub(crate) fn replica_table(replicas: &[Replica], of: bool) -> Table {
+/// Builds the replica table. `with_volume` adds a column with the volume name.
+pub(crate) fn replica_table(replicas: &[Replica], with_volume: bool) -> Table {
     let mut table = Table::new(&[
-        if of {
+        if with_volume {
             Column::left("VOLUME")
         } else {
             Column::optional("")
@@ -260,7 +262,7 @@ pub(crate) fn replica_table(replicas: &[Replica], of: bool) -> Table {
         Column::optional("REASON"),
     ]);
     for replica in replicas {
-        // A member is as far as one can be.
+        // An in-sync replica has no resync progress to show.
         let resync = replica
             .resync_percent
             .filter(|_| !replica.in_sync)
@@ -271,17 +273,21 @@ pub(crate) fn replica_table(replicas: &[Replica], of: bool) -> Table {
                     .unwrap_or_default();
                 format!("{percent:.0} %{left}")
             });
-        let volume = if of { replica.volume.clone() } else { String::new() };
+        let volume = if with_volume {
+            replica.volume.clone()
+        } else {
+            String::new()
+        };
         table.row([
             volume.into(),
             replica.id.to_string().into(),
             replica.node.clone().into(),
             replica.pool.clone().into(),
-            shown_state(replica),
+            displayed_state(replica),
             if replica.in_sync { "yes" } else { "no" }.into(),
             size::format(replica.allocated_bytes).into(),
             resync.unwrap_or_default().into(),
-            shown_reason(replica).into(),
+            displayed_reason(replica).into(),
         ]);
     }
     table
@@ -320,7 +326,7 @@ fn attachments(attachments: &[Attachment]) -> Table {
     table
 }
 
-/// Of a volume that others may have too.
+/// Returns the role of a shared attachment, or an empty string for an exclusive one.
 fn role(attachment: &Attachment) -> &'static str {
     match attachment.role {
         AttachmentRole::Forwarding => "forwarding",
@@ -345,13 +351,13 @@ fn counters(attachment: &Attachment) -> String {
         .field("  Resynced", size::format(c.resynced_bytes))
         .field("  Repaired", size::format(c.repaired_bytes));
     if c.held_last_us > 0 {
-        let held = |us: u64| seconds(Duration::from_millis(us.div_ceil(1000)));
-        let (last, longest) = (held(c.held_last_us), held(c.held_longest_us));
-        let usual = held(c.held_p99_us);
+        let format_us = |us: u64| seconds(Duration::from_millis(us.div_ceil(1000)));
+        let (last, longest) = (format_us(c.held_last_us), format_us(c.held_longest_us));
+        let p99 = format_us(c.held_p99_us);
         fields.field(
             "  Snapshots",
             format!(
-                "{}; writes held for {last} the last time, {usual} at the 99th percentile, {longest} at most",
+                "{}; write pause: last {last}, 99th percentile {p99}, maximum {longest}",
                 c.snapshots
             ),
         );
@@ -454,17 +460,17 @@ mod tests {
     }
 
     #[test]
-    fn list() {
+    fn list_output() {
         insta::assert_snapshot!(plain(&table(&[detached(), volume()]).render(None)));
     }
 
     #[test]
-    fn one() {
+    fn describe_output() {
         insta::assert_snapshot!(plain(&describe(&volume())));
     }
 
     #[test]
-    fn one_that_is_not_attached() {
+    fn describe_output_for_detached_volume() {
         insta::assert_snapshot!(plain(&describe(&detached())));
     }
 }

@@ -1,4 +1,4 @@
-//! `storctl volume resize`
+//! `storctl volume resize`: grows a volume or cancels a pending resize.
 
 use stor_api::client::{Client, Wish};
 use stor_api::objects::{Volume, VolumeChange};
@@ -7,21 +7,21 @@ use stor_api::size;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::parse::VolumeSize;
-use crate::wait::{self, Look};
+use crate::wait::{self, PollResult};
 
 pub(super) async fn resize(context: &Context, name: &str, wanted: VolumeSize) -> Result<(), Failure> {
     let change = VolumeChange {
         size_bytes: Some(wanted.bytes),
         ..VolumeChange::default()
     };
-    if let Some(asked) = wanted.rounded_from {
+    if let Some(requested) = wanted.rounded_from {
         context.out.remark(&format!(
-            "{asked} bytes are rounded up to {}, a multiple of {}",
+            "size rounded up from {requested} to {} bytes, a multiple of {}",
             wanted.bytes,
             size::BLOCK
         ));
     }
-    let wish = Wish::ChangeVolume {
+    let request = Wish::ChangeVolume {
         name,
         change: &change,
     };
@@ -29,64 +29,72 @@ pub(super) async fn resize(context: &Context, name: &str, wanted: VolumeSize) ->
     let before = context.client.volume(name).await?;
     let replaces = |target: &u64| (before.size_bytes..*target).contains(&wanted.bytes);
     if let Some(target) = before.growing_to_bytes.filter(replaces) {
-        if context.planned(&Wish::CancelResize { name }).await? {
+        if context.handle_dry_run(&Wish::CancelResize { name }).await? {
             return Ok(());
         }
         context.client.cancel_resize(name).await?;
         context.out.remark(&format!(
-            "the pending resize to {} is cancelled",
+            "cancelled the pending resize to {}",
             size::format(target)
         ));
     }
-    if context.planned(&wish).await? {
+    if context.handle_dry_run(&request).await? {
         return Ok(());
     }
     let volume = context.client.change_volume(name, &change).await?;
     let volume = if context.no_wait {
         volume
     } else {
-        let what = format!("volume {name}");
-        wait::until(context, &what, || look(&context.client, name, wanted.bytes)).await?
+        let operation = format!("resize of volume {name}");
+        wait::until(context, &operation, || {
+            poll_resize(&context.client, name, wanted.bytes)
+        })
+        .await?
     };
     context.out.object(&volume, |volume| {
-        let now = size::format(volume.size_bytes);
+        let current = size::format(volume.size_bytes);
         match volume.growing_to_bytes {
-            Some(to) => format!("volume {name} has {now} and grows to {}\n", size::format(to)),
-            None => format!("volume {name} has {now}\n"),
+            Some(new_size) => format!(
+                "volume {name} is being resized from {current} to {}\n",
+                size::format(new_size)
+            ),
+            None => format!("the size of volume {name} is {current}\n"),
         }
     })
 }
 
 pub(super) async fn cancel(context: &Context, name: &str) -> Result<(), Failure> {
-    if context.planned(&Wish::CancelResize { name }).await? {
+    if context.handle_dry_run(&Wish::CancelResize { name }).await? {
         return Ok(());
     }
     let volume = context.client.cancel_resize(name).await?;
     context.out.object(&volume, |volume| {
         let size = size::format(volume.size_bytes);
-        format!("volume {name} has {size}; no resize is pending\n")
+        format!("the size of volume {name} is {size}; no resize is pending\n")
     })
 }
 
-async fn look(client: &Client, name: &str, bytes: u64) -> Result<Look<Volume>, Failure> {
+async fn poll_resize(client: &Client, name: &str, bytes: u64) -> Result<PollResult<Volume>, Failure> {
     let volume = client.volume(name).await?;
     if volume.size_bytes >= bytes {
-        return Ok(Look::Done(volume));
+        return Ok(PollResult::Done(volume));
     }
     if volume.growing_to_bytes.is_none_or(|target| target < bytes) {
         let title = format!("the resize of volume {name} was cancelled");
-        return Err(Failure::new(Exit::Conflict, title).help("`storctl audit list` shows who changed it"));
+        return Err(
+            Failure::new(Exit::Conflict, title).help("run `storctl audit list` to see who changed it")
+        );
     }
-    let waits: Vec<&str> = volume
+    let reasons: Vec<&str> = volume
         .replicas
         .iter()
-        .filter(|one| one.in_sync && !one.reason.is_empty())
-        .map(|one| one.reason.as_str())
+        .filter(|replica| replica.in_sync && !replica.reason.is_empty())
+        .map(|replica| replica.reason.as_str())
         .collect();
-    let doing = if waits.is_empty() {
-        "its replicas grow".to_owned()
+    let status = if reasons.is_empty() {
+        "resizing replicas".to_owned()
     } else {
-        format!("its replicas grow; {}", waits.join("; "))
+        format!("resizing replicas; {}", reasons.join("; "))
     };
-    Ok(Look::Pending(doing, None))
+    Ok(PollResult::Pending(status, None))
 }

@@ -1,4 +1,4 @@
-//! `storctl volume set`
+//! `storctl volume set`: changes the settings of a volume.
 
 use clap::Args;
 use stor_api::client::Wish;
@@ -10,26 +10,28 @@ use crate::context::Context;
 use crate::error::Failure;
 use crate::parse;
 
-/// Of `volume set`.
+/// Arguments of `volume set`.
 #[derive(Debug, Args)]
 #[group(id = "change", required = true, multiple = true, args = ["min_in_sync", "iops", "bandwidth", "property", "class"])]
 pub(crate) struct SetArgs {
-    /// Its name
+    /// Volume name
     #[arg(add = completion::volumes(), value_parser = parse::existing)]
     name: String,
-    /// I/O waits rather than go on with fewer copies in sync; not more than are in sync now
+    /// Minimum number of in-sync replicas; below it, I/O is suspended. Must not exceed the number currently
+    /// in sync
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     min_in_sync: Option<u8>,
-    /// Requests of clients that are served in a second; 0: no limit
+    /// Maximum read and write requests per second; 0 means no limit
     #[arg(long, value_name = "N")]
     iops: Option<u64>,
-    /// Bytes of clients that are read and written in a second, as in 200Mi; 0: no limit
+    /// Maximum bytes read and written per second, such as 200Mi; 0 means no limit
     #[arg(long, value_name = "BYTES", value_parser = size::parse_rate)]
     bandwidth: Option<u64>,
-    /// Something to know it by; `KEY=` removes the property; repeatable
+    /// Set a property (label); `KEY=` removes it; repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property)]
     property: Vec<parse::PropertyList>,
-    /// Class that it follows from now on, and nothing else that it was made with; replicas that do not fit move
+    /// New class; its placement rules replace those given at creation, and replicas that do not match are
+    /// moved
     #[arg(long, add = completion::classes(), value_parser = parse::existing)]
     class: Option<String>,
 }
@@ -37,17 +39,17 @@ pub(crate) struct SetArgs {
 pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure> {
     let client = &context.client;
     let mut changes = Vec::new();
-    if let Some(least) = args.min_in_sync {
+    if let Some(min_in_sync) = args.min_in_sync {
         changes.push(VolumeChange {
-            min_in_sync: Some(least),
+            min_in_sync: Some(min_in_sync),
             ..VolumeChange::default()
         });
     }
     if args.iops.is_some() || args.bandwidth.is_some() {
-        let now = client.volume(&args.name).await?.limits;
+        let current = client.volume(&args.name).await?.limits;
         let limits = Limits {
-            iops: args.iops.or(now.iops),
-            bytes_per_second: args.bandwidth.or(now.bytes_per_second),
+            iops: args.iops.or(current.iops),
+            bytes_per_second: args.bandwidth.or(current.bytes_per_second),
         };
         changes.push(VolumeChange {
             limits: Some(limits),
@@ -68,31 +70,31 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     }
     let mut volume = None;
     for change in &changes {
-        let wish = Wish::ChangeVolume {
+        let request = Wish::ChangeVolume {
             name: &args.name,
             change,
         };
-        if !context.planned(&wish).await? {
+        if !context.handle_dry_run(&request).await? {
             volume = Some(client.change_volume(&args.name, change).await?);
         }
     }
     match volume {
-        Some(volume) => context.out.object(&volume, said),
-        // Only what would be done was asked for.
+        Some(volume) => context.out.object(&volume, render_settings),
+        // Dry run: the plan has already been printed.
         None => Ok(()),
     }
 }
 
-fn said(volume: &Volume) -> String {
+fn render_settings(volume: &Volume) -> String {
     let mut text = format!(
-        "volume {}{} is written with at least {} in sync, {}\n",
+        "volume {}{} updated: min-in-sync {}, {}\n",
         volume.name,
         volume
             .class
             .as_ref()
-            .map_or_else(String::new, |class| format!(" of class {class}")),
+            .map_or_else(String::new, |class| format!(" (class {class})")),
         volume.min_in_sync,
-        limits(volume.limits).unwrap_or_else(|| "without limits".to_owned())
+        limits(volume.limits).unwrap_or_else(|| "no rate limits".to_owned())
     );
     for (key, value) in &volume.properties {
         text.extend([key, "=", value, "\n"]);
@@ -100,10 +102,10 @@ fn said(volume: &Volume) -> String {
     text
 }
 
-/// Limits in words, if there are any.
+/// Formats the rate limits, or returns `None` if no limit is set.
 pub(super) fn limits(limits: Limits) -> Option<String> {
-    let requests = limits.iops.map(|most| format!("{most} requests"));
+    let requests = limits.iops.map(|max| format!("{max} requests"));
     let bytes = limits.bytes_per_second.map(size::format);
-    let most: Vec<String> = requests.into_iter().chain(bytes).collect();
-    (!most.is_empty()).then(|| format!("at most {} a second", most.join(" and ")))
+    let max: Vec<String> = requests.into_iter().chain(bytes).collect();
+    (!max.is_empty()).then(|| format!("at most {} per second", max.join(" and ")))
 }

@@ -1,6 +1,7 @@
-//! `storctl volume unclaimed`: where a Kubernetes cluster and the catalogue disagree about what there is.
+//! `storctl volume unclaimed`: lists volumes that exist in only one of a Kubernetes cluster and the
+//! catalogue.
 //!
-//! Kubernetes is not asked: whoever may look at its volumes hands over what `kubectl get pv -o json` prints.
+//! The command does not contact Kubernetes. The user supplies the output of `kubectl get pv -o json`.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -18,16 +19,16 @@ use crate::error::{Exit, Failure};
 use crate::output::table::{Column, Table};
 use crate::parse;
 
-/// Of `volume unclaimed`.
+/// Arguments of `volume unclaimed`.
 #[derive(Debug, Args)]
 pub(crate) struct UnclaimedArgs {
-    /// The tenant that the Kubernetes cluster is
+    /// Tenant of the Kubernetes cluster
     #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
     tenant: String,
-    /// Name of the driver there
+    /// Name of the CSI driver in that cluster
     #[arg(long, default_value = "csi.stor.dev")]
     driver: String,
-    /// What `kubectl get pv -o json` printed; -: standard input
+    /// File with the output of `kubectl get pv -o json`, or - for standard input
     #[arg(value_name = "FILE", default_value = "-")]
     file: PathBuf,
 }
@@ -61,31 +62,31 @@ struct Csi {
     volume_handle: String,
 }
 
-/// One that only one side knows.
+/// A volume that exists only in the catalogue or only in Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Unmatched {
     volume: String,
     size_bytes: Option<u64>,
     claim: String,
     created: String,
-    what: String,
+    #[serde(rename = "what")]
+    problem: String,
 }
 
 pub(super) async fn unclaimed(context: &Context, args: UnclaimedArgs) -> Result<(), Failure> {
-    let known = read(&args)?;
+    let persistent_volumes = read(&args)?;
     let tenant = context.client.tenant(&args.tenant).await?.name;
     let filter = Filter {
         tenant: Some(tenant.clone()),
         ..Filter::default()
     };
     let volumes = context.client.volumes(&filter).await?;
-    let found = compare(&volumes, &known);
-    let none =
-        format!("every volume of tenant {tenant} has a PersistentVolume, and each of those its volume");
-    context.out.list(found, &none, table)
+    let found = compare(&volumes, &persistent_volumes);
+    let empty_message = format!("all volumes of tenant {tenant} match the PersistentVolumes");
+    context.out.list(found, &empty_message, table)
 }
 
-/// The names of PersistentVolumes by the volumes that they name.
+/// Reads the input and returns the PersistentVolume names, keyed by the Stor volume that each refers to.
 fn read(args: &UnclaimedArgs) -> Result<BTreeMap<String, String>, Failure> {
     let name = args.file.display();
     let text = if args.file.as_os_str() == "-" {
@@ -94,22 +95,25 @@ fn read(args: &UnclaimedArgs) -> Result<BTreeMap<String, String>, Failure> {
     } else {
         std::fs::read(&args.file)
     };
-    let text = text.map_err(|error| Failure::new(Exit::Usage, format!("{name} can't be read: {error}")))?;
+    let text = text.map_err(|error| Failure::new(Exit::Usage, format!("cannot read {name}: {error}")))?;
     let list: List = serde_json::from_str(&stor_input::text::decode(&text)).map_err(|error| {
         Failure::new(
             Exit::Usage,
-            format!("{name} is no list of PersistentVolumes: {error}"),
+            format!("cannot parse {name} as a list of PersistentVolumes: {error}"),
         )
         .help(format!(
             "kubectl get pv -o json | storctl volume unclaimed --tenant {}",
             args.tenant
         ))
     })?;
-    // Of another kind, all volumes would seem to be nobody's.
+    // With a document of another kind, every volume would appear to be unclaimed.
     if !matches!(list.kind.as_str(), "List" | "PersistentVolumeList") {
         return Err(Failure::new(
             Exit::Usage,
-            format!("{name} is a {}, and no list", list.kind),
+            format!(
+                "{name} has kind {}, but a list of PersistentVolumes is required",
+                list.kind
+            ),
         ));
     }
     let of_driver = |item: Item| {
@@ -119,30 +123,30 @@ fn read(args: &UnclaimedArgs) -> Result<BTreeMap<String, String>, Failure> {
     Ok(list.items.into_iter().filter_map(of_driver).collect())
 }
 
-fn compare(volumes: &[Volume], known: &BTreeMap<String, String>) -> Vec<Unmatched> {
-    let there = |volume: &&Volume| volume.state != VolumeState::Deleting;
-    let unnamed = volumes
+fn compare(volumes: &[Volume], persistent_volumes: &BTreeMap<String, String>) -> Vec<Unmatched> {
+    let is_live = |volume: &&Volume| volume.state != VolumeState::Deleting;
+    let unreferenced = volumes
         .iter()
-        .filter(there)
-        .filter(|volume| !known.contains_key(&volume.name));
-    let absent = known
+        .filter(is_live)
+        .filter(|volume| !persistent_volumes.contains_key(&volume.name));
+    let missing = persistent_volumes
         .iter()
-        .filter(|(name, _)| !volumes.iter().filter(there).any(|volume| volume.name == **name));
-    let unnamed = unnamed.map(|volume| Unmatched {
+        .filter(|(name, _)| !volumes.iter().filter(is_live).any(|volume| volume.name == **name));
+    let unreferenced = unreferenced.map(|volume| Unmatched {
         volume: volume.name.clone(),
         size_bytes: Some(volume.size_bytes),
         claim: super::render::claim(volume),
         created: volume.created.clone(),
-        what: "no PersistentVolume names it".to_owned(),
+        problem: "no PersistentVolume refers to this volume".to_owned(),
     });
-    let absent = absent.map(|(name, of)| Unmatched {
+    let missing = missing.map(|(name, pv_name)| Unmatched {
         volume: name.clone(),
         size_bytes: None,
         claim: String::new(),
         created: String::new(),
-        what: format!("PersistentVolume {of} names it, and it is not there"),
+        problem: format!("PersistentVolume {pv_name} refers to this volume, but it does not exist"),
     });
-    unnamed.chain(absent).collect()
+    unreferenced.chain(missing).collect()
 }
 
 fn table(found: &[Unmatched]) -> Table {
@@ -151,9 +155,9 @@ fn table(found: &[Unmatched]) -> Table {
         Column::right("SIZE"),
         Column::left("CLAIM"),
         Column::left("CREATED"),
-        Column::left("WHAT"),
+        Column::left("PROBLEM"),
     ]);
-    for one in found {
+    for entry in found {
         let or_dash = |text: &str| {
             if text.is_empty() {
                 "-".to_owned()
@@ -162,11 +166,14 @@ fn table(found: &[Unmatched]) -> Table {
             }
         };
         table.row([
-            one.volume.clone().into(),
-            one.size_bytes.map_or_else(|| "-".to_owned(), size::format).into(),
-            or_dash(&one.claim).into(),
-            or_dash(&one.created).into(),
-            one.what.clone().into(),
+            entry.volume.clone().into(),
+            entry
+                .size_bytes
+                .map_or_else(|| "-".to_owned(), size::format)
+                .into(),
+            or_dash(&entry.claim).into(),
+            or_dash(&entry.created).into(),
+            entry.problem.clone().into(),
         ]);
     }
     table
@@ -177,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_side_is_held_against_the_other() {
+    fn volumes_missing_on_either_side_are_reported() {
         let volume = |name: &str, state: &str| -> Volume {
             serde_json::from_value(serde_json::json!({
                 "name": name, "id": "", "size_bytes": 4096, "state": state, "reason": "", "epoch": 0, "config": 0,
@@ -191,15 +198,15 @@ mod tests {
             volume("kc1.b", "healthy"),
             volume("kc1.c", "deleting"),
         ];
-        let known = [("kc1.a", "pv-a"), ("kc1.c", "pv-c")];
-        let known = known
+        let persistent_volumes = [("kc1.a", "pv-a"), ("kc1.c", "pv-c")];
+        let persistent_volumes = persistent_volumes
             .map(|(volume, name)| (volume.to_owned(), name.to_owned()))
             .into();
-        let found = compare(&volumes, &known);
-        let told: Vec<_> = found
+        let found = compare(&volumes, &persistent_volumes);
+        let reported: Vec<_> = found
             .iter()
-            .map(|one| (one.volume.as_str(), one.claim.as_str()))
+            .map(|entry| (entry.volume.as_str(), entry.claim.as_str()))
             .collect();
-        assert_eq!(told, [("kc1.b", "shop/db"), ("kc1.c", "")]);
+        assert_eq!(reported, [("kc1.b", "shop/db"), ("kc1.c", "")]);
     }
 }

@@ -1,5 +1,5 @@
-//! The life of a quickstart's cluster: up, step by step, each one looked at until it holds, and down again,
-//! devices before replicas before controllers.
+//! Lifecycle of a quickstart cluster. Startup proceeds step by step and polls each step until it is complete.
+//! Shutdown stops devices first, then replicas, then controllers.
 
 mod shutdown;
 
@@ -13,54 +13,55 @@ use stor_api::objects::{
 };
 
 use super::daemon::{Daemon, quoted};
-use super::directory::{Place, Record, cannot};
-use super::liveness::Sight;
+use super::directory::{Layout, Record, io_failure};
+use super::liveness::Liveness;
 use super::topology::{self, POOL, Programs, Size};
-use super::{LOOK, process};
+use super::{POLL_INTERVAL, process};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
 use crate::output::{Format, Output, note};
 
-/// Name of the token of whoever uses this cluster.
-const ADMIN: &str = "quickstart";
-/// A controller answers within this time after its start, also on a machine that is busy compiling.
-const CONTROLLER_DEADLINE: Duration = Duration::from_mins(1);
-/// A satellite is connected within this time, the heartbeat that a restarted leader waits for included.
-const NODE_DEADLINE: Duration = Duration::from_mins(1);
-const POOL_DEADLINE: Duration = Duration::from_secs(30);
+/// Name of the admin token that is created for the user of this cluster.
+const ADMIN_TOKEN_NAME: &str = "quickstart";
+/// Time allowed for a controller to become ready, even on a machine that is busy compiling.
+const CONTROLLER_START_TIMEOUT: Duration = Duration::from_mins(1);
+/// Time allowed for a satellite to connect, including the heartbeat that a restarted leader waits for.
+const NODE_CONNECT_TIMEOUT: Duration = Duration::from_mins(1);
+const POOL_READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// A quickstart cluster: its directory, its daemons and an API client.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    place: Place,
+    layout: Layout,
     record: Record,
     controllers: Vec<Daemon>,
     satellites: Vec<Daemon>,
-    /// Where people reach the controllers; this program uses their sockets.
+    /// The API URLs for the user. The quickstart itself uses the controllers' unix sockets.
     urls: Vec<String>,
     client: Client,
-    /// Names of volumes by id; filled when some are found in use at the end.
+    /// Volume names by id. Filled during shutdown if any volume is still in use.
     volumes: BTreeMap<String, String>,
 }
 
 impl Cluster {
-    /// Chooses or recalls ports and names, writes the scripts and `env`; starts nothing yet.
-    pub(crate) fn prepare(place: Place, size: Size, global: &Global) -> Result<Self, Failure> {
+    /// Chooses or loads the ports and names, and writes the start scripts and `env`. Starts no process.
+    pub(crate) fn prepare(layout: Layout, size: Size, global: &Global) -> Result<Self, Failure> {
         let programs = Programs::find()?;
-        let mut record = topology::complete(place.record()?, size)?;
-        let nobody_runs = process::all(place.dir()).is_empty();
-        if nobody_runs {
-            topology::move_taken(&mut record)?;
+        let mut record = topology::complete(layout.record()?, size)?;
+        let all_stopped = process::all(layout.dir()).is_empty();
+        if all_stopped {
+            topology::reassign_taken_ports(&mut record)?;
         }
-        place.save(&record)?;
-        let controllers = topology::controllers(&place, &programs, &record);
-        let satellites = topology::satellites(&place, &programs, &record);
+        layout.save(&record)?;
+        let controllers = topology::controllers(&layout, &programs, &record);
+        let satellites = topology::satellites(&layout, &programs, &record);
         for daemon in controllers.iter().chain(&satellites) {
             daemon.write_script()?;
-            if nobody_runs {
-                // Left by a machine that lost its power: another daemon, or its script, may get the number now.
-                daemon.forget();
+            if all_stopped {
+                // Remove pid files left by a power failure: another daemon or start script may now get the
+                // same pid.
+                daemon.remove_stale_pid_file();
             }
         }
         let urls: Vec<String> = record
@@ -71,13 +72,13 @@ impl Cluster {
         let env = format!(
             "STOR_URL={}\nSTOR_TOKEN_FILE={}\nSTOR_CA_FILE=\n",
             urls.join(","),
-            quoted(&place.admin_token().display().to_string())
+            quoted(&layout.admin_token().display().to_string())
         );
         let exported = format!("{env}export STOR_URL STOR_TOKEN_FILE STOR_CA_FILE\n");
-        Place::write(&place.env(), &exported, 0o644)?;
+        Layout::write(&layout.env(), &exported, 0o644)?;
         let timeout = global.timeout.min(Duration::from_secs(30));
         let sockets = controllers.iter().map(|controller| {
-            let socket = place.of(&controller.name).join(LOCAL_SOCKET);
+            let socket = layout.daemon_dir(&controller.name).join(LOCAL_SOCKET);
             format!("unix:{}", socket.display())
         });
         let client = Client::new(&Options {
@@ -87,7 +88,7 @@ impl Cluster {
             timeout,
         })?;
         Ok(Self {
-            place,
+            layout,
             record,
             controllers,
             satellites,
@@ -97,8 +98,8 @@ impl Cluster {
         })
     }
 
-    pub(crate) fn place(&self) -> &Place {
-        &self.place
+    pub(crate) fn layout(&self) -> &Layout {
+        &self.layout
     }
 
     pub(crate) fn urls(&self) -> &[String] {
@@ -117,13 +118,18 @@ impl Cluster {
         &self.satellites
     }
 
-    /// The satellite of a node.
+    /// Returns the satellite daemon of `node`.
     pub(crate) fn satellite(&self, node: &str) -> Result<&Daemon, Failure> {
         let found = self.satellites.iter().find(|s| s.name == node);
-        found.ok_or_else(|| Failure::new(Exit::NotFound, format!("this quickstart started no node {node}")))
+        found.ok_or_else(|| {
+            Failure::new(
+                Exit::NotFound,
+                format!("node {node} was not started by this quickstart"),
+            )
+        })
     }
 
-    /// For waiting as other commands do, silently, at most `limit`.
+    /// Returns a context for waiting like other commands do, without progress output and for at most `limit`.
     pub(crate) fn context(&self, limit: Duration) -> Context {
         Context {
             client: self.client.clone(),
@@ -137,60 +143,62 @@ impl Cluster {
         }
     }
 
-    /// Brings everything up; says whether the cluster is a new one. Not cancel-safe as such: what was started is
-    /// stopped by [`Cluster::stop`].
+    /// Starts the cluster and returns whether it is new. Not cancel-safe: the caller must stop any started
+    /// daemons with [`Cluster::stop`].
     pub(crate) async fn start(&mut self) -> Result<bool, Failure> {
         let new = self.record.set_up.is_empty();
         note(&format!("starting controllers {}", names(&self.controllers)));
         self.start_controllers().await?;
-        self.make_admin().await?;
+        self.ensure_admin_token().await?;
         self.register_nodes().await?;
         note(&format!("starting satellites {}", names(&self.satellites)));
         for satellite in &self.satellites {
             satellite.start(&[]).await?;
         }
-        self.nodes_online().await?;
-        self.make_pools().await?;
+        self.wait_for_nodes().await?;
+        self.create_pools().await?;
         Ok(new)
     }
 
-    /// Those that are set up at once, new ones one after the other: a cluster takes in one at a time.
+    /// Starts the initialized controllers together, then the new ones in sequence, because only one
+    /// controller can join at a time.
     async fn start_controllers(&self) -> Result<(), Failure> {
-        let is_new = |controller: &Daemon| !topology::is_set_up(&self.place.of(&controller.name));
+        let is_new = |controller: &Daemon| !topology::is_set_up(&self.layout.daemon_dir(&controller.name));
         for controller in self.controllers.iter().filter(|c| !is_new(c)) {
             controller.start(&[]).await?;
         }
-        for (controller, first) in self
+        for (controller, initial_args) in self
             .controllers
             .iter()
-            .zip(topology::first_words(&self.place, &self.record))
+            .zip(topology::initial_arguments(&self.layout, &self.record))
         {
             if is_new(controller) {
-                if first.iter().any(|word| word == "join") {
+                if initial_args.iter().any(|argument| argument == "join") {
                     self.write_token(MemberRole::Controller, &controller.name).await?;
                 }
-                controller.start(&first).await?;
-                self.controller_ready(controller, true).await?;
+                controller.start(&initial_args).await?;
+                self.wait_for_controller(controller, true).await?;
             }
         }
         let mut missing = Vec::new();
         for controller in &self.controllers {
-            if let Err(failure) = self.controller_ready(controller, false).await {
+            if let Err(failure) = self.wait_for_controller(controller, false).await {
                 missing.push((controller, failure));
             }
         }
         let ready = self.controllers.len() - missing.len();
-        // A majority carries the cluster; one that is damaged must not keep the volumes from their users.
-        let carried = ready * 2 > self.controllers.len();
+        // A quorum is enough to continue: one damaged controller must not make the volumes unavailable.
+        let has_quorum = ready * 2 > self.controllers.len();
         for (controller, failure) in missing {
-            if !carried {
+            if !has_quorum {
                 return Err(failure);
             }
             note(&failure.render());
-            let (name, dir) = (&controller.name, self.place.of(&controller.name));
+            let (name, dir) = (&controller.name, self.layout.daemon_dir(&controller.name));
             note(&format!(
-                "going on without {}: the other {ready} carry the cluster, as long as none of them fails. To replace it: \
-                 storctl controller remove {name}, delete {}, start the quickstart again",
+                "continuing without {}: the other {ready} controllers have a quorum as long as none of \
+                 them fails. To replace it, run `storctl controller remove {name}`, delete {}, and restart \
+                 the quickstart",
                 controller.title,
                 dir.display()
             ));
@@ -198,12 +206,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a controller is a voter that the leader hears. One that the user has removed is left alone.
-    async fn controller_ready(&self, controller: &Daemon, is_new: bool) -> Result<(), Failure> {
+    /// Waits until a controller is an online voter. A controller that the user has removed counts as ready.
+    async fn wait_for_controller(&self, controller: &Daemon, is_new: bool) -> Result<(), Failure> {
         let client = self.client.with_timeout(Duration::from_secs(5));
-        self.hold(
+        self.wait_for(
             controller,
-            CONTROLLER_DEADLINE,
+            CONTROLLER_START_TIMEOUT,
             "is not ready",
             async || match client.controllers().await {
                 Ok(all) => match all.iter().find(|c| c.name == controller.name) {
@@ -217,71 +225,71 @@ impl Cluster {
         .await
     }
 
-    /// Looks until `look` says yes, at most `limit`, as long as `daemon` lives.
-    async fn hold(
+    /// Polls until `condition` returns true. Fails if `daemon` exits or `limit` elapses.
+    async fn wait_for(
         &self,
         daemon: &Daemon,
         limit: Duration,
-        otherwise: &str,
-        look: impl AsyncFn() -> Result<bool, Failure>,
+        timeout_message: &str,
+        condition: impl AsyncFn() -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
         let deadline = Instant::now() + limit;
-        let mut sight = Sight::default();
+        let mut liveness = Liveness::default();
         loop {
-            if look().await? {
+            if condition().await? {
                 return Ok(());
             }
-            if sight.has_ended(daemon.pid().is_some(), Instant::now()) {
-                return Err(daemon.ended());
+            if liveness.has_exited(daemon.pid().is_some(), Instant::now()) {
+                return Err(daemon.exit_failure());
             }
             if Instant::now() >= deadline {
                 let waited = crate::duration::seconds(limit);
                 return Err(Failure::new(
                     Exit::TimedOut,
-                    format!("{} {otherwise} after {waited}", daemon.title),
+                    format!("{} {timeout_message} after {waited}", daemon.title),
                 )
-                .help(format!("its log is {}", daemon.log().display())));
+                .help(format!("see its log: {}", daemon.log().display())));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The token that `env` names, where it is not there yet.
-    async fn make_admin(&self) -> Result<(), Failure> {
-        let path = self.place.admin_token();
+    /// Creates the admin token that `env` refers to, unless a valid one exists.
+    async fn ensure_admin_token(&self) -> Result<(), Failure> {
+        let path = self.layout.admin_token();
         if path.exists() {
-            let mine = Client::new(&Options {
+            let client = Client::new(&Options {
                 urls: self.urls.clone(),
                 token_file: Some(path.clone()),
                 ca_file: None,
                 timeout: Duration::from_secs(30),
             });
-            match mine {
-                Ok(mine) => match mine.catalogue().await {
+            match client {
+                Ok(client) => match client.catalogue().await {
                     Ok(_) => return Ok(()),
-                    // The user has deleted it.
+                    // The user has deleted the token.
                     Err(Error::Unauthorized(_)) => {}
                     Err(error) => return Err(error.into()),
                 },
-                // Damaged.
+                // The token file is corrupt.
                 Err(SetupError::Token { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        // One whose text was not kept is of no use to anybody.
-        match self.client.delete_token(ADMIN).await {
+        // A token whose secret was not saved is useless, so replace it.
+        match self.client.delete_token(ADMIN_TOKEN_NAME).await {
             Ok(()) | Err(Error::NotFound { .. }) => {}
             Err(error) => return Err(error.into()),
         }
         let spec = TokenSpec {
-            name: ADMIN.to_owned(),
+            name: ADMIN_TOKEN_NAME.to_owned(),
             role: TokenRole::Admin,
             days: None,
             nonce: None,
             tenant: None,
         };
         let token = self.client.create_token(&spec).await?;
-        Place::write(&path, &format!("{}\n", token.token), 0o600)
+        Layout::write(&path, &format!("{}\n", token.token), 0o600)
     }
 
     async fn register_nodes(&self) -> Result<(), Failure> {
@@ -303,41 +311,43 @@ impl Cluster {
             self.client
                 .create_node(&spec)
                 .await
-                .map_err(|e| Failure::from(e).during(&format!("node {name}")))?;
+                .map_err(|e| Failure::from(e).with_context(&format!("node {name}")))?;
             self.write_token(MemberRole::Node, name).await?;
         }
         Ok(())
     }
 
-    /// For a daemon that joins: the file its arguments name.
+    /// Creates a join token for a daemon and writes it to the file named in the daemon's arguments.
     async fn write_token(&self, role: MemberRole, name: &str) -> Result<(), Failure> {
         let spec = JoinTokenSpec {
             role,
             name: name.to_owned(),
         };
         let token = self.client.create_join_token(&spec).await?;
-        Place::write(&self.place.token(name), &token.token, 0o600)
+        Layout::write(&self.layout.token(name), &token.token, 0o600)
     }
 
-    async fn nodes_online(&self) -> Result<(), Failure> {
+    async fn wait_for_nodes(&self) -> Result<(), Failure> {
         for satellite in &self.satellites {
-            self.hold(satellite, NODE_DEADLINE, "is not connected", async || match self
-                .client
-                .node(&satellite.name)
-                .await
-            {
-                // A new leader takes the nodes for online at first; it has heard those with a time.
-                Ok(node) => Ok(node.state == NodeState::Online && node.last_seen.is_some()),
-                // The user has taken it away; its satellite is none of the cluster's any more.
-                Err(Error::NotFound { .. }) => Ok(true),
-                Err(error) => Err(error.into()),
-            })
+            self.wait_for(
+                satellite,
+                NODE_CONNECT_TIMEOUT,
+                "is not connected",
+                async || match self.client.node(&satellite.name).await {
+                    // A new leader initially assumes that nodes are online. Only `last_seen` proves that a node
+                    // has reported.
+                    Ok(node) => Ok(node.state == NodeState::Online && node.last_seen.is_some()),
+                    // The user has deleted the node, so its satellite is no longer part of the cluster.
+                    Err(Error::NotFound { .. }) => Ok(true),
+                    Err(error) => Err(error.into()),
+                },
+            )
             .await?;
         }
         Ok(())
     }
 
-    async fn make_pools(&mut self) -> Result<(), Failure> {
+    async fn create_pools(&mut self) -> Result<(), Failure> {
         let new: Vec<(String, bool)> = self
             .record
             .satellites
@@ -346,8 +356,8 @@ impl Cluster {
             .map(|(name, port)| (name.clone(), port.is_some()))
             .collect();
         for (name, _) in new.iter().filter(|(_, storage)| *storage) {
-            let dir = self.place.pool(name);
-            std::fs::create_dir_all(&dir).map_err(|e| cannot("make the directory", &dir, &e))?;
+            let dir = self.layout.pool(name);
+            std::fs::create_dir_all(&dir).map_err(|e| io_failure("create directory", &dir, &e))?;
             let spec = PoolSpec {
                 name: POOL.to_owned(),
                 node: name.clone(),
@@ -357,29 +367,34 @@ impl Cluster {
             self.client
                 .create_pool(&spec)
                 .await
-                .map_err(|e| Failure::from(e).during(&format!("pool {POOL} on {name}")))?;
+                .map_err(|e| Failure::from(e).with_context(&format!("pool {POOL} on {name}")))?;
         }
         for (name, storage) in new {
             if storage {
-                self.pool_ready(&name).await?;
+                self.wait_for_pool(&name).await?;
             }
             self.record.set_up.push(name);
         }
-        self.place.save(&self.record)
+        self.layout.save(&self.record)
     }
 
-    async fn pool_ready(&self, node: &str) -> Result<(), Failure> {
+    async fn wait_for_pool(&self, node: &str) -> Result<(), Failure> {
         let satellite = self.satellite(node)?;
-        self.hold(satellite, POOL_DEADLINE, "does not report its pool", async || {
-            let pool = self.client.pool(POOL, node).await?;
-            match pool.state {
-                PoolState::Ready => Ok(true),
-                PoolState::Failed => {
-                    Err(Failure::failed(format!("pool {POOL} on {node} can't be used")).why(pool.error))
+        self.wait_for(
+            satellite,
+            POOL_READY_TIMEOUT,
+            "has not reported its pool",
+            async || {
+                let pool = self.client.pool(POOL, node).await?;
+                match pool.state {
+                    PoolState::Ready => Ok(true),
+                    PoolState::Failed => {
+                        Err(Failure::failed(format!("cannot use pool {POOL} on {node}")).detail(pool.error))
+                    }
+                    PoolState::Pending | PoolState::Offline => Ok(false),
                 }
-                PoolState::Pending | PoolState::Offline => Ok(false),
-            }
-        })
+            },
+        )
         .await
     }
 }

@@ -1,8 +1,8 @@
-//! How a quickstart's cluster ends.
+//! Shutdown of a quickstart cluster.
 //!
-//! Promises: an engine whose device is used is not killed. It is waited for, then left alive and named; what
-//! uses the device waits until the next start and goes on then. Everything else is stopped or killed, and no
-//! pid file stays of what is gone.
+//! Guarantees: an engine whose device is in use is never killed. The shutdown waits for it, then leaves it
+//! running and reports it; I/O on the device blocks until the next start and then resumes. All other
+//! processes are stopped or killed, and their pid files are removed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,43 +10,44 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use stor_api::client::Filter;
 
-use super::{Cluster, Daemon, LOOK, note, process};
+use super::{Cluster, Daemon, POLL_INTERVAL, note, process};
 use crate::quickstart::engine::{self, Engine};
 
-/// A satellite waits itself for devices that are used, drains and flushes, and then leaves what is still used.
-const SATELLITE_END: Duration = Duration::from_secs(30);
-const CONTROLLER_END: Duration = Duration::from_secs(10);
-/// Time the kernel takes to end a process that was killed.
-const KILL_END: Duration = Duration::from_secs(5);
-/// For the names of volumes that are used; without an answer they are told by their ids.
-const NAMES: Duration = Duration::from_secs(3);
+/// Time allowed for a satellite to stop. It waits for devices that are in use, drains and flushes, and then
+/// leaves any device that is still in use.
+const SATELLITE_STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const CONTROLLER_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for a killed process to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for looking up the names of volumes in use. If it expires, their ids are printed instead.
+const NAME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Cluster {
-    /// Stops what runs: first the diskless node, whose engines still need the replicas, then the storage
-    /// nodes, then the controllers, which both tell how they ended. What does not go is killed, but for
-    /// engines whose device is used.
+    /// Stops the cluster in order: first the diskless node, whose engines still need the replicas, then the
+    /// storage nodes, and last the controllers, to which both report their shutdown. Processes that do not
+    /// exit are killed, except engines whose device is in use.
     pub(crate) async fn stop(&mut self) {
-        self.tell_used().await;
+        self.report_volumes_in_use().await;
         let (storage, diskless): (Vec<&Daemon>, Vec<&Daemon>) = self
             .satellites
             .iter()
             .partition(|s| self.record.satellites.get(&s.name).is_some_and(Option::is_some));
         let controllers: Vec<&Daemon> = self.controllers.iter().collect();
-        // A satellite that gets SIGINT takes its engines along; with SIGTERM they would live on.
-        let mut halted = end(&diskless, Signal::INT, SATELLITE_END).await;
-        halted.extend(end(&storage, Signal::INT, SATELLITE_END).await);
-        end(&controllers, Signal::TERM, CONTROLLER_END).await;
-        self.kill(&halted).await;
+        // On SIGINT a satellite also stops its engines. On SIGTERM they would keep running.
+        let mut stopped_nodes = stop_daemons(&diskless, Signal::INT, SATELLITE_STOP_TIMEOUT).await;
+        stopped_nodes.extend(stop_daemons(&storage, Signal::INT, SATELLITE_STOP_TIMEOUT).await);
+        stop_daemons(&controllers, Signal::TERM, CONTROLLER_STOP_TIMEOUT).await;
+        self.kill(&stopped_nodes).await;
     }
 
-    /// Kills every daemon and engine of this cluster that is still there, but for engines whose device is
-    /// used, and those with a device that the satellite of one of the nodes `halted` has left; these are
-    /// named. Removes the pid files.
-    pub(crate) async fn kill(&self, halted: &[String]) {
-        let dir = self.place.dir();
+    /// Kills all remaining daemons and engines of this cluster and removes the pid files. Spares and reports
+    /// engines whose device is in use, and engines with a device that were left running by the satellite of a
+    /// node in `stopped_nodes`.
+    pub(crate) async fn kill(&self, stopped_nodes: &[String]) {
+        let dir = self.layout.dir();
         let kept: Vec<Engine> = engine::with_device(dir)
             .into_iter()
-            .filter(|engine| is_kept(engine, halted))
+            .filter(|engine| must_keep_running(engine, stopped_nodes))
             .collect();
         let others = || {
             let mut pids = process::all(dir);
@@ -56,64 +57,67 @@ impl Cluster {
         for pid in others() {
             process::signal(pid, Signal::KILL, dir);
         }
-        let deadline = Instant::now() + KILL_END;
+        let deadline = Instant::now() + KILL_TIMEOUT;
         while !others().is_empty() && Instant::now() < deadline {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         for daemon in self.controllers.iter().chain(&self.satellites) {
-            daemon.forget();
+            daemon.remove_stale_pid_file();
         }
         if kept.is_empty() {
             return;
         }
         for engine in &kept {
             note(&format!(
-                "{}; it is left with its engine, process {}",
-                self.used_text(engine),
+                "{}; its engine (process {}) is left running",
+                self.in_use_message(engine),
                 engine.pid
             ));
         }
         note(&format!(
-            "reads and writes there wait; they go on when the cluster is started again: \
-             storctl quickstart --dir {}",
+            "I/O on these devices is blocked until you restart the cluster: storctl quickstart --dir {}",
             dir.display()
         ));
     }
 
-    /// Says at once what will be waited for.
-    async fn tell_used(&mut self) {
-        let used: Vec<Engine> = engine::with_device(self.place.dir())
+    /// Reports immediately which volumes are in use and will delay the shutdown.
+    async fn report_volumes_in_use(&mut self) {
+        let used: Vec<Engine> = engine::with_device(self.layout.dir())
             .into_iter()
             .filter(|engine| !engine.users.is_empty())
             .collect();
         if used.is_empty() {
             return;
         }
-        let volumes = self.client.with_timeout(NAMES).volumes(&Filter::default()).await;
-        // Nobody may be left to answer: then they are told by their ids.
+        let volumes = self
+            .client
+            .with_timeout(NAME_LOOKUP_TIMEOUT)
+            .volumes(&Filter::default())
+            .await;
+        // If no controller responds, the volumes are reported by id.
         self.volumes = volumes
             .unwrap_or_default()
             .into_iter()
             .map(|volume| (volume.id, volume.name))
             .collect();
         for engine in &used {
-            note(&self.used_text(engine));
+            note(&self.in_use_message(engine));
         }
         note(
-            "waiting a while for that to end (unmount it now); what is used then is left as it is, with its \
-             engine. Ctrl-C again: do not wait",
+            "waiting for these devices to be released (unmount them now); a device that stays in use keeps \
+             its engine running. Press Ctrl-C again to skip the wait",
         );
     }
 
-    fn used_text(&self, engine: &Engine) -> String {
-        used_text(engine, &self.volumes)
+    fn in_use_message(&self, engine: &Engine) -> String {
+        in_use_message(engine, &self.volumes)
     }
 }
 
-fn used_text(engine: &Engine, names: &BTreeMap<String, String>) -> String {
+fn in_use_message(engine: &Engine, names: &BTreeMap<String, String>) -> String {
     let name = names.get(&engine.volume).unwrap_or(&engine.volume);
     let users = if engine.users.is_empty() {
-        "open somewhere, perhaps in a container".to_owned()
+        "held open by an unknown process, possibly in a container".to_owned()
     } else {
         engine.users.join(", ")
     };
@@ -121,32 +125,32 @@ fn used_text(engine: &Engine, names: &BTreeMap<String, String>) -> String {
     format!("volume {name} is in use on node {node}: {device} is {users}")
 }
 
-/// A satellite that ends in order takes down every device that nobody uses: one that is still there has
-/// users, even if they can't be seen from here.
-fn is_kept(engine: &Engine, halted: &[String]) -> bool {
-    !engine.users.is_empty() || halted.contains(&engine.node)
+/// Whether the engine must be left running. A satellite that stops cleanly removes every unused device, so a
+/// remaining device is in use even if its users are not visible from here.
+fn must_keep_running(engine: &Engine, stopped_nodes: &[String]) -> bool {
+    !engine.users.is_empty() || stopped_nodes.contains(&engine.node)
 }
 
-/// Signals all and waits for all, at most `limit` together; kills who stays. Returns the names of those that
-/// ran and ended by themselves.
-async fn end(daemons: &[&Daemon], signal: Signal, limit: Duration) -> Vec<String> {
+/// Signals all daemons and waits at most `limit` in total, then kills those that are still running. Returns
+/// the names of the daemons that exited without being killed.
+async fn stop_daemons(daemons: &[&Daemon], signal: Signal, limit: Duration) -> Vec<String> {
     let running: Vec<&&Daemon> = daemons.iter().filter(|d| d.pid().is_some()).collect();
     for daemon in &running {
-        daemon.listens(signal).await;
+        daemon.wait_for_signal_handler(signal).await;
         daemon.signal(signal);
     }
     let deadline = Instant::now() + limit;
-    let mut ended = Vec::new();
+    let mut exited = Vec::new();
     for daemon in running {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if daemon.gone(left).await {
-            ended.push(daemon.name.clone());
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if daemon.wait_for_exit(remaining).await {
+            exited.push(daemon.name.clone());
         } else {
-            note(&format!("{} does not stop; killing it", daemon.title));
+            note(&format!("{} did not stop in time; killing it", daemon.title));
             daemon.signal(Signal::KILL);
         }
     }
-    ended
+    exited
 }
 
 #[cfg(test)]
@@ -164,21 +168,21 @@ mod tests {
     }
 
     #[test]
-    fn a_used_device_keeps_its_engine_and_an_unused_one_only_when_its_satellite_left_it() {
-        let halted = ["k1".to_owned()];
-        assert!(is_kept(&engine(&["mounted on /mnt"]), &[]));
-        assert!(!is_kept(&engine(&[]), &[]));
-        assert!(!is_kept(&engine(&[]), &["s1".to_owned()]));
-        assert!(is_kept(&engine(&[]), &halted));
+    fn engine_is_kept_if_device_is_in_use_or_satellite_left_it() {
+        let stopped_nodes = ["k1".to_owned()];
+        assert!(must_keep_running(&engine(&["mounted on /mnt"]), &[]));
+        assert!(!must_keep_running(&engine(&[]), &[]));
+        assert!(!must_keep_running(&engine(&[]), &["s1".to_owned()]));
+        assert!(must_keep_running(&engine(&[]), &stopped_nodes));
     }
 
     #[test]
-    fn what_is_used_is_named_with_its_place() {
+    fn in_use_message_names_volume_node_and_mount_point() {
         let names = [("id1".to_owned(), "db1".to_owned())].into();
         assert_eq!(
-            used_text(&engine(&["mounted on /mnt"]), &names),
+            in_use_message(&engine(&["mounted on /mnt"]), &names),
             "volume db1 is in use on node k1: /dev/loop3 is mounted on /mnt"
         );
-        assert!(used_text(&engine(&[]), &BTreeMap::new()).starts_with("volume id1 is in use"));
+        assert!(in_use_message(&engine(&[]), &BTreeMap::new()).starts_with("volume id1 is in use"));
     }
 }

@@ -1,4 +1,4 @@
-//! A generated image, for volumes that can't be mounted: random data that can be generated again.
+//! A test image of reproducible pseudo-random data, for volumes that cannot be mounted.
 
 use super::nbd::Nbd;
 use crate::error::Failure;
@@ -6,7 +6,7 @@ use crate::error::Failure;
 const BLOCK: usize = 1 << 20;
 const BLOCKS: u64 = 128;
 
-/// Block `number` of the image.
+/// Generates block `number` of the image.
 fn block(number: u64) -> Vec<u8> {
     let mut bytes = vec![0_u8; BLOCK];
     blake3::Hasher::new()
@@ -20,7 +20,7 @@ fn offset(number: u64) -> u64 {
     number << 20
 }
 
-/// Writes it; answers its size.
+/// Writes the image and returns its size.
 pub(crate) fn write(nbd: &mut Nbd) -> Result<u64, Failure> {
     for number in 0..BLOCKS {
         nbd.write(offset(number), &block(number))?;
@@ -29,14 +29,14 @@ pub(crate) fn write(nbd: &mut Nbd) -> Result<u64, Failure> {
     Ok(offset(BLOCKS))
 }
 
-/// Reads it and compares; answers its size.
+/// Reads the image back, verifies it and returns its size.
 pub(crate) fn check(nbd: &mut Nbd) -> Result<u64, Failure> {
     let mut bytes = vec![0_u8; BLOCK];
     for number in 0..BLOCKS {
         nbd.read(offset(number), &mut bytes)?;
         if bytes != block(number) {
             return Err(Failure::failed(format!(
-                "MiB {number} of the image is not as it was written"
+                "data mismatch in MiB {number} of the image"
             )));
         }
     }

@@ -1,5 +1,5 @@
-//! Writing all the time: blocks that say which write they are of, so that the last answered write of every
-//! place can be looked for later, and the longest time a write took.
+//! Continuous write load. Each block identifies the write that produced it, so the last acknowledged write of
+//! every slot can be verified later. The load also records the maximum write latency.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -11,32 +11,32 @@ use std::time::{Duration, Instant};
 
 use super::nbd::Nbd;
 use crate::error::{Exit, Failure};
-use crate::quickstart::directory::cannot;
+use crate::quickstart::directory::io_failure;
 
-/// Bytes of one write.
+/// Size of one write in bytes.
 const BLOCK: usize = 16 << 10;
-/// Places written in turn: 256 MiB.
+/// Number of slots, which are written round-robin: 256 MiB in total.
 const SLOTS: usize = 16 << 10;
-/// Where the load begins on a volume without file system, beyond the image.
+/// Offset of the load on a volume without a file system, beyond the test image.
 const NBD_OFFSET: u64 = 256 << 20;
-/// Between writes: a steady load that says something about stalls, not the fastest.
-const PAUSE: Duration = Duration::from_millis(1);
-/// O_DIRECT wants memory at multiples of the block size of the disk, at most this.
+/// Delay between writes. The goal is a steady load that reveals stalls, not maximum throughput.
+const WRITE_INTERVAL: Duration = Duration::from_millis(1);
+/// Buffer alignment. `O_DIRECT` requires alignment to the disk's block size, which is at most this value.
 const ALIGN: usize = 4096;
-/// The write that is under way ends within this time.
-const END: Duration = Duration::from_mins(1);
+/// Time allowed for the in-flight write to complete when the load is stopped.
+const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Where the load goes.
+/// The destination of the write load.
 #[derive(Debug)]
 pub(crate) enum Target {
-    /// A file, past the page cache.
+    /// A file, written with `O_DIRECT`.
     File(File),
     /// A volume over NBD.
     Nbd(Box<Nbd>),
 }
 
 impl Target {
-    /// A new file with room for all slots.
+    /// Creates a file with space allocated for all slots.
     pub(crate) fn file(path: &Path) -> Result<Self, Failure> {
         let direct = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).unwrap_or(0);
         let file = OpenOptions::new()
@@ -46,18 +46,18 @@ impl Target {
             .truncate(true)
             .custom_flags(direct)
             .open(path)
-            .map_err(|e| cannot("open", path, &e))?;
+            .map_err(|e| io_failure("open", path, &e))?;
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, offset(SLOTS))
-            .map_err(|e| cannot("give room to", path, &e.into()))?;
-        file.sync_all().map_err(|e| cannot("sync", path, &e))?;
+            .map_err(|e| io_failure("allocate space for", path, &e.into()))?;
+        file.sync_all().map_err(|e| io_failure("sync", path, &e))?;
         Ok(Self::File(file))
     }
 
-    /// The file of an earlier load.
+    /// Opens the file of an earlier load for reading.
     pub(crate) fn read_file(path: &Path) -> Result<Self, Failure> {
         File::open(path)
             .map(Self::File)
-            .map_err(|e| cannot("open", path, &e))
+            .map_err(|e| io_failure("open", path, &e))
     }
 
     pub(crate) fn nbd(nbd: Nbd) -> Self {
@@ -68,7 +68,7 @@ impl Target {
         match self {
             Self::File(file) => file
                 .write_all_at(bytes, offset(slot))
-                .map_err(|e| Failure::failed("a write failed").why(e.to_string())),
+                .map_err(|e| Failure::failed("a write failed").detail(e.to_string())),
             Self::Nbd(nbd) => nbd.write(NBD_OFFSET + offset(slot), bytes),
         }
     }
@@ -77,7 +77,7 @@ impl Target {
         match self {
             Self::File(file) => file
                 .read_exact_at(bytes, offset(slot))
-                .map_err(|e| Failure::failed("a read failed").why(e.to_string())),
+                .map_err(|e| Failure::failed("a read failed").detail(e.to_string())),
             Self::Nbd(nbd) => nbd.read(NBD_OFFSET + offset(slot), bytes),
         }
     }
@@ -86,7 +86,7 @@ impl Target {
         match self {
             Self::File(file) => file
                 .sync_all()
-                .map_err(|e| Failure::failed("a flush failed").why(e.to_string())),
+                .map_err(|e| Failure::failed("a flush failed").detail(e.to_string())),
             Self::Nbd(nbd) => nbd.flush(),
         }
     }
@@ -96,7 +96,7 @@ fn offset(slot: usize) -> u64 {
     u64::try_from(slot * BLOCK).unwrap_or(u64::MAX)
 }
 
-/// Fills a block with what write `number` puts into `slot`.
+/// Fills `block` with the pattern that write `number` stores in `slot`.
 fn fill(block: &mut [u8], number: u64, slot: usize) {
     let mut pattern = [0_u8; 16];
     let (left, right) = pattern.split_at_mut(8);
@@ -107,17 +107,17 @@ fn fill(block: &mut [u8], number: u64, slot: usize) {
     }
 }
 
-/// How far a load is.
+/// The progress of a load.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Progress {
-    /// Writes answered.
+    /// Number of acknowledged writes.
     pub(crate) writes: u64,
-    /// Longest time one took; the one under way counts.
+    /// Maximum write latency, including the write in flight.
     pub(crate) longest: Duration,
 }
 
 impl Progress {
-    /// Bytes written since there were `writes` answers.
+    /// Returns the bytes written since the write count was `writes`.
     pub(crate) fn bytes_since(self, writes: u64) -> u64 {
         self.writes.saturating_sub(writes) * BLOCK as u64
     }
@@ -126,17 +126,17 @@ impl Progress {
 #[derive(Debug, Default)]
 struct Shared {
     progress: Progress,
-    under_way: Option<Instant>,
+    in_flight_since: Option<Instant>,
     failed: Option<Failure>,
 }
 
-/// The last answered write of every slot; 0: none.
+/// The number of the last acknowledged write of every slot, or 0 if the slot was never written.
 #[derive(Clone, Debug)]
 pub(crate) struct Written {
     slots: Vec<u64>,
 }
 
-/// A load that runs. Dropping it ends it, after the write that is under way.
+/// A running write load. Dropping it stops the load after the write in flight.
 #[derive(Debug)]
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
@@ -151,17 +151,17 @@ impl Drop for Load {
 }
 
 impl Load {
-    /// Begins to write.
+    /// Starts the writer thread.
     pub(crate) fn start(target: Target) -> Result<Self, Failure> {
         let (stop, shared) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(Mutex::new(Shared::default())),
         );
-        let (stopped, told) = (Arc::clone(&stop), Arc::clone(&shared));
+        let (stopped, thread_shared) = (Arc::clone(&stop), Arc::clone(&shared));
         let thread = std::thread::Builder::new()
             .name("load".to_owned())
-            .spawn(move || write_all_the_time(target, &stopped, &told))
-            .map_err(|e| Failure::failed("the load can't start").why(e.to_string()))?;
+            .spawn(move || write_loop(target, &stopped, &thread_shared))
+            .map_err(|e| Failure::failed("cannot start the write load").detail(e.to_string()))?;
         Ok(Self {
             stop,
             shared,
@@ -169,35 +169,38 @@ impl Load {
         })
     }
 
-    /// How far it is; an error once a write has failed.
+    /// Returns the progress, or an error if a write has failed.
     pub(crate) fn progress(&mut self) -> Result<Progress, Failure> {
         let shared = lock(&self.shared);
         if let Some(failure) = &shared.failed {
-            return Err(failure.clone().during("the load"));
+            return Err(failure.clone().with_context("write load"));
         }
         let mut progress = shared.progress;
-        if let Some(since) = shared.under_way {
+        if let Some(since) = shared.in_flight_since {
             progress.longest = progress.longest.max(since.elapsed());
         }
         Ok(progress)
     }
 
-    /// Ends it with a flush; an error when any write had failed.
+    /// Stops the load and flushes. Returns an error if any write failed.
     pub(crate) async fn finish(mut self) -> Result<Written, Failure> {
         self.stop.store(true, Ordering::Relaxed);
         let Some(thread) = self.thread.take() else {
-            return Err(Failure::failed("the load has ended before"));
+            return Err(Failure::failed("the write load has already stopped"));
         };
-        let deadline = Instant::now() + END;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while !thread.is_finished() {
             if Instant::now() >= deadline {
-                return Err(Failure::new(Exit::TimedOut, "a write of the load does not end"));
+                return Err(Failure::new(
+                    Exit::TimedOut,
+                    "timed out waiting for the last write of the load",
+                ));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let written = thread
             .join()
-            .map_err(|_| Failure::failed("the load's thread ended"))?;
+            .map_err(|_| Failure::failed("the write load thread panicked"))?;
         self.progress()?;
         Ok(written)
     }
@@ -207,7 +210,7 @@ fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn write_all_the_time(mut target: Target, stop: &AtomicBool, shared: &Mutex<Shared>) -> Written {
+fn write_loop(mut target: Target, stop: &AtomicBool, shared: &Mutex<Shared>) -> Written {
     let mut written = Written {
         slots: vec![0; SLOTS],
     };
@@ -223,12 +226,12 @@ fn write_all_the_time(mut target: Target, stop: &AtomicBool, shared: &Mutex<Shar
         let slot = usize::try_from(number).unwrap_or(0) % SLOTS;
         fill(block, number, slot);
         let begin = Instant::now();
-        lock(shared).under_way = Some(begin);
-        let ended = target.write(slot, block);
+        lock(shared).in_flight_since = Some(begin);
+        let result = target.write(slot, block);
         let mut shared = lock(shared);
-        shared.under_way = None;
+        shared.in_flight_since = None;
         shared.progress.longest = shared.progress.longest.max(begin.elapsed());
-        if let Err(failure) = ended {
+        if let Err(failure) = result {
             shared.failed = Some(failure);
             return written;
         }
@@ -237,7 +240,7 @@ fn write_all_the_time(mut target: Target, stop: &AtomicBool, shared: &Mutex<Shar
         if let Some(last) = written.slots.get_mut(slot) {
             *last = number;
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(WRITE_INTERVAL);
     }
     if let Err(failure) = target.flush() {
         lock(shared).failed = Some(failure);
@@ -246,7 +249,7 @@ fn write_all_the_time(mut target: Target, stop: &AtomicBool, shared: &Mutex<Shar
 }
 
 impl Written {
-    /// Reads every slot that was written and compares; answers how many.
+    /// Reads and verifies every written slot. Returns the number of slots verified.
     pub(crate) fn check(&self, target: &mut Target) -> Result<usize, Failure> {
         let (mut found, mut expected) = (vec![0_u8; BLOCK], vec![0_u8; BLOCK]);
         let mut count = 0;
@@ -254,11 +257,12 @@ impl Written {
             target.read(slot, &mut found)?;
             fill(&mut expected, *number, slot);
             if found != expected {
-                let shown = found
+                let found_number = found
                     .first_chunk::<8>()
                     .map_or(0, |bytes| u64::from_le_bytes(*bytes));
-                return Err(Failure::failed("an answered write is missing").why(format!(
-                    "block {slot} of the load should be that of write {number} and begins with {shown}"
+                return Err(Failure::failed("an acknowledged write is missing").detail(format!(
+                    "block {slot} of the load should contain write {number}, but starts with write number \
+                     {found_number}"
                 )));
             }
             count += 1;
@@ -272,7 +276,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_answered_is_found_and_a_lost_write_is_noticed() {
+    async fn acknowledged_writes_verify_and_a_lost_write_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("load");
         let file = OpenOptions::new()
@@ -292,15 +296,15 @@ mod tests {
         let file = OpenOptions::new().write(true).open(&path).unwrap();
         file.write_all_at(&[0; 16], offset(3) + 512).unwrap();
         let failure = written.check(&mut Target::read_file(&path).unwrap()).unwrap_err();
-        assert!(failure.what.contains("missing"), "{failure:?}");
+        assert!(failure.title.contains("missing"), "{failure:?}");
     }
 
     #[tokio::test]
-    async fn a_failed_write_ends_the_load_and_is_told() {
+    async fn failed_write_stops_the_load_and_is_reported() {
         let mut load = Load::start(Target::read_file(Path::new("/proc/self/exe")).unwrap()).unwrap();
         while load.progress().is_ok() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        assert!(load.finish().await.unwrap_err().what.contains("write failed"));
+        assert!(load.finish().await.unwrap_err().title.contains("write failed"));
     }
 }

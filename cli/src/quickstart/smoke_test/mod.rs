@@ -1,5 +1,5 @@
-//! `quickstart --once`: the whole story by itself. Each step says what it measured; the first that fails ends
-//! the story. Whatever happens, [`clean`] leaves no mount and no attachment behind.
+//! The smoke test of `quickstart --once`. Each step prints its measurements, and the first failure ends the
+//! test. In every case, [`clean`] removes the test's mount and attachments.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -11,7 +11,9 @@ use stor_api::size;
 use super::cluster::Cluster;
 use super::topology::CLIENT;
 use super::volumes::{self, SIZE};
-use crate::commands::volume::{attached, created, detached, gone};
+use crate::commands::volume::{
+    wait_until_attached, wait_until_created, wait_until_deleted, wait_until_detached,
+};
 use crate::error::{Exit, Failure};
 use crate::output::Output;
 
@@ -26,82 +28,90 @@ mod tree;
 mod volume_access;
 
 use load::Written;
-use reporter::Teller;
-use volume_access::Medium;
+use reporter::Reporter;
+use volume_access::VolumeAccess;
 
-/// The volume of the story; one of that name from an earlier, broken story is deleted.
+/// Name of the test volume. A volume with this name from an earlier, failed run is deleted.
 const VOLUME: &str = "once";
-/// A step that takes longer has failed.
-const STEP: Duration = Duration::from_mins(4);
-const CREATE: Duration = Duration::from_mins(1);
+/// Timeout for one step.
+const STEP_TIMEOUT: Duration = Duration::from_mins(4);
+const OPERATION_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Goes through the story.
-pub(crate) async fn tell(cluster: &Cluster, out: Output) -> Result<(), Failure> {
-    let mut teller = Teller::new(out, cluster.place().dir())?;
-    let told = Box::pin(steps(cluster, &mut teller)).await;
-    teller.end(told.is_ok())?;
-    told
+/// Runs the smoke test.
+pub(crate) async fn run(cluster: &Cluster, out: Output) -> Result<(), Failure> {
+    let mut reporter = Reporter::new(out, cluster.layout().dir())?;
+    let result = Box::pin(run_steps(cluster, &mut reporter)).await;
+    reporter.end(result.is_ok())?;
+    result
 }
 
-async fn steps(cluster: &Cluster, teller: &mut Teller) -> Result<(), Failure> {
+async fn run_steps(cluster: &Cluster, reporter: &mut Reporter) -> Result<(), Failure> {
     remove_leftovers(cluster).await?;
     let client = cluster.client().node(CLIENT).await?;
     let mounts = volume_access::can_mount(&client);
-    let (volume, attachment) = teller
+    let (volume, attachment) = reporter
         .step(
             "create a volume and attach it",
-            STEP,
+            STEP_TIMEOUT,
             create(cluster, &client, mounts.is_none()),
         )
         .await?;
-    let medium = Medium::of(cluster.place(), &attachment, mounts)?;
-    let content = teller.step(medium.fill_title(), STEP, medium.fill()).await?;
-    let outage = teller
+    let access = VolumeAccess::of(cluster.layout(), &attachment, mounts)?;
+    let content = reporter
+        .step(access.fill_title(), STEP_TIMEOUT, access.fill())
+        .await?;
+    let outage = reporter
         .step(
             "kill -9 a storage node under load",
-            STEP,
-            outage::kill(cluster, &volume, &medium),
+            STEP_TIMEOUT,
+            outage::kill(cluster, &volume, &access),
         )
         .await?;
-    let written = teller
+    let written = reporter
         .step(
-            "start it again, resync what it missed",
-            STEP,
-            outage::come_back(cluster, outage),
+            "restart the node, resync missed writes",
+            STEP_TIMEOUT,
+            outage::restart_node(cluster, outage),
         )
         .await?;
-    teller
+    reporter
         .step(
-            "detach, compare the copies byte for byte",
-            STEP,
-            compare(cluster, &medium),
+            "detach, compare replicas byte for byte",
+            STEP_TIMEOUT,
+            compare(cluster, &access),
         )
         .await?;
-    let other = teller
+    let other = reporter
         .step(
-            "attach on another node, check every byte",
-            STEP,
-            elsewhere(cluster, &medium, &content, &written),
+            "attach on another node, verify all data",
+            STEP_TIMEOUT,
+            verify_on_other_node(cluster, &access, &content, &written),
         )
         .await?;
-    teller
-        .step("detach and delete", STEP, delete(cluster, &volume, &other))
+    reporter
+        .step(
+            "detach and delete",
+            STEP_TIMEOUT,
+            delete(cluster, &volume, &other),
+        )
         .await
 }
 
-/// Takes away what an earlier story left.
+/// Removes the mount, attachments and volume of an earlier run.
 async fn remove_leftovers(cluster: &Cluster) -> Result<(), Failure> {
     clean(cluster).await;
     match cluster.client().delete_volume(VOLUME, false).await {
-        Ok(()) => gone(&cluster.context(CREATE), VOLUME).await,
+        Ok(()) => wait_until_deleted(&cluster.context(OPERATION_TIMEOUT), VOLUME).await,
         Err(Error::NotFound { .. }) => Ok(()),
-        Err(error) => Err(Failure::from(error).during("the volume of an earlier story can't be deleted")),
+        Err(error) => {
+            Err(Failure::from(error).with_context("cannot delete the volume of an earlier smoke test"))
+        }
     }
 }
 
-/// Unmounts and detaches what the story has mounted and attached; says what it could not.
+/// Unmounts and detaches the test volume. Errors are printed, not returned.
 pub(crate) async fn clean(cluster: &Cluster) {
-    if let Err(failure) = volume_access::unmount(cluster.place()).await {
+    if let Err(failure) = volume_access::unmount(cluster.layout()).await {
         crate::output::note(&failure.render());
     }
     let Ok(volume) = cluster
@@ -113,9 +123,9 @@ pub(crate) async fn clean(cluster: &Cluster) {
         return;
     };
     for attachment in volume.attachments {
-        let ended = match cluster.client().detach(VOLUME, &attachment.node, false).await {
+        let result = match cluster.client().detach(VOLUME, &attachment.node, false).await {
             Ok(()) => {
-                detached(
+                wait_until_detached(
                     &cluster.context(Duration::from_secs(30)),
                     VOLUME,
                     &attachment.node,
@@ -124,52 +134,52 @@ pub(crate) async fn clean(cluster: &Cluster) {
             }
             Err(error) => Err(error.into()),
         };
-        if let Err(failure) = ended {
+        if let Err(failure) = result {
             crate::output::note(&failure.render());
         }
     }
 }
 
-/// What a step answers, and what it says.
-type Told<T> = Result<(T, String), Failure>;
+/// The result of a step: its value and a summary for the report.
+type StepResult<T> = Result<(T, String), Failure>;
 
-async fn create(cluster: &Cluster, client: &Node, over_nbd: bool) -> Told<(Volume, Attachment)> {
+async fn create(cluster: &Cluster, client: &Node, over_nbd: bool) -> StepResult<(Volume, Attachment)> {
     let spec = volumes::spec(cluster, VOLUME).await?;
-    let context = cluster.context(CREATE);
+    let context = cluster.context(OPERATION_TIMEOUT);
     let begin = Instant::now();
     cluster.client().create_volume(&spec).await?;
-    created(&context, VOLUME).await?;
-    let made = begin.elapsed();
+    wait_until_created(&context, VOLUME).await?;
+    let create_time = begin.elapsed();
     let transport = over_nbd.then(|| "socket".to_owned());
-    let ask = AttachmentSpec {
+    let attachment_spec = AttachmentSpec {
         node: client.name.clone(),
         transport,
         ..AttachmentSpec::default()
     };
-    cluster.client().attach(VOLUME, &ask).await?;
-    let attachment = attached(&context, VOLUME, &client.name).await?;
-    let all = begin.elapsed();
+    cluster.client().attach(VOLUME, &attachment_spec).await?;
+    let attachment = wait_until_attached(&context, VOLUME, &client.name).await?;
+    let total_time = begin.elapsed();
     let volume = cluster.client().volume(VOLUME).await?;
-    let on: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
-    let told = format!(
-        "{} on {}; create to attached {} ms (created after {} ms), {}",
+    let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
+    let summary = format!(
+        "{} on {}; attached after {} ms (created after {} ms), {}",
         size::format(volume.size_bytes),
-        on.join(" and "),
-        all.as_millis(),
-        made.as_millis(),
+        nodes.join(" and "),
+        total_time.as_millis(),
+        create_time.as_millis(),
         if attachment.device.is_empty() {
             &attachment.nbd_uri
         } else {
             &attachment.device
         },
     );
-    Ok(((volume, attachment), told))
+    Ok(((volume, attachment), summary))
 }
 
-async fn compare(cluster: &Cluster, medium: &Medium) -> Told<()> {
-    medium.leave(cluster.place()).await?;
+async fn compare(cluster: &Cluster, access: &VolumeAccess) -> StepResult<()> {
+    access.release(cluster.layout()).await?;
     cluster.client().detach(VOLUME, CLIENT, false).await?;
-    detached(&cluster.context(CREATE), VOLUME, CLIENT).await?;
+    wait_until_detached(&cluster.context(OPERATION_TIMEOUT), VOLUME, CLIENT).await?;
     let volume = cluster.client().volume(VOLUME).await?;
     let files: Vec<(String, PathBuf)> = volume
         .replicas
@@ -177,72 +187,74 @@ async fn compare(cluster: &Cluster, medium: &Medium) -> Told<()> {
         .map(|r| {
             (
                 r.node.clone(),
-                replicas::data_file(&cluster.place().pool(&r.node), &volume.id, r.id),
+                replicas::data_file(&cluster.layout().pool(&r.node), &volume.id, r.id),
             )
         })
         .collect();
     let size = volume.size_bytes;
-    let same = command::blocking(STEP, "compare the replicas", move || {
+    let comparison = command::blocking(STEP_TIMEOUT, "compare the replicas", move || {
         replicas::compare(&files, size)
     })
     .await?;
     Ok((
         (),
         format!(
-            "{} compared in {} copies, equal; {} of data",
+            "{} identical on {} replicas; {} of data",
             size::format(size),
-            same.copies,
-            size::format(same.data)
+            comparison.replicas,
+            size::format(comparison.data)
         ),
     ))
 }
 
-async fn elsewhere(
+async fn verify_on_other_node(
     cluster: &Cluster,
-    medium: &Medium,
+    access: &VolumeAccess,
     content: &volume_access::Content,
     written: &Written,
-) -> Told<String> {
+) -> StepResult<String> {
     let volume = cluster.client().volume(VOLUME).await?;
     let nodes = cluster.client().nodes().await?;
     let storage = || nodes.iter().filter(|n| n.kind == NodeKind::Storage);
-    let holds = |node: &Node| volume.replicas.iter().any(|r| r.node == node.name);
-    let node = storage().find(|n| !holds(n)).or_else(|| storage().next());
-    let node = node.ok_or_else(|| Failure::new(Exit::NotFound, "there is no storage node"))?;
-    let ask = AttachmentSpec {
+    let has_replica = |node: &Node| volume.replicas.iter().any(|r| r.node == node.name);
+    let node = storage().find(|n| !has_replica(n)).or_else(|| storage().next());
+    let node = node.ok_or_else(|| Failure::new(Exit::NotFound, "no storage node found"))?;
+    let attachment_spec = AttachmentSpec {
         node: node.name.clone(),
-        transport: medium.transport(),
+        transport: access.transport(),
         read_only: true,
         ..AttachmentSpec::default()
     };
-    cluster.client().attach(VOLUME, &ask).await?;
-    let attachment = attached(&cluster.context(CREATE), VOLUME, &node.name).await?;
-    let there = medium.moved(&attachment)?;
-    let told = there.check(content, written).await?;
-    there.leave(cluster.place()).await?;
-    let copy = if holds(node) {
-        "with a copy"
+    cluster.client().attach(VOLUME, &attachment_spec).await?;
+    let attachment = wait_until_attached(&cluster.context(OPERATION_TIMEOUT), VOLUME, &node.name).await?;
+    let remote_access = access.with_attachment(&attachment)?;
+    let summary = remote_access.check(content, written).await?;
+    remote_access.release(cluster.layout()).await?;
+    let locality = if has_replica(node) {
+        "with a local replica"
     } else {
-        "without a copy"
+        "without a local replica"
     };
-    Ok((node.name.clone(), format!("{}, {copy}: {told}", node.name)))
+    Ok((node.name.clone(), format!("{}, {locality}: {summary}", node.name)))
 }
 
-async fn delete(cluster: &Cluster, volume: &Volume, node: &str) -> Told<()> {
+async fn delete(cluster: &Cluster, volume: &Volume, node: &str) -> StepResult<()> {
     cluster.client().detach(VOLUME, node, false).await?;
-    detached(&cluster.context(CREATE), VOLUME, node).await?;
+    wait_until_detached(&cluster.context(OPERATION_TIMEOUT), VOLUME, node).await?;
     cluster.client().delete_volume(VOLUME, false).await?;
-    gone(&cluster.context(CREATE), VOLUME).await?;
-    let left = volume
+    wait_until_deleted(&cluster.context(OPERATION_TIMEOUT), VOLUME).await?;
+    let remaining = volume
         .replicas
         .iter()
-        .map(|r| replicas::data_file(&cluster.place().pool(&r.node), &volume.id, r.id));
-    let left: Vec<String> = left
+        .map(|r| replicas::data_file(&cluster.layout().pool(&r.node), &volume.id, r.id));
+    let remaining: Vec<String> = remaining
         .filter(|p| p.exists())
         .map(|p| p.display().to_string())
         .collect();
-    if !left.is_empty() {
-        return Err(Failure::failed("the volume is gone and its files are not").why(left.join("\n")));
+    if !remaining.is_empty() {
+        return Err(
+            Failure::failed("the volume was deleted, but its files still exist").detail(remaining.join("\n")),
+        );
     }
     let filter = Filter {
         node: None,
@@ -251,9 +263,9 @@ async fn delete(cluster: &Cluster, volume: &Volume, node: &str) -> Told<()> {
     };
     match cluster.client().replicas(&filter).await {
         Ok(replicas) if !replicas.is_empty() => Err(Failure::failed(
-            "the volume is gone and replicas of it are listed",
+            "the volume was deleted, but its replicas are still listed",
         )),
-        Ok(_) | Err(Error::NotFound { .. }) => Ok(((), "nothing is left of it".to_owned())),
+        Ok(_) | Err(Error::NotFound { .. }) => Ok(((), "no replicas or files remain".to_owned())),
         Err(error) => Err(error.into()),
     }
 }

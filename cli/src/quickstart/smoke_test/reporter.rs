@@ -1,4 +1,5 @@
-//! Says the steps of the story as they are done: a line each for people, one document at the end for programs.
+//! Progress output of the smoke test: one line per step for table output, or one document at the end for JSON
+//! and YAML.
 
 use std::future::Future;
 use std::path::Path;
@@ -11,14 +12,14 @@ use crate::error::{Exit, Failure};
 use crate::output::table::Tone;
 use crate::output::{Format, Output, print};
 
-/// Width of a step's name.
-const NAME: usize = 42;
-/// Width of its time.
-const TIME: usize = 8;
+/// Width of the step name column.
+const NAME_WIDTH: usize = 42;
+/// Width of the duration column.
+const TIME_WIDTH: usize = 8;
 
-/// See the module.
+/// Runs the steps of the smoke test and reports their results.
 #[derive(Debug)]
-pub(crate) struct Teller {
+pub(crate) struct Reporter {
     out: Output,
     begin: Instant,
     steps: Vec<Step>,
@@ -33,20 +34,20 @@ struct Step {
 }
 
 #[derive(Serialize)]
-struct Story<'a> {
+struct Report<'a> {
     passed: bool,
     steps: &'a [Step],
 }
 
-impl Teller {
+impl Reporter {
     pub(crate) fn new(out: Output, dir: &Path) -> Result<Self, Failure> {
         if out.format == Format::Table {
             print(&format!(
-                "The story of a volume, on the cluster in {}\n\n",
+                "Running the smoke test on the cluster in {}\n\n",
                 dir.display()
             ))?;
             print(&format!(
-                "{:>3}  {:<NAME$} {:>TIME$}  RESULT\n",
+                "{:>3}  {:<NAME_WIDTH$} {:>TIME_WIDTH$}  RESULT\n",
                 "", "STEP", "TIME"
             ))?;
         }
@@ -57,7 +58,7 @@ impl Teller {
         })
     }
 
-    /// Does a step and says what it answered, within `limit`.
+    /// Runs a step with the timeout `limit` and reports its result.
     pub(crate) async fn step<T>(
         &mut self,
         name: &str,
@@ -65,19 +66,19 @@ impl Teller {
         work: impl Future<Output = Result<(T, String), Failure>>,
     ) -> Result<T, Failure> {
         let begin = Instant::now();
-        let ended = tokio::time::timeout(limit, Box::pin(work))
+        let outcome = tokio::time::timeout(limit, Box::pin(work))
             .await
             .unwrap_or_else(|_| {
                 Err(Failure::new(
                     Exit::TimedOut,
-                    format!("it is not done after {}", seconds(limit)),
+                    format!("timed out after {}", seconds(limit)),
                 ))
             });
-        let (value, result) = match ended {
+        let (value, result) = match outcome {
             Ok((value, result)) => (Ok(value), result),
             Err(failure) => {
-                let short = failure.what.clone();
-                (Err(failure.during(name)), short)
+                let short = failure.title.clone();
+                (Err(failure.with_context(name)), short)
             }
         };
         let took = begin.elapsed();
@@ -94,15 +95,15 @@ impl Teller {
         value
     }
 
-    /// The last word.
+    /// Prints the final summary.
     pub(crate) fn end(&self, passed: bool) -> Result<(), Failure> {
-        let story = Story {
+        let report = Report {
             passed,
             steps: &self.steps,
         };
-        self.out.object(&story, |story| {
+        self.out.object(&report, |report| {
             let took = seconds(self.begin.elapsed());
-            let count = story.steps.iter().filter(|s| s.passed).count();
+            let count = report.steps.iter().filter(|s| s.passed).count();
             if passed {
                 format!(
                     "\n{} in {took}\n",
@@ -127,15 +128,18 @@ fn line(number: usize, step: &Step) -> String {
     } else {
         Tone::Bad.paint(&format!("FAILED: {}", step.result))
     };
-    format!("{number:>3}  {:<NAME$} {time:>TIME$}  {result}\n", step.name)
+    format!(
+        "{number:>3}  {:<NAME_WIDTH$} {time:>TIME_WIDTH$}  {result}\n",
+        step.name
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn silent() -> Teller {
-        Teller {
+    fn silent() -> Reporter {
+        Reporter {
             out: Output { format: Format::Json },
             begin: Instant::now(),
             steps: Vec::new(),
@@ -143,30 +147,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_step_that_fails_is_told_and_named() {
-        let mut teller = silent();
-        let value = teller
+    async fn failed_step_is_recorded_and_named_in_the_error() {
+        let mut reporter = silent();
+        let value = reporter
             .step("create", Duration::from_mins(1), async {
                 Ok((7, "seven".to_owned()))
             })
             .await;
         assert_eq!(value.unwrap(), 7);
-        let failed = teller
+        let failed = reporter
             .step("fill", Duration::from_mins(1), async {
                 Err::<((), String), _>(Failure::failed("full"))
             })
             .await;
-        assert_eq!(failed.unwrap_err().what, "fill: full");
+        assert_eq!(failed.unwrap_err().title, "fill: full");
         assert_eq!(
-            teller.steps.iter().map(|s| s.passed).collect::<Vec<_>>(),
+            reporter.steps.iter().map(|s| s.passed).collect::<Vec<_>>(),
             [true, false]
         );
     }
 
     #[tokio::test]
-    async fn a_step_that_hangs_ends() {
-        let mut teller = silent();
-        let hung = teller
+    async fn hung_step_times_out() {
+        let mut reporter = silent();
+        let hung = reporter
             .step(
                 "hang",
                 Duration::from_millis(20),
@@ -177,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_aligned() {
+    fn report_lines_are_aligned() {
         let step = |name: &str, passed, milliseconds| Step {
             name: name.into(),
             passed,

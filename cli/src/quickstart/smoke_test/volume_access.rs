@@ -1,5 +1,5 @@
-//! How the story uses its volume: an ext4 file system on the device where this machine can mount one, NBD on
-//! the socket otherwise.
+//! Access to the smoke test's volume: an ext4 file system on its device if this machine can mount one,
+//! otherwise NBD on its socket.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,22 +11,23 @@ use stor_host::mountinfo;
 use super::load::{Load, Target, Written};
 use super::{command, image, nbd::Nbd, tree};
 use crate::error::Failure;
-use crate::quickstart::directory::{Place, cannot};
+use crate::quickstart::directory::{Layout, io_failure};
 
-const MKFS: Duration = Duration::from_mins(1);
-const MOUNT: Duration = Duration::from_secs(30);
-/// An unmount writes what is dirty.
-const UNMOUNT: Duration = Duration::from_mins(1);
-const FILL: Duration = Duration::from_secs(200);
-/// Tries while something still has a file open.
-const UNMOUNT_TRIES: u32 = 20;
-const UNMOUNT_PAUSE: Duration = Duration::from_millis(250);
+const MKFS_TIMEOUT: Duration = Duration::from_mins(1);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for an unmount, which has to write back dirty pages.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_mins(1);
+const DATA_IO_TIMEOUT: Duration = Duration::from_secs(200);
+/// Number of unmount attempts while a process still has a file open.
+const MAX_UNMOUNT_ATTEMPTS: u32 = 20;
+const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// That this machine can make and mount a file system on a device.
+/// Proof that this machine can create and mount a file system on a device.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CanMount(());
 
-/// Whether it can. `node` is the client node, whose probe has looked at nbd, FUSE and loop devices.
+/// Checks whether this machine can mount a volume. `node` is the client node, which has probed its block
+/// device transports.
 pub(crate) fn can_mount(node: &Node) -> Option<CanMount> {
     let device = node.transports.iter().any(|t| t.name != "socket" && t.available);
     let programs = ["mkfs.ext4", "mount", "umount"]
@@ -35,24 +36,24 @@ pub(crate) fn can_mount(node: &Node) -> Option<CanMount> {
     (device && programs && rustix::process::geteuid().is_root()).then_some(CanMount(()))
 }
 
-/// See the module.
+/// The way the smoke test accesses its volume.
 #[derive(Clone, Debug)]
-pub(crate) enum Medium {
-    /// A file system.
+pub(crate) enum VolumeAccess {
+    /// Through a mounted file system.
     Mounted {
         /// The block device.
         device: PathBuf,
-        /// Where it is mounted.
+        /// The mount point.
         at: PathBuf,
     },
-    /// Blocks.
+    /// As raw blocks over NBD.
     Nbd {
-        /// As the attachment says.
+        /// The NBD URI of the attachment.
         uri: String,
     },
 }
 
-/// What was put on it.
+/// The test data that was written to the volume.
 #[derive(Debug)]
 pub(crate) enum Content {
     /// Files and their hashes.
@@ -61,14 +62,14 @@ pub(crate) enum Content {
     Image,
 }
 
-fn mount_point(place: &Place) -> PathBuf {
-    place.dir().join("run/mnt")
+fn mount_point(layout: &Layout) -> PathBuf {
+    layout.dir().join("run/mnt")
 }
 
-impl Medium {
-    /// For an attachment.
+impl VolumeAccess {
+    /// Chooses the access method for an attachment.
     pub(crate) fn of(
-        place: &Place,
+        layout: &Layout,
         attachment: &Attachment,
         mounts: Option<CanMount>,
     ) -> Result<Self, Failure> {
@@ -83,7 +84,7 @@ impl Medium {
         }
         Ok(Self::Mounted {
             device: PathBuf::from(&attachment.device),
-            at: mount_point(place),
+            at: mount_point(layout),
         })
     }
 
@@ -99,8 +100,8 @@ impl Medium {
         })
     }
 
-    /// The same use of the volume on another node.
-    pub(crate) fn moved(&self, attachment: &Attachment) -> Result<Self, Failure> {
+    /// Returns the same access method for an attachment on another node.
+    pub(crate) fn with_attachment(&self, attachment: &Attachment) -> Result<Self, Failure> {
         match self {
             Self::Mounted { at, .. } => Ok(Self::Mounted {
                 device: PathBuf::from(&attachment.device),
@@ -110,7 +111,8 @@ impl Medium {
         }
     }
 
-    /// The transport to ask for; the node's best gives a device where there can be one.
+    /// Returns the transport to request. `None` selects the node's best transport, which provides a device if
+    /// possible.
     pub(crate) fn transport(&self) -> Option<String> {
         match self {
             Self::Mounted { .. } => None,
@@ -120,47 +122,53 @@ impl Medium {
 
     pub(crate) fn fill_title(&self) -> &'static str {
         match self {
-            Self::Mounted { .. } => "make ext4, copy a tree of files into it",
+            Self::Mounted { .. } => "create ext4, copy a file tree into it",
             Self::Nbd { .. } => "write an image over NBD (no root or FUSE)",
         }
     }
 
-    /// Puts content on the new volume.
+    /// Writes the test data to the new volume.
     pub(crate) async fn fill(&self) -> Result<(Content, String), Failure> {
         match self {
             Self::Mounted { device, at } => {
-                // A discard of the whole device counts as written everywhere for a while, and tables that the
-                // kernel would write later would be in the way of what is measured.
+                // A discard of the whole device would mark every region dirty for a while, and lazy
+                // initialization by the kernel would disturb the measurements.
                 let extended = "nodiscard,lazy_itable_init=0,lazy_journal_init=0";
-                command::run("mkfs.ext4", &["-q", "-F", "-E", extended, text(device)?], MKFS).await?;
+                command::run(
+                    "mkfs.ext4",
+                    &["-q", "-F", "-E", extended, text(device)?],
+                    MKFS_TIMEOUT,
+                )
+                .await?;
                 mount(device, at, "rw").await?;
                 let at = at.clone();
-                let manifest = command::blocking(FILL, "copy files", move || tree::copy(&at)).await?;
-                let told = format!(
-                    "{} files, {}, hashes kept",
+                let manifest =
+                    command::blocking(DATA_IO_TIMEOUT, "copy files", move || tree::copy(&at)).await?;
+                let summary = format!(
+                    "{} files, {}, hashes recorded",
                     manifest.files(),
                     size::format(manifest.bytes())
                 );
-                Ok((Content::Files(manifest), told))
+                Ok((Content::Files(manifest), summary))
             }
             Self::Nbd { uri } => {
                 let uri = uri.clone();
-                let bytes = command::blocking(FILL, "write an image", move || {
+                let bytes = command::blocking(DATA_IO_TIMEOUT, "write an image", move || {
                     image::write(&mut Nbd::connect(&uri)?)
                 })
                 .await?;
                 Ok((
                     Content::Image,
-                    format!("{} of random data and a flush", size::format(bytes)),
+                    format!("{} of random data written and flushed", size::format(bytes)),
                 ))
             }
         }
     }
 
-    /// Starts writing to it all the time.
+    /// Starts the continuous write load.
     pub(crate) async fn load(&self) -> Result<Load, Failure> {
-        let medium = self.clone();
-        let target = command::blocking(MOUNT, "prepare the load", move || medium.target()).await?;
+        let access = self.clone();
+        let target = command::blocking(MOUNT_TIMEOUT, "prepare the load", move || access.target()).await?;
         Load::start(target)
     }
 
@@ -171,46 +179,46 @@ impl Medium {
         }
     }
 
-    /// Reads everything back and compares it with what was put there.
+    /// Reads back and verifies the test data and the blocks of the write load.
     pub(crate) async fn check(&self, content: &Content, written: &Written) -> Result<String, Failure> {
         let written = written.clone();
         match (self, content) {
             (Self::Mounted { device, at }, Content::Files(manifest)) => {
                 mount(device, at, "ro").await?;
                 let (at, manifest) = (at.clone(), manifest.clone());
-                command::blocking(FILL, "check files", move || {
+                command::blocking(DATA_IO_TIMEOUT, "check files", move || {
                     manifest.check(&at)?;
                     let load = written.check(&mut Target::read_file(&at.join("load"))?)?;
                     let files = manifest.files();
                     Ok(format!(
-                        "{files} files and {load} blocks of the load are as written"
+                        "{files} files and {load} blocks of the write load verified"
                     ))
                 })
                 .await
             }
             (Self::Nbd { uri }, Content::Image) => {
                 let uri = uri.clone();
-                command::blocking(FILL, "check the image", move || {
+                command::blocking(DATA_IO_TIMEOUT, "check the image", move || {
                     let mut nbd = Nbd::connect(&uri)?;
                     let bytes = image::check(&mut nbd)?;
                     let load = written.check(&mut Target::nbd(nbd))?;
                     Ok(format!(
-                        "{} and {load} blocks of the load are as written",
+                        "{} and {load} blocks of the write load verified",
                         size::format(bytes)
                     ))
                 })
                 .await
             }
-            (Self::Mounted { .. } | Self::Nbd { .. }, _) => {
-                Err(Failure::failed("there is nothing to compare with"))
-            }
+            (Self::Mounted { .. } | Self::Nbd { .. }, _) => Err(Failure::failed(
+                "the test data does not match the volume access method",
+            )),
         }
     }
 
-    /// Lets go of the device.
-    pub(crate) async fn leave(&self, place: &Place) -> Result<(), Failure> {
+    /// Releases the device by unmounting it, if it is mounted.
+    pub(crate) async fn release(&self, layout: &Layout) -> Result<(), Failure> {
         match self {
-            Self::Mounted { .. } => unmount(place).await,
+            Self::Mounted { .. } => unmount(layout).await,
             Self::Nbd { .. } => Ok(()),
         }
     }
@@ -218,38 +226,39 @@ impl Medium {
 
 fn text(path: &Path) -> Result<&str, Failure> {
     path.to_str()
-        .ok_or_else(|| Failure::failed(format!("{} is no text", path.display())))
+        .ok_or_else(|| Failure::failed(format!("path {} is not valid UTF-8", path.display())))
 }
 
-async fn mount(device: &Path, at: &Path, how: &str) -> Result<(), Failure> {
-    std::fs::create_dir_all(at).map_err(|e| cannot("make the directory", at, &e))?;
+async fn mount(device: &Path, at: &Path, options: &str) -> Result<(), Failure> {
+    std::fs::create_dir_all(at).map_err(|e| io_failure("create directory", at, &e))?;
     command::run(
         "mount",
-        &["-t", "ext4", "-o", how, text(device)?, text(at)?],
-        MOUNT,
+        &["-t", "ext4", "-o", options, text(device)?, text(at)?],
+        MOUNT_TIMEOUT,
     )
     .await
 }
 
-/// Unmounts what the story has mounted; nothing when it has nothing.
-pub(crate) async fn unmount(place: &Place) -> Result<(), Failure> {
-    let at = mount_point(place);
+/// Unmounts the smoke test's file system. Does nothing if it is not mounted.
+pub(crate) async fn unmount(layout: &Layout) -> Result<(), Failure> {
+    let at = mount_point(layout);
     let mut last = Ok(());
-    for _ in 0..UNMOUNT_TRIES {
+    for _ in 0..MAX_UNMOUNT_ATTEMPTS {
         if !is_mounted(&at) {
             return Ok(());
         }
-        last = command::run("umount", &[text(&at)?], UNMOUNT).await;
+        last = command::run("umount", &[text(&at)?], UNMOUNT_TIMEOUT).await;
         if last.is_err() {
-            tokio::time::sleep(UNMOUNT_PAUSE).await;
+            tokio::time::sleep(UNMOUNT_RETRY_INTERVAL).await;
         }
     }
     if !is_mounted(&at) {
         return Ok(());
     }
-    // Out of sight at least, so that the next story can mount; the kernel ends it with its last user.
-    command::run("umount", &["-l", text(&at)?], UNMOUNT).await?;
-    last.map_err(|failure| failure.during("the file system stays in use"))
+    // Fall back to a lazy unmount, so that the next run can use the mount point. The kernel finishes the
+    // unmount when the last user exits.
+    command::run("umount", &["-l", text(&at)?], UNMOUNT_TIMEOUT).await?;
+    last.map_err(|failure| failure.with_context("the file system is still in use"))
 }
 
 fn is_mounted(at: &Path) -> bool {
@@ -262,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_points_are_found() {
+    fn mount_points_are_detected() {
         assert!(is_mounted(Path::new("/proc")));
         assert!(!is_mounted(Path::new("/proc/self")));
     }

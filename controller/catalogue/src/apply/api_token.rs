@@ -1,41 +1,42 @@
 //! Creation and deletion of API tokens.
 
-use super::{Apply, Done, Weight, expect_revision};
+use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::api_token::{self, NewApiToken};
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::sql;
 
-/// Tokens there may be; each is looked at when one is wrong.
-const MOST: u64 = 10_000;
+/// Maximum number of API tokens. An invalid token causes a scan of all of them.
+const MAX_API_TOKENS: u64 = 10_000;
 
 impl Apply<'_> {
-    pub(super) async fn add_api_token(&mut self, new: &NewApiToken) -> Done {
+    pub(super) async fn add_api_token(&mut self, new: &NewApiToken) -> ApplyResult {
         let object = Object::new(Kind::Token, &new.name);
         if let Some(found) = api_token::token(self.conn, &new.name).await? {
-            // The same one again, of a request whose answer was lost.
+            // The same token again: the request is a retry after a lost response.
             if found.id == new.id && found.secret == new.secret {
                 return Ok(Outcome::Unchanged);
             }
-            let difference = "its secret is shown only once".to_owned();
-            return Err(Refused::Exists { object, difference }.into());
+            let difference = "its secret cannot be displayed again".to_owned();
+            return Err(Rejected::Exists { object, difference }.into());
         }
-        // No two have the same public part, whoever chose what it is made of.
+        // Public IDs must be unique, even if the client chose the nonce that they are derived from.
         if api_token::token_by_id(self.conn, &new.id).await?.is_some() {
-            let difference = "another token is made of the same nonce".to_owned();
-            return Err(Refused::Exists { object, difference }.into());
+            let difference = "another token was created from the same nonce".to_owned();
+            return Err(Rejected::Exists { object, difference }.into());
         }
         if let Some(tenant) = &new.tenant {
-            self.need_tenant(tenant).await?;
+            self.require_tenant(tenant).await?;
         }
         let count: u64 = sqlx::query_scalar(sql::COUNT_API_TOKENS)
             .fetch_one(&mut *self.conn)
             .await?;
-        if count >= MOST {
-            let state = format!("is one too many: there are {MOST} tokens");
-            return Err(Refused::State { object, state }.into());
+        if count >= MAX_API_TOKENS {
+            let state =
+                format!("cannot be created: the limit of {MAX_API_TOKENS} API tokens has been reached");
+            return Err(Rejected::State { object, state }.into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
         sqlx::query(sql::ADD_API_TOKEN)
@@ -46,7 +47,7 @@ impl Apply<'_> {
             .bind(self.at)
             .bind(&new.expires)
             .bind(&new.tenant)
-            .bind(&new.authority)
+            .bind(&new.ca_fingerprint)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
@@ -55,33 +56,29 @@ impl Apply<'_> {
             None => "until it is deleted".to_owned(),
         };
         let message = format!(
-            "A token with the role {} was made, good {until}.",
+            "A token with role {} was created; it is valid {until}.",
             new.role.word()
         );
-        self.event(Weight::Info, "token-made", &object, &message).await?;
+        self.event(Severity::Info, "token-made", &object, &message)
+            .await?;
         Ok(Outcome::Created)
     }
 
-    pub(super) async fn delete_api_token(&mut self, name: &str, expect: Option<u64>) -> Done {
+    pub(super) async fn delete_api_token(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
         let object = Object::new(Kind::Token, name);
         let Some(found) = api_token::token(self.conn, name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
         expect_revision(&object, expect, found.revision)?;
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::DELETE_API_TOKEN)
             .bind(name)
             .execute(&mut *self.conn)
             .await?;
-        self.event(
-            Weight::Info,
-            "token-deleted",
-            &object,
-            "The token is good for nothing any more.",
-        )
-        .await?;
+        self.event(Severity::Info, "token-deleted", &object, "The token was revoked.")
+            .await?;
         Ok(Outcome::Changed)
     }
 }

@@ -3,67 +3,67 @@
 use stor_replication::ids::{Epoch, Milestone, VolumeId};
 use stor_replication::volume_row::{Change, VolumeRow, decide};
 
-use super::deferred_delete::wanted;
-use super::multi_attach::leaving;
+use super::deferred_delete::ensure_not_deleted;
+use super::multi_attach::still_detaching;
 use super::node::count;
-use super::view_change::refused;
-use super::volume_settings::uses;
-use super::{Apply, Done, Weight};
+use super::view_change::view_rejected;
+use super::volume_settings::initializes;
+use super::{Apply, ApplyResult, Severity};
 use crate::command::{Attach, Purpose};
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::row::{Attachment, Volume, VolumePhase};
 use crate::sql;
 
 impl Apply<'_> {
-    pub(super) async fn attach(&mut self, attach: &Attach) -> Done {
-        let volume = self.need_known(attach.volume).await?;
+    pub(super) async fn attach(&mut self, attach: &Attach) -> ApplyResult {
+        let volume = self.require_verified(attach.volume).await?;
         let object = Object::new(Kind::Volume, &volume.name);
         if attach.purpose == Purpose::User {
-            wanted(&volume)?;
+            ensure_not_deleted(&volume)?;
         }
         match volume.phase {
             VolumePhase::Available => {}
             VolumePhase::Creating => {
-                return Err(Refused::State {
+                return Err(Rejected::State {
                     object,
                     state: "is still being created".into(),
                 }
                 .into());
             }
             VolumePhase::Deleting => {
-                return Err(Refused::State {
+                return Err(Rejected::State {
                     object,
                     state: "is being deleted".into(),
                 }
                 .into());
             }
         }
-        // Who gets it for himself fences what there was, his own engine as well.
-        let beside = attach.shared || !volume.guests.is_empty() && !attach.force;
-        if volume.cut_off.contains_key(&attach.node) && beside {
-            return Err(leaving(&volume, &attach.node).into());
+        // An exclusive attach fences all previous engines, including the node's own, so it need not wait.
+        let keeps_others = attach.shared || !volume.secondaries.is_empty() && !attach.force;
+        if volume.fenced.contains_key(&attach.node) && keeps_others {
+            return Err(still_detaching(&volume, &attach.node).into());
         }
-        let node = self.need_node(&attach.node).await?;
-        Self::may_attach(&volume, &node)?;
-        if let Some(done) = self.attach_beside(&volume, attach).await? {
-            if uses(&volume, attach) && !self.dry {
-                self.set_blank(attach.volume, false).await?;
+        let node = self.require_node(&attach.node).await?;
+        Self::check_node_tenant(&volume, &node)?;
+        if let Some(done) = self.attach_shared(&volume, attach).await? {
+            if initializes(&volume, attach) && !self.dry_run {
+                self.set_unformatted(attach.volume, false).await?;
             }
             return Ok(done);
         }
         let mut force = attach.force && attach.purpose == Purpose::User;
-        if let (Some(owner), Some(is)) = (&volume.row.owner, &volume.attachment) {
-            if is.purpose == Purpose::Healing {
+        if let (Some(owner), Some(current)) = (&volume.row.owner, &volume.attachment) {
+            if current.purpose == Purpose::Maintenance {
                 force |= attach.purpose == Purpose::User;
-            } else if *owner == attach.node && !is.detaching && attach.purpose == Purpose::User {
-                // Asked again, with or without force: the node has it. A new epoch would only make its
-                // engine start over.
-                let Some(difference) = is.difference(attach) else {
-                    if !uses(&volume, attach) {
+            } else if *owner == attach.node && !current.detaching && attach.purpose == Purpose::User {
+                // A repeated request, with or without force: the node already has the volume. A new epoch
+                // would only restart its engine.
+                let Some(difference) = current.difference(attach) else {
+                    if !initializes(&volume, attach) {
                         return Ok(Outcome::Unchanged);
                     }
-                    if !self.dry {
-                        self.set_blank(attach.volume, false).await?;
+                    if !self.dry_run {
+                        self.set_unformatted(attach.volume, false).await?;
                         self.touch(owner).await?;
                     }
                     return Ok(Outcome::Changed);
@@ -71,7 +71,7 @@ impl Apply<'_> {
                 if !force {
                     let object =
                         Object::new(Kind::Attachment, format!("of volume {} on {owner}", volume.name));
-                    return Err(Refused::Exists { object, difference }.into());
+                    return Err(Rejected::Exists { object, difference }.into());
                 }
             }
         }
@@ -80,14 +80,14 @@ impl Apply<'_> {
             expect: attach.expect,
             force,
         };
-        let row = decide(&volume.row, &change).map_err(|refusal| refused(&volume, refusal))?;
-        self.need_room_on_node(attach).await?;
-        if self.dry {
+        let row = decide(&volume.row, &change).map_err(|rejection| view_rejected(&volume, rejection))?;
+        self.check_node_volume_limit(attach).await?;
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
         let row = self.store_row(&volume, row).await?;
-        self.cut_others_off(&volume, attach).await?;
-        let is = Attachment {
+        self.fence_other_nodes(&volume, attach).await?;
+        let current = Attachment {
             transport: attach.transport.clone(),
             read_only: attach.read_only,
             purpose: attach.purpose,
@@ -95,37 +95,38 @@ impl Apply<'_> {
             shared: attach.shared,
             number: self.index,
         };
-        self.set_attachment(attach.volume, &is).await?;
-        if uses(&volume, attach) {
-            self.set_blank(attach.volume, false).await?;
+        self.set_attachment(attach.volume, &current).await?;
+        if initializes(&volume, attach) {
+            self.set_unformatted(attach.volume, false).await?;
         }
-        self.tell_attached(&volume, attach, &object).await?;
+        self.record_attach_events(&volume, attach, &object).await?;
         Ok(Outcome::Row(Box::new(row)))
     }
 
-    /// Refuses when the node has as many volumes as it may. One that it is not rid of yet counts.
-    pub(super) async fn need_room_on_node(&mut self, attach: &Attach) -> Done<()> {
-        let Some(most) = attach.most_volumes else {
+    /// Rejects the attach if the node has reached its volume limit. Volumes that are still being detached
+    /// count.
+    pub(super) async fn check_node_volume_limit(&mut self, attach: &Attach) -> ApplyResult<()> {
+        let Some(limit) = attach.max_volumes else {
             return Ok(());
         };
-        let has: u32 = sqlx::query_scalar(sql::COUNT_OTHERS_ON)
+        let attached: u32 = sqlx::query_scalar(sql::COUNT_OTHERS_ON)
             .bind(&attach.node)
             .bind(attach.volume.to_string())
             .fetch_one(&mut *self.conn)
             .await?;
-        if has < most {
+        if attached < limit {
             return Ok(());
         }
         let object = Object::new(Kind::Node, &attach.node);
-        let why = format!(
-            "has {}, and {most} is the most it may have",
-            count(has.into(), "volume")
+        let reason = format!(
+            "has reached its volume limit: {} attached, limit {limit}",
+            count(attached.into(), "volume")
         );
-        Err(Refused::Quota { object, why }.into())
+        Err(Rejected::Quota { object, reason }.into())
     }
 
-    pub(super) async fn detach(&mut self, id: VolumeId, expect: Epoch, force: bool) -> Done {
-        let volume = self.need_known(id).await?;
+    pub(super) async fn detach(&mut self, id: VolumeId, expect: Epoch, force: bool) -> ApplyResult {
+        let volume = self.require_verified(id).await?;
         if volume.row.owner.is_none() {
             return Ok(Outcome::Unchanged);
         }
@@ -134,22 +135,22 @@ impl Apply<'_> {
             clean: false,
             milestone: Milestone(0),
         };
-        let row = decide(&volume.row, &change).map_err(|refusal| refused(&volume, refusal))?;
+        let row = decide(&volume.row, &change).map_err(|rejection| view_rejected(&volume, rejection))?;
         let detaching = volume.attachment.as_ref().is_some_and(|a| a.detaching);
         if !force && detaching {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         if force {
             let row = self.store_row(&volume, row).await?;
-            self.tell(&volume, &row, &change).await?;
-            // Its engine may go on until another one has begun.
-            if let (Some(owner), Some(is)) = (&volume.row.owner, &volume.attachment)
-                && is.purpose == Purpose::User
+            self.record_change_events(&volume, &row, &change).await?;
+            // The old engine may keep running until a new engine fences it.
+            if let (Some(owner), Some(attachment)) = (&volume.row.owner, &volume.attachment)
+                && attachment.purpose == Purpose::User
             {
-                self.cut_off(id, (owner, is)).await?;
+                self.mark_fenced(id, (owner, attachment)).await?;
             }
             return Ok(Outcome::Row(Box::new(row)));
         }
@@ -165,38 +166,45 @@ impl Apply<'_> {
         Ok(Outcome::Row(Box::new(row)))
     }
 
-    async fn tell_attached(&mut self, before: &Volume, attach: &Attach, object: &Object) -> Done<()> {
+    async fn record_attach_events(
+        &mut self,
+        before: &Volume,
+        attach: &Attach,
+        object: &Object,
+    ) -> ApplyResult<()> {
         let (name, node) = (&before.name, &attach.node);
-        let healing = |volume: &Volume| {
+        let is_maintenance = |volume: &Volume| {
             volume
                 .attachment
                 .as_ref()
-                .is_some_and(|a| a.purpose == Purpose::Healing)
+                .is_some_and(|a| a.purpose == Purpose::Maintenance)
         };
         if let Some(old) = &before.row.owner
-            && !healing(before)
+            && !is_maintenance(before)
         {
-            let message = format!("Volume {name} was taken from node {old}; its engine there is fenced.");
-            self.event(Weight::Warning, "volume-fenced", object, &message)
+            let message = format!(
+                "Volume {name} was forcibly detached from node {old}; its engine on that node is fenced."
+            );
+            self.event(Severity::Warning, "volume-fenced", object, &message)
                 .await?;
         }
         match attach.purpose {
             Purpose::User => {
-                let how = mode(&attach.transport, attach.read_only);
-                let message = format!("Volume {name} was attached on node {node} ({how}).");
-                self.event(Weight::Info, "volume-attached", object, &message)
+                let details = describe_mode(&attach.transport, attach.read_only);
+                let message = format!("Volume {name} was attached on node {node} ({details}).");
+                self.event(Severity::Info, "volume-attached", object, &message)
                     .await
             }
-            Purpose::Healing => {
-                let message = format!("Node {node} brings the replicas of volume {name} up to date.");
-                self.event(Weight::Info, "healing-started", object, &message)
+            Purpose::Maintenance => {
+                let message = format!("Node {node} started an offline resync of volume {name}.");
+                self.event(Severity::Info, "healing-started", object, &message)
                     .await
             }
         }
     }
 }
 
-pub(super) fn mode(transport: &str, read_only: bool) -> String {
+pub(super) fn describe_mode(transport: &str, read_only: bool) -> String {
     if read_only {
         format!("transport {transport}, read-only")
     } else {

@@ -1,120 +1,131 @@
 //! CA rotation: a new certificate authority replaces the previous one.
 
-use super::{Apply, Done, Weight};
-use crate::ca::{self, Authority, Succession};
+use super::{Apply, ApplyResult, Severity};
+use crate::ca::{self, CaRotation, StoredCa};
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::{api_token, sql};
 
 impl Apply<'_> {
-    /// Whether one can take the place of the other.
-    async fn can_succeed(&mut self, known: &[Authority], of: &Succession) -> Done<()> {
-        let state = match known {
-            [_, _, ..] => "has two authorities already: the one before has to be dropped first",
-            [only] if only.certificate != of.old => "has another authority by now",
+    /// Checks that the rotation starts from the current CA, and that no other rotation is unfinished.
+    async fn check_rotation(&mut self, cas: &[StoredCa], rotation: &CaRotation) -> ApplyResult<()> {
+        let state = match cas {
+            [_, _, ..] => "already trusts two CAs: finish the current rotation first",
+            [only] if only.certificate != rotation.old => {
+                "has changed its CA since this request was prepared"
+            }
             _ => return Ok(()),
         };
         let (object, state) = (self.cluster().await?, state.to_owned());
-        Err(Refused::State { object, state }.into())
+        Err(Rejected::State { object, state }.into())
     }
 
-    pub(super) async fn prepare_authority(&mut self, of: &Succession) -> Done {
-        let known = ca::authorities(self.conn).await?;
-        self.can_succeed(&known, of).await?;
-        if self.dry {
+    pub(super) async fn prepare_ca(&mut self, rotation: &CaRotation) -> ApplyResult {
+        let cas = ca::trusted_cas(self.conn).await?;
+        self.check_rotation(&cas, rotation).await?;
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_NEXT_AUTHORITY)
-            .bind(&of.new)
+        sqlx::query(sql::SET_NEXT_CA)
+            .bind(&rotation.new)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn succeed_authority(&mut self, of: &Succession) -> Done {
-        let known = ca::authorities(self.conn).await?;
-        if known.first().is_some_and(|first| first.certificate == of.new) {
+    pub(super) async fn rotate_ca(&mut self, rotation: &CaRotation) -> ApplyResult {
+        let cas = ca::trusted_cas(self.conn).await?;
+        if cas.first().is_some_and(|first| first.certificate == rotation.new) {
             return Ok(Outcome::Unchanged);
         }
-        self.can_succeed(&known, of).await?;
+        self.check_rotation(&cas, rotation).await?;
         let object = self.cluster().await?;
-        // Of that one every controller has the key, and of no other.
-        if ca::next(self.conn).await?.is_some_and(|next| next != of.new) {
-            let state = "is getting another authority, by somebody who began after this".to_owned();
-            return Err(Refused::State { object, state }.into());
+        // Only the key of the most recently prepared CA has been distributed to every controller.
+        if ca::next(self.conn)
+            .await?
+            .is_some_and(|next| next != rotation.new)
+        {
+            let state =
+                "is switching to a different CA: another rotation was started after this request".to_owned();
+            return Err(Rejected::State { object, state }.into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.execute(sql::DELETE_AUTHORITIES).await?;
-        for (place, certificate, bridge) in [(0, &of.new, Some(&of.bridge)), (1, &of.old, None)] {
-            sqlx::query(sql::ADD_AUTHORITY)
-                .bind(place)
+        self.execute(sql::DELETE_CAS).await?;
+        for (rank, certificate, cross_signed) in [
+            (0, &rotation.new, Some(&rotation.cross_signed)),
+            (1, &rotation.old, None),
+        ] {
+            sqlx::query(sql::ADD_CA)
+                .bind(rank)
                 .bind(certificate)
-                .bind(bridge)
+                .bind(cross_signed)
                 .bind(integer(self.index))
                 .execute(&mut *self.conn)
                 .await?;
         }
-        let message =
-            "Another authority issues certificates; the one before is believed until it is dropped.";
-        self.event(Weight::Info, "authority-succeeded", &object, message)
+        let message = "A new CA now issues certificates; the previous CA remains trusted until the rotation is \
+             finished.";
+        self.event(Severity::Info, "authority-succeeded", &object, message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn drop_authority(&mut self, stays: &str) -> Done {
-        let known = ca::authorities(self.conn).await?;
-        let [first, _] = known.as_slice() else {
+    pub(super) async fn drop_previous_ca(&mut self, current: &str) -> ApplyResult {
+        let cas = ca::trusted_cas(self.conn).await?;
+        let [first, _] = cas.as_slice() else {
             return Ok(Outcome::Unchanged);
         };
-        if first.certificate != stays {
+        if first.certificate != current {
             let object = self.cluster().await?;
-            let state = "has another authority by now".to_owned();
-            return Err(Refused::State { object, state }.into());
+            let state = "has changed its CA since this request was prepared".to_owned();
+            return Err(Rejected::State { object, state }.into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::DROP_OLD_AUTHORITY)
+        sqlx::query(sql::DROP_PREVIOUS_CA)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
-        self.execute(sql::DROP_BRIDGE).await?;
-        // Their certificates were of the one that goes. Those that became worthless since may have had new ones.
-        sqlx::query(sql::FORGET_REVOKED)
+        self.execute(sql::DROP_CROSS_SIGNED).await?;
+        // Keys revoked before the rotation only have certificates of the dropped CA. Keys revoked later may
+        // have certificates of the new CA, and stay on the list.
+        sqlx::query(sql::TRIM_REVOKED)
             .bind(integer(first.since))
             .execute(&mut *self.conn)
             .await?;
         let object = self.cluster().await?;
-        let message = "The authority that had issued certificates before is not believed any more.";
-        self.event(Weight::Info, "authority-dropped", &object, message)
+        let message = "The previous CA is no longer trusted.";
+        self.event(Severity::Info, "authority-dropped", &object, message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    /// After a restore: of two authorities it is not known how far everybody was, and another one may have been made.
-    pub(super) async fn recall_authority(&mut self, issuing: &str) -> Done<()> {
-        let known = ca::authorities(self.conn).await?;
-        if known.first().is_some_and(|first| first.certificate != issuing) {
-            self.execute(sql::DELETE_AUTHORITIES).await?;
+    /// Aligns the stored CAs with the controllers' CA after a restore. The backup cannot tell how far a
+    /// rotation had progressed, and a new CA may have been created since.
+    pub(super) async fn reset_cas_after_restore(&mut self, issuing: &str) -> ApplyResult<()> {
+        let cas = ca::trusted_cas(self.conn).await?;
+        if cas.first().is_some_and(|first| first.certificate != issuing) {
+            self.execute(sql::DELETE_CAS).await?;
         }
-        // Whoever had the key of the next one is no controller of this cluster.
-        self.execute(sql::DELETE_NEXT_AUTHORITY).await
+        // The controllers that held the key of the prepared CA do not belong to the restored cluster.
+        self.execute(sql::DELETE_NEXT_CA).await
     }
 
-    pub(super) async fn renew_api_token(&mut self, id: &str, authority: &str) -> Done {
+    pub(super) async fn renew_api_token(&mut self, id: &str, ca_fingerprint: &str) -> ApplyResult {
         let Some(token) = api_token::token_by_id(self.conn, id).await? else {
             let object = Object::new(Kind::Token, id);
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         let renewed = sqlx::query(sql::RENEW_API_TOKEN)
-            .bind(authority)
+            .bind(ca_fingerprint)
             .bind(token.name)
             .execute(&mut *self.conn)
             .await?;
@@ -125,13 +136,13 @@ impl Apply<'_> {
         })
     }
 
-    pub(super) async fn cluster(&mut self) -> Done<Object> {
+    pub(super) async fn cluster(&mut self) -> ApplyResult<Object> {
         let id = load::cluster_id(self.conn).await?;
         let id = id.map(|id| id.to_string()).unwrap_or_default();
         Ok(Object::new(Kind::Cluster, id))
     }
 
-    async fn execute(&mut self, statement: &'static str) -> Done<()> {
+    async fn execute(&mut self, statement: &'static str) -> ApplyResult<()> {
         sqlx::query(statement).execute(&mut *self.conn).await?;
         Ok(())
     }

@@ -1,102 +1,128 @@
-//! Volumes made of what another volume holds. The wish is kept with the snapshot that is made for it, so that whoever
-//! leads can go on with it: a snapshot, a volume of it, the snapshot goes; or nothing is left.
+//! Volume cloning. The clone's spec is stored with its temporary snapshot, so that any leader can continue
+//! the operation: take the snapshot, restore a volume from it, delete the snapshot. A failed clone leaves
+//! nothing behind.
 
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use super::node::count;
-use super::snapshot::{MOST, object};
-use super::{Apply, Done, Weight, json};
-use crate::command::{CloneWish, NewSnapshot};
+use super::snapshot::{MAX_SNAPSHOTS_PER_VOLUME, object};
+use super::{Apply, ApplyResult, Severity, json};
+use crate::command::{CloneSpec, NewSnapshot};
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
-use crate::snapshot::{self, Snapshot, SnapshotPhase, Which};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase};
 use crate::sql;
 
 impl Apply<'_> {
-    pub(super) async fn clone_volume(&mut self, batch: Uuid, new: &NewSnapshot, into: &CloneWish) -> Done {
-        let volume = self.snapshot_of(new).await?;
-        let of = volume.row.volume;
-        if let Some(there) = load::volume_named(self.conn, &into.name).await? {
-            self.name_taken(&there)?;
-            if snapshot::clone_of(self.conn, there.row.volume).await? == Some(of.to_string()) {
+    pub(super) async fn clone_volume(
+        &mut self,
+        group: Uuid,
+        new: &NewSnapshot,
+        into: &CloneSpec,
+    ) -> ApplyResult {
+        let volume = self.source_volume(new).await?;
+        let source = volume.row.volume;
+        if let Some(existing) = load::volume_named(self.conn, &into.name).await? {
+            self.reject_foreign_volume(&existing)?;
+            if snapshot::clone_of(self.conn, existing.row.volume).await? == Some(source.to_string()) {
                 return Ok(Outcome::Unchanged);
             }
-            let difference = format!("it was not made of volume {}", volume.name);
+            let difference = format!("it is not a clone of volume {}", volume.name);
             let object = Object::new(Kind::Volume, &into.name);
-            return Err(Refused::Exists { object, difference }.into());
+            return Err(Rejected::Exists { object, difference }.into());
         }
         let size = volume.row.size.max(into.size.unwrap_or(0));
-        self.check_quota(volume.wish.tenant.as_deref(), (1, size), &[])
+        self.check_quota(volume.spec.tenant.as_deref(), (1, size), &[])
             .await?;
-        let known = snapshot::snapshots(self.conn, Which::Of(of)).await?;
-        if let Some(one) = known.iter().find(|one| one.name == new.name && one.is_live()) {
-            if one.clone.as_ref().is_some_and(|wish| wish.is_like(into)) {
+        let snapshots = snapshot::snapshots(self.conn, SnapshotFilter::Volume(source)).await?;
+        if let Some(snapshot) = snapshots
+            .iter()
+            .find(|snapshot| snapshot.name == new.name && snapshot.is_live())
+        {
+            if snapshot
+                .clone
+                .as_ref()
+                .is_some_and(|spec| spec.is_equivalent(into))
+            {
                 return Ok(Outcome::Unchanged);
             }
-            let difference = format!("it was not made for volume {}, or in another way", into.name);
+            let difference = format!(
+                "it was not created for clone {}, or it was created with different settings",
+                into.name
+            );
             let object = object(&volume.name, &new.name);
-            return Err(Refused::Exists { object, difference }.into());
+            return Err(Rejected::Exists { object, difference }.into());
         }
-        if known.len() >= MOST {
+        if snapshots.len() >= MAX_SNAPSHOTS_PER_VOLUME {
             let state = format!(
-                "has {}, and no more are possible",
-                count(known.len() as u64, "snapshot")
+                "has reached the limit of {}",
+                count(snapshots.len() as u64, "snapshot")
             );
             let object = Object::new(Kind::Volume, &volume.name);
-            return Err(Refused::State { object, state }.into());
+            return Err(Rejected::State { object, state }.into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
-        self.insert_snapshot(batch, new, &volume).await?;
+        self.insert_snapshot(group, new, &volume).await?;
         sqlx::query(sql::SET_CLONE)
             .bind(json(into)?)
             .bind(new.id.to_string())
             .execute(&mut *self.conn)
             .await?;
         let message = format!(
-            "Volume {} is to be made of what volume {} holds.",
+            "Volume {} is being cloned from volume {}.",
             into.name, volume.name
         );
         let object = Object::new(Kind::Volume, &into.name);
-        self.event(Weight::Info, "volume-cloning", &object, &message)
+        self.event(Severity::Info, "volume-cloning", &object, &message)
             .await?;
         Ok(Outcome::Created)
     }
 
-    /// The volume that a snapshot was made for is there, or is on its way by itself.
-    pub(super) async fn note_clone(&mut self, one: &Snapshot, made: VolumeId) -> Done<()> {
-        if one.clone.as_ref().is_none_or(|wish| wish.id != made) {
+    /// Records that the volume for which a clone snapshot was taken now exists. Its creation continues
+    /// without the snapshot's spec.
+    pub(super) async fn record_clone_created(
+        &mut self,
+        snapshot: &Snapshot,
+        created: VolumeId,
+    ) -> ApplyResult<()> {
+        if snapshot.clone.as_ref().is_none_or(|spec| spec.id != created) {
             return Ok(());
         }
-        sqlx::query(sql::SET_CLONE_MADE)
-            .bind(one.id.to_string())
+        sqlx::query(sql::SET_CLONE_CREATED)
+            .bind(snapshot.id.to_string())
             .execute(&mut *self.conn)
             .await?;
         sqlx::query(sql::SET_CLONE_OF)
-            .bind(one.volume.to_string())
-            .bind(made.to_string())
+            .bind(snapshot.volume.to_string())
+            .bind(created.to_string())
             .execute(&mut *self.conn)
             .await?;
         Ok(())
     }
 
-    pub(super) async fn fail_clone(&mut self, id: SnapshotId, why: &str) -> Done {
+    pub(super) async fn fail_clone(&mut self, id: SnapshotId, reason: &str) -> ApplyResult {
         let found = snapshot::snapshot(self.conn, id).await?;
-        let waits = |one: &Snapshot| one.phase == SnapshotPhase::Ready && !one.clone_made;
-        let Some(one) = found.filter(|one| one.clone.is_some() && waits(one)) else {
+        let is_pending =
+            |snapshot: &Snapshot| snapshot.phase == SnapshotPhase::Ready && !snapshot.clone_created;
+        let Some(snapshot) = found.filter(|snapshot| snapshot.clone.is_some() && is_pending(snapshot)) else {
             return Ok(Outcome::Unchanged);
         };
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.set_snapshot(&one, SnapshotPhase::Failed, why).await?;
-        self.remove_copies(&one).await?;
-        let name = one.clone.as_ref().map_or("", |wish| wish.name.as_str());
-        let message = format!("Volume {name} was not made of volume {}: {why}.", one.volume_name);
-        let object = object(&one.volume_name, &one.name);
-        self.event(Weight::Warning, "volume-not-cloned", &object, &message)
+        self.set_snapshot(&snapshot, SnapshotPhase::Failed, reason)
+            .await?;
+        self.remove_snapshot_replicas(&snapshot).await?;
+        let name = snapshot.clone.as_ref().map_or("", |spec| spec.name.as_str());
+        let message = format!(
+            "Volume {name} could not be cloned from volume {}: {reason}.",
+            snapshot.volume_name
+        );
+        let object = object(&snapshot.volume_name, &snapshot.name);
+        self.event(Severity::Warning, "volume-not-cloned", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }

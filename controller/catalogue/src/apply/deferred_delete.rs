@@ -1,54 +1,55 @@
-//! Volumes that are deleted before their snapshots. Nobody gets such a volume any more. Its replicas stay, and with them the
-//! copies of the snapshots, whatever becomes of nodes; the leader deletes it after the last snapshot.
+//! Deferred deletion: a volume is deleted while its snapshots are kept. Such a volume can no longer be
+//! attached. Its replicas remain, so that the snapshot replicas stored with them survive node failures and
+//! drains. The leader deletes the volume after its last snapshot.
 
-use super::recovery::known;
-use super::volume::unused;
-use super::{Apply, Done, Weight, expect_revision};
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use super::recovery::ensure_verified;
+use super::volume::ensure_unused;
+use super::{Apply, ApplyResult, Severity, expect_revision};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Volume, VolumePhase};
-use crate::snapshot::{self, Snapshot, Which};
+use crate::snapshot::{self, Snapshot, SnapshotFilter};
 use crate::sql;
 
-/// What is said to whoever wants something of it.
-const DELETED: &str = "is deleted; it goes with its last snapshot";
+/// Describes the state of such a volume in rejections and events.
+const DELETION_DEFERRED: &str = "is marked for deletion and will be deleted with its last snapshot";
 
-/// Refuses what is not for a volume that only its snapshots need.
-pub(super) fn wanted(volume: &Volume) -> Done<()> {
-    if !volume.retired {
+/// Rejects an operation on a volume that is kept only for its snapshots.
+pub(super) fn ensure_not_deleted(volume: &Volume) -> ApplyResult<()> {
+    if !volume.deletion_deferred {
         return Ok(());
     }
     let object = Object::new(Kind::Volume, &volume.name);
-    let state = DELETED.to_owned();
-    Err(Refused::State { object, state }.into())
+    let state = DELETION_DEFERRED.to_owned();
+    Err(Rejected::State { object, state }.into())
 }
 
 impl Apply<'_> {
-    pub(super) async fn retire_volume(&mut self, name: &str, expect: Option<u64>) -> Done {
+    pub(super) async fn defer_volume_deletion(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
-        if volume.retired || volume.phase == VolumePhase::Deleting {
+        if volume.deletion_deferred || volume.phase == VolumePhase::Deleting {
             return Ok(Outcome::Unchanged);
         }
-        let all = snapshot::snapshots(self.conn, Which::Of(volume.row.volume)).await?;
+        let all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await?;
         if !all.iter().any(Snapshot::is_live) {
             return self.delete_volume(name, expect, false).await;
         }
         expect_revision(&object, expect, volume.row.revision)?;
-        known(&volume)?;
-        unused(&volume, false)?;
-        if self.dry {
+        ensure_verified(&volume)?;
+        ensure_unused(&volume, false)?;
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::RETIRE_VOLUME)
+        sqlx::query(sql::DEFER_VOLUME_DELETION)
             .bind(integer(self.index))
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)
             .await?;
-        let message = format!("Volume {name} {DELETED}.");
-        self.event(Weight::Info, "volume-retired", &object, &message)
+        let message = format!("Volume {name} {DELETION_DEFERRED}.");
+        self.event(Severity::Info, "volume-retired", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }

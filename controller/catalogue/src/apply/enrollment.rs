@@ -1,25 +1,25 @@
-//! Tokens to join with, and who joined.
+//! Join tokens, and the enrollment of nodes and controllers.
 
-use super::{Apply, Done, Weight};
-use crate::command::{NewToken, NodeKind, NodeWish};
+use super::{Apply, ApplyResult, Severity};
+use crate::command::{NewToken, NodeKind, StoredNodeSpec};
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::sql;
 
-/// Tokens of one name that are good at the same time; the oldest goes.
-const TOKENS: u32 = 4;
-/// Nodes of one tenant.
-const MOST_NODES: u64 = 5_000;
+/// Maximum number of valid join tokens for one name. At the limit, the token that expires first is removed.
+const MAX_TOKENS_PER_NAME: u32 = 4;
+/// Maximum number of nodes per tenant.
+const MAX_TENANT_NODES: u64 = 5_000;
 
 impl Apply<'_> {
-    pub(super) async fn add_token(&mut self, new: &NewToken) -> Done {
+    pub(super) async fn add_token(&mut self, new: &NewToken) -> ApplyResult {
         if let Some(tenant) = &new.tenant {
             return self.add_tenant_token(new, tenant).await;
         }
         if new.role == "node" {
-            self.need_node(&new.name).await?;
+            self.require_node(&new.name).await?;
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
         sqlx::query(sql::DROP_OLD_TOKENS)
@@ -29,7 +29,7 @@ impl Apply<'_> {
         sqlx::query(sql::TRIM_TOKENS)
             .bind(&new.role)
             .bind(&new.name)
-            .bind(TOKENS - 1)
+            .bind(MAX_TOKENS_PER_NAME - 1)
             .execute(&mut *self.conn)
             .await?;
         sqlx::query(sql::ADD_TOKEN)
@@ -39,23 +39,23 @@ impl Apply<'_> {
             .bind(&new.name)
             .bind(&new.expires)
             .bind(&new.tenant)
-            .bind(&new.authority)
+            .bind(&new.ca_fingerprint)
             .execute(&mut *self.conn)
             .await?;
         let object = Object::new(kind(&new.role), &new.name);
         let message = format!(
-            "A token was made with which {object} can join until {}.",
+            "A join token for {object} was created; it is valid until {}.",
             new.expires
         );
-        self.event(Weight::Info, "join-token-made", &object, &message)
+        self.event(Severity::Info, "join-token-made", &object, &message)
             .await?;
         Ok(Outcome::Created)
     }
 
-    /// One for all diskless nodes of a tenant; the one before is good for nothing any more.
-    async fn add_tenant_token(&mut self, new: &NewToken, tenant: &str) -> Done {
-        self.need_tenant(tenant).await?;
-        if self.dry {
+    /// Adds the join token that all diskless nodes of a tenant share, and revokes the previous one.
+    async fn add_tenant_token(&mut self, new: &NewToken, tenant: &str) -> ApplyResult {
+        self.require_tenant(tenant).await?;
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
         sqlx::query(sql::DELETE_TENANT_JOIN_TOKENS)
@@ -69,90 +69,100 @@ impl Apply<'_> {
             .bind("")
             .bind(&new.expires)
             .bind(&new.tenant)
-            .bind(&new.authority)
+            .bind(&new.ca_fingerprint)
             .execute(&mut *self.conn)
             .await?;
         let object = Object::new(Kind::Tenant, tenant);
         let message =
-            "A token was made with which diskless nodes of the tenant can join; the one before has ended.";
-        self.event(Weight::Info, "join-token-made", &object, message)
+            "A join token for the tenant's diskless nodes was created; the previous token is revoked.";
+        self.event(Severity::Info, "join-token-made", &object, message)
             .await?;
         Ok(Outcome::Created)
     }
 
-    /// A node comes with its tenant's token: it is registered if it is new, and takes the place of one that it was before.
-    async fn join_tenant(&mut self, tenant: &str, (role, name): (&str, &str), key: &str) -> Done {
+    /// Enrolls a node that presents its tenant's join token. A new node is registered. For an existing node,
+    /// the new key replaces the old one.
+    async fn join_tenant(&mut self, tenant: &str, (role, name): (&str, &str), key: &str) -> ApplyResult {
         let object = Object::new(kind(role), name);
         if role != "node" {
-            let state = "can't join with a tenant's token, which is for diskless nodes".to_owned();
-            return Err(Refused::State { object, state }.into());
+            let state = "cannot join with a tenant's join token, which is only for diskless nodes".to_owned();
+            return Err(Rejected::State { object, state }.into());
         }
-        let there = load::node(self.conn, name).await?;
-        if let Some(node) = &there
+        let existing = load::node(self.conn, name).await?;
+        if let Some(node) = &existing
             && (node.tenant.as_deref() != Some(tenant) || node.kind != NodeKind::Diskless)
         {
-            let difference = format!("it is no diskless node of tenant {tenant}; give this one another name");
-            return Err(Refused::Exists { object, difference }.into());
+            let difference = format!(
+                "it is not a diskless node of tenant {tenant}; choose a different name for the new node"
+            );
+            return Err(Rejected::Exists { object, difference }.into());
         }
         if load::identity_key(self.conn, role, name).await?.as_deref() == Some(key) {
             return Ok(Outcome::Unchanged);
         }
-        self.need_room_for_key(Some(tenant), &object).await?;
-        if self.dry {
+        self.check_key_limit(Some(tenant), &object).await?;
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        if there.is_none() {
-            if self.need_tenant(tenant).await?.nodes >= MOST_NODES {
+        if existing.is_none() {
+            if self.require_tenant(tenant).await?.nodes >= MAX_TENANT_NODES {
                 let state =
-                    format!("can't join: tenant {tenant} has {MOST_NODES} nodes, the most there may be");
-                return Err(Refused::State { object, state }.into());
+                    format!("cannot join: tenant {tenant} has reached the limit of {MAX_TENANT_NODES} nodes");
+                return Err(Rejected::State { object, state }.into());
             }
-            let wish = NodeWish {
+            let spec = StoredNodeSpec {
                 name: name.to_owned(),
-                // Nobody dials it.
+                // Nothing connects to a diskless node, so the address is a placeholder.
                 address: name.to_owned(),
                 kind: NodeKind::Diskless,
                 properties: std::collections::BTreeMap::new(),
                 tenant: Some(tenant.to_owned()),
             };
-            self.register_node(&wish).await?;
+            self.register_node(&spec).await?;
         }
         self.set_identity(role, name, key).await?;
         let message = format!("The {object} of tenant {tenant} joined the cluster.");
-        self.event(Weight::Info, "joined", &object, &message).await?;
+        self.event(Severity::Info, "joined", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
-    /// Whoever has the secret of a token joins under its name, once: the same key may come again.
-    pub(super) async fn join(&mut self, token: &str, secret: &str, who: (&str, &str), key: &str) -> Done {
-        let (role, name) = who;
+    /// Enrolls the holder of a join token under the token's name. A token can be used once, but a retry with
+    /// the same key succeeds.
+    pub(super) async fn join(
+        &mut self,
+        token: &str,
+        secret: &str,
+        identity: (&str, &str),
+        key: &str,
+    ) -> ApplyResult {
+        let (role, name) = identity;
         let object = Object::new(Kind::JoinToken, token);
         let found = load::join_token(self.conn, token).await?;
-        let found = found.filter(|one| one.secret == secret);
+        let found = found.filter(|stored| stored.secret == secret);
         let Some(found) = found else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
         if let Some(tenant) = found
             .tenant
             .as_deref()
             .filter(|_| found.expires.as_str() >= self.at)
         {
-            return self.join_tenant(tenant, who, key).await;
+            return self.join_tenant(tenant, identity, key).await;
         }
         let state = if found.expires.as_str() < self.at {
-            Some(format!("was good until {}", found.expires))
-        } else if (found.role.as_str(), found.name.as_str()) != who {
-            Some(format!("is for {} {}", found.role, found.name))
+            Some(format!("expired at {}", found.expires))
+        } else if (found.role.as_str(), found.name.as_str()) != identity {
+            Some(format!("was issued for {} {}", found.role, found.name))
         } else if found.used_by.as_deref().is_some_and(|used| used != key) {
-            Some("was used already".to_owned())
+            Some("has already been used".to_owned())
         } else {
             None
         };
         if let Some(state) = state {
-            return Err(Refused::State { object, state }.into());
+            return Err(Rejected::State { object, state }.into());
         }
         let node = if role == "node" {
-            Some(self.need_node(name).await?)
+            Some(self.require_node(name).await?)
         } else {
             None
         };
@@ -160,9 +170,9 @@ impl Apply<'_> {
             return Ok(Outcome::Unchanged);
         }
         if let Some(node) = node {
-            self.need_room_for_key(node.tenant.as_deref(), &object).await?;
+            self.check_key_limit(node.tenant.as_deref(), &object).await?;
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::USE_TOKEN)
@@ -173,32 +183,32 @@ impl Apply<'_> {
         self.set_identity(role, name, key).await?;
         let object = Object::new(kind(role), name);
         let message = format!("The {object} joined the cluster.");
-        self.event(Weight::Info, "joined", &object, &message).await?;
+        self.event(Severity::Info, "joined", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
-    /// Only where nobody joined under the name since the restore.
-    pub(super) async fn recall_member(&mut self, role: &str, name: &str, key: &str) -> Done {
+    /// Recovers an enrollment that the restored backup lacks, unless another key has joined under that name.
+    pub(super) async fn recover_enrollment(&mut self, role: &str, name: &str, key: &str) -> ApplyResult {
         if role == "node" {
-            self.need_node(name).await?;
+            self.require_node(name).await?;
         }
         let object = Object::new(kind(role), name);
         match load::identity_key(self.conn, role, name).await? {
             Some(known) if known == key => return Ok(Outcome::Unchanged),
             Some(_) => {
-                let state = "joined with another key".to_owned();
-                return Err(Refused::State { object, state }.into());
+                let state = "has already joined with a different key".to_owned();
+                return Err(Rejected::State { object, state }.into());
             }
             None => {}
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         self.set_identity(role, name, key).await?;
         Ok(Outcome::Changed)
     }
 
-    async fn set_identity(&mut self, role: &str, name: &str, key: &str) -> Done<()> {
+    async fn set_identity(&mut self, role: &str, name: &str, key: &str) -> ApplyResult<()> {
         self.revoke_identity(role, name).await?;
         sqlx::query(sql::RESTORE_KEY)
             .bind(key)
@@ -214,9 +224,10 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// The key that a node joined with last opens no connection any more, also none between nodes. A controller has the
-    /// authority's key besides: only another authority shuts it out.
-    async fn revoke_identity(&mut self, role: &str, name: &str) -> Done<()> {
+    /// Revokes the key that a node last joined with, for all connections including those between nodes.
+    /// Controller keys are not revoked: a controller also holds the CA key, so only a CA rotation locks it
+    /// out.
+    async fn revoke_identity(&mut self, role: &str, name: &str) -> ApplyResult<()> {
         match load::identity_key(self.conn, role, name).await? {
             Some(key) if role == "node" => {
                 let node = load::node(self.conn, name).await?;
@@ -227,25 +238,25 @@ impl Apply<'_> {
         }
     }
 
-    /// No token is good for a name any more.
-    pub(super) async fn end_tokens(&mut self, role: &str, name: &str) -> Done {
-        if self.dry {
+    /// Revokes all join tokens for a name.
+    pub(super) async fn revoke_join_tokens(&mut self, role: &str, name: &str) -> ApplyResult {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let ended = sqlx::query(sql::DELETE_TOKENS)
+        let deleted = sqlx::query(sql::DELETE_TOKENS)
             .bind(role)
             .bind(name)
             .execute(&mut *self.conn)
             .await?;
-        Ok(if ended.rows_affected() == 0 {
+        Ok(if deleted.rows_affected() == 0 {
             Outcome::Unchanged
         } else {
             Outcome::Changed
         })
     }
 
-    /// Nobody is that any more.
-    pub(super) async fn forget_identity(&mut self, role: &str, name: &str) -> Done<()> {
+    /// Removes an enrollment: revokes its key and deletes its identity and join tokens.
+    pub(super) async fn remove_identity(&mut self, role: &str, name: &str) -> ApplyResult<()> {
         self.revoke_identity(role, name).await?;
         for statement in [sql::DELETE_IDENTITY, sql::DELETE_TOKENS] {
             sqlx::query(statement)

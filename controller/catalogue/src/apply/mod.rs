@@ -1,5 +1,6 @@
-//! Applies a command: load the rows it touches, decide, write. Every refusal comes before the first write,
-//! which is also what makes [`check`] (a dry run) possible: it stops where writing would begin.
+//! The catalogue's state machine. Applying a command loads the affected rows, validates the command and
+//! writes the result. Every rejection happens before the first write, so [`check`] (a dry run) can stop where
+//! writing would begin.
 
 mod accept_rollback;
 mod api_token;
@@ -30,143 +31,149 @@ mod view_change;
 mod volume;
 mod volume_settings;
 
-pub use recovery::is_above;
+pub use recovery::is_newer_view;
 
 use futures_util::future::BoxFuture;
 use sqlx::SqliteConnection;
 use stor_replication::ids::VolumeId;
 
 use super::command::{Action, Command};
-use super::outcome::{Kind, Object, Outcome, Refused, Reply};
+use super::outcome::{Kind, Object, Outcome, Rejected, Reply};
 use super::row::Volume;
-use super::{EVENTS_KEPT, sql};
+use super::{MAX_EVENTS, sql};
 use crate::feature_version::NEWEST;
 use crate::load;
 use crate::query::integer;
 
-/// Applies the command of log entry `index` inside the caller's transaction. An error is one of the
-/// database, and the caller must not commit.
+/// Applies the command of log entry `index` inside the caller's transaction. An `Err` is a database error,
+/// and the caller must not commit.
 pub fn apply<'a>(
     conn: &'a mut SqliteConnection,
     index: u64,
     command: &'a Command,
 ) -> BoxFuture<'a, Result<Reply, sqlx::Error>> {
     Box::pin(async move {
-        let level = level(conn).await?;
+        let version = supported_version(conn).await?;
         let mut apply = Apply {
             conn,
-            level,
+            feature_version: version,
             index,
             at: &command.at,
-            dry: false,
-            tenant: command.by.as_ref().and_then(|by| by.tenant.as_deref()),
+            dry_run: false,
+            tenant: command
+                .principal
+                .as_ref()
+                .and_then(|principal| principal.tenant.as_deref()),
         };
         let reply = reply(apply.action(&command.action).await)?;
-        if let Some(by) = &command.by {
-            apply.audit(by, &command.action, &reply).await?;
+        if let Some(principal) = &command.principal {
+            apply.audit(principal, &command.action, &reply).await?;
         }
         Ok(reply)
     })
 }
 
-/// What [`apply`] would answer now, without writing anything; to `tenant`, or to somebody who may know of everything.
+/// Returns the reply that [`apply`] would give now, without writing anything. With `tenant`, only that
+/// tenant's objects are visible.
 pub fn check<'a>(
     conn: &'a mut SqliteConnection,
     action: &'a Action,
     tenant: Option<&'a str>,
 ) -> BoxFuture<'a, Result<Reply, sqlx::Error>> {
     Box::pin(async move {
-        let level = level(conn).await?;
+        let version = supported_version(conn).await?;
         let mut apply = Apply {
             conn,
-            level,
+            feature_version: version,
             index: 0,
             at: "",
-            dry: true,
+            dry_run: true,
             tenant,
         };
         reply(apply.action(action).await)
     })
 }
 
-/// By which rules to apply: those that every controller knows, and this one has to.
-async fn level(conn: &mut SqliteConnection) -> Result<u32, sqlx::Error> {
-    let level = load::level(conn).await?;
-    if level <= NEWEST {
-        Ok(level)
+/// Loads the cluster feature version. Fails if this controller does not support it.
+async fn supported_version(conn: &mut SqliteConnection) -> Result<u32, sqlx::Error> {
+    let version = load::feature_version(conn).await?;
+    if version <= NEWEST {
+        Ok(version)
     } else {
-        Err(too_old(level))
+        Err(unsupported_version(version))
     }
 }
 
-/// Ends the controller: it would decide otherwise than the others.
-fn too_old(level: u32) -> sqlx::Error {
-    let why = format!(
-        "the cluster decides by rules {level}, and this version knows up to {NEWEST}: upgrade this controller"
+/// The error for an unsupported feature version. It stops the controller, which would otherwise apply
+/// commands differently from the others.
+fn unsupported_version(version: u32) -> sqlx::Error {
+    let message = format!(
+        "the cluster uses feature version {version}, but this controller only supports up to {NEWEST}: \
+         upgrade this controller"
     );
-    sqlx::Error::Decode(why.into())
+    sqlx::Error::Decode(message.into())
 }
 
-fn reply(done: Done) -> Result<Reply, sqlx::Error> {
-    match done {
+fn reply(result: ApplyResult) -> Result<Reply, sqlx::Error> {
+    match result {
         Ok(outcome) => Ok(Ok(outcome)),
-        Err(Stop::Refused(refused)) => Ok(Err(*refused)),
-        Err(Stop::Database(error)) => Err(error),
+        Err(ApplyError::Rejected(rejected)) => Ok(Err(*rejected)),
+        Err(ApplyError::Database(error)) => Err(error),
     }
 }
 
-/// Why applying ended early.
-enum Stop {
-    Refused(Box<Refused>),
+/// The reason why a command was not applied.
+enum ApplyError {
+    Rejected(Box<Rejected>),
     Database(sqlx::Error),
 }
 
-impl From<Refused> for Stop {
-    fn from(refused: Refused) -> Self {
-        Self::Refused(Box::new(refused))
+impl From<Rejected> for ApplyError {
+    fn from(rejected: Rejected) -> Self {
+        Self::Rejected(Box::new(rejected))
     }
 }
 
-impl From<sqlx::Error> for Stop {
+impl From<sqlx::Error> for ApplyError {
     fn from(error: sqlx::Error) -> Self {
         Self::Database(error)
     }
 }
 
-type Done<T = Outcome> = Result<T, Stop>;
+type ApplyResult<T = Outcome> = Result<T, ApplyError>;
 
-/// Weight of an event.
+/// The severity of an event.
 #[derive(Clone, Copy)]
-enum Weight {
+enum Severity {
     Info,
     Warning,
 }
 
-/// One command being applied.
+/// The context in which one command is applied.
 struct Apply<'a> {
     conn: &'a mut SqliteConnection,
-    /// See [`crate::feature_version`].
-    level: u32,
+    /// The cluster feature version; see [`crate::feature_version`].
+    feature_version: u32,
     index: u64,
     at: &'a str,
-    dry: bool,
-    /// On whose behalf: he knows of nothing else.
+    dry_run: bool,
+    /// The tenant that issued the command, if any. Only its objects are visible.
     tenant: Option<&'a str>,
 }
 
 impl Apply<'_> {
-    /// Each arm is boxed: one future that nests all of them is slow to compile.
-    fn action<'a>(&'a mut self, action: &'a Action) -> BoxFuture<'a, Done> {
+    /// Dispatches an action. Each arm is boxed, because one future that nests all of them is slow to compile.
+    fn action<'a>(&'a mut self, action: &'a Action) -> BoxFuture<'a, ApplyResult> {
         match action {
             Action::InitCluster { id } => Box::pin(self.init_cluster(*id)),
-            Action::RaiseLevel { to } => Box::pin(self.raise_level(*to)),
-            Action::AddSigner {
+            Action::RaiseFeatureVersion { to } => Box::pin(self.raise_feature_version(*to)),
+            Action::AddSigningKey {
                 controller,
                 name,
                 key,
-            } => Box::pin(self.add_signer(*controller, name, *key)),
+            } => Box::pin(self.add_signing_key(*controller, name, *key)),
             Action::AddToken(new) => Box::pin(self.add_token(new)),
-            Action::EndTokens { role, name } => Box::pin(self.end_tokens(role, name)),
+            Action::RevokeJoinTokens { role, name } => Box::pin(self.revoke_join_tokens(role, name)),
             Action::Join {
                 token,
                 secret,
@@ -174,20 +181,24 @@ impl Apply<'_> {
                 name,
                 key,
             } => Box::pin(self.join(token, secret, (role, name), key)),
-            Action::RecallMember { role, name, key } => Box::pin(self.recall_member(role, name, key)),
-            Action::PrepareAuthority(of) => Box::pin(self.prepare_authority(of)),
-            Action::SucceedAuthority(of) => Box::pin(self.succeed_authority(of)),
-            Action::DropAuthority { stays } => Box::pin(self.drop_authority(stays)),
-            Action::RecallRevoked { keys } => Box::pin(self.recall_revoked(keys)),
-            Action::RenewApiToken { id, authority } => Box::pin(self.renew_api_token(id, authority)),
+            Action::RecoverEnrollment { role, name, key } => {
+                Box::pin(self.recover_enrollment(role, name, key))
+            }
+            Action::PrepareCa(rotation) => Box::pin(self.prepare_ca(rotation)),
+            Action::RotateCa(rotation) => Box::pin(self.rotate_ca(rotation)),
+            Action::DropPreviousCa { current } => Box::pin(self.drop_previous_ca(current)),
+            Action::RecoverRevokedKeys { keys } => Box::pin(self.recover_revoked_keys(keys)),
+            Action::RenewApiToken { id, ca_fingerprint } => {
+                Box::pin(self.renew_api_token(id, ca_fingerprint))
+            }
             Action::AddApiToken(new) => Box::pin(self.add_api_token(new)),
             Action::DeleteApiToken { name, expect } => Box::pin(self.delete_api_token(name, *expect)),
-            Action::CreateTenant(wish) => Box::pin(self.create_tenant(wish)),
-            Action::ChangeTenant { wish, expect } => Box::pin(self.change_tenant(wish, *expect)),
+            Action::CreateTenant(spec) => Box::pin(self.create_tenant(spec)),
+            Action::ChangeTenant { spec, expect } => Box::pin(self.change_tenant(spec, *expect)),
             Action::DeleteTenant { name, expect } => Box::pin(self.delete_tenant(name, *expect)),
             Action::Note { .. } => Box::pin(std::future::ready(Ok(Outcome::Changed))),
-            Action::RetireSigners { controller } => Box::pin(self.retire_signers(*controller)),
-            Action::RegisterNode(wish) => Box::pin(self.register_node(wish)),
+            Action::RetireSigningKeys { controller } => Box::pin(self.retire_signing_keys(*controller)),
+            Action::RegisterNode(spec) => Box::pin(self.register_node(spec)),
             Action::ChangeNode {
                 name,
                 expect,
@@ -195,9 +206,9 @@ impl Apply<'_> {
                 address,
             } => Box::pin(self.change_node(name, *expect, properties, address.as_deref())),
             Action::DeleteNode { name, expect, force } => Box::pin(self.delete_node(name, *expect, *force)),
-            Action::NodeSeen { name, seen } => Box::pin(self.node_seen(name, seen)),
+            Action::NodeReported { name, info: reported } => Box::pin(self.node_reported(name, reported)),
             Action::NodeConnection { name, online } => Box::pin(self.node_connection(name, *online)),
-            Action::CreatePool(wish) => Box::pin(self.create_pool(wish)),
+            Action::CreatePool(spec) => Box::pin(self.create_pool(spec)),
             Action::ChangePool {
                 name,
                 node,
@@ -211,68 +222,74 @@ impl Apply<'_> {
                 node,
                 expect,
                 force,
-                refused,
-            } => Box::pin(self.delete_pool(name, node, *expect, *force, refused.as_deref())),
+                unusable_reason,
+            } => Box::pin(self.delete_pool(name, node, *expect, *force, unusable_reason.as_deref())),
             Action::PoolFailure { name, node, failed } => Box::pin(self.pool_failure(name, node, *failed)),
-            Action::ReplacePool { wish, expect, force } => Box::pin(self.replace_pool(wish, *expect, *force)),
-            Action::CreateClass(wish) => Box::pin(self.create_class(wish)),
+            Action::ReplacePool { spec, expect, force } => Box::pin(self.replace_pool(spec, *expect, *force)),
+            Action::CreateClass(spec) => Box::pin(self.create_class(spec)),
             Action::DeleteClass { name, expect } => Box::pin(self.delete_class(name, *expect)),
             Action::CreateVolume(new) => Box::pin(self.create_volume(new)),
             Action::DeleteVolume {
                 name,
                 expect,
-                gone,
+                absent,
                 force: None,
-            } => Box::pin(self.delete_volume(name, *expect, *gone)),
+            } => Box::pin(self.delete_volume(name, *expect, *absent)),
             Action::DeleteVolume {
                 name,
                 expect,
-                gone: _,
+                absent: _,
                 force: Some(force),
-            } => Box::pin(self.delete_volume_now(name, *expect, force)),
-            Action::RetireVolume { name, expect } => Box::pin(self.retire_volume(name, *expect)),
-            Action::CreateSnapshots { batch, snapshots } => {
-                Box::pin(self.create_snapshots(*batch, snapshots))
+            } => Box::pin(self.force_delete_volume(name, *expect, force)),
+            Action::DeferVolumeDeletion { name, expect } => {
+                Box::pin(self.defer_volume_deletion(name, *expect))
             }
-            Action::GoSnapshots { batch } => Box::pin(self.go_snapshots(*batch)),
-            Action::FailSnapshots { batch, why } => Box::pin(self.fail_snapshots(*batch, why)),
+            Action::CreateSnapshots { group, snapshots } => {
+                Box::pin(self.create_snapshots(*group, snapshots))
+            }
+            Action::CommitSnapshots { group } => Box::pin(self.commit_snapshots(*group)),
+            Action::FailSnapshots { group, reason } => Box::pin(self.fail_snapshots(*group, reason)),
             Action::DeleteSnapshot { snapshot, expect } => Box::pin(self.delete_snapshot(*snapshot, *expect)),
-            Action::CopiesObserved {
+            Action::SnapshotReplicasObserved {
                 node,
-                gone,
-                made,
+                deleted: absent,
+                created,
                 lost,
-            } => Box::pin(self.copies_observed(node, gone, made, lost)),
-            Action::RecopySnapshot { snapshot, replica } => {
-                Box::pin(self.recopy_snapshot(*snapshot, *replica))
+            } => Box::pin(self.snapshot_replicas_observed(node, absent, created, lost)),
+            Action::RebuildSnapshotReplica { snapshot, replica } => {
+                Box::pin(self.rebuild_snapshot_replica(*snapshot, *replica))
             }
-            Action::DropCopy { snapshot, replica } => Box::pin(self.drop_copy(*snapshot, *replica)),
+            Action::DropSnapshotReplica { snapshot, replica } => {
+                Box::pin(self.drop_snapshot_replica(*snapshot, *replica))
+            }
             Action::CloneVolume {
-                batch,
+                group,
                 snapshot,
                 into,
-            } => Box::pin(self.clone_volume(*batch, snapshot, into)),
-            Action::FailClone { snapshot, why } => Box::pin(self.fail_clone(*snapshot, why)),
+            } => Box::pin(self.clone_volume(*group, snapshot, into)),
+            Action::FailClone { snapshot, reason } => Box::pin(self.fail_clone(*snapshot, reason)),
             Action::RestoreSnapshot(restore) => Box::pin(self.restore_snapshot(restore)),
             Action::RetryRestore { restore, expect } => Box::pin(self.retry_restore(restore, *expect)),
-            Action::RollBack(back) => Box::pin(self.roll_back(back)),
+            Action::RollBack(rollback) => Box::pin(self.roll_back(rollback)),
             Action::UndoRollBack { volume, expect } => Box::pin(self.undo_roll_back(*volume, *expect)),
-            Action::ReplicasObserved { node, ready, gone } => {
-                Box::pin(self.replicas_observed(node, ready, gone))
-            }
-            Action::ReplicaMended {
+            Action::ReplicasObserved {
+                node,
+                ready,
+                deleted: absent,
+            } => Box::pin(self.replicas_observed(node, ready, absent)),
+            Action::ReplicaRepaired {
                 node,
                 volume,
                 replica,
-                what,
+                description,
                 found,
-            } => Box::pin(self.replica_mended(node, *volume, *replica, what, found)),
-            Action::PoolMended {
+            } => Box::pin(self.replica_repaired(node, *volume, *replica, description, found)),
+            Action::PoolRepaired {
                 node,
                 pool,
-                what,
+                description,
                 found,
-            } => Box::pin(self.pool_mended(node, pool, what, found)),
+            } => Box::pin(self.pool_repaired(node, pool, description, found)),
             Action::ChangeView {
                 volume,
                 change,
@@ -284,16 +301,16 @@ impl Apply<'_> {
                 expect,
                 force,
             } => Box::pin(self.detach(*volume, *expect, *force)),
-            Action::ChangeGuest {
+            Action::ChangeSecondary {
                 volume,
                 node,
                 number,
                 change,
-            } => Box::pin(self.change_guest(*volume, node, *number, *change)),
-            Action::BeginHistory(new) => Box::pin(self.begin_history(new)),
-            Action::DoubtVolumes { seen } => Box::pin(self.doubt_volumes(seen)),
-            Action::TrustVolumes { volumes } => Box::pin(self.trust_volumes(volumes)),
-            Action::SettleHistory { history } => Box::pin(self.settle_history(*history)),
+            } => Box::pin(self.change_secondary(*volume, node, *number, *change)),
+            Action::BeginTimeline(new) => Box::pin(self.begin_timeline(new)),
+            Action::MarkUnverified { reported } => Box::pin(self.mark_unverified(reported)),
+            Action::MarkVerified { volumes } => Box::pin(self.mark_verified(volumes)),
+            Action::CompleteRecovery { timeline: history } => Box::pin(self.complete_recovery(*history)),
             Action::AdoptVolume(adoption) => Box::pin(self.adopt_volume(adoption)),
             Action::AcceptRollback {
                 volume,
@@ -305,10 +322,10 @@ impl Apply<'_> {
                 placement,
                 replaces,
             } => Box::pin(self.place_replica(*volume, placement, *replaces)),
-            Action::LeaveReplica { volume, replica } => Box::pin(self.leave_replica(*volume, *replica)),
+            Action::RemoveReplica { volume, replica } => Box::pin(self.remove_replica(*volume, *replica)),
             Action::StartRebalance { max_moves } => Box::pin(self.start_rebalance(*max_moves)),
             Action::EndRebalance { finished } => Box::pin(self.end_rebalance(*finished)),
-            Action::EmptyNode { name, leaving } => Box::pin(self.empty_node(name, *leaving)),
+            Action::EvacuateNode { name, mode } => Box::pin(self.evacuate_node(name, *mode)),
             Action::ResizeVolume {
                 name,
                 expect,
@@ -316,32 +333,30 @@ impl Apply<'_> {
                 pools,
             } => Box::pin(self.resize_volume(name, *expect, *size, pools)),
             Action::CancelResize { name, expect } => Box::pin(self.cancel_resize(name, *expect)),
-            Action::SetLeastInSync { name, expect, least } => {
-                Box::pin(self.set_least_in_sync(name, *expect, *least))
-            }
-            Action::DescribeVolume {
+            Action::SetMinInSync { name, expect, min } => Box::pin(self.set_min_in_sync(name, *expect, *min)),
+            Action::SetVolumeProperties {
                 name,
                 expect,
                 properties,
-            } => Box::pin(self.describe_volume(name, *expect, properties)),
-            Action::ReclassVolume { name, expect, class } => {
-                Box::pin(self.reclass_volume(name, *expect, class))
+            } => Box::pin(self.set_volume_properties(name, *expect, properties)),
+            Action::ChangeVolumeClass { name, expect, class } => {
+                Box::pin(self.change_volume_class(name, *expect, class))
             }
-            Action::LimitVolume { name, expect, limits } => {
-                Box::pin(self.limit_volume(name, *expect, *limits))
+            Action::SetRateLimits { name, expect, limits } => {
+                Box::pin(self.set_rate_limits(name, *expect, *limits))
             }
-            Action::UseVolume {
+            Action::MarkInitialized {
                 volume,
                 expect,
                 caller,
-            } => Box::pin(self.use_volume(*volume, *expect, caller)),
+            } => Box::pin(self.mark_initialized(*volume, *expect, caller)),
             Action::StartScrub {
                 volume,
                 scheduled,
-                mend,
+                repair,
                 prefer,
                 rate,
-            } => Box::pin(self.start_scrub(volume, *scheduled, *mend, prefer.as_deref(), *rate)),
+            } => Box::pin(self.start_scrub(volume, *scheduled, *repair, prefer.as_deref(), *rate)),
             Action::EndScrub { volume, run, overdue } => Box::pin(self.end_scrub(volume, *run, *overdue)),
             Action::AcknowledgeScrub { volume } => Box::pin(self.acknowledge_scrub(volume)),
             Action::GrowVolume { volume, size, expect } => {
@@ -350,11 +365,11 @@ impl Apply<'_> {
         }
     }
 
-    async fn init_cluster(&mut self, id: uuid::Uuid) -> Done {
+    async fn init_cluster(&mut self, id: uuid::Uuid) -> ApplyResult {
         if load::cluster_id(self.conn).await?.is_some() {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
         sqlx::query(sql::INSERT_CLUSTER)
@@ -364,7 +379,7 @@ impl Apply<'_> {
             .await?;
         let object = Object::new(Kind::Cluster, id.to_string());
         self.event(
-            Weight::Info,
+            Severity::Info,
             "cluster-created",
             &object,
             "The cluster was created.",
@@ -373,65 +388,71 @@ impl Apply<'_> {
         Ok(Outcome::Created)
     }
 
-    async fn raise_level(&mut self, to: u32) -> Done {
+    async fn raise_feature_version(&mut self, to: u32) -> ApplyResult {
         if to > NEWEST {
-            return Err(too_old(to).into());
+            return Err(unsupported_version(to).into());
         }
         let id = load::cluster_id(self.conn).await?;
-        let Some(id) = id.filter(|_| self.level < to) else {
+        let Some(id) = id.filter(|_| self.feature_version < to) else {
             return Ok(Outcome::Unchanged);
         };
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_LEVEL)
+        sqlx::query(sql::SET_FEATURE_VERSION)
             .bind(to)
             .execute(&mut *self.conn)
             .await?;
-        // A cluster that has just begun was not upgraded.
+        // Do not report an upgrade for a newly created cluster.
         if !load::nodes(self.conn).await?.is_empty() {
             let object = Object::new(Kind::Cluster, id.to_string());
-            let message = "All controllers have the new version, and decide by its rules from now on.";
-            self.event(Weight::Info, "upgrade-finished", &object, message)
+            let message = "All controllers are upgraded; the features of the new version are enabled.";
+            self.event(Severity::Info, "upgrade-finished", &object, message)
                 .await?;
         }
         Ok(Outcome::Changed)
     }
 
-    /// Refuses a command that not every controller supports yet.
-    fn need_level(&self, level: u32, object: &Object) -> Done<()> {
-        if self.level >= level {
+    /// Rejects a command that not every controller supports yet.
+    fn require_feature_version(&self, version: u32, object: &Object) -> ApplyResult<()> {
+        if self.feature_version >= version {
             return Ok(());
         }
-        Err(Refused::State {
+        Err(Rejected::State {
             object: object.clone(),
             state: "cannot be changed in this way until every controller is upgraded".into(),
         }
         .into())
     }
 
-    async fn event(&mut self, weight: Weight, kind: &str, object: &Object, message: &str) -> Done<()> {
-        let severity = match weight {
-            Weight::Info => "info",
-            Weight::Warning => "warning",
+    async fn event(
+        &mut self,
+        severity: Severity,
+        kind: &str,
+        object: &Object,
+        message: &str,
+    ) -> ApplyResult<()> {
+        let severity_name = match severity {
+            Severity::Info => "info",
+            Severity::Warning => "warning",
         };
         sqlx::query(sql::INSERT_EVENT)
             .bind(self.at)
-            .bind(severity)
+            .bind(severity_name)
             .bind(kind)
             .bind(format!("{}/{}", object.kind.word(), object.name))
             .bind(message)
             .execute(&mut *self.conn)
             .await?;
         sqlx::query(sql::TRIM_EVENTS)
-            .bind(integer(EVENTS_KEPT))
+            .bind(integer(MAX_EVENTS))
             .execute(&mut *self.conn)
             .await?;
         Ok(())
     }
 
-    /// Notes that a node may have to hold something else now.
-    async fn touch(&mut self, node: &str) -> Done<()> {
+    /// Marks the desired state of a node as possibly changed.
+    async fn touch(&mut self, node: &str) -> ApplyResult<()> {
         sqlx::query(sql::TOUCH_NODE)
             .bind(integer(self.index))
             .bind(node)
@@ -440,26 +461,26 @@ impl Apply<'_> {
         Ok(())
     }
 
-    async fn touch_replica_nodes(&mut self, volume: &Volume) -> Done<()> {
+    async fn touch_replica_nodes(&mut self, volume: &Volume) -> ApplyResult<()> {
         for member in volume.row.replicas.values() {
             self.touch(&member.node).await?;
         }
         Ok(())
     }
 
-    async fn need_volume(&mut self, id: VolumeId) -> Done<Volume> {
+    async fn require_volume(&mut self, id: VolumeId) -> ApplyResult<Volume> {
         let found = load::volume(self.conn, id).await?;
-        let found = found.filter(|volume| self.sees(volume.wish.tenant.as_deref()));
-        Ok(found.ok_or_else(|| Refused::NoSuch {
+        let found = found.filter(|volume| self.can_see(volume.spec.tenant.as_deref()));
+        Ok(found.ok_or_else(|| Rejected::NotFound {
             object: Object::new(Kind::Volume, id.to_string()),
         })?)
     }
 }
 
-/// Optimistic concurrency: refuses when the object moved on.
-fn expect_revision(object: &Object, expect: Option<u64>, current: u64) -> Done<()> {
+/// Optimistic concurrency control: rejects the command if the object's revision is not the expected one.
+fn expect_revision(object: &Object, expect: Option<u64>, current: u64) -> ApplyResult<()> {
     match expect {
-        Some(expected) if expected != current => Err(Refused::Revision {
+        Some(expected) if expected != current => Err(Rejected::Revision {
             object: object.clone(),
             expected,
             current,
@@ -469,7 +490,7 @@ fn expect_revision(object: &Object, expect: Option<u64>, current: u64) -> Done<(
     }
 }
 
-/// JSON of a list or map without floats or odd keys: its serialisation can't fail.
-fn json<T: serde::Serialize>(value: &T) -> Done<String> {
-    serde_json::to_string(value).map_err(|error| Stop::Database(sqlx::Error::Encode(Box::new(error))))
+/// Serializes a list or map. Callers pass no floats and only string keys, so this does not fail in practice.
+fn json<T: serde::Serialize>(value: &T) -> ApplyResult<String> {
+    serde_json::to_string(value).map_err(|error| ApplyError::Database(sqlx::Error::Encode(Box::new(error))))
 }

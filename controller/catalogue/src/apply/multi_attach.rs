@@ -1,70 +1,76 @@
-//! Volumes on several nodes. The owner's engine serves; the other nodes are its guests. A guest comes by an attach that, like the
-//! owner's, says `shared`; when the owner goes, one of them takes its place. Who is cut off is listed until no engine does its I/O any
-//! more.
+//! Multi-attach: a volume that is attached on several nodes.
+//!
+//! The primary's engine serves the volume, and the other nodes are secondaries that forward their I/O to it.
+//! A node becomes a secondary if both its attach and the primary's are `shared`. When the primary detaches, a
+//! secondary is promoted. A fenced node stays listed until no engine can still execute its I/O.
 
 use stor_replication::ids::{Epoch, VolumeId};
-use stor_replication::volume_row::{Change, Refusal, VolumeRow, decide};
+use stor_replication::volume_row::{Change, Rejection, VolumeRow, decide};
 
-use super::attachment::mode;
-use super::view_change::refused;
-use super::{Apply, Done, Weight};
-use crate::command::{Attach, GuestChange, Purpose};
-use crate::mutations::Defect;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use super::attachment::describe_mode;
+use super::view_change::view_rejected;
+use super::{Apply, ApplyResult, Severity};
+use crate::command::{Attach, Purpose, SecondaryChange};
+use crate::mutations::Mutation;
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Attachment, Volume};
 use crate::sql;
 
-/// Nodes that can have a volume at the same time.
-const MOST_NODES: usize = 16;
-/// How the end of an attachment is told that was not in order.
-const CUT: (Weight, &str) = (Weight::Warning, " without its engine's word");
+/// Maximum number of nodes on which a volume can be attached at the same time.
+const MAX_ATTACHED_NODES: usize = 16;
+/// Severity and message suffix of the event for an unclean detach.
+const UNCLEAN_DETACH: (Severity, &str) = (Severity::Warning, " without confirmation from its engine");
 
 impl Apply<'_> {
-    /// An attach as far as the volume's guests are concerned: done or refused by that, or `None` when it is an attach like
-    /// any other.
-    pub(super) async fn attach_beside(&mut self, volume: &Volume, attach: &Attach) -> Done<Option<Outcome>> {
-        let Some(first) = volume.guests.keys().next() else {
-            return if attach.purpose == Purpose::User && volume.is_open_to(attach) {
-                self.add_guest(volume, attach).await.map(Some)
+    /// Handles the multi-attach cases of an attach. Returns `None` if it must be handled as an ordinary
+    /// attach.
+    pub(super) async fn attach_shared(
+        &mut self,
+        volume: &Volume,
+        attach: &Attach,
+    ) -> ApplyResult<Option<Outcome>> {
+        let Some(first) = volume.secondaries.keys().next() else {
+            return if attach.purpose == Purpose::User && volume.accepts_secondary(attach) {
+                self.add_secondary(volume, attach).await.map(Some)
             } else {
                 Ok(None)
             };
         };
-        let has_it = volume.row.owner.as_ref().unwrap_or(first);
-        if attach.purpose == Purpose::Healing {
-            let node = has_it.clone();
-            return Err(refused(volume, Refusal::Attached { node }).into());
+        let holder = volume.row.owner.as_ref().unwrap_or(first);
+        if attach.purpose == Purpose::Maintenance {
+            let node = holder.clone();
+            return Err(view_rejected(volume, Rejection::Attached { node }).into());
         }
-        if let Some(is) = volume.guests.get(&attach.node) {
-            // Alone it gets the volume only by force, which ends the others.
+        if let Some(attachment) = volume.secondaries.get(&attach.node) {
+            // A secondary gets exclusive access only by force, which detaches all other nodes.
             if attach.force && !attach.shared {
                 return Ok(None);
             }
-            return same(volume, &attach.node, is, attach).map(Some);
+            return repeated_attach(volume, &attach.node, attachment, attach).map(Some);
         }
-        if volume.is_open_to(attach) {
-            return self.add_guest(volume, attach).await.map(Some);
+        if volume.accepts_secondary(attach) {
+            return self.add_secondary(volume, attach).await.map(Some);
         }
-        // Nobody owns it for a moment: one of the guests is about to.
-        if volume.row.owner.is_none() && !attach.force && !Defect::GuestsOvertaken.is_on() {
-            let node = has_it.clone();
-            return Err(refused(volume, Refusal::Attached { node }).into());
+        // The volume has no primary at the moment, but a secondary is about to be promoted.
+        if volume.row.owner.is_none() && !attach.force && !Mutation::GuestsOvertaken.is_on() {
+            let node = holder.clone();
+            return Err(view_rejected(volume, Rejection::Attached { node }).into());
         }
         Ok(None)
     }
 
-    async fn add_guest(&mut self, volume: &Volume, attach: &Attach) -> Done {
+    async fn add_secondary(&mut self, volume: &Volume, attach: &Attach) -> ApplyResult {
         let object = Object::new(Kind::Volume, &volume.name);
-        if volume.guests.len() + 1 >= MOST_NODES {
-            let state = format!("is attached on {MOST_NODES} nodes, which is the most there can be");
-            return Err(Refused::State { object, state }.into());
+        if volume.secondaries.len() + 1 >= MAX_ATTACHED_NODES {
+            let state = format!("is already attached on {MAX_ATTACHED_NODES} nodes, which is the maximum");
+            return Err(Rejected::State { object, state }.into());
         }
-        self.need_room_on_node(attach).await?;
-        if self.dry {
+        self.check_node_volume_limit(attach).await?;
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::ADD_GUEST)
+        sqlx::query(sql::ADD_SECONDARY)
             .bind(attach.volume.to_string())
             .bind(&attach.node)
             .bind(integer(self.index))
@@ -73,187 +79,223 @@ impl Apply<'_> {
             .execute(&mut *self.conn)
             .await?;
         self.touch(&attach.node).await?;
-        let how = mode(&attach.transport, attach.read_only);
+        let details = describe_mode(&attach.transport, attach.read_only);
         let message = format!(
-            "Volume {} was attached on node {} as well ({how}).",
+            "Volume {} was also attached on node {} ({details}).",
             volume.name, attach.node
         );
-        self.event(Weight::Info, "volume-attached", &object, &message)
+        self.event(Severity::Info, "volume-attached", &object, &message)
             .await?;
-        self.stir(volume).await
+        self.notify_attached_nodes(volume).await
     }
 
-    pub(super) async fn change_guest(
+    pub(super) async fn change_secondary(
         &mut self,
         id: VolumeId,
         node: &str,
         number: u64,
-        change: GuestChange,
-    ) -> Done {
-        let volume = self.need_known(id).await?;
-        if let GuestChange::Forget = change {
-            return self.forget_guest(&volume, node, number).await;
+        change: SecondaryChange,
+    ) -> ApplyResult {
+        let volume = self.require_verified(id).await?;
+        if let SecondaryChange::Forget = change {
+            return self.clear_fenced(&volume, node, number).await;
         }
-        let Some(is) = volume.guests.get(node).filter(|is| is.number == number) else {
-            let serves = volume.row.owner.as_deref() == Some(node)
-                && volume.attachment.as_ref().is_some_and(|is| is.number == number);
+        let Some(attachment) = volume
+            .secondaries
+            .get(node)
+            .filter(|attachment| attachment.number == number)
+        else {
+            let is_primary = volume.row.owner.as_deref() == Some(node)
+                && volume
+                    .attachment
+                    .as_ref()
+                    .is_some_and(|attachment| attachment.number == number);
             return match change {
-                // It became the owner since the proposer looked: the same attachment, which is to end.
-                GuestChange::Detach { force } if serves => {
+                // The node was promoted after the command was proposed. It is still the same attachment, so
+                // detach it.
+                SecondaryChange::Detach { force } if is_primary => {
                     self.detach(id, volume.row.view.epoch, force).await
                 }
                 _ => Ok(Outcome::Unchanged),
             };
         };
         match change {
-            GuestChange::Detach { force: false } if is.detaching => Ok(Outcome::Unchanged),
-            GuestChange::Detach { .. } if self.dry => Ok(Outcome::Changed),
-            GuestChange::Detach { force: false } => {
-                sqlx::query(sql::MARK_GUEST_DETACHING)
+            SecondaryChange::Detach { force: false } if attachment.detaching => Ok(Outcome::Unchanged),
+            SecondaryChange::Detach { .. } if self.dry_run => Ok(Outcome::Changed),
+            SecondaryChange::Detach { force: false } => {
+                sqlx::query(sql::MARK_SECONDARY_DETACHING)
                     .bind(id.to_string())
                     .bind(node)
                     .execute(&mut *self.conn)
                     .await?;
-                self.stir(&volume).await
+                self.notify_attached_nodes(&volume).await
             }
-            GuestChange::Detach { force: true } => self.guest_ended(&volume, (node, is), false).await,
-            GuestChange::Succeed { expect } => self.succeed_owner(&volume, node, is, expect).await,
-            GuestChange::Forget => Ok(Outcome::Unchanged),
+            SecondaryChange::Detach { force: true } => {
+                self.secondary_stopped(&volume, (node, attachment), false).await
+            }
+            SecondaryChange::Promote { expect } => {
+                self.promote_secondary(&volume, node, attachment, expect).await
+            }
+            SecondaryChange::Forget => Ok(Outcome::Unchanged),
         }
     }
 
-    /// A guest's engine has ended. `clean`: all that it had asked for was answered. Otherwise some of that may still be done, and the
-    /// node is listed until it can't.
+    /// Handles the end of a secondary's engine. With `clean`, all of its requests were answered. Otherwise
+    /// some may still be executed, and the node is listed as fenced until that is no longer possible.
     //= docs/replication.md#H7
-    pub(super) async fn guest_ended(
+    pub(super) async fn secondary_stopped(
         &mut self,
         volume: &Volume,
-        (node, is): (&str, &Attachment),
+        (node, attachment): (&str, &Attachment),
         clean: bool,
-    ) -> Done {
-        if self.dry {
+    ) -> ApplyResult {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         if clean {
-            self.drop_guest(volume, node, (Weight::Info, "")).await?;
+            self.detach_secondary(volume, node, (Severity::Info, "")).await?;
         } else {
-            self.cut_off(volume.row.volume, (node, is)).await?;
-            self.tell_gone(volume, node, CUT).await?;
+            self.mark_fenced(volume.row.volume, (node, attachment)).await?;
+            self.record_detach_event(volume, node, UNCLEAN_DETACH).await?;
         }
-        self.stir(volume).await
+        self.notify_attached_nodes(volume).await
     }
 
-    /// A node does not have the volume any more, though an engine may still do what it has asked for.
-    pub(super) async fn cut_off(&mut self, volume: VolumeId, (node, is): (&str, &Attachment)) -> Done<()> {
-        sqlx::query(sql::CUT_OFF)
+    /// Lists a node as fenced: it no longer has the volume, but an engine may still execute its requests.
+    pub(super) async fn mark_fenced(
+        &mut self,
+        volume: VolumeId,
+        (node, attachment): (&str, &Attachment),
+    ) -> ApplyResult<()> {
+        sqlx::query(sql::MARK_FENCED)
             .bind(volume.to_string())
             .bind(node)
-            .bind(integer(is.number))
-            .bind(&is.transport)
-            .bind(is.read_only)
+            .bind(integer(attachment.number))
+            .bind(&attachment.transport)
+            .bind(attachment.read_only)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
         self.touch(node).await
     }
 
-    async fn forget_guest(&mut self, volume: &Volume, node: &str, number: u64) -> Done {
+    async fn clear_fenced(&mut self, volume: &Volume, node: &str, number: u64) -> ApplyResult {
         if volume
-            .cut_off
+            .fenced
             .get(node)
-            .is_none_or(|cut| cut.was.number != number)
+            .is_none_or(|fenced| fenced.attachment.number != number)
         {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry {
-            self.remove_guest(volume.row.volume, node).await?;
+        if !self.dry_run {
+            self.remove_secondary(volume.row.volume, node).await?;
         }
         Ok(Outcome::Changed)
     }
 
-    /// The volume has no owner any more: this guest is the next, under a new epoch, which fences whoever was it.
+    /// Promotes a secondary of a volume that has no primary. The new epoch fences the previous primary.
     //= docs/replication.md#H4
-    async fn succeed_owner(&mut self, volume: &Volume, node: &str, is: &Attachment, expect: Epoch) -> Done {
+    async fn promote_secondary(
+        &mut self,
+        volume: &Volume,
+        node: &str,
+        attachment: &Attachment,
+        expect: Epoch,
+    ) -> ApplyResult {
         let change = Change::Attach {
             owner: node.to_owned(),
             expect,
             force: false,
         };
-        let row = decide(&volume.row, &change).map_err(|refusal| refused(volume, refusal))?;
-        if self.dry {
+        let row = decide(&volume.row, &change).map_err(|rejection| view_rejected(volume, rejection))?;
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         let row = self.store_row(volume, row).await?;
-        self.remove_guest(volume.row.volume, node).await?;
-        self.set_attachment(volume.row.volume, is).await?;
+        self.remove_secondary(volume.row.volume, node).await?;
+        self.set_attachment(volume.row.volume, attachment).await?;
         let object = Object::new(Kind::Volume, &volume.name);
-        let message = format!("Volume {} is served by node {node} from now on.", volume.name);
-        self.event(Weight::Info, "volume-handed-over", &object, &message)
+        let message = format!("Volume {} is now served by node {node}.", volume.name);
+        self.event(Severity::Info, "volume-handed-over", &object, &message)
             .await?;
         Ok(Outcome::Row(Box::new(row)))
     }
 
-    /// The owner's way to use the volume.
-    pub(super) async fn set_attachment(&mut self, volume: VolumeId, is: &Attachment) -> Done<()> {
+    /// Stores the primary's attachment.
+    pub(super) async fn set_attachment(
+        &mut self,
+        volume: VolumeId,
+        attachment: &Attachment,
+    ) -> ApplyResult<()> {
         sqlx::query(sql::SET_ATTACHMENT)
             .bind(volume.to_string())
-            .bind(&is.transport)
-            .bind(is.read_only)
-            .bind(is.purpose.word())
-            .bind(is.detaching)
-            .bind(is.shared)
-            .bind(integer(is.number))
+            .bind(&attachment.transport)
+            .bind(attachment.read_only)
+            .bind(attachment.purpose.word())
+            .bind(attachment.detaching)
+            .bind(attachment.shared)
+            .bind(integer(attachment.number))
             .execute(&mut *self.conn)
             .await?;
         Ok(())
     }
 
-    /// A node gets the volume under a new epoch. Those that have none any more are listed until its engine has begun: theirs may go
-    /// on until then.
-    pub(super) async fn cut_others_off(&mut self, volume: &Volume, attach: &Attach) -> Done<()> {
+    /// Lists as fenced the nodes that lose the volume when another node attaches it under a new epoch. Their
+    /// engines may keep running until the new engine has started.
+    pub(super) async fn fence_other_nodes(&mut self, volume: &Volume, attach: &Attach) -> ApplyResult<()> {
         let id = volume.row.volume;
         if !attach.shared {
-            for (node, is) in &volume.guests {
-                self.cut_off(id, (node, is)).await?;
-                self.tell_gone(volume, node, CUT).await?;
+            for (node, attachment) in &volume.secondaries {
+                self.mark_fenced(id, (node, attachment)).await?;
+                self.record_detach_event(volume, node, UNCLEAN_DETACH).await?;
             }
         }
         let owner = volume.row.owner.as_deref().zip(volume.attachment.as_ref());
-        if let Some(owner) = owner.filter(|(_, is)| is.purpose == Purpose::User) {
-            self.cut_off(id, owner).await?;
+        if let Some(owner) = owner.filter(|(_, attachment)| attachment.purpose == Purpose::User) {
+            self.mark_fenced(id, owner).await?;
         }
-        // It has it again.
+        // The attaching node is no longer a secondary or fenced.
         if attach.purpose == Purpose::User {
-            self.remove_guest(id, &attach.node).await?;
+            self.remove_secondary(id, &attach.node).await?;
         }
         Ok(())
     }
 
-    /// Nobody will have the volume any more, nor is anybody waited for.
-    pub(super) async fn drop_all(&mut self, volume: &Volume) -> Done<()> {
-        for node in volume.guests.keys() {
-            self.drop_guest(volume, node, CUT).await?;
+    /// Removes all secondaries and fenced nodes of a volume that is being deleted, without waiting for them.
+    pub(super) async fn drop_secondaries(&mut self, volume: &Volume) -> ApplyResult<()> {
+        for node in volume.secondaries.keys() {
+            self.detach_secondary(volume, node, UNCLEAN_DETACH).await?;
         }
-        for node in volume.cut_off.keys() {
-            self.remove_guest(volume.row.volume, node).await?;
+        for node in volume.fenced.keys() {
+            self.remove_secondary(volume.row.volume, node).await?;
         }
         Ok(())
     }
 
-    async fn drop_guest(&mut self, volume: &Volume, node: &str, how: (Weight, &str)) -> Done<()> {
-        self.remove_guest(volume.row.volume, node).await?;
+    async fn detach_secondary(
+        &mut self,
+        volume: &Volume,
+        node: &str,
+        event: (Severity, &str),
+    ) -> ApplyResult<()> {
+        self.remove_secondary(volume.row.volume, node).await?;
         self.touch(node).await?;
-        self.tell_gone(volume, node, how).await
+        self.record_detach_event(volume, node, event).await
     }
 
-    async fn tell_gone(&mut self, volume: &Volume, node: &str, (weight, how): (Weight, &str)) -> Done<()> {
+    async fn record_detach_event(
+        &mut self,
+        volume: &Volume,
+        node: &str,
+        (severity, suffix): (Severity, &str),
+    ) -> ApplyResult<()> {
         let object = Object::new(Kind::Volume, &volume.name);
-        let message = format!("Volume {} was detached from node {node}{how}.", volume.name);
-        self.event(weight, "volume-detached", &object, &message).await
+        let message = format!("Volume {} was detached from node {node}{suffix}.", volume.name);
+        self.event(severity, "volume-detached", &object, &message).await
     }
 
-    pub(super) async fn remove_guest(&mut self, volume: VolumeId, node: &str) -> Done<()> {
-        sqlx::query(sql::DELETE_GUEST)
+    pub(super) async fn remove_secondary(&mut self, volume: VolumeId, node: &str) -> ApplyResult<()> {
+        sqlx::query(sql::DELETE_SECONDARY)
             .bind(volume.to_string())
             .bind(node)
             .execute(&mut *self.conn)
@@ -261,8 +303,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Tells all who have the volume that something about it is new.
-    async fn stir(&mut self, volume: &Volume) -> Done {
+    /// Raises the volume's revision, so that every node that has it attached receives a new desired state.
+    async fn notify_attached_nodes(&mut self, volume: &Volume) -> ApplyResult {
         let row = VolumeRow {
             revision: self.index,
             ..volume.row.clone()
@@ -272,24 +314,24 @@ impl Apply<'_> {
     }
 }
 
-/// The node had the volume, and is not rid of it yet.
-pub(super) fn leaving(volume: &Volume, node: &str) -> Refused {
-    Refused::State {
+/// The rejection for a node whose previous attachment of the volume has not ended yet.
+pub(super) fn still_detaching(volume: &Volume, node: &str) -> Rejected {
+    Rejected::State {
         object: Object::new(Kind::Volume, &volume.name),
-        state: format!("is being detached from node {node}; attach it there when that is done"),
+        state: format!("is being detached from node {node}; retry the attach when the detach has finished"),
     }
 }
 
-/// Asked again for what the node has.
-fn same(volume: &Volume, node: &str, is: &Attachment, attach: &Attach) -> Done {
-    if is.detaching {
-        return Err(leaving(volume, node).into());
+/// Handles a repeated attach on a node that is already a secondary.
+fn repeated_attach(volume: &Volume, node: &str, attachment: &Attachment, attach: &Attach) -> ApplyResult {
+    if attachment.detaching {
+        return Err(still_detaching(volume, node).into());
     }
-    match is.difference(attach) {
+    match attachment.difference(attach) {
         None => Ok(Outcome::Unchanged),
         Some(difference) => {
             let object = Object::new(Kind::Attachment, format!("of volume {} on {node}", volume.name));
-            Err(Refused::Exists { object, difference }.into())
+            Err(Rejected::Exists { object, difference }.into())
         }
     }
 }

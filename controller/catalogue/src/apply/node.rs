@@ -1,56 +1,57 @@
-//! Nodes: registered, changed, seen, forgotten.
+//! Registration, update and deletion of nodes, and recording of what they report.
 
 use std::collections::BTreeMap;
 
-use super::tombstone::left_behind;
-use super::{Apply, Done, Weight, expect_revision, json};
-use crate::command::{NodeKind, NodeWish, Seen};
+use super::tombstone::pending_cleanup;
+use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use crate::command::{NodeKind, ReportedNodeInfo, StoredNodeSpec};
 use crate::feature_version::FAULT_RECOVERY;
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Node;
 use crate::sql;
 
 impl Apply<'_> {
-    pub(super) async fn need_node(&mut self, name: &str) -> Done<Node> {
+    pub(super) async fn require_node(&mut self, name: &str) -> ApplyResult<Node> {
         let found = load::node(self.conn, name).await?;
-        let found = found.filter(|node| self.sees(node.tenant.as_deref()));
-        Ok(found.ok_or_else(|| Refused::NoSuch {
+        let found = found.filter(|node| self.can_see(node.tenant.as_deref()));
+        Ok(found.ok_or_else(|| Rejected::NotFound {
             object: Object::new(Kind::Node, name),
         })?)
     }
 
-    pub(super) async fn register_node(&mut self, wish: &NodeWish) -> Done {
-        let object = Object::new(Kind::Node, &wish.name);
-        if let Some(node) = load::node(self.conn, &wish.name).await? {
-            return match difference(&node, wish) {
+    pub(super) async fn register_node(&mut self, spec: &StoredNodeSpec) -> ApplyResult {
+        let object = Object::new(Kind::Node, &spec.name);
+        if let Some(node) = load::node(self.conn, &spec.name).await? {
+            return match difference(&node, spec) {
                 None => Ok(Outcome::Unchanged),
-                Some(difference) => Err(Refused::Exists { object, difference }.into()),
+                Some(difference) => Err(Rejected::Exists { object, difference }.into()),
             };
         }
-        if let Some(tenant) = &wish.tenant {
-            self.need_tenant(tenant).await?;
-            if wish.kind == NodeKind::Storage {
-                let state = format!("can't be tenant {tenant}'s: storage nodes are the cluster's own");
-                return Err(Refused::State { object, state }.into());
+        if let Some(tenant) = &spec.tenant {
+            self.require_tenant(tenant).await?;
+            if spec.kind == NodeKind::Storage {
+                let state =
+                    format!("cannot belong to tenant {tenant}: storage nodes always belong to the cluster");
+                return Err(Rejected::State { object, state }.into());
             }
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
         sqlx::query(sql::INSERT_NODE)
-            .bind(&wish.name)
-            .bind(&wish.address)
-            .bind(wish.kind.word())
-            .bind(json(&wish.properties)?)
+            .bind(&spec.name)
+            .bind(&spec.address)
+            .bind(spec.kind.word())
+            .bind(json(&spec.properties)?)
             .bind(integer(self.index))
             .bind(integer(self.index))
-            .bind(&wish.tenant)
+            .bind(&spec.tenant)
             .execute(&mut *self.conn)
             .await?;
-        let message = format!("Node {} was registered at {}.", wish.name, wish.address);
-        self.event(Weight::Info, "node-registered", &object, &message)
+        let message = format!("Node {} was registered at {}.", spec.name, spec.address);
+        self.event(Severity::Info, "node-registered", &object, &message)
             .await?;
         Ok(Outcome::Created)
     }
@@ -61,13 +62,13 @@ impl Apply<'_> {
         expect: Option<u64>,
         changes: &BTreeMap<String, String>,
         address: Option<&str>,
-    ) -> Done {
-        let node = self.need_node(name).await?;
+    ) -> ApplyResult {
+        let node = self.require_node(name).await?;
         let object = Object::new(Kind::Node, name);
         expect_revision(&object, expect, node.revision)?;
         // An older controller ignores the field, and all must apply the entry alike.
         let address = address
-            .filter(|_| self.level >= FAULT_RECOVERY)
+            .filter(|_| self.feature_version >= FAULT_RECOVERY)
             .unwrap_or(&node.address);
         let mut properties = node.properties.clone();
         for (key, value) in changes {
@@ -80,7 +81,7 @@ impl Apply<'_> {
         if properties == node.properties && address == node.address {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::UPDATE_NODE)
@@ -92,20 +93,20 @@ impl Apply<'_> {
             .await?;
         if properties != node.properties {
             let message = format!("Properties of node {name} were changed.");
-            self.event(Weight::Info, "node-changed", &object, &message)
+            self.event(Severity::Info, "node-changed", &object, &message)
                 .await?;
         }
         if address != node.address {
             let old = &node.address;
             let message = format!("The address of node {name} was changed from {old} to {address}.");
-            self.event(Weight::Info, "node-changed", &object, &message)
+            self.event(Severity::Info, "node-changed", &object, &message)
                 .await?;
         }
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn delete_node(&mut self, name: &str, expect: Option<u64>, force: bool) -> Done {
-        let node = self.need_node(name).await?;
+    pub(super) async fn delete_node(&mut self, name: &str, expect: Option<u64>, force: bool) -> ApplyResult {
+        let node = self.require_node(name).await?;
         let object = Object::new(Kind::Node, name);
         expect_revision(&object, expect, node.revision)?;
         let replicas: u64 = sqlx::query_scalar(sql::NODE_REPLICAS)
@@ -113,7 +114,7 @@ impl Apply<'_> {
             .fetch_one(&mut *self.conn)
             .await?;
         if replicas > 0 {
-            return Err(Refused::InUse {
+            return Err(Rejected::InUse {
                 object,
                 by: format!("it holds {}", count(replicas, "replica")),
             }
@@ -124,7 +125,7 @@ impl Apply<'_> {
             .fetch_one(&mut *self.conn)
             .await?;
         if pools > 0 && !force {
-            return Err(Refused::InUse {
+            return Err(Rejected::InUse {
                 object,
                 by: format!("it has {}", count(pools, "pool")),
             }
@@ -135,27 +136,28 @@ impl Apply<'_> {
             .fetch_optional(&mut *self.conn)
             .await?;
         if let Some(volume) = owned {
-            return Err(Refused::InUse {
+            return Err(Rejected::InUse {
                 object,
-                by: format!("volume {volume} is attached there"),
+                by: format!("volume {volume} is attached on it"),
             }
             .into());
         }
-        self.copies_left(&object, (name, None), force).await?;
-        let left = self.left_on(name, None).await?;
-        if !left.is_empty() && !force {
-            return Err(left_behind(object, &left));
+        self.abandon_snapshot_replicas(&object, (name, None), force)
+            .await?;
+        let tombstones = self.tombstones_on(name, None).await?;
+        if !tombstones.is_empty() && !force {
+            return Err(pending_cleanup(object, &tombstones));
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.give_up(&left).await?;
-        self.forget_identity("node", name).await?;
+        self.abandon_tombstones(&tombstones).await?;
+        self.remove_identity("node", name).await?;
         for statement in [sql::DELETE_NODE_POOLS, sql::DELETE_NODE] {
             sqlx::query(statement).bind(name).execute(&mut *self.conn).await?;
         }
         self.event(
-            Weight::Info,
+            Severity::Info,
             "node-deleted",
             &object,
             &match pools {
@@ -167,28 +169,28 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn node_seen(&mut self, name: &str, seen: &Seen) -> Done {
-        let node = self.need_node(name).await?;
-        let same = node.data_address == seen.data_address
-            && node.version.as_ref() == Some(&seen.version)
-            && node.boot_id.as_ref() == Some(&seen.boot_id)
-            && node.transports == seen.transports;
+    pub(super) async fn node_reported(&mut self, name: &str, info: &ReportedNodeInfo) -> ApplyResult {
+        let node = self.require_node(name).await?;
+        let same = node.data_address == info.data_address
+            && node.version.as_ref() == Some(&info.version)
+            && node.boot_id.as_ref() == Some(&info.boot_id)
+            && node.transports == info.transports;
         if same {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::UPDATE_NODE_SEEN)
-            .bind(&seen.data_address)
-            .bind(&seen.version)
-            .bind(&seen.boot_id)
-            .bind(json(&seen.transports)?)
+        sqlx::query(sql::UPDATE_NODE_INFO)
+            .bind(&info.data_address)
+            .bind(&info.version)
+            .bind(&info.boot_id)
+            .bind(json(&info.transports)?)
             .bind(integer(self.index))
             .bind(name)
             .execute(&mut *self.conn)
             .await?;
-        if node.data_address != seen.data_address {
+        if node.data_address != info.data_address {
             sqlx::query(sql::TOUCH_OWNERS)
                 .bind(integer(self.index))
                 .bind(name)
@@ -198,12 +200,12 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn node_connection(&mut self, name: &str, online: bool) -> Done {
-        let node = self.need_node(name).await?;
+    pub(super) async fn node_connection(&mut self, name: &str, online: bool) -> ApplyResult {
+        let node = self.require_node(name).await?;
         if node.online == Some(online) {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::UPDATE_NODE_ONLINE)
@@ -215,47 +217,47 @@ impl Apply<'_> {
         let object = Object::new(Kind::Node, name);
         if online {
             self.event(
-                Weight::Info,
+                Severity::Info,
                 "node-online",
                 &object,
                 &format!("Node {name} is connected."),
             )
             .await?;
         } else {
-            let message = format!("Node {name} is not connected any more.");
-            self.event(Weight::Warning, "node-offline", &object, &message)
+            let message = format!("Node {name} is offline.");
+            self.event(Severity::Warning, "node-offline", &object, &message)
                 .await?;
         }
         Ok(Outcome::Changed)
     }
 }
 
-/// "1 pool", "3 pools".
-pub(super) fn count(number: u64, thing: &str) -> String {
+/// Formats a count with its noun: "1 pool", "3 pools".
+pub(super) fn count(number: u64, noun: &str) -> String {
     if number == 1 {
-        format!("1 {thing}")
+        format!("1 {noun}")
     } else {
-        format!("{number} {thing}s")
+        format!("{number} {noun}s")
     }
 }
 
-/// Properties may have been changed since, so that a repeated create does not compare them... except when
-/// it asks for values the node does not have.
-fn difference(node: &Node, wish: &NodeWish) -> Option<String> {
-    if node.address != wish.address {
+/// Describes how an existing node differs from a repeated registration. Only the requested properties are
+/// compared, because others may have been added since.
+fn difference(node: &Node, spec: &StoredNodeSpec) -> Option<String> {
+    if node.address != spec.address {
         return Some(format!("its address is {}", node.address));
     }
-    if node.kind != wish.kind {
+    if node.kind != spec.kind {
         return Some(format!("it is a {} node", node.kind.word()));
     }
-    if node.tenant != wish.tenant {
+    if node.tenant != spec.tenant {
         return Some(match &node.tenant {
             Some(tenant) => format!("it belongs to tenant {tenant}"),
-            None => "it is the cluster's own".to_owned(),
+            None => "it does not belong to a tenant".to_owned(),
         });
     }
-    wish.properties
+    spec.properties
         .iter()
         .find(|(key, value)| node.properties.get(*key) != Some(value))
-        .map(|(key, _)| format!("its property {key} has another value"))
+        .map(|(key, _)| format!("its property {key} has a different value"))
 }

@@ -1,13 +1,13 @@
-//! Pools and classes.
+//! Creation, update and deletion of pools and classes.
 
 use std::path::Path;
 
 use super::node::count;
-use super::tombstone::left_behind;
-use super::{Apply, Done, Weight, expect_revision, json};
-use crate::command::{ClassWish, Device, NodeKind, PoolKind, PoolWish};
+use super::tombstone::pending_cleanup;
+use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use crate::command::{Device, NodeKind, PoolKind, StoredClassSpec, StoredPoolSpec};
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Pool;
 use crate::sql;
@@ -17,89 +17,90 @@ pub(super) fn pool_object(name: &str, node: &str) -> Object {
 }
 
 impl Apply<'_> {
-    pub(super) async fn need_pool(&mut self, name: &str, node: &str) -> Done<Pool> {
+    pub(super) async fn require_pool(&mut self, name: &str, node: &str) -> ApplyResult<Pool> {
         let found = load::pool(self.conn, name, node).await?;
-        Ok(found.ok_or_else(|| Refused::NoSuch {
+        Ok(found.ok_or_else(|| Rejected::NotFound {
             object: pool_object(name, node),
         })?)
     }
 
-    pub(super) async fn create_pool(&mut self, wish: &PoolWish) -> Done {
-        let object = pool_object(&wish.name, &wish.node);
-        let node = self.need_node(&wish.node).await?;
+    pub(super) async fn create_pool(&mut self, spec: &StoredPoolSpec) -> ApplyResult {
+        let object = pool_object(&spec.name, &spec.node);
+        let node = self.require_node(&spec.node).await?;
         if node.kind == NodeKind::Diskless {
-            let object = Object::new(Kind::Node, &wish.node);
-            return Err(Refused::State {
+            let object = Object::new(Kind::Node, &spec.node);
+            return Err(Rejected::State {
                 object,
-                state: "is diskless and can't have pools".into(),
+                state: "is diskless and cannot have pools".into(),
             }
             .into());
         }
-        if let Some(pool) = load::pool(self.conn, &wish.name, &wish.node).await? {
-            return match difference(&pool.wish, wish) {
+        if let Some(pool) = load::pool(self.conn, &spec.name, &spec.node).await? {
+            return match difference(&pool.spec, spec) {
                 None => Ok(Outcome::Unchanged),
-                Some(difference) => Err(Refused::Exists { object, difference }.into()),
+                Some(difference) => Err(Rejected::Exists { object, difference }.into()),
             };
         }
-        self.storage_is_free(wish).await?;
-        if self.dry {
+        self.ensure_storage_unused(spec).await?;
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
         sqlx::query(sql::INSERT_POOL)
-            .bind(&wish.name)
-            .bind(&wish.node)
-            .bind(wish.kind.word())
-            .bind(&wish.dir)
-            .bind(json(&wish.devices)?)
-            .bind(wish.adopt)
-            .bind(json(&wish.tags)?)
-            .bind(integer(wish.overprovision_milli))
+            .bind(&spec.name)
+            .bind(&spec.node)
+            .bind(spec.kind.word())
+            .bind(&spec.dir)
+            .bind(json(&spec.devices)?)
+            .bind(spec.adopt)
+            .bind(json(&spec.tags)?)
+            .bind(integer(spec.overprovision_milli))
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
-        // It is told of when its node has taken it, or when it is taken away before.
-        self.touch(&wish.node).await?;
+        // The event is recorded later, when the node reports the pool as ready or the pool is deleted before
+        // that.
+        self.touch(&spec.node).await?;
         Ok(Outcome::Created)
     }
 
-    /// Refuses storage that another pool of the node uses.
-    pub(super) async fn storage_is_free(&mut self, wish: &PoolWish) -> Done<()> {
+    /// Rejects storage that another pool of the node uses.
+    pub(super) async fn ensure_storage_unused(&mut self, spec: &StoredPoolSpec) -> ApplyResult<()> {
         let other: Option<String> = sqlx::query_scalar(sql::POOL_AT)
-            .bind(&wish.node)
-            .bind(&wish.dir)
+            .bind(&spec.node)
+            .bind(&spec.dir)
             .fetch_optional(&mut *self.conn)
             .await?;
-        if let Some(other) = other.filter(|other| *other != wish.name) {
-            let object = Object::new(Kind::Pool, format!("{other} on {}", wish.node));
-            return Err(Refused::Exists {
+        if let Some(other) = other.filter(|other| *other != spec.name) {
+            let object = Object::new(Kind::Pool, format!("{other} on {}", spec.node));
+            return Err(Rejected::Exists {
                 object,
-                difference: match wish.kind {
-                    PoolKind::File => format!("it has the directory {}", wish.dir),
-                    PoolKind::LvmThin => format!("it has the thin pool {}", wish.dir),
+                difference: match spec.kind {
+                    PoolKind::File => format!("it uses directory {}", spec.dir),
+                    PoolKind::LvmThin => format!("it uses thin pool {}", spec.dir),
                 },
             }
             .into());
         }
-        self.devices_are_free(wish).await?;
-        self.not_nested(wish).await
+        self.ensure_devices_unused(spec).await?;
+        self.ensure_not_nested(spec).await
     }
 
-    /// No pool's directory is in another's: each would take the other's replicas for its own.
-    async fn not_nested(&mut self, wish: &PoolWish) -> Done<()> {
-        if wish.kind != PoolKind::File {
+    /// Rejects nested pool directories, because each pool would treat the other's replicas as its own.
+    async fn ensure_not_nested(&mut self, spec: &StoredPoolSpec) -> ApplyResult<()> {
+        if spec.kind != PoolKind::File {
             return Ok(());
         }
-        let dir = Path::new(&wish.dir);
-        for pool in load::pools_on(self.conn, &wish.node).await? {
+        let dir = Path::new(&spec.dir);
+        for pool in load::pools_on(self.conn, &spec.node).await? {
             let (name, other) = (&pool.name, Path::new(&pool.dir));
-            if pool.kind != PoolKind::File || *name == wish.name {
+            if pool.kind != PoolKind::File || *name == spec.name {
                 continue;
             }
             if dir.starts_with(other) || other.starts_with(dir) {
-                return Err(Refused::State {
-                    object: Object::new(Kind::Node, &wish.node),
+                return Err(Rejected::State {
+                    object: Object::new(Kind::Node, &spec.node),
                     state: format!(
-                        "has pool {name} in {}, and one pool can't be inside another; give a directory beside it",
+                        "has pool {name} in {}, and pools cannot be nested; choose a directory outside it",
                         other.display()
                     ),
                 }
@@ -109,17 +110,17 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// No disk is asked for twice: the second asker would find it used, or wipe it.
-    async fn devices_are_free(&mut self, wish: &PoolWish) -> Done<()> {
-        for other in load::pools_on(self.conn, &wish.node).await? {
-            if other.name == wish.name {
+    /// Rejects a disk that another pool has requested. The second pool would find it in use, or wipe it.
+    async fn ensure_devices_unused(&mut self, spec: &StoredPoolSpec) -> ApplyResult<()> {
+        for other in load::pools_on(self.conn, &spec.node).await? {
+            if other.name == spec.name {
                 continue;
             }
             let shared = |device: &&Device| other.devices.iter().any(|taken| taken.path == device.path);
-            if let Some(device) = wish.devices.iter().find(shared) {
-                return Err(Refused::Exists {
-                    object: pool_object(&other.name, &wish.node),
-                    difference: format!("it has the disk {}", device.path),
+            if let Some(device) = spec.devices.iter().find(shared) {
+                return Err(Rejected::Exists {
+                    object: pool_object(&other.name, &spec.node),
+                    difference: format!("it uses disk {}", device.path),
                 }
                 .into());
             }
@@ -127,8 +128,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    pub(super) async fn pools_observed(&mut self, node: &str, ready: &[String]) -> Done {
-        if self.dry {
+    pub(super) async fn pools_observed(&mut self, node: &str, ready: &[String]) -> ApplyResult {
+        if self.dry_run {
             return Ok(Outcome::Unchanged);
         }
         let mut outcome = Outcome::Unchanged;
@@ -142,22 +143,28 @@ impl Apply<'_> {
                 .bind(node)
                 .execute(&mut *self.conn)
                 .await?;
-            let message = format!("Pool {name} was created on node {node} in {}.", pool.wish.dir);
-            self.event(Weight::Info, "pool-created", &pool_object(name, node), &message)
+            let message = format!("Pool {name} was created on node {node} in {}.", pool.spec.dir);
+            self.event(Severity::Info, "pool-created", &pool_object(name, node), &message)
                 .await?;
-            // From now on it is not to be made again.
+            // From now on the node must not create the pool again.
             self.touch(node).await?;
             outcome = Outcome::Changed;
         }
         Ok(outcome)
     }
 
-    /// The same finding comes again with every leader.
-    pub(super) async fn pool_mended(&mut self, node: &str, name: &str, what: &str, found: &str) -> Done {
+    /// Records a repair event once. The node reports the same repair to every new leader.
+    pub(super) async fn pool_repaired(
+        &mut self,
+        node: &str,
+        name: &str,
+        description: &str,
+        found: &str,
+    ) -> ApplyResult {
         if load::pool(self.conn, name, node).await?.is_none() {
             return Ok(Outcome::Unchanged);
         }
-        let message = format!("Pool {name} on node {node}: {what} (found {found}).");
+        let message = format!("Pool {name} on node {node}: {description} (found {found}).");
         self.warn_once("pool-mended", &pool_object(name, node), &message)
             .await
     }
@@ -169,16 +176,16 @@ impl Apply<'_> {
         expect: Option<u64>,
         tags: Option<&[String]>,
         overprovision_milli: Option<u64>,
-    ) -> Done {
-        let pool = self.need_pool(name, node).await?;
+    ) -> ApplyResult {
+        let pool = self.require_pool(name, node).await?;
         let object = pool_object(name, node);
         expect_revision(&object, expect, pool.revision)?;
-        let tags = tags.unwrap_or(&pool.wish.tags);
-        let overprovision = overprovision_milli.unwrap_or(pool.wish.overprovision_milli);
-        if tags == pool.wish.tags && overprovision == pool.wish.overprovision_milli {
+        let tags = tags.unwrap_or(&pool.spec.tags);
+        let overprovision = overprovision_milli.unwrap_or(pool.spec.overprovision_milli);
+        if tags == pool.spec.tags && overprovision == pool.spec.overprovision_milli {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::UPDATE_POOL)
@@ -190,7 +197,7 @@ impl Apply<'_> {
             .execute(&mut *self.conn)
             .await?;
         let message = format!("Pool {name} on node {node} was changed.");
-        self.event(Weight::Info, "pool-changed", &object, &message)
+        self.event(Severity::Info, "pool-changed", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
@@ -201,93 +208,94 @@ impl Apply<'_> {
         node: &str,
         expect: Option<u64>,
         force: bool,
-        refused: Option<&str>,
-    ) -> Done {
-        let pool = self.need_pool(name, node).await?;
+        unusable_reason: Option<&str>,
+    ) -> ApplyResult {
+        let pool = self.require_pool(name, node).await?;
         let object = pool_object(name, node);
         expect_revision(&object, expect, pool.revision)?;
         if pool.replicas > 0 {
             let by = format!("it holds {}", count(pool.replicas, "replica"));
-            return Err(Refused::InUse { object, by }.into());
+            return Err(Rejected::InUse { object, by }.into());
         }
-        self.copies_left(&object, (node, Some(name)), force).await?;
-        let left = self.left_on(node, Some(name)).await?;
+        self.abandon_snapshot_replicas(&object, (node, Some(name)), force)
+            .await?;
+        let left = self.tombstones_on(node, Some(name)).await?;
         if !left.is_empty() && !force {
-            return Err(left_behind(object, &left));
+            return Err(pending_cleanup(object, &left));
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.give_up(&left).await?;
+        self.abandon_tombstones(&left).await?;
         sqlx::query(sql::DELETE_POOL)
             .bind(name)
             .bind(node)
             .execute(&mut *self.conn)
             .await?;
         self.touch(node).await?;
-        if let (false, Some(why)) = (pool.ready, refused) {
+        if let (false, Some(reason)) = (pool.ready, unusable_reason) {
             let message = format!(
-                "Pool {name} was not made: node {node} can't use {}: {why}.",
-                pool.wish.dir
+                "Pool {name} was not created: node {node} cannot use {}: {reason}.",
+                pool.spec.dir
             );
-            self.event(Weight::Warning, "pool-refused", &object, &message)
+            self.event(Severity::Warning, "pool-refused", &object, &message)
                 .await?;
             return Ok(Outcome::Changed);
         }
-        let left = match pool.wish.kind {
-            PoolKind::File => "its directory was left as it is",
-            PoolKind::LvmThin => "the node gives its thin pool back",
+        let left = match pool.spec.kind {
+            PoolKind::File => "its directory was not removed",
+            PoolKind::LvmThin => "the node will release its thin pool",
         };
         let message = format!("Pool {name} on node {node} was deleted; {left}.");
-        self.event(Weight::Info, "pool-deleted", &object, &message)
+        self.event(Severity::Info, "pool-deleted", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn create_class(&mut self, wish: &ClassWish) -> Done {
-        let object = Object::new(Kind::Class, &wish.name);
-        if let Some(class) = load::class(self.conn, &wish.name).await? {
-            if class.wish == *wish {
+    pub(super) async fn create_class(&mut self, spec: &StoredClassSpec) -> ApplyResult {
+        let object = Object::new(Kind::Class, &spec.name);
+        if let Some(class) = load::class(self.conn, &spec.name).await? {
+            if class.spec == *spec {
                 return Ok(Outcome::Unchanged);
             }
-            return Err(Refused::Exists {
+            return Err(Rejected::Exists {
                 object,
-                difference: class_difference(&class.wish, wish),
+                difference: class_difference(&class.spec, spec),
             }
             .into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
         sqlx::query(sql::INSERT_CLASS)
-            .bind(&wish.name)
-            .bind(wish.replicas)
-            .bind(&wish.pool)
-            .bind(json(&wish.tags)?)
-            .bind(&wish.transport)
-            .bind(&wish.spread)
-            .bind(&wish.together)
-            .bind(wish.scrub_days)
+            .bind(&spec.name)
+            .bind(spec.replicas)
+            .bind(&spec.pool)
+            .bind(json(&spec.tags)?)
+            .bind(&spec.transport)
+            .bind(&spec.anti_affinity)
+            .bind(&spec.affinity)
+            .bind(spec.scrub_days)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
         self.event(
-            Weight::Info,
+            Severity::Info,
             "class-created",
             &object,
-            &format!("Class {} was created.", wish.name),
+            &format!("Class {} was created.", spec.name),
         )
         .await?;
         Ok(Outcome::Created)
     }
 
-    pub(super) async fn delete_class(&mut self, name: &str, expect: Option<u64>) -> Done {
+    pub(super) async fn delete_class(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
         let object = Object::new(Kind::Class, name);
         let Some(class) = load::class(self.conn, name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
         expect_revision(&object, expect, class.revision)?;
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::DELETE_CLASS)
@@ -295,7 +303,7 @@ impl Apply<'_> {
             .execute(&mut *self.conn)
             .await?;
         self.event(
-            Weight::Info,
+            Severity::Info,
             "class-deleted",
             &object,
             &format!("Class {name} was deleted."),
@@ -305,56 +313,59 @@ impl Apply<'_> {
     }
 }
 
-fn difference(is: &PoolWish, wish: &PoolWish) -> Option<String> {
-    if is.kind != wish.kind {
-        return Some(format!("it is of kind {}", is.kind.word()));
+fn difference(current: &StoredPoolSpec, spec: &StoredPoolSpec) -> Option<String> {
+    if current.kind != spec.kind {
+        return Some(format!("its kind is {}", current.kind.word()));
     }
-    if is.dir != wish.dir {
-        return Some(match is.kind {
-            PoolKind::File => format!("its directory is {}", is.dir),
-            PoolKind::LvmThin => format!("its thin pool is {}", is.dir),
+    if current.dir != spec.dir {
+        return Some(match current.kind {
+            PoolKind::File => format!("its directory is {}", current.dir),
+            PoolKind::LvmThin => format!("its thin pool is {}", current.dir),
         });
     }
-    let paths =
-        |wish: &PoolWish| -> Vec<String> { wish.devices.iter().map(|device| device.path.clone()).collect() };
-    if paths(is) != paths(wish) {
-        return Some(format!("its disks are {}", paths(is).join(", ")));
+    let paths = |spec: &StoredPoolSpec| -> Vec<String> {
+        spec.devices.iter().map(|device| device.path.clone()).collect()
+    };
+    if paths(current) != paths(spec) {
+        return Some(format!("its disks are {}", paths(current).join(", ")));
     }
-    if is.tags != wish.tags {
-        return Some(format!("its tags are {}", is.tags.join(", ")));
+    if current.tags != spec.tags {
+        return Some(format!("its tags are {}", current.tags.join(", ")));
     }
-    (is.overprovision_milli != wish.overprovision_milli)
-        .then(|| "its over-provisioning limit is another".to_owned())
+    (current.overprovision_milli != spec.overprovision_milli)
+        .then(|| "it has a different over-provisioning limit".to_owned())
 }
 
-/// The first value of a class that is not the one asked for.
-fn class_difference(is: &ClassWish, wish: &ClassWish) -> String {
-    if is.replicas != wish.replicas {
-        return format!("its number of replicas is {}", is.replicas);
+/// Describes the first setting in which an existing class differs from the requested one.
+fn class_difference(current: &StoredClassSpec, spec: &StoredClassSpec) -> String {
+    if current.replicas != spec.replicas {
+        return format!("its number of replicas is {}", current.replicas);
     }
-    if is.tags != wish.tags {
-        return if is.tags.is_empty() {
+    if current.tags != spec.tags {
+        return if current.tags.is_empty() {
             "it has no tags".to_owned()
         } else {
-            format!("its tags are {}", is.tags.join(", "))
+            format!("its tags are {}", current.tags.join(", "))
         };
     }
     let values = [
-        ("pool", &is.pool, &wish.pool),
-        ("transport", &is.transport, &wish.transport),
-        ("spread", &is.spread, &wish.spread),
-        ("together", &is.together, &wish.together),
+        ("pool", &current.pool, &spec.pool),
+        ("transport", &current.transport, &spec.transport),
+        ("spread", &current.anti_affinity, &spec.anti_affinity),
+        ("together", &current.affinity, &spec.affinity),
     ];
-    if is.scrub_days != wish.scrub_days {
-        return match is.scrub_days {
+    if current.scrub_days != spec.scrub_days {
+        return match current.scrub_days {
             Some(days) => format!("its volumes are scrubbed every {days} days"),
-            None => "its volumes are scrubbed as the cluster does".to_owned(),
+            None => "it uses the cluster's default scrub interval".to_owned(),
         };
     }
-    let differing = values.into_iter().find(|(_, is, wished)| is != wished);
+    let differing = values
+        .into_iter()
+        .find(|(_, current, requested)| current != requested);
     match differing {
-        Some((what, Some(value), _)) => format!("its {what} is {value}"),
-        Some((what, None, _)) => format!("it has no {what}"),
-        None => "its values are others".to_owned(),
+        Some((setting, Some(value), _)) => format!("its `{setting}` setting is {value}"),
+        Some((setting, None, _)) => format!("it has no `{setting}` setting"),
+        None => "it has different settings".to_owned(),
     }
 }

@@ -6,28 +6,28 @@
 use stor_replication::ids::ReplicaId;
 
 use super::pool::pool_object;
-use super::{Apply, Done, Weight, expect_revision, json};
-use crate::command::{Leaving, PoolWish};
+use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use crate::command::{EvacuationMode, StoredPoolSpec};
 use crate::feature_version::FAULT_RECOVERY;
-use crate::load::{self, Which};
-use crate::outcome::{Outcome, Refused};
+use crate::load::{self, VolumeFilter};
+use crate::outcome::{Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Volume, VolumePhase};
-use crate::snapshot::{self, CopyPhase, SnapshotPhase};
+use crate::snapshot::{self, SnapshotPhase, SnapshotReplicaPhase};
 use crate::sql;
 
-/// A refusal names at most this many volumes and snapshots.
+/// Maximum number of volumes and snapshots that a rejection names.
 const MAX_NAMED: usize = 5;
 
 impl Apply<'_> {
-    pub(super) async fn pool_failure(&mut self, name: &str, node: &str, failed: bool) -> Done {
+    pub(super) async fn pool_failure(&mut self, name: &str, node: &str, failed: bool) -> ApplyResult {
         let object = pool_object(name, node);
-        self.need_level(FAULT_RECOVERY, &object)?;
-        let pool = self.need_pool(name, node).await?;
+        self.require_feature_version(FAULT_RECOVERY, &object)?;
+        let pool = self.require_pool(name, node).await?;
         if !pool.ready || self.pool_has_failed(name, node).await? == failed {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::SET_POOL_FAILED_SINCE)
@@ -36,47 +36,53 @@ impl Apply<'_> {
             .bind(node)
             .execute(&mut *self.conn)
             .await?;
-        let (weight, kind, what) = if failed {
-            (Weight::Warning, "pool-failed", "has failed")
+        let (severity, kind, status) = if failed {
+            (Severity::Warning, "pool-failed", "has failed")
         } else {
-            (Weight::Info, "pool-recovered", "works again")
+            (Severity::Info, "pool-recovered", "has recovered")
         };
-        let message = format!("Pool {name} on node {node} {what}.");
-        self.event(weight, kind, &object, &message).await?;
+        let message = format!("Pool {name} on node {node} {status}.");
+        self.event(severity, kind, &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn replace_pool(&mut self, wish: &PoolWish, expect: u64, force: bool) -> Done {
-        let (name, node) = (wish.name.as_str(), wish.node.as_str());
+    pub(super) async fn replace_pool(
+        &mut self,
+        spec: &StoredPoolSpec,
+        expect: u64,
+        force: bool,
+    ) -> ApplyResult {
+        let (name, node) = (spec.name.as_str(), spec.node.as_str());
         let object = pool_object(name, node);
-        self.need_level(FAULT_RECOVERY, &object)?;
-        let pool = self.need_pool(name, node).await?;
+        self.require_feature_version(FAULT_RECOVERY, &object)?;
+        let pool = self.require_pool(name, node).await?;
         expect_revision(&object, Some(expect), pool.revision)?;
-        self.storage_is_free(wish).await?;
-        let last = self.last_copies(name, node).await?;
+        self.ensure_storage_unused(spec).await?;
+        let last = self.last_replicas(name, node).await?;
         if !last.is_empty() && !force {
             let named: Vec<&str> = last.iter().take(MAX_NAMED).map(String::as_str).collect();
             let more = match last.len() - named.len() {
                 0 => String::new(),
                 more => format!(" and {more} more"),
             };
-            let by = format!("it holds the last good copy of {}{more}", named.join(", "));
-            return Err(Refused::InUse { object, by }.into());
+            let by = format!("it holds the last good replica of {}{more}", named.join(", "));
+            return Err(Rejected::InUse { object, by }.into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.copies_left(&object, (node, Some(name)), true).await?;
+        self.abandon_snapshot_replicas(&object, (node, Some(name)), true)
+            .await?;
         sqlx::query(sql::MARK_REPLICAS_LOST)
             .bind(name)
             .bind(node)
             .execute(&mut *self.conn)
             .await?;
         sqlx::query(sql::REPLACE_POOL)
-            .bind(wish.kind.word())
-            .bind(&wish.dir)
-            .bind(json(&wish.devices)?)
-            .bind(wish.adopt)
+            .bind(spec.kind.word())
+            .bind(&spec.dir)
+            .bind(json(&spec.devices)?)
+            .bind(spec.adopt)
             .bind(integer(self.index))
             .bind(name)
             .bind(node)
@@ -85,18 +91,18 @@ impl Apply<'_> {
         self.touch(node).await?;
         let message = format!(
             "The storage of pool {name} on node {node} was replaced by {}.",
-            wish.dir
+            spec.dir
         );
-        self.event(Weight::Warning, "pool-replaced", &object, &message)
+        self.event(Severity::Warning, "pool-replaced", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    /// The volumes and snapshots that have no good copy outside this pool. A copy in another failed pool or on
-    /// a node that is offline does not count.
-    async fn last_copies(&mut self, name: &str, node: &str) -> Done<Vec<String>> {
+    /// The volumes and snapshots that have no good replica outside this pool. A replica in another failed
+    /// pool or on an offline node does not count.
+    async fn last_replicas(&mut self, name: &str, node: &str) -> ApplyResult<Vec<String>> {
         let mut last = Vec::new();
-        for volume in load::volumes_which(self.conn, Which::On(node)).await? {
+        for volume in load::volumes_matching(self.conn, VolumeFilter::Node(node)).await? {
             let is_here = |id: &ReplicaId| location(&volume, *id) == Some((name, node));
             if volume.phase == VolumePhase::Deleting || !volume.row.replicas.keys().any(is_here) {
                 continue;
@@ -111,32 +117,40 @@ impl Apply<'_> {
                 }
             }
             // After a catalogue restore, the recorded in-sync set may be out of date.
-            if volume.doubt || here && !elsewhere {
+            if volume.unverified || here && !elsewhere {
                 last.push(format!("volume {}", volume.name));
             }
         }
-        let held = snapshot::snapshots(self.conn, snapshot::Which::At(node, Some(name))).await?;
-        for one in held.iter().filter(|one| one.phase == SnapshotPhase::Ready) {
+        let held =
+            snapshot::snapshots(self.conn, snapshot::SnapshotFilter::StoredOn(node, Some(name))).await?;
+        for snapshot in held
+            .iter()
+            .filter(|snapshot| snapshot.phase == SnapshotPhase::Ready)
+        {
             let mut elsewhere = false;
-            for copy in one.copies.values() {
-                elsewhere |= copy.phase == CopyPhase::Ready
-                    && !copy.is_at(node, name)
-                    && self.is_reachable(&copy.node).await?
-                    && !self.pool_has_failed(&copy.pool, &copy.node).await?;
+            for snap_replica in snapshot.replicas.values() {
+                elsewhere |= snap_replica.phase == SnapshotReplicaPhase::Ready
+                    && !snap_replica.is_at(node, name)
+                    && self.is_reachable(&snap_replica.node).await?
+                    && !self
+                        .pool_has_failed(&snap_replica.pool, &snap_replica.node)
+                        .await?;
             }
             if !elsewhere {
-                last.push(format!("snapshot {}", one.title()));
+                last.push(format!("snapshot {}", snapshot.full_name()));
             }
         }
         Ok(last)
     }
 
-    async fn is_reachable(&mut self, node: &str) -> Done<bool> {
+    async fn is_reachable(&mut self, node: &str) -> ApplyResult<bool> {
         let node = load::node(self.conn, node).await?;
-        Ok(node.is_some_and(|node| node.offline_since.is_none() && node.leaving != Some(Leaving::Lost)))
+        Ok(node.is_some_and(|node| {
+            node.offline_since.is_none() && node.evacuation != Some(EvacuationMode::Lost)
+        }))
     }
 
-    async fn pool_has_failed(&mut self, name: &str, node: &str) -> Done<bool> {
+    async fn pool_has_failed(&mut self, name: &str, node: &str) -> ApplyResult<bool> {
         let since: Option<Option<String>> = sqlx::query_scalar(sql::POOL_FAILED_SINCE)
             .bind(name)
             .bind(node)
@@ -146,7 +160,7 @@ impl Apply<'_> {
     }
 
     /// Whether the replica was on storage that has been replaced. Never true before [`FAULT_RECOVERY`].
-    pub(super) async fn replica_is_lost(&mut self, volume: &Volume, replica: ReplicaId) -> Done<bool> {
+    pub(super) async fn replica_is_lost(&mut self, volume: &Volume, replica: ReplicaId) -> ApplyResult<bool> {
         Ok(sqlx::query_scalar(sql::REPLICA_IS_LOST)
             .bind(volume.row.volume.to_string())
             .bind(replica.0)
@@ -155,7 +169,11 @@ impl Apply<'_> {
     }
 
     /// Whether the replica is lost or in a failed pool. Never true before [`FAULT_RECOVERY`].
-    pub(super) async fn replica_has_failed(&mut self, volume: &Volume, replica: ReplicaId) -> Done<bool> {
+    pub(super) async fn replica_has_failed(
+        &mut self,
+        volume: &Volume,
+        replica: ReplicaId,
+    ) -> ApplyResult<bool> {
         let Some((pool, node)) = location(volume, replica) else {
             return Ok(false);
         };
@@ -165,6 +183,9 @@ impl Apply<'_> {
 
 /// The pool and the node of a replica.
 fn location(volume: &Volume, replica: ReplicaId) -> Option<(&str, &str)> {
-    let (place, member) = (volume.places.get(&replica)?, volume.row.replicas.get(&replica)?);
-    Some((&place.pool, &member.node))
+    let (location, member) = (
+        volume.locations.get(&replica)?,
+        volume.row.replicas.get(&replica)?,
+    );
+    Some((&location.pool, &member.node))
 }

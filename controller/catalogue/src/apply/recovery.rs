@@ -1,134 +1,140 @@
-//! Histories of the catalogue, and rows that are older than the data.
+//! Recovery from a stale catalogue: timelines, unverified volumes and adoption.
 //!
-//! A restore from a backup begins a history in which no row is trusted. A row in doubt decides nothing: no attach, no
-//! change of its view, no removal. It is trusted again when the leader has heard everything that could hold a
-//! later view, or made what the replicas say by an adoption.
+//! Restoring a backup starts a new timeline in which every volume is unverified, because its row may be older
+//! than its data. An unverified volume is locked: it cannot be attached or deleted, and its view cannot
+//! change. It is unlocked when every node that could hold a later view has reported to the leader, or when an
+//! adoption rebuilds the row from the replicas.
 
 use stor_replication::ids::{ConfigSeq, Epoch, View, VolumeId};
 use stor_replication::volume_row::EjectReason;
 
-use super::{Apply, Done, Weight, json};
-use crate::command::{Adoption, NewHistory, VolumeWish};
-use crate::load::{self, Which};
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use super::{Apply, ApplyResult, Severity, json};
+use crate::command::{Adoption, NewTimeline, StoredVolumeSpec};
+use crate::load::{self, VolumeFilter};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Volume, VolumePhase};
 use crate::sql;
 
-/// Refuses what must not be decided by a row in doubt.
-pub(super) fn known(volume: &Volume) -> Result<(), Refused> {
-    if volume.doubt {
-        return Err(Refused::Behind {
+/// Rejects an operation on an unverified volume.
+pub(super) fn ensure_verified(volume: &Volume) -> Result<(), Rejected> {
+    if volume.unverified {
+        return Err(Rejected::StaleCatalogue {
             object: Object::new(Kind::Volume, &volume.name),
         });
     }
     Ok(())
 }
 
-/// Whether `seen` is above `row` in either part. Both only ever rise, so that either alone proves a later change.
-pub fn is_above(seen: View, row: View) -> bool {
-    seen.epoch > row.epoch || seen.config > row.config
+/// Whether the epoch or the membership version of a reported view is higher than that of the stored view.
+/// Both only increase, so either one proves a later change.
+pub fn is_newer_view(reported: View, stored: View) -> bool {
+    reported.epoch > stored.epoch || reported.config > stored.config
 }
 
 impl Apply<'_> {
-    /// A volume whose row can be decided by.
-    pub(super) async fn need_known(&mut self, id: VolumeId) -> Done<Volume> {
-        let volume = self.need_volume(id).await?;
-        known(&volume)?;
+    /// Loads a volume, and rejects the command if the volume is missing or unverified.
+    pub(super) async fn require_verified(&mut self, id: VolumeId) -> ApplyResult<Volume> {
+        let volume = self.require_volume(id).await?;
+        ensure_verified(&volume)?;
         Ok(volume)
     }
 
-    pub(super) async fn begin_history(&mut self, new: &NewHistory) -> Done {
-        let current = load::history(self.conn).await?;
-        if current.is_some_and(|history| history.id == new.id) {
+    pub(super) async fn begin_timeline(&mut self, new: &NewTimeline) -> ApplyResult {
+        let current = load::timeline(self.conn).await?;
+        if current.is_some_and(|timeline| timeline.id == new.id) {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::BEGIN_HISTORY)
+        sqlx::query(sql::BEGIN_TIMELINE)
             .bind(new.id.to_string())
             .bind(self.at)
             .execute(&mut *self.conn)
             .await?;
-        sqlx::query(sql::DOUBT_ALL)
+        sqlx::query(sql::MARK_ALL_UNVERIFIED)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
-        for blank in [sql::NONE_IS_BLANK, sql::NO_SNAPSHOT_IS_BLANK] {
-            sqlx::query(blank).execute(&mut *self.conn).await?;
+        for statement in [sql::MARK_VOLUMES_INITIALIZED, sql::MARK_SNAPSHOTS_INITIALIZED] {
+            sqlx::query(statement).execute(&mut *self.conn).await?;
         }
-        // Which of them were used since is not known.
+        // Any join token may have been used since the backup.
         sqlx::query(sql::DELETE_ALL_TOKENS)
             .execute(&mut *self.conn)
             .await?;
-        self.recall_authority(&new.authority).await?;
-        self.keep_snapshots().await?;
+        self.reset_cas_after_restore(&new.ca_certificate).await?;
+        self.preserve_pending_snapshots().await?;
         self.touch_all().await?;
         let object = Object::new(Kind::Cluster, new.id.to_string());
         let message = format!(
-            "The catalogue was restored from a backup of {} (entry {}).",
+            "The catalogue was restored from a backup taken at {} (log entry {}).",
             new.backup_at, new.backup_index
         );
-        self.event(Weight::Warning, "catalogue-restored", &object, &message)
+        self.event(Severity::Warning, "catalogue-restored", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn doubt_volumes(&mut self, seen: &[(VolumeId, View)]) -> Done {
+    pub(super) async fn mark_unverified(&mut self, reported: &[(VolumeId, View)]) -> ApplyResult {
         let mut changed = false;
-        for (id, view) in seen {
+        for (id, view) in reported {
             let Some(volume) = load::volume(self.conn, *id).await? else {
                 continue;
             };
-            // The proposer may have looked at rows older than these.
-            if volume.doubt || volume.phase == VolumePhase::Deleting || !is_above(*view, volume.row.view) {
+            // Check again: the proposer may have read older rows.
+            if volume.unverified
+                || volume.phase == VolumePhase::Deleting
+                || !is_newer_view(*view, volume.row.view)
+            {
                 continue;
             }
             changed = true;
-            if self.dry {
+            if self.dry_run {
                 continue;
             }
-            self.set_doubt(*id, true).await?;
+            self.set_unverified(*id, true).await?;
             let object = Object::new(Kind::Volume, &volume.name);
             let message = format!(
-                "Volume {} is locked: view {view} was seen, the catalogue has {}.",
+                "Volume {} is locked: a node reported view {view}, but the catalogue has view {}.",
                 volume.name, volume.row.view
             );
-            self.event(Weight::Warning, "volume-locked", &object, &message)
+            self.event(Severity::Warning, "volume-locked", &object, &message)
                 .await?;
         }
-        self.doubts_changed(changed).await
+        self.verification_changed(changed).await
     }
 
-    pub(super) async fn trust_volumes(&mut self, volumes: &[(VolumeId, View)]) -> Done {
+    pub(super) async fn mark_verified(&mut self, volumes: &[(VolumeId, View)]) -> ApplyResult {
         let mut changed = false;
         for (id, view) in volumes {
             let Some(volume) = load::volume(self.conn, *id).await? else {
                 continue;
             };
-            if !volume.doubt || volume.row.view != *view {
+            if !volume.unverified || volume.row.view != *view {
                 continue;
             }
             changed = true;
-            if self.dry {
+            if self.dry_run {
                 continue;
             }
-            self.set_doubt(*id, false).await?;
+            self.set_unverified(*id, false).await?;
             let object = Object::new(Kind::Volume, &volume.name);
             let message = format!(
-                "All that could know more of volume {} was heard; the catalogue is right about it.",
+                "Volume {} is unlocked: all nodes that could hold newer data have confirmed the \
+                 catalogue's record.",
                 volume.name
             );
-            self.event(Weight::Info, "volume-unlocked", &object, &message)
+            self.event(Severity::Info, "volume-unlocked", &object, &message)
                 .await?;
         }
-        self.doubts_changed(changed).await
+        self.verification_changed(changed).await
     }
 
-    async fn set_doubt(&mut self, id: VolumeId, doubt: bool) -> Done<()> {
-        sqlx::query(sql::SET_DOUBT)
-            .bind(doubt)
+    async fn set_unverified(&mut self, id: VolumeId, unverified: bool) -> ApplyResult<()> {
+        sqlx::query(sql::SET_UNVERIFIED)
+            .bind(unverified)
             .bind(integer(self.index))
             .bind(id.to_string())
             .execute(&mut *self.conn)
@@ -136,18 +142,18 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// What nodes are told depends on whether any row is in doubt.
-    async fn doubts_changed(&mut self, changed: bool) -> Done {
+    /// Marks every node's desired state as changed, because it depends on whether any volume is unverified.
+    async fn verification_changed(&mut self, changed: bool) -> ApplyResult {
         if !changed {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry {
+        if !self.dry_run {
             self.touch_all().await?;
         }
         Ok(Outcome::Changed)
     }
 
-    async fn touch_all(&mut self) -> Done<()> {
+    async fn touch_all(&mut self) -> ApplyResult<()> {
         sqlx::query(sql::TOUCH_ALL)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
@@ -155,29 +161,36 @@ impl Apply<'_> {
         Ok(())
     }
 
-    pub(super) async fn settle_history(&mut self, id: uuid::Uuid) -> Done {
-        let current = load::history(self.conn).await?;
-        let due = current.is_some_and(|history| history.id == id && history.unsettled);
-        if !due || !load::volumes_which(self.conn, Which::Doubted).await?.is_empty() {
+    pub(super) async fn complete_recovery(&mut self, id: uuid::Uuid) -> ApplyResult {
+        let current = load::timeline(self.conn).await?;
+        let due = current.is_some_and(|timeline| timeline.id == id && timeline.in_recovery);
+        if !due
+            || !load::volumes_matching(self.conn, VolumeFilter::Unverified)
+                .await?
+                .is_empty()
+        {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SETTLE_HISTORY).execute(&mut *self.conn).await?;
+        sqlx::query(sql::COMPLETE_RECOVERY)
+            .execute(&mut *self.conn)
+            .await?;
         self.touch_all().await?;
         let object = Object::new(Kind::Cluster, id.to_string());
-        let message = "Every node was heard since the catalogue was restored, and nothing is left that it does not know.";
-        self.event(Weight::Info, "catalogue-settled", &object, message)
+        let message = "Recovery is complete: every node has reported since the catalogue was restored, and no \
+             unknown data remains.";
+        self.event(Severity::Info, "catalogue-settled", &object, message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn adopt_volume(&mut self, adoption: &Adoption) -> Done {
+    pub(super) async fn adopt_volume(&mut self, adoption: &Adoption) -> ApplyResult {
         let object = Object::new(Kind::Volume, &adoption.name);
         let before = load::volume(self.conn, adoption.volume).await?;
         self.check_adoption(adoption, before.as_ref(), &object).await?;
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         let id = adoption.volume.to_string();
@@ -189,7 +202,7 @@ impl Apply<'_> {
             .execute(&mut *self.conn)
             .await?;
         for replica in &adoption.replicas {
-            // The backup may be of a moment when the volume was about to go back, and it did not.
+            // The backup may have been taken during a rollback that was later undone.
             sqlx::query(sql::DELETE_TOMBSTONE)
                 .bind(&id)
                 .bind(replica.replica.0)
@@ -212,15 +225,15 @@ impl Apply<'_> {
                 .await?;
         }
         self.store_adopted(adoption).await?;
-        self.set_doubt(adoption.volume, false).await?;
+        self.set_unverified(adoption.volume, false).await?;
         self.touch_all().await?;
         let message = format!(
             "Volume {} was adopted from its replicas at view {}.",
             adoption.name, adoption.view
         );
-        self.event(Weight::Warning, "volume-adopted", &object, &message)
+        self.event(Severity::Warning, "volume-adopted", &object, &message)
             .await?;
-        let row = self.need_volume(adoption.volume).await?.row;
+        let row = self.require_volume(adoption.volume).await?.row;
         Ok(Outcome::Row(Box::new(row)))
     }
 
@@ -229,34 +242,34 @@ impl Apply<'_> {
         adoption: &Adoption,
         before: Option<&Volume>,
         object: &Object,
-    ) -> Done<()> {
+    ) -> ApplyResult<()> {
         match (before, adoption.expect) {
             (Some(volume), _) if volume.phase == VolumePhase::Deleting => {
-                return Err(Refused::State {
+                return Err(Rejected::State {
                     object: object.clone(),
                     state: "is being deleted".into(),
                 }
                 .into());
             }
-            (Some(volume), Some(expected)) if volume.row.revision == expected && volume.doubt => {
+            (Some(volume), Some(expected)) if volume.row.revision == expected && volume.unverified => {
                 let (new, old) = (adoption.view, volume.row.view);
                 if new.epoch <= old.epoch || new.config <= old.config || volume.name != adoption.name {
-                    return Err(Refused::Behind {
+                    return Err(Rejected::StaleCatalogue {
                         object: object.clone(),
                     }
                     .into());
                 }
             }
-            (Some(volume), Some(_)) if !volume.doubt => {
-                let state = "is not locked; there is nothing to adopt".into();
-                return Err(Refused::State {
+            (Some(volume), Some(_)) if !volume.unverified => {
+                let state = "is not locked and does not need to be adopted".into();
+                return Err(Rejected::State {
                     object: object.clone(),
                     state,
                 }
                 .into());
             }
             (Some(volume), expected) => {
-                return Err(Refused::Revision {
+                return Err(Rejected::Revision {
                     object: object.clone(),
                     expected: expected.unwrap_or(0),
                     current: volume.row.revision,
@@ -264,15 +277,15 @@ impl Apply<'_> {
                 .into());
             }
             (None, Some(_)) => {
-                return Err(Refused::NoSuch {
+                return Err(Rejected::NotFound {
                     object: object.clone(),
                 }
                 .into());
             }
             (None, None) => {
                 if load::volume_named(self.conn, &adoption.name).await?.is_some() {
-                    let difference = "another volume has the name".into();
-                    return Err(Refused::Exists {
+                    let difference = "another volume has the same name".into();
+                    return Err(Rejected::Exists {
                         object: object.clone(),
                         difference,
                     }
@@ -281,8 +294,8 @@ impl Apply<'_> {
             }
         }
         if !adoption.replicas.iter().any(|replica| replica.joined.is_some()) {
-            let state = "would have no replica in sync".into();
-            return Err(Refused::State {
+            let state = "would have no in-sync replica".into();
+            return Err(Rejected::State {
                 object: object.clone(),
                 state,
             }
@@ -294,36 +307,40 @@ impl Apply<'_> {
                 .is_none()
             {
                 let name = format!("{} on {}", replica.pool, replica.node);
-                return Err(Refused::NoSuch {
+                return Err(Rejected::NotFound {
                     object: Object::new(Kind::Pool, name),
                 }
                 .into());
             }
         }
         if let Some(owner) = &adoption.owner {
-            let node = self.need_node(&owner.node).await?;
-            let of = before.map_or(&adoption.tenant, |volume| &volume.wish.tenant);
-            // What a tenant's node says it has is not the tenant's for that.
-            if let Some(whose) = node.tenant.as_ref().filter(|whose| of.as_ref() != Some(whose)) {
+            let node = self.require_node(&owner.node).await?;
+            let volume_tenant = before.map_or(&adoption.tenant, |volume| &volume.spec.tenant);
+            // A volume does not belong to a tenant just because the tenant's node claims it.
+            if let Some(node_tenant) = node
+                .tenant
+                .as_ref()
+                .filter(|node_tenant| volume_tenant.as_ref() != Some(node_tenant))
+            {
                 let state = format!(
-                    "is claimed by an engine on node {} of tenant {whose}: if it is theirs, say so with --tenant; if not, \
-                     delete that node first",
+                    "is claimed by an engine on node {} of tenant {node_tenant}: if the volume belongs to that \
+                     tenant, pass --tenant; otherwise delete that node first",
                     node.name
                 );
                 let object = object.clone();
-                return Err(Refused::State { object, state }.into());
+                return Err(Rejected::State { object, state }.into());
             }
         }
         Ok(())
     }
 
-    async fn insert_adopted(&mut self, adoption: &Adoption) -> Done<()> {
-        let wish = VolumeWish {
+    async fn insert_adopted(&mut self, adoption: &Adoption) -> ApplyResult<()> {
+        let spec = StoredVolumeSpec {
             size: adoption.size,
             replicas: u8::try_from(adoption.replicas.len()).ok(),
             min_in_sync: Some(adoption.min_in_sync),
             tenant: adoption.tenant.clone(),
-            ..VolumeWish::default()
+            ..StoredVolumeSpec::default()
         };
         sqlx::query(sql::INSERT_ADOPTED)
             .bind(adoption.volume.to_string())
@@ -331,7 +348,7 @@ impl Apply<'_> {
             .bind(integer(adoption.size))
             .bind(adoption.lineage.to_string())
             .bind(adoption.min_in_sync)
-            .bind(json(&wish)?)
+            .bind(json(&spec)?)
             .bind(self.at)
             .bind(integer(self.index))
             .bind(&adoption.tenant)
@@ -340,8 +357,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// The row and the attachment.
-    async fn store_adopted(&mut self, adoption: &Adoption) -> Done<()> {
+    /// Stores the row and the attachment of an adopted volume.
+    async fn store_adopted(&mut self, adoption: &Adoption) -> ApplyResult<()> {
         let id = adoption.volume.to_string();
         let Epoch(epoch) = adoption.view.epoch;
         let ConfigSeq(config) = adoption.view.config;
@@ -360,8 +377,8 @@ impl Apply<'_> {
             .await?;
         self.set_phase(adoption.volume, VolumePhase::Available).await?;
         if let Some(owner) = &adoption.owner {
-            // It may have been one when the backup was made.
-            self.remove_guest(adoption.volume, &owner.node).await?;
+            // The node may have been a secondary when the backup was taken.
+            self.remove_secondary(adoption.volume, &owner.node).await?;
         }
         match &adoption.owner {
             None => sqlx::query(sql::DELETE_ATTACHMENT).bind(&id),

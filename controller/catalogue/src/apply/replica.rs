@@ -1,31 +1,34 @@
-//! Replicas that come and go while a volume is used, nodes that are emptied, volumes that grow. Which member may go, and
-//! when, is decided by `stor_replication::volume_row::decide`; here it is stored and told.
+//! Online addition and removal of replicas, node evacuation, and volume resizing.
+//!
+//! `stor_replication::volume_row::decide` decides whether and when a replica may be removed. This module
+//! stores the result and records events.
 
 use stor_replication::ids::{ReplicaId, View, VolumeId};
-use stor_replication::volume_row::{Change, MemberState, Refusal, VolumeRow, decide};
+use stor_replication::volume_row::{Change, Rejection, SyncState, VolumeRow, decide};
 
-use super::view_change::refused;
-use super::{Apply, Done, Weight, expect_revision};
-use crate::command::{Leaving, Placement};
-use crate::feature_version::{DIFFERENCES_KEPT, FAULT_RECOVERY, REPLACED_IN_ORDER};
+use super::view_change::view_rejected;
+use super::{Apply, ApplyResult, Severity, expect_revision};
+use crate::command::{EvacuationMode, Placement};
+use crate::feature_version::{FAULT_RECOVERY, ORDERED_REPLACEMENT, PERSISTENT_MISMATCHES};
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Node, Volume, VolumePhase};
 use crate::sql;
 
-/// One more copy of a place where two differ makes two that agree, and the next scrub would take them for right, whichever was
-/// copied.
+/// Rejects a new replica while the existing ones have mismatched extents. The new replica would agree with
+/// its source, and the next scrub would treat that majority as correct even if the source was corrupt.
 //= docs/replication.md#C2
-fn no_false_majority(volume: &Volume, level: u32) -> Done<()> {
-    let Some(differ) = volume.differing() else {
+fn prevent_false_majority(volume: &Volume, version: u32) -> ApplyResult<()> {
+    let Some(mismatch) = volume.describe_mismatches() else {
         return Ok(());
     };
     let name = &volume.name;
-    let state = if level >= DIFFERENCES_KEPT {
-        format!("gets no further replica, which might be of the wrong copy, while its copies {differ}")
+    let state = if version >= PERSISTENT_MISMATCHES {
+        format!("cannot get a new replica, which might copy corrupt data, while its replicas {mismatch}")
     } else {
-        // Word for word as the version before: the audit log keeps refusals.
+        // The wording must match the previous release exactly, because rejections are stored in the audit
+        // log.
         let left = volume.scrub.as_ref().map_or(0, |scrub| scrub.remaining);
         format!(
             "has places where its copies differ ({left} in its last scrub), and a further copy of either would count as a proof: say first \
@@ -33,22 +36,28 @@ fn no_false_majority(volume: &Volume, level: u32) -> Done<()> {
         )
     };
     let object = Object::new(Kind::Volume, name);
-    Err(Refused::State { object, state }.into())
+    Err(Rejected::State { object, state }.into())
 }
 
-/// Two replicas on one node are one disk, however many are in sync.
-/// A `lost` replica may be replaced in its own pool, which has new storage.
-fn one_per_node(volume: &Volume, placement: &Placement, replaces: Option<ReplicaId>, lost: bool) -> Done<()> {
-    let held = volume.row.replicas.iter().find(|(id, member)| {
-        let pool = volume.places.get(id).map(|place| place.pool.as_str());
+/// Rejects a second replica on the same node, which adds no redundancy even if both are in sync. A replica
+/// may move to another pool of its node, and a `lost` replica may be replaced in its own pool, which has new
+/// storage.
+fn ensure_one_per_node(
+    volume: &Volume,
+    placement: &Placement,
+    replaces: Option<ReplicaId>,
+    lost: bool,
+) -> ApplyResult<()> {
+    let conflict = volume.row.replicas.iter().find(|(id, member)| {
+        let pool = volume.locations.get(id).map(|location| location.pool.as_str());
         let moves = replaces == Some(**id) && (lost || pool != Some(placement.pool.as_str()));
         member.node == placement.node && !moves
     });
-    if held.is_none() {
+    if conflict.is_none() {
         return Ok(());
     }
-    let why = format!("node {} has a replica of the volume by now", placement.node);
-    Err(Refused::PlacementStale { why }.into())
+    let reason = format!("node {} now has a replica of the volume", placement.node);
+    Err(Rejected::PlacementStale { reason }.into())
 }
 
 impl Apply<'_> {
@@ -57,18 +66,22 @@ impl Apply<'_> {
         id: VolumeId,
         placement: &Placement,
         replaces: Option<ReplicaId>,
-    ) -> Done {
-        let volume = self.need_known(id).await?;
-        available(&volume)?;
+    ) -> ApplyResult {
+        let volume = self.require_verified(id).await?;
+        ensure_available(&volume)?;
         if let Some(old) = replaces {
             if !volume.row.replicas.contains_key(&old) {
-                return Err(refused(&volume, Refusal::NoSuchReplica { replica: old }).into());
+                return Err(view_rejected(&volume, Rejection::NoSuchReplica { replica: old }).into());
             }
-            if volume.places.values().any(|place| place.replaces == replaces) {
+            if volume
+                .locations
+                .values()
+                .any(|location| location.replaces == replaces)
+            {
                 return Ok(Outcome::Unchanged);
             }
         }
-        let in_order = self.level >= REPLACED_IN_ORDER;
+        let ordered_replacement = self.feature_version >= ORDERED_REPLACEMENT;
         let (lost, failed) = match replaces {
             Some(old) => (
                 self.replica_is_lost(&volume, old).await?,
@@ -76,23 +89,26 @@ impl Apply<'_> {
             ),
             None => (false, false),
         };
-        if in_order {
-            one_per_node(&volume, placement, replaces, lost)?;
+        if ordered_replacement {
+            ensure_one_per_node(&volume, placement, replaces, lost)?;
         }
-        // What is lost can't be asked which copy is right; of what is there, moving one copy must not decide it.
+        // A lost replica cannot take part in resolving a mismatch, so it may always be replaced. Moving an
+        // available replica must not decide the mismatch.
         let good = replaces.and_then(|old| volume.row.replicas.get(&old));
-        let good = good.filter(|old| old.state == MemberState::InSync);
-        let judges = match good {
+        let good = good.filter(|old| old.state == SyncState::InSync);
+        let affects_majority = match good {
             Some(old) => {
-                // A tenant moves his volumes too, and knows of no node but his own.
+                // Bypass the tenant filter: tenants move their volumes too, but can only see their own nodes.
                 let node = load::node(self.conn, &old.node).await?;
-                let there = |node: Node| node.offline_since.is_none() && node.leaving != Some(Leaving::Lost);
-                in_order && !failed && node.is_some_and(there)
+                let is_online = |node: Node| {
+                    node.offline_since.is_none() && node.evacuation != Some(EvacuationMode::Lost)
+                };
+                ordered_replacement && !failed && node.is_some_and(is_online)
             }
             None => replaces.is_none(),
         };
-        if judges {
-            no_false_majority(&volume, self.level)?;
+        if affects_majority {
+            prevent_false_majority(&volume, self.feature_version)?;
         }
         let size = volume.row.size.max(volume.grow_to.unwrap_or(0));
         self.check_placement(size, placement).await?;
@@ -102,11 +118,11 @@ impl Apply<'_> {
             .await?;
         let (replica, node) = (ReplicaId(next), placement.node.clone());
         let row = decide(&volume.row, &Change::Place { replica, node })
-            .map_err(|refusal| refused(&volume, refusal))?;
-        if self.dry {
+            .map_err(|rejection| view_rejected(&volume, rejection))?;
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
-        sqlx::query(sql::INSERT_FURTHER_REPLICA)
+        sqlx::query(sql::INSERT_UNSYNCED_REPLICA)
             .bind(id.to_string())
             .bind(next)
             .bind(&placement.node)
@@ -114,100 +130,117 @@ impl Apply<'_> {
             .bind(replaces.map(|old| old.0))
             .execute(&mut *self.conn)
             .await?;
-        self.note_number(id, replica).await?;
+        self.reserve_replica_number(id, replica).await?;
         let row = self.store_row(&volume, row).await?;
         self.touch(&placement.node).await?;
         let old = replaces.and_then(|old| volume.row.replicas.get(&old));
-        let place = old.map_or_else(String::new, |old| {
-            format!(", in place of the one on {}", old.node)
+        let location = old.map_or_else(String::new, |old| {
+            format!(", replacing the replica on node {}", old.node)
         });
         let (name, pool, node) = (&volume.name, &placement.pool, &placement.node);
-        let message = format!("Volume {name} gets a further replica on node {node} (pool {pool}){place}.");
+        let message =
+            format!("A replica of volume {name} is being added on node {node} (pool {pool}){location}.");
         let object = Object::new(Kind::Volume, name);
-        self.event(Weight::Info, "replica-placed", &object, &message)
+        self.event(Severity::Info, "replica-placed", &object, &message)
             .await?;
         Ok(Outcome::Row(Box::new(row)))
     }
 
-    pub(super) async fn leave_replica(&mut self, id: VolumeId, replica: ReplicaId) -> Done {
-        let volume = self.need_known(id).await?;
-        available(&volume)?;
-        let row = match decide(&volume.row, &Change::Leave { replica }) {
+    pub(super) async fn remove_replica(&mut self, id: VolumeId, replica: ReplicaId) -> ApplyResult {
+        let volume = self.require_verified(id).await?;
+        ensure_available(&volume)?;
+        let row = match decide(&volume.row, &Change::RequestRemoval { replica }) {
             Ok(row) => row,
-            // Asked again.
-            Err(Refusal::NothingToDo { .. }) => return Ok(Outcome::Unchanged),
-            Err(refusal) => return Err(refused(&volume, refusal).into()),
+            // A repeated request.
+            Err(Rejection::NothingToDo { .. }) => return Ok(Outcome::Unchanged),
+            Err(rejection) => return Err(view_rejected(&volume, rejection).into()),
         };
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let waits = row.replicas.contains_key(&replica);
+        let is_pending = row.replicas.contains_key(&replica);
         let row = self.store_row(&volume, row).await?;
-        if waits {
+        if is_pending {
             let node = volume
                 .row
                 .replicas
                 .get(&replica)
                 .map_or("?", |member| &member.node);
             let message = format!(
-                "The replica of volume {} on node {node} is to go, as soon as its engine can do without it.",
+                "The replica of volume {} on node {node} will be removed as soon as its engine no longer \
+                 needs it.",
                 volume.name
             );
             let object = Object::new(Kind::Volume, &volume.name);
-            self.event(Weight::Info, "replica-leaving", &object, &message)
+            self.event(Severity::Info, "replica-leaving", &object, &message)
                 .await?;
         }
         Ok(Outcome::Row(Box::new(row)))
     }
 
-    /// A replica that has caught up takes the place of the one it was made for. While another one is behind, that one stays: it is the only
-    /// other copy of what was written meanwhile. It goes with the next that is in sync.
-    pub(super) fn succeed(&self, volume: &Volume, row: VolumeRow, member: ReplicaId) -> VolumeRow {
-        let old = if self.level >= REPLACED_IN_ORDER {
+    /// Starts removing the replica that a newly in-sync replica replaces. While any other replica is out of
+    /// sync, the old replica stays, because it is the only other one with the recent writes. It is then
+    /// removed when the next replica becomes in sync.
+    pub(super) fn remove_replaced(&self, volume: &Volume, row: VolumeRow, member: ReplicaId) -> VolumeRow {
+        let old = if self.feature_version >= ORDERED_REPLACEMENT {
             volume.replaced(&row)
         } else {
-            let place = volume.places.get(&member);
-            place.and_then(|place| place.replaces).into_iter().collect()
+            let location = volume.locations.get(&member);
+            location
+                .and_then(|location| location.replaces)
+                .into_iter()
+                .collect()
         };
-        // Refused where the minimum forbids it or it is gone: then there is one more.
+        // The removal is rejected if it would violate the in-sync minimum, which leaves an extra replica, or
+        // if the replica no longer exists.
         old.into_iter().fold(row, |row, replica| {
-            decide(&row, &Change::Leave { replica }).unwrap_or(row)
+            decide(&row, &Change::RequestRemoval { replica }).unwrap_or(row)
         })
     }
 
-    /// One whose place was taken stays while any is behind, also when it was to go already.
+    /// Keeps replaced replicas while any replica is out of sync, even those already marked for removal.
     pub(super) fn keep_replaced(&self, volume: &Volume, mut row: VolumeRow) -> VolumeRow {
-        let whole = row
+        let all_in_sync = row
             .replicas
             .values()
-            .all(|member| member.state == MemberState::InSync);
-        if self.level >= REPLACED_IN_ORDER && !whole {
-            for old in volume.places.values().filter_map(|place| place.replaces) {
+            .all(|member| member.state == SyncState::InSync);
+        if self.feature_version >= ORDERED_REPLACEMENT && !all_in_sync {
+            for old in volume.locations.values().filter_map(|location| location.replaces) {
                 if let Some(member) = row.replicas.get_mut(&old) {
-                    member.leaving = false;
+                    member.pending_removal = false;
                 }
             }
         }
         row
     }
 
-    /// Replicas that are no more in the row: their files are to be removed.
-    pub(super) async fn bury_left(&mut self, before: &Volume, row: &VolumeRow) -> Done<()> {
+    /// Creates tombstones for the replicas that are no longer in the row, so that their nodes delete the
+    /// files.
+    pub(super) async fn tombstone_removed_replicas(
+        &mut self,
+        before: &Volume,
+        row: &VolumeRow,
+    ) -> ApplyResult<()> {
         for (replica, member) in &before.row.replicas {
             if row.replicas.contains_key(replica) {
                 continue;
             }
-            self.note_number(row.volume, *replica).await?;
-            self.bury_replica(before, *replica, None).await?;
+            self.reserve_replica_number(row.volume, *replica).await?;
+            self.create_tombstone(before, *replica, None).await?;
             sqlx::query(sql::DELETE_REPLICA)
                 .bind(row.volume.to_string())
                 .bind(replica.0)
                 .execute(&mut *self.conn)
                 .await?;
-            // Whoever takes its place takes that which it was to take.
-            let next = before.places.get(replica).and_then(|place| place.replaces);
-            let next = next.filter(|next| self.level >= REPLACED_IN_ORDER && row.replicas.contains_key(next));
-            sqlx::query(sql::PASS_REPLACES_ON)
+            // A replica that was replacing the removed one now replaces the removed one's own predecessor.
+            let next = before
+                .locations
+                .get(replica)
+                .and_then(|location| location.replaces);
+            let next = next.filter(|next| {
+                self.feature_version >= ORDERED_REPLACEMENT && row.replicas.contains_key(next)
+            });
+            sqlx::query(sql::REDIRECT_REPLACES)
                 .bind(next.map(|next| next.0))
                 .bind(row.volume.to_string())
                 .bind(replica.0)
@@ -216,17 +249,21 @@ impl Apply<'_> {
             self.touch(&member.node).await?;
             let object = Object::new(Kind::Volume, &before.name);
             let message = format!(
-                "Volume {} has no replica on node {} any more.",
+                "The replica of volume {} on node {} was removed.",
                 before.name, member.node
             );
-            self.event(Weight::Info, "replica-left", &object, &message)
+            self.event(Severity::Info, "replica-left", &object, &message)
                 .await?;
         }
         Ok(())
     }
 
-    /// A number that was given once is never given again.
-    pub(super) async fn note_number(&mut self, volume: VolumeId, replica: ReplicaId) -> Done<()> {
+    /// Records a replica number as used, so that it is never assigned again.
+    pub(super) async fn reserve_replica_number(
+        &mut self,
+        volume: VolumeId,
+        replica: ReplicaId,
+    ) -> ApplyResult<()> {
         sqlx::query(sql::SET_NUMBERS)
             .bind(replica.0 + 1)
             .bind(volume.to_string())
@@ -235,39 +272,39 @@ impl Apply<'_> {
         Ok(())
     }
 
-    pub(super) async fn empty_node(&mut self, name: &str, leaving: Option<Leaving>) -> Done {
-        let node = self.need_node(name).await?;
-        if node.leaving == leaving {
+    pub(super) async fn evacuate_node(&mut self, name: &str, mode: Option<EvacuationMode>) -> ApplyResult {
+        let node = self.require_node(name).await?;
+        if node.evacuation == mode {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SET_NODE_LEAVING)
-            .bind(leaving.map(Leaving::word))
+        sqlx::query(sql::SET_NODE_EVACUATION)
+            .bind(mode.map(EvacuationMode::word))
             .bind(integer(self.index))
             .bind(name)
             .execute(&mut *self.conn)
             .await?;
         let object = Object::new(Kind::Node, name);
-        let (weight, kind, message) = match leaving {
-            Some(Leaving::Drain) => (
-                Weight::Info,
+        let (severity, kind, message) = match mode {
+            Some(EvacuationMode::Drain) => (
+                Severity::Info,
                 "node-draining",
                 format!("Node {name} is being drained: its replicas move to other nodes."),
             ),
-            Some(Leaving::Lost) => (
-                Weight::Warning,
+            Some(EvacuationMode::Lost) => (
+                Severity::Warning,
                 "node-lost",
-                format!("Node {name} was declared lost: its replicas are replaced on other nodes."),
+                format!("Node {name} was declared lost: its replicas will be rebuilt on other nodes."),
             ),
             None => (
-                Weight::Info,
+                Severity::Info,
                 "node-undrained",
-                format!("Node {name} may hold replicas again."),
+                format!("Node {name} accepts replicas again."),
             ),
         };
-        self.event(weight, kind, &object, &message).await?;
+        self.event(severity, kind, &object, &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -277,109 +314,120 @@ impl Apply<'_> {
         expect: Option<u64>,
         size: u64,
         pools: &[Placement],
-    ) -> Done {
+    ) -> ApplyResult {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
-        let volume = self.need_known(volume.row.volume).await?;
-        available(&volume)?;
-        let wanted = volume.row.size.max(volume.grow_to.unwrap_or(0));
-        if size == wanted {
+        let volume = self.require_verified(volume.row.volume).await?;
+        ensure_available(&volume)?;
+        let target = volume.row.size.max(volume.grow_to.unwrap_or(0));
+        if size == target {
             return Ok(Outcome::Unchanged);
         }
         expect_revision(&object, expect, volume.row.revision)?;
-        if size < wanted {
+        if size < target {
             // A repeated older request must not undo a pending resize; that takes a cancellation.
-            return Err(refused(&volume, Refusal::Smaller { size: wanted }).into());
+            return Err(view_rejected(&volume, Rejection::CannotShrink { size: target }).into());
         }
-        self.check_quota(volume.wish.tenant.as_deref(), (0, size - wanted), &[])
+        self.check_quota(volume.spec.tenant.as_deref(), (0, size - target), &[])
             .await?;
         for pool in pools {
-            self.check_placement(size - wanted, pool).await?;
+            self.check_placement(size - target, pool).await?;
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         self.set_grow_to(volume.row.volume, Some(size)).await?;
         self.touch_replica_nodes(&volume).await?;
         let message = format!(
-            "Volume {name} grows from {} to {}.",
+            "Volume {name} is being resized from {} to {}.",
             stor_api::size::format(volume.row.size),
             stor_api::size::format(size)
         );
-        self.event(Weight::Info, "volume-growing", &object, &message)
+        self.event(Severity::Info, "volume-growing", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    /// Lowering it lets an engine remove members that are away, and go on (R16). It is not raised above what is in sync
-    /// now: I/O would stop at once.
+    /// Sets the minimum number of in-sync replicas. Lowering it allows the engine to remove offline replicas
+    /// and resume I/O (R16). It cannot be raised above the current number of in-sync replicas, because I/O
+    /// would stop immediately.
     //= docs/replication.md#R16
-    pub(super) async fn set_least_in_sync(&mut self, name: &str, expect: Option<u64>, least: u8) -> Done {
+    pub(super) async fn set_min_in_sync(
+        &mut self,
+        name: &str,
+        expect: Option<u64>,
+        minimum: u8,
+    ) -> ApplyResult {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
-        let volume = self.need_known(volume.row.volume).await?;
-        available(&volume)?;
-        if volume.row.min_in_sync == least {
+        let volume = self.require_verified(volume.row.volume).await?;
+        ensure_available(&volume)?;
+        if volume.row.min_in_sync == minimum {
             return Ok(Outcome::Unchanged);
         }
         expect_revision(&object, expect, volume.row.revision)?;
-        let (left, min) = (volume.row.in_sync().count(), usize::from(least));
+        let (left, min) = (volume.row.in_sync().count(), usize::from(minimum));
         if min > left {
-            return Err(refused(&volume, Refusal::TooFewInSync { left, min }).into());
+            return Err(view_rejected(&volume, Rejection::TooFewInSync { left, min }).into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         let row = VolumeRow {
-            min_in_sync: least,
+            min_in_sync: minimum,
             ..volume.row.clone()
         };
         self.store_row(&volume, row).await?;
         let before = volume.row.min_in_sync;
         let message = format!(
-            "Volume {name} is written with at least {least} replicas in sync; before, it was {before}."
+            "The minimum number of in-sync replicas of volume {name} was changed from {before} to {minimum}."
         );
-        self.event(Weight::Info, "volume-changed", &object, &message)
+        self.event(Severity::Info, "volume-changed", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
     //= docs/replication.md#G3
-    pub(super) async fn grow_volume(&mut self, id: VolumeId, size: u64, expect: Option<View>) -> Done {
-        let volume = self.need_known(id).await?;
+    pub(super) async fn grow_volume(&mut self, id: VolumeId, size: u64, expect: Option<View>) -> ApplyResult {
+        let volume = self.require_verified(id).await?;
         if volume.row.size >= size {
             return Ok(Outcome::Unchanged);
         }
         // The resize was cancelled after this was proposed.
-        if self.level >= FAULT_RECOVERY && volume.grow_to.is_none_or(|target| target < size) {
+        if self.feature_version >= FAULT_RECOVERY && volume.grow_to.is_none_or(|target| target < size) {
             return Ok(Outcome::Unchanged);
         }
-        // Whoever joined since may not have the room yet.
+        // A replica that joined the in-sync set after the proposal may not have grown yet.
         let current = volume.row.view;
         if let Some(expected) = expect.filter(|expected| *expected != current) {
-            return Err(refused(&volume, Refusal::ViewChanged { expected, current }).into());
+            return Err(view_rejected(&volume, Rejection::ViewChanged { expected, current }).into());
         }
-        let row = decide(&volume.row, &Change::Grow { size }).map_err(|refusal| refused(&volume, refusal))?;
-        if self.dry {
+        let row = decide(&volume.row, &Change::Grow { size })
+            .map_err(|rejection| view_rejected(&volume, rejection))?;
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let left = volume.grow_to.filter(|wanted| *wanted > size);
-        self.set_grow_to(id, left).await?;
-        self.fail_of_grown(id).await?;
+        let remaining_target = volume.grow_to.filter(|requested| *requested > size);
+        self.set_grow_to(id, remaining_target).await?;
+        self.fail_snapshots_after_resize(id).await?;
         let row = self.store_row(&volume, row).await?;
         self.touch_replica_nodes(&volume).await?;
         let object = Object::new(Kind::Volume, &volume.name);
-        let message = format!("Volume {} has {} now.", volume.name, stor_api::size::format(size));
-        self.event(Weight::Info, "volume-grown", &object, &message)
+        let message = format!(
+            "Volume {} was resized to {}.",
+            volume.name,
+            stor_api::size::format(size)
+        );
+        self.event(Severity::Info, "volume-grown", &object, &message)
             .await?;
         Ok(Outcome::Row(Box::new(row)))
     }
 
-    pub(super) async fn set_grow_to(&mut self, volume: VolumeId, size: Option<u64>) -> Done<()> {
+    pub(super) async fn set_grow_to(&mut self, volume: VolumeId, size: Option<u64>) -> ApplyResult<()> {
         sqlx::query(sql::SET_GROW_TO)
             .bind(size.map(integer))
             .bind(integer(self.index))
@@ -390,14 +438,14 @@ impl Apply<'_> {
     }
 }
 
-pub(super) fn available(volume: &Volume) -> Done<()> {
+pub(super) fn ensure_available(volume: &Volume) -> ApplyResult<()> {
     let state = match volume.phase {
         VolumePhase::Available => return Ok(()),
         VolumePhase::Creating => "is still being created",
         VolumePhase::Deleting => "is being deleted",
     };
     let object = Object::new(Kind::Volume, &volume.name);
-    Err(Refused::State {
+    Err(Rejected::State {
         object,
         state: state.into(),
     }

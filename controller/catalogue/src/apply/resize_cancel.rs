@@ -5,24 +5,24 @@
 
 use stor_api::size;
 
-use super::{Apply, Done, Weight, expect_revision};
+use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::feature_version::FAULT_RECOVERY;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::sql;
 
 impl Apply<'_> {
-    pub(super) async fn cancel_resize(&mut self, name: &str, expect: Option<u64>) -> Done {
+    pub(super) async fn cancel_resize(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
-        self.need_level(FAULT_RECOVERY, &object)?;
-        let volume = self.need_known(volume.row.volume).await?;
+        self.require_feature_version(FAULT_RECOVERY, &object)?;
+        let volume = self.require_verified(volume.row.volume).await?;
         if volume.grow_to.is_none() {
             return Ok(Outcome::Unchanged);
         }
         expect_revision(&object, expect, volume.row.revision)?;
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::NOTE_CANCELLED_SIZE)
@@ -32,8 +32,8 @@ impl Apply<'_> {
         self.set_grow_to(volume.row.volume, None).await?;
         self.touch_replica_nodes(&volume).await?;
         let size = size::format(volume.row.size);
-        let message = format!("The resize of volume {name} was cancelled; it keeps {size}.");
-        self.event(Weight::Info, "resize-cancelled", &object, &message)
+        let message = format!("The resize of volume {name} was cancelled; its size remains {size}.");
+        self.event(Severity::Info, "resize-cancelled", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }

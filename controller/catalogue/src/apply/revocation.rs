@@ -1,38 +1,39 @@
 //! Revocation of the keys of nodes and controllers.
 
-use super::{Apply, Done};
-use crate::ca::{self, MOST_KEYS};
+use super::{Apply, ApplyResult};
+use crate::ca::{self, MAX_NODE_KEYS};
 use crate::load;
-use crate::outcome::{Object, Outcome, Refused};
+use crate::outcome::{Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::sql;
 
 impl Apply<'_> {
-    /// Before a node joins with a key: there has to be room to remember it on the day it is worth nothing. So nodes can always
-    /// be deleted.
-    pub(super) async fn need_room_for_key(&mut self, tenant: Option<&str>, object: &Object) -> Done<()> {
+    /// Checks the key limit before a node joins. Every key in use reserves an entry in the revocation list,
+    /// so a node can always be deleted.
+    pub(super) async fn check_key_limit(&mut self, tenant: Option<&str>, object: &Object) -> ApplyResult<()> {
         let count: u64 = sqlx::query_scalar(sql::COUNT_KEYS)
             .bind(tenant)
             .fetch_one(&mut *self.conn)
             .await?;
-        if count < MOST_KEYS {
+        if count < MAX_NODE_KEYS {
             return Ok(());
         }
-        let whose = tenant.map_or_else(
+        let scope = tenant.map_or_else(
             || "of the cluster".to_owned(),
             |tenant| format!("of tenant {tenant}"),
         );
         let state = format!(
-            "can't join: the nodes {whose} have used up {MOST_KEYS} keys, the most that are remembered. Another authority for \
-             the cluster makes room: storctl controller rotate-authority, then with --finish"
+            "cannot join: the nodes {scope} have reached the limit of {MAX_NODE_KEYS} active and revoked keys. \
+             Rotate the CA to clear the revoked keys: run `storctl controller rotate-authority`, then run \
+             it again with --finish"
         );
         let object = object.clone();
-        Err(Refused::State { object, state }.into())
+        Err(Rejected::State { object, state }.into())
     }
 
-    /// A key that is nobody's any more. It is remembered for as long as the authority is believed: between nodes the dates of
-    /// certificates don't count.
-    pub(super) async fn revoke(&mut self, key: &str, tenant: Option<&str>) -> Done<()> {
+    /// Adds a key to the revocation list. It stays there as long as its CA is trusted, because nodes ignore
+    /// certificate dates on connections between them.
+    pub(super) async fn revoke(&mut self, key: &str, tenant: Option<&str>) -> ApplyResult<()> {
         sqlx::query(sql::REVOKE)
             .bind(key)
             .bind(integer(self.index))
@@ -42,22 +43,23 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Whoever has such a key and was taken for the owner of its name, because the backup knew nothing better, is not.
-    pub(super) async fn recall_revoked(&mut self, keys: &[String]) -> Done {
-        let unsettled = load::history(self.conn)
+    /// Restores revocations that nodes report during recovery, and removes the enrollments that the backup
+    /// still lists for those keys.
+    pub(super) async fn recover_revoked_keys(&mut self, keys: &[String]) -> ApplyResult {
+        let in_recovery = load::timeline(self.conn)
             .await?
-            .is_some_and(|history| history.unsettled);
-        let known = ca::revoked(self.conn).await?;
-        let new = |key: &&String| !known.contains(&stor_pki::KeyId((*key).clone()));
+            .is_some_and(|timeline| timeline.in_recovery);
+        let revoked = ca::revoked(self.conn).await?;
+        let new = |key: &&String| !revoked.contains(&stor_pki::KeyId((*key).clone()));
         let new: Vec<&String> = keys.iter().filter(new).collect();
-        if !unsettled || new.is_empty() {
+        if !in_recovery || new.is_empty() {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         for key in new {
-            // Nobody's room: whose it was is not known.
+            // The key's tenant is unknown, so the key counts towards no key limit.
             self.revoke(key, Some("")).await?;
             sqlx::query(sql::DELETE_IDENTITY_OF_KEY)
                 .bind(key)

@@ -1,155 +1,176 @@
-//! Volumes that go back to a snapshot. New replicas, of numbers never used before, are made out of the copies in their
-//! pools: nothing that knew the old ones can be mistaken about the new.
+//! Rollback of a volume to a snapshot. New replicas are created from the snapshot replicas in their pools.
+//! They get new replica numbers, so that no state about the old replicas can be mistaken for state about the
+//! new ones.
 //!
 //! ```text
-//!              roll back                  enough of the new replicas are there
+//!              roll back                   all new in-sync replicas are ready
 //!   available -----------> creating -------------------------------------------> available
-//!       ^                  |      ^ |                                            the old ones are removed
-//!       +--- undo ---------+      +-+ roll back again: what is half made is removed, the old ones stay
+//!       ^                  |      ^ |                                            old replicas are removed
+//!       +--- undo ---------+      +-+ roll back again: partial replicas are removed, old ones are kept
 //! ```
 //!
-//! Until the end nodes keep the old replicas: a disk may die, a pool be full, a copy be unreadable, and what the volume
-//! held be all there is.
+//! Nodes keep the old replicas until the rollback completes. If a disk fails, a pool is full or a snapshot
+//! replica is unreadable, they may hold the only usable data.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use stor_replication::ids::{Epoch, ReplicaId, View, VolumeId};
-use stor_replication::volume_row::{Member, MemberState, VolumeRow};
+use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
 
-use super::deferred_delete::wanted;
-use super::recovery::known;
+use super::deferred_delete::ensure_not_deleted;
+use super::recovery::ensure_verified;
 use super::snapshot::object;
-use super::snapshot_restore::{Planned, is_at};
-use super::volume::unused;
-use super::{Apply, Done, Weight, json};
+use super::snapshot_restore::{PlannedReplica, is_ready_at};
+use super::volume::ensure_unused;
+use super::{Apply, ApplyResult, Severity, json};
 use crate::command::{ForcedDelete, RollBack};
-use crate::feature_version::REPLACED_IN_ORDER;
+use crate::feature_version::ORDERED_REPLACEMENT;
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::row::{Tombstone, Volume, VolumePhase};
-use crate::snapshot::{self, Copy, CopyPhase, Snapshot, SnapshotPhase, Which};
+use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
 use crate::sql;
 
-/// What a volume was before it went back. Stored as long as it goes back: a field may be added with `#[serde(default)]`.
+/// The state of a volume before a rollback. It is stored while the rollback is in progress, so a new field
+/// needs `#[serde(default)]`.
 #[derive(Debug, Serialize, Deserialize)]
-struct Former {
+struct PreviousState {
     row: VolumeRow,
-    blank: bool,
-    /// Which replica is to take the place of which.
+    #[serde(rename = "blank")]
+    unformatted: bool,
+    /// Replica moves in progress: maps each new replica to the one that it replaces.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     replaces: BTreeMap<ReplicaId, ReplicaId>,
 }
 
 impl Apply<'_> {
-    pub(super) async fn roll_back(&mut self, back: &RollBack) -> Done {
-        let volume = self.need_volume(back.volume).await?;
-        known(&volume)?;
+    pub(super) async fn roll_back(&mut self, rollback: &RollBack) -> ApplyResult {
+        let volume = self.require_volume(rollback.volume).await?;
+        ensure_verified(&volume)?;
         let name = volume.name.clone();
-        let of_volume = Object::new(Kind::Volume, &name);
-        let one = self.need_snapshot(back.snapshot).await?;
-        if volume.row.lineage == back.lineage {
+        let volume_object = Object::new(Kind::Volume, &name);
+        let snapshot = self.require_snapshot(rollback.snapshot).await?;
+        if volume.row.lineage == rollback.lineage {
             return Ok(Outcome::Unchanged);
         }
-        may_roll_back(&volume, back, &one)?;
-        // It may be there to keep what would be gone.
-        let all = snapshot::snapshots(self.conn, Which::Of(back.volume)).await?;
-        let is_made =
+        check_rollback(&volume, rollback, &snapshot)?;
+        // A snapshot that is still being created may be meant to preserve the data that the rollback
+        // discards.
+        let all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(rollback.volume)).await?;
+        let is_being_created =
             |other: &&Snapshot| matches!(other.phase, SnapshotPhase::Creating | SnapshotPhase::Taken);
-        if let Some(other) = all.iter().find(is_made) {
+        if let Some(other) = all.iter().find(is_being_created) {
             let state = format!(
-                "is being kept as snapshot {}; wait until that is there",
-                other.title()
+                "has snapshot {} in progress; wait until it is ready",
+                other.full_name()
             );
-            let object = of_volume;
-            return Err(Refused::State { object, state }.into());
+            let object = volume_object;
+            return Err(Rejected::State { object, state }.into());
         }
-        let copies: BTreeMap<ReplicaId, &Copy> = one
-            .copies
+        let sources: BTreeMap<ReplicaId, &SnapshotReplica> = snapshot
+            .replicas
             .iter()
-            .filter(|(replica, copy)| back.copies.contains(replica) && copy.phase == CopyPhase::Ready)
-            .map(|(replica, copy)| (*replica, copy))
+            .filter(|(replica, snap_replica)| {
+                rollback.sources.contains(replica) && snap_replica.phase == SnapshotReplicaPhase::Ready
+            })
+            .map(|(replica, snap_replica)| (*replica, snap_replica))
             .collect();
         let next: u32 = sqlx::query_scalar(sql::NEXT_REPLICA)
             .bind(volume.row.volume.to_string())
             .fetch_one(&mut *self.conn)
             .await?;
-        let of_copies = one.copies.keys().map(|replica| replica.0.saturating_add(1));
-        let first = of_copies.max().unwrap_or(0).max(next);
-        let in_order = self.level >= REPLACED_IN_ORDER;
-        let renamed = |old: ReplicaId| {
+        let above_sources = snapshot
+            .replicas
+            .keys()
+            .map(|replica| replica.0.saturating_add(1));
+        let first = above_sources.max().unwrap_or(0).max(next);
+        let ordered_replacement = self.feature_version >= ORDERED_REPLACEMENT;
+        let renumbered = |old: ReplicaId| {
             let mut numbers = (first..).zip(volume.row.replicas.keys());
-            numbers.find_map(|(number, is)| (*is == old).then_some(ReplicaId(number)))
+            numbers.find_map(|(number, id)| (*id == old).then_some(ReplicaId(number)))
         };
         let mut planned = Vec::new();
         for (number, (replica, member)) in (first..).zip(&volume.row.replicas) {
-            let pool = volume.places.get(replica).map_or("", |place| place.pool.as_str());
-            let of = copies.iter().find(|(_, copy)| is_at(copy, &member.node, pool));
-            planned.push(Planned {
+            let pool = volume
+                .locations
+                .get(replica)
+                .map_or("", |location| location.pool.as_str());
+            let source = sources
+                .iter()
+                .find(|(_, snap_replica)| is_ready_at(snap_replica, &member.node, pool));
+            planned.push(PlannedReplica {
                 replica: ReplicaId(number),
                 node: &member.node,
                 pool,
-                of: of.map(|(replica, _)| *replica),
-                replaces: volume
-                    .places
-                    .get(replica)
-                    .and_then(|place| place.replaces.filter(|_| in_order).and_then(renamed)),
+                source: source.map(|(replica, _)| *replica),
+                replaces: volume.locations.get(replica).and_then(|location| {
+                    location
+                        .replaces
+                        .filter(|_| ordered_replacement)
+                        .and_then(renumbered)
+                }),
             });
         }
-        if planned.iter().all(|plan| plan.of.is_none()) {
-            let state = "has no copy where the volume has a replica and its node is connected".into();
-            let object = object(&one.volume_name, &one.name);
-            return Err(Refused::State { object, state }.into());
+        if planned.iter().all(|plan| plan.source.is_none()) {
+            let state =
+                "has no replica on an online node in a pool that also holds a replica of the volume".into();
+            let object = object(&snapshot.volume_name, &snapshot.name);
+            return Err(Rejected::State { object, state }.into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.replace_all(&volume, back, &one, &planned).await?;
-        let message = format!("Volume {name} goes back to snapshot {}.", one.title());
-        self.event(Weight::Warning, "volume-rolled-back", &of_volume, &message)
+        self.replace_all(&volume, rollback, &snapshot, &planned).await?;
+        let message = format!(
+            "Volume {name} is being rolled back to snapshot {}.",
+            snapshot.full_name()
+        );
+        self.event(Severity::Warning, "volume-rolled-back", &volume_object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    /// New replicas of a new history under a new epoch; the old ones become tombstones, which are held as long as the
-    /// volume may need them again. What was half made for an earlier wish is of no use.
+    /// Replaces all replicas with new ones, under a new lineage and epoch. The old replicas become
+    /// tombstones, which are held while the rollback can be undone. Partial replicas of an earlier rollback
+    /// are discarded.
     async fn replace_all(
         &mut self,
         volume: &Volume,
-        back: &RollBack,
-        one: &Snapshot,
-        planned: &[Planned<'_>],
-    ) -> Done<()> {
-        let none = ForcedDelete {
-            expect: back.expect,
+        rollback: &RollBack,
+        snapshot: &Snapshot,
+        planned: &[PlannedReplica<'_>],
+    ) -> ApplyResult<()> {
+        let delete = ForcedDelete {
+            expect: rollback.expect,
             allocated: Vec::new(),
         };
-        self.bury_replicas(volume, &none).await?;
+        self.create_tombstones(volume, &delete).await?;
         let id = volume.row.volume;
-        if back.keeps && volume.phase == VolumePhase::Available {
-            self.hold_former(volume).await?;
+        if rollback.keep_previous && volume.phase == VolumePhase::Available {
+            self.hold_previous_state(volume).await?;
         }
         sqlx::query(sql::DELETE_REPLICAS)
             .bind(id.to_string())
             .execute(&mut *self.conn)
             .await?;
-        self.insert_planned(id, one, planned).await?;
+        self.insert_planned(id, snapshot, planned).await?;
         for plan in planned {
             if let Some(old) = plan.replaces {
                 self.set_replaces(id, plan.replica, old).await?;
             }
         }
         let row = VolumeRow {
-            view: after(volume),
-            lineage: back.lineage,
+            view: next_view(volume),
+            lineage: rollback.lineage,
             owner: None,
             clean: true,
             clean_before: true,
             replicas: BTreeMap::new(),
             ..volume.row.clone()
         };
-        let blank = self.is_blank(one.id).await?;
-        self.set_blank(id, blank).await?;
+        let unformatted = self.snapshot_is_unformatted(snapshot.id).await?;
+        self.set_unformatted(id, unformatted).await?;
         let mut emptied = volume.clone();
         emptied.row.replicas.clear();
         self.store_row(&emptied, row).await?;
@@ -157,15 +178,16 @@ impl Apply<'_> {
         self.touch_replica_nodes(volume).await
     }
 
-    /// Its replicas were buried, and their rows are still there.
-    async fn hold_former(&mut self, volume: &Volume) -> Done<()> {
-        let in_order = self.level >= REPLACED_IN_ORDER;
-        let places = volume.places.iter().filter(|_| in_order);
-        let former = Former {
+    /// Saves the volume's state and holds its tombstones, so that the rollback can be undone. Must be called
+    /// after the tombstones are created and before the replica rows are deleted.
+    async fn hold_previous_state(&mut self, volume: &Volume) -> ApplyResult<()> {
+        let ordered_replacement = self.feature_version >= ORDERED_REPLACEMENT;
+        let locations = volume.locations.iter().filter(|_| ordered_replacement);
+        let previous = PreviousState {
             row: volume.row.clone(),
-            blank: volume.blank,
-            replaces: places
-                .filter_map(|(new, place)| Some((*new, place.replaces?)))
+            unformatted: volume.unformatted,
+            replaces: locations
+                .filter_map(|(new, location)| Some((*new, location.replaces?)))
                 .collect(),
         };
         let id = volume.row.volume.to_string();
@@ -173,16 +195,17 @@ impl Apply<'_> {
             .bind(&id)
             .execute(&mut *self.conn)
             .await?;
-        sqlx::query(sql::SET_FORMER)
-            .bind(json(&former)?)
+        sqlx::query(sql::SET_PREVIOUS_STATE)
+            .bind(json(&previous)?)
             .bind(&id)
             .execute(&mut *self.conn)
             .await?;
         Ok(())
     }
 
-    /// Nobody goes back to what the volume was: its nodes may remove it.
-    pub(super) async fn release_former(&mut self, id: VolumeId) -> Done<()> {
+    /// Releases the held tombstones once the rollback can no longer be undone, so that nodes delete the old
+    /// replicas.
+    pub(super) async fn release_previous_state(&mut self, id: VolumeId) -> ApplyResult<()> {
         let nodes: Vec<String> = sqlx::query_scalar(sql::RELEASE_TOMBSTONES)
             .bind(id.to_string())
             .fetch_all(&mut *self.conn)
@@ -193,50 +216,48 @@ impl Apply<'_> {
         Ok(())
     }
 
-    pub(super) async fn undo_roll_back(&mut self, id: VolumeId, expect: Epoch) -> Done {
-        let volume = self.need_known(id).await?;
+    pub(super) async fn undo_roll_back(&mut self, id: VolumeId, expect: Epoch) -> ApplyResult {
+        let volume = self.require_verified(id).await?;
         let object = Object::new(Kind::Volume, &volume.name);
-        let refuse = |state: &str| -> Done {
+        let reject = |state: &str| -> ApplyResult {
             let (object, state) = (object.clone(), state.to_owned());
-            Err(Refused::State { object, state }.into())
+            Err(Rejected::State { object, state }.into())
         };
-        let former: Option<String> = sqlx::query_scalar(sql::FORMER)
+        let previous: Option<String> = sqlx::query_scalar(sql::PREVIOUS_STATE)
             .bind(id.to_string())
             .fetch_one(&mut *self.conn)
             .await?;
-        let Some(former) = former else {
-            return refuse("is not on its way back to a snapshot; there is nothing to undo");
+        let Some(previous) = previous else {
+            return reject("is not being rolled back; there is nothing to undo");
         };
-        let former: Former =
-            serde_json::from_str(&former).map_err(|error| sqlx::Error::Decode(Box::new(error)))?;
+        let previous: PreviousState =
+            serde_json::from_str(&previous).map_err(|error| sqlx::Error::Decode(Box::new(error)))?;
         if volume.row.view.epoch != expect {
-            return refuse("was changed meanwhile");
+            return reject("was changed by another request");
         }
-        // Those of a node or pool that was given up are gone.
+        // Replicas on a node or pool that was forcibly deleted no longer have a tombstone.
         let mut held = load::tombstones(self.conn, None).await?;
-        held.retain(|one| one.held && one.volume == id);
-        let mut replicas = former.row.replicas.clone();
-        replicas.retain(|replica, _| held.iter().any(|one| one.replica == *replica));
-        if !replicas
-            .values()
-            .any(|member| member.state == MemberState::InSync)
-        {
-            return refuse("has no replica any more that held all it was");
+        held.retain(|tombstone| tombstone.held && tombstone.volume == id);
+        let mut replicas = previous.row.replicas.clone();
+        replicas.retain(|replica, _| held.iter().any(|tombstone| tombstone.replica == *replica));
+        if !replicas.values().any(|member| member.state == SyncState::InSync) {
+            return reject("no longer has an in-sync replica from before the rollback");
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.bring_back(&volume, former, replicas, &held).await?;
+        self.restore_previous_state(&volume, previous, replicas, &held)
+            .await?;
         let message = format!(
-            "Volume {} is again what it was; it does not go back to a snapshot.",
+            "The rollback of volume {} was undone; the volume has its previous data.",
             volume.name
         );
-        self.event(Weight::Warning, "volume-kept", &object, &message)
+        self.event(Severity::Warning, "volume-kept", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    async fn set_replaces(&mut self, volume: VolumeId, new: ReplicaId, old: ReplicaId) -> Done<()> {
+    async fn set_replaces(&mut self, volume: VolumeId, new: ReplicaId, old: ReplicaId) -> ApplyResult<()> {
         sqlx::query(sql::SET_REPLACES)
             .bind(old.0)
             .bind(volume.to_string())
@@ -246,102 +267,107 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// The old replicas are the volume's again, under the next epoch; what was half made becomes tombstones.
-    async fn bring_back(
+    /// Reinstates the old replicas under the next epoch. The partial new replicas become tombstones.
+    async fn restore_previous_state(
         &mut self,
         volume: &Volume,
-        former: Former,
-        replicas: BTreeMap<ReplicaId, Member>,
+        previous: PreviousState,
+        replicas: BTreeMap<ReplicaId, ReplicaEntry>,
         held: &[Tombstone],
-    ) -> Done<()> {
+    ) -> ApplyResult<()> {
         let id = volume.row.volume;
-        let none = ForcedDelete {
+        let delete = ForcedDelete {
             expect: volume.row.view.epoch,
             allocated: Vec::new(),
         };
-        self.bury_replicas(volume, &none).await?;
+        self.create_tombstones(volume, &delete).await?;
         if let Some(last) = volume.row.replicas.keys().max() {
-            self.note_number(id, *last).await?;
+            self.reserve_replica_number(id, *last).await?;
         }
         sqlx::query(sql::DELETE_REPLICAS)
             .bind(id.to_string())
             .execute(&mut *self.conn)
             .await?;
-        for one in held.iter().filter(|one| replicas.contains_key(&one.replica)) {
+        for tombstone in held
+            .iter()
+            .filter(|tombstone| replicas.contains_key(&tombstone.replica))
+        {
             sqlx::query(sql::DELETE_TOMBSTONE)
                 .bind(id.to_string())
-                .bind(one.replica.0)
+                .bind(tombstone.replica.0)
                 .execute(&mut *self.conn)
                 .await?;
-            // What it is in the set is stored with the row.
+            // The in-sync state is a placeholder here. It is stored with the row below.
             sqlx::query(sql::INSERT_ADOPTED_REPLICA)
                 .bind(id.to_string())
-                .bind(one.replica.0)
-                .bind(&one.node)
-                .bind(&one.pool)
+                .bind(tombstone.replica.0)
+                .bind(&tombstone.node)
+                .bind(&tombstone.pool)
                 .bind(true)
                 .bind(None::<i64>)
                 .bind(None::<String>)
                 .execute(&mut *self.conn)
                 .await?;
-            self.touch(&one.node).await?;
+            self.touch(&tombstone.node).await?;
         }
-        for (new, old) in &former.replaces {
+        for (new, old) in &previous.replaces {
             if replicas.contains_key(new) && replicas.contains_key(old) {
                 self.set_replaces(id, *new, *old).await?;
             }
         }
-        // One that was made larger meanwhile becomes so anew, its replicas first.
-        let wanted = volume.grow_to.unwrap_or(0).max(volume.row.size);
-        if wanted > former.row.size {
-            self.set_grow_to(id, Some(wanted)).await?;
+        // If the volume was resized during the rollback, repeat the resize, starting with the replicas.
+        let target = volume.grow_to.unwrap_or(0).max(volume.row.size);
+        if target > previous.row.size {
+            self.set_grow_to(id, Some(target)).await?;
         }
         let row = VolumeRow {
-            view: after(volume),
+            view: next_view(volume),
             owner: None,
             replicas,
-            ..former.row
+            ..previous.row
         };
         let mut emptied = volume.clone();
         emptied.row.replicas.clear();
         self.store_row(&emptied, row).await?;
-        self.set_blank(id, former.blank).await?;
+        self.set_unformatted(id, previous.unformatted).await?;
         self.set_phase(id, VolumePhase::Available).await?;
         self.touch_replica_nodes(volume).await
     }
 }
 
-/// The view after that of the volume, in which other replicas are its own.
-fn after(volume: &Volume) -> View {
+/// The view that follows the volume's current view when its replicas are replaced.
+fn next_view(volume: &Volume) -> View {
     View {
         epoch: volume.row.view.epoch.next(),
         config: volume.row.view.config.next(),
     }
 }
 
-fn may_roll_back(volume: &Volume, back: &RollBack, one: &Snapshot) -> Done<()> {
-    unused(volume, false)?;
-    wanted(volume)?;
+fn check_rollback(volume: &Volume, rollback: &RollBack, snapshot: &Snapshot) -> ApplyResult<()> {
+    ensure_unused(volume, false)?;
+    ensure_not_deleted(volume)?;
     let object = Object::new(Kind::Volume, &volume.name);
     let state = match volume.phase {
-        VolumePhase::Creating if !back.keeps => Some("is still being created".to_owned()),
+        VolumePhase::Creating if !rollback.keep_previous => Some("is still being created".to_owned()),
         VolumePhase::Deleting => Some("is being deleted".to_owned()),
-        // One that goes back may go back further, or without a copy that can't be read.
+        // A rollback in progress can be restarted with another snapshot, or without an unreadable snapshot
+        // replica.
         VolumePhase::Creating | VolumePhase::Available => {
-            if one.volume != volume.row.volume {
-                Some(format!("is not the volume of snapshot {}", one.title()))
-            } else if one.size > volume.row.size {
-                // One that has grown since keeps its size: the rest reads as zeroes.
-                Some("is smaller than the snapshot; make a new volume of that".to_owned())
-            } else if back.expect != volume.row.view.epoch {
-                Some("was attached or rolled back meanwhile".to_owned())
+            if snapshot.volume != volume.row.volume {
+                Some(format!("is not the source of snapshot {}", snapshot.full_name()))
+            } else if snapshot.size > volume.row.size {
+                // A volume that has grown since the snapshot keeps its size, and the added range reads as
+                // zeroes.
+                Some("is smaller than the snapshot; restore the snapshot to a new volume instead".to_owned())
+            } else if rollback.expect != volume.row.view.epoch {
+                Some("was attached or rolled back by another request".to_owned())
             } else {
                 None
             }
         }
     };
     match state {
-        Some(state) => Err(Refused::State { object, state }.into()),
+        Some(state) => Err(Rejected::State { object, state }.into()),
         None => Ok(()),
     }
 }

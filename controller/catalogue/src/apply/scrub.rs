@@ -1,126 +1,122 @@
-//! Scrubs: begun, heard of, ended.
+//! Scrubs: starting and ending them, and recording the engine's reports.
 
 use stor_api::size;
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::scrub::{Finding, ScrubReport};
-use stor_replication::volume_row::{Change, MemberState, Refusal};
+use stor_replication::volume_row::{Change, Rejection, SyncState};
 
-use super::view_change::refused;
-use super::{Apply, Done, Weight};
-use crate::feature_version::DIFFERENCES_KEPT;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use super::view_change::view_rejected;
+use super::{Apply, ApplyResult, Severity};
+use crate::feature_version::PERSISTENT_MISMATCHES;
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Volume, VolumePhase};
-use crate::scrub::{Scrub, ScrubPhase, places};
+use crate::scrub::{Scrub, ScrubPhase, format_extents};
 use crate::sql;
 
 impl Apply<'_> {
-    /// Begins a scrub; one that is under way goes on, at the pace and in the manner asked for now. Who says which copy is right
-    /// means what was found before, too: that is a new one.
+    /// Starts a scrub. A running scrub continues with the new rate and repair mode. A new preferred replica
+    /// restarts it, because the preference also applies to mismatches that were already found.
     pub(super) async fn start_scrub(
         &mut self,
         name: &str,
         scheduled: bool,
-        mend: bool,
+        repair: bool,
         prefer: Option<&str>,
         rate: u64,
-    ) -> Done {
+    ) -> ApplyResult {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
-        let volume = self.need_known(volume.row.volume).await?;
+        let volume = self.require_verified(volume.row.volume).await?;
         if volume.phase != VolumePhase::Available {
             let state = match volume.phase {
                 VolumePhase::Creating => "is still being created",
                 VolumePhase::Available | VolumePhase::Deleting => "is being deleted",
             };
             let state = state.to_owned();
-            return Err(Refused::State { object, state }.into());
+            return Err(Rejected::State { object, state }.into());
         }
         let prefer = prefer.map(|node| replica_on(&volume, node)).transpose()?;
         let running = volume.scrub.as_ref().filter(|scrub| scrub.is_running());
         if let Some(running) = running
-            && (scheduled || (running.mend, running.prefer, running.rate) == (mend, prefer, rate))
+            && (scheduled || (running.repair, running.prefer, running.rate) == (repair, prefer, rate))
         {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         let id = volume.row.volume.to_string();
         if running.is_some_and(|running| prefer.is_none() || running.prefer == prefer) {
             sqlx::query(sql::CHANGE_SCRUB)
-                .bind(mend)
+                .bind(repair)
                 .bind(prefer.map(|replica| replica.0))
                 .bind(integer(rate))
                 .bind(&id)
                 .execute(&mut *self.conn)
                 .await?;
         } else {
-            let inherited = volume.scrub.as_ref().map_or(0, Scrub::differing);
+            let inherited = volume.scrub.as_ref().map_or(0, Scrub::mismatches);
             sqlx::query(sql::BEGIN_SCRUB)
                 .bind(&id)
                 .bind(scheduled)
-                .bind(mend)
+                .bind(repair)
                 .bind(prefer.map(|replica| replica.0))
                 .bind(integer(rate))
                 .bind(self.at)
-                .bind((self.level >= DIFFERENCES_KEPT).then_some(inherited))
+                .bind((self.feature_version >= PERSISTENT_MISMATCHES).then_some(inherited))
                 .execute(&mut *self.conn)
                 .await?;
-            let by = if scheduled { ", as it is due" } else { "" };
-            let message = format!("A scrub of volume {name} began{by}.");
-            self.event(Weight::Info, "scrub-started", &object, &message)
+            let cause = if scheduled { " as scheduled" } else { "" };
+            let message = format!("A scrub of volume {name} started{cause}.");
+            self.event(Severity::Info, "scrub-started", &object, &message)
                 .await?;
         }
         self.touch_owner(&volume).await?;
         Ok(Outcome::Changed)
     }
 
-    /// Ends the scrub under way: somebody wants it, or it is `overdue`.
-    pub(super) async fn end_scrub(&mut self, name: &str, run: Option<u64>, overdue: bool) -> Done {
+    /// Ends the running scrub, on request or because it is `overdue`.
+    pub(super) async fn end_scrub(&mut self, name: &str, run: Option<u64>, overdue: bool) -> ApplyResult {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
         let running = volume.scrub.as_ref().filter(|scrub| scrub.is_running());
         let Some(scrub) = running.filter(|scrub| run.is_none_or(|run| scrub.run == run)) else {
             return Ok(Outcome::Unchanged);
         };
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        let (phase, weight, how) = if overdue {
-            (
-                ScrubPhase::Overdue,
-                Weight::Warning,
-                "was given up: it took too long",
-            )
+        let (phase, severity, status) = if overdue {
+            (ScrubPhase::Overdue, Severity::Warning, "timed out")
         } else {
-            (ScrubPhase::Cancelled, Weight::Info, "was ended by request")
+            (ScrubPhase::Cancelled, Severity::Info, "was cancelled")
         };
         self.close_scrub(&volume, phase).await?;
         let message = format!(
-            "The scrub of volume {name} {how}; {} of {} were compared.",
+            "The scrub of volume {name} {status} after comparing {} of {}.",
             size::format(scrub.cursor.min(volume.row.size)),
             size::format(volume.row.size)
         );
-        self.event(weight, "scrub-ended", &object, &message).await?;
+        self.event(severity, "scrub-ended", &object, &message).await?;
         self.touch_owner(&volume).await?;
         Ok(Outcome::Changed)
     }
 
-    /// Somebody has seen what was found.
-    pub(super) async fn acknowledge_scrub(&mut self, name: &str) -> Done {
+    /// Marks the open findings as acknowledged.
+    pub(super) async fn acknowledge_scrub(&mut self, name: &str) -> ApplyResult {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
         if volume.scrub.is_none_or(|scrub| scrub.open == 0) {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry {
+        if !self.dry_run {
             sqlx::query(sql::CLOSE_FINDINGS)
                 .bind(volume.row.volume.to_string())
                 .execute(&mut *self.conn)
@@ -129,61 +125,65 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    /// What an engine says of a scrub, judged before anything is changed: each report is heard once.
+    /// Validates an engine's scrub report before anything is changed. Each report is accepted only once.
     //= docs/replication.md#C4
-    pub(super) fn check_scrub(volume: &Volume, change: &Change) -> Done<()> {
+    pub(super) fn check_scrub(volume: &Volume, change: &Change) -> ApplyResult<()> {
         let Change::Scrubbed { report, .. } = change else {
             return Ok(());
         };
-        let awaited = volume.scrub.as_ref().is_some_and(|scrub| {
+        let is_expected = volume.scrub.as_ref().is_some_and(|scrub| {
             scrub.is_running() && (scrub.run, scrub.reports) == (report.run.0, report.reports)
         });
-        if awaited && report.cursor <= volume.row.size {
+        if is_expected && report.cursor <= volume.row.size {
             return Ok(());
         }
-        let refusal = Refusal::NoSuchScrub {
+        let rejection = Rejection::NoSuchScrub {
             run: report.run,
             report: report.reports,
         };
-        Err(refused(volume, refusal).into())
+        Err(view_rejected(volume, rejection).into())
     }
 
-    /// Keeps and tells what was reported.
-    pub(super) async fn scrub_told(&mut self, volume: &Volume, report: &ScrubReport) -> Done<()> {
+    /// Stores a scrub report and records events for it.
+    pub(super) async fn record_scrub_report(
+        &mut self,
+        volume: &Volume,
+        report: &ScrubReport,
+    ) -> ApplyResult<()> {
         let Some(scrub) = &volume.scrub else { return Ok(()) };
         let object = Object::new(Kind::Volume, &volume.name);
-        let ask = scrub.ask();
-        let mends = |finding: &Finding| ask.is_some_and(|ask| ask.mends(finding));
-        let chosen = |one: &&Finding| !one.is_certain() && mends(one);
-        let chosen = report.findings.iter().filter(chosen).count() as u64;
+        let request = scrub.request();
+        let repairs = |finding: &Finding| request.is_some_and(|request| request.should_repair(finding));
+        let without_quorum = |one: &&Finding| !one.has_majority() && repairs(one);
+        let without_quorum = report.findings.iter().filter(without_quorum).count() as u64;
         let found = report.findings.len() as u64;
-        let unreadable = report.findings.iter().filter(|one| one.wrong.is_empty());
+        let unreadable = report.findings.iter().filter(|one| one.mismatched.is_empty());
         sqlx::query(sql::SCRUB_REPORTED)
             .bind(integer(report.cursor))
             .bind(integer(found))
-            .bind(integer(chosen))
-            .bind(report.mended)
-            .bind(report.left)
+            .bind(integer(without_quorum))
+            .bind(report.repaired)
+            .bind(report.unrepaired)
             .bind(integer(unreadable.count() as u64))
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)
             .await?;
         for finding in &report.findings {
-            let kind = if finding.wrong.is_empty() {
+            let kind = if finding.mismatched.is_empty() {
                 "scrub-unreadable"
             } else {
                 "scrub-mismatch"
             };
-            let message = in_words(volume, finding, mends(finding), scrub.mend);
-            self.event(Weight::Warning, kind, &object, &message).await?;
+            let message = describe_finding(volume, finding, repairs(finding), scrub.repair);
+            self.event(Severity::Warning, kind, &object, &message).await?;
         }
-        if report.left > 0 && scrub.mend {
+        if report.unrepaired > 0 && scrub.repair {
             let message = format!(
-                "Volume {}: {} that a scrub found differ still.",
+                "The scrub of volume {} could not repair {}.",
                 volume.name,
-                places(u64::from(report.left))
+                format_extents(u64::from(report.unrepaired))
             );
-            self.event(Weight::Warning, "scrub-not-mended", &object, &message)
+            self.event(Severity::Warning, "scrub-not-mended", &object, &message)
                 .await?;
         }
         let Some(end) = report.end else { return Ok(()) };
@@ -191,16 +191,16 @@ impl Apply<'_> {
             found: scrub
                 .found
                 .saturating_add(u32::try_from(found).unwrap_or(u32::MAX)),
-            mended: scrub.mended.saturating_add(report.mended),
-            remaining: scrub.remaining.saturating_add(report.left),
+            repaired: scrub.repaired.saturating_add(report.repaired),
+            remaining: scrub.remaining.saturating_add(report.unrepaired),
             ..scrub.clone()
         };
-        self.close_scrub(volume, ScrubPhase::of_end(end)).await?;
-        let (weight, message) = ended(volume, &scrub, ScrubPhase::of_end(end));
-        self.event(weight, "scrub-ended", &object, &message).await
+        self.close_scrub(volume, ScrubPhase::from_end(end)).await?;
+        let (severity, message) = describe_end(volume, &scrub, ScrubPhase::from_end(end));
+        self.event(severity, "scrub-ended", &object, &message).await
     }
 
-    async fn close_scrub(&mut self, volume: &Volume, phase: ScrubPhase) -> Done<()> {
+    async fn close_scrub(&mut self, volume: &Volume, phase: ScrubPhase) -> ApplyResult<()> {
         sqlx::query(sql::END_SCRUB)
             .bind(phase.word())
             .bind(self.at)
@@ -210,8 +210,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// With its volume.
-    pub(super) async fn forget_scrub(&mut self, volume: VolumeId) -> Done<()> {
+    /// Deletes the scrub record of a deleted volume.
+    pub(super) async fn delete_scrub(&mut self, volume: VolumeId) -> ApplyResult<()> {
         sqlx::query(sql::DELETE_SCRUB)
             .bind(volume.to_string())
             .execute(&mut *self.conn)
@@ -219,7 +219,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    async fn touch_owner(&mut self, volume: &Volume) -> Done<()> {
+    async fn touch_owner(&mut self, volume: &Volume) -> ApplyResult<()> {
         match &volume.row.owner {
             Some(owner) => self.touch(owner).await,
             None => Ok(()),
@@ -227,46 +227,47 @@ impl Apply<'_> {
     }
 }
 
-fn ended(volume: &Volume, scrub: &Scrub, phase: ScrubPhase) -> (Weight, String) {
+fn describe_end(volume: &Volume, scrub: &Scrub, phase: ScrubPhase) -> (Severity, String) {
     let (name, found) = (&volume.name, u64::from(scrub.found));
     let size = size::format(volume.row.size);
-    if phase == ScrubPhase::TooMuch {
+    if phase == ScrubPhase::TooManyMismatches {
         let message = format!(
-            "The scrub of volume {name} ended early: {} differed. One of its replicas is on a disk that fails, or is a \
-             copy of something else.",
-            places(found)
+            "The scrub of volume {name} was aborted after finding mismatches in {}. One of its replicas is \
+             on a failing disk or holds unrelated data.",
+            format_extents(found)
         );
-        return (Weight::Warning, message);
+        return (Severity::Warning, message);
     }
     if found == 0 {
         let message =
-            format!("The scrub of volume {name} ended: {size} were compared, all copies are equal.");
-        return (Weight::Info, message);
+            format!("The scrub of volume {name} finished: {size} compared, all replicas are consistent.");
+        return (Severity::Info, message);
     }
     let message = format!(
-        "The scrub of volume {name} ended: {size} were compared, {} found, {} made equal, {} left as they are.",
-        places(found),
-        scrub.mended,
+        "The scrub of volume {name} finished: {size} compared, {} mismatched or unreadable, {} repaired, \
+         {} not repaired.",
+        format_extents(found),
+        scrub.repaired,
         scrub.remaining
     );
-    (Weight::Warning, message)
+    (Severity::Warning, message)
 }
 
-/// The replica that somebody names by its node.
-fn replica_on(volume: &Volume, node: &str) -> Done<ReplicaId> {
+/// The in-sync replica on the node that the user named.
+fn replica_on(volume: &Volume, node: &str) -> ApplyResult<ReplicaId> {
     let mut replicas = volume.row.replicas.iter();
-    let there = replicas.find(|(_, member)| member.node == node && member.state == MemberState::InSync);
-    let Some((replica, _)) = there else {
+    let found = replicas.find(|(_, member)| member.node == node && member.state == SyncState::InSync);
+    let Some((replica, _)) = found else {
         let object = Object::new(Kind::Volume, &volume.name);
-        let state = format!("has no replica in sync on node {node:?}");
-        return Err(Refused::State { object, state }.into());
+        let state = format!("has no in-sync replica on node {node:?}");
+        return Err(Rejected::State { object, state }.into());
     };
     Ok(*replica)
 }
 
-/// A place as people read it: where, whose, and what becomes of it. It is made equal if the scrub `mends` it, and left if it
-/// was only to tell, or if nobody knows what is right.
-fn in_words(volume: &Volume, finding: &Finding, mends: bool, wanted: bool) -> String {
+/// Describes a finding for an event: the extent, the affected replicas, and the action taken. The extent is
+/// not repaired if the scrub only reports, or if the correct data is unknown.
+fn describe_finding(volume: &Volume, finding: &Finding, repairs: bool, repair_requested: bool) -> String {
     let node = |replica: &ReplicaId| {
         let member = volume.row.replicas.get(replica);
         let node = member.map_or("?", |member| member.node.as_str());
@@ -274,35 +275,39 @@ fn in_words(volume: &Volume, finding: &Finding, mends: bool, wanted: bool) -> St
     };
     let all = |replicas: &[ReplicaId]| replicas.iter().map(node).collect::<Vec<_>>().join(" and ");
     let (name, length, offset) = (&volume.name, finding.length, finding.offset);
-    let place = format!("Volume {name}, {length} bytes at offset {offset}:");
-    let Some(right) = &finding.right else {
+    let extent = format!("Volume {name}, {length} bytes at offset {offset}:");
+    let Some(authoritative) = &finding.authoritative else {
         return format!(
-            "{place} {} can't read them, and no copy can; they stay unreadable until they are written.",
+            "{extent} unreadable on {}, and no replica can read the extent; it stays unreadable until it is \
+             overwritten.",
             all(&finding.unreadable)
         );
     };
     let mut faults = Vec::new();
-    if !finding.wrong.is_empty() {
-        faults.push(format!("{} differs", all(&finding.wrong)));
+    if !finding.mismatched.is_empty() {
+        faults.push(format!("mismatch on {}", all(&finding.mismatched)));
     }
     if !finding.unreadable.is_empty() {
-        faults.push(format!("{} can't read them", all(&finding.unreadable)));
+        faults.push(format!("unreadable on {}", all(&finding.unreadable)));
     }
-    let why = if finding.is_certain() {
-        format!("{} of {} readable copies agree", finding.agree, finding.of)
-    } else if finding.of == 1 {
-        "the only copy that can be read; whether it is right can't be known".to_owned()
+    let reason = if finding.has_majority() {
+        format!(
+            "{} of {} readable replicas agree",
+            finding.agreeing, finding.readable
+        )
+    } else if finding.readable == 1 {
+        "it is the only readable replica, so its data cannot be verified".to_owned()
     } else {
-        "which copy is right can't be known".to_owned()
+        "no majority shows which replica is correct".to_owned()
     };
-    let (faults, node) = (faults.join(", "), node(right));
-    if wanted && !mends {
-        return format!("{place} {faults}; {node} is another; all stay as they are ({why}).");
+    let (faults, node) = (faults.join(", "), node(authoritative));
+    if repair_requested && !repairs {
+        return format!("{extent} {faults}; {node} holds different data; not repaired ({reason}).");
     }
-    let then = if mends {
-        "made equal to"
+    let action = if repairs {
+        "repairing from"
     } else {
-        "nothing is changed; right would be"
+        "repair is disabled; the repair source would be"
     };
-    format!("{place} {faults}; {then} {node} ({why}).")
+    format!("{extent} {faults}; {action} {node} ({reason}).")
 }

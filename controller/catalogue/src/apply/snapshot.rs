@@ -1,102 +1,112 @@
-//! Snapshots: asked for, made, failed, removed. Who may say that one is ready is decided by
-//! `stor_replication::volume_row::decide` on the volume's row; here is what becomes of the snapshot's own.
+//! The snapshot life cycle: creation, completion, failure and deletion.
+//!
+//! `stor_replication::volume_row::decide` checks against the volume's row whether an engine may report a
+//! snapshot as ready. This module updates the snapshot's own rows.
 
 use std::collections::BTreeMap;
 
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
-use stor_replication::volume_row::{Change, Refusal, SnapshotTrouble};
+use stor_replication::volume_row::{Change, Rejection, SnapshotFailReason};
 use uuid::Uuid;
 
-use super::deferred_delete::wanted;
+use super::deferred_delete::ensure_not_deleted;
 use super::node::count;
-use super::recovery::known;
-use super::{Apply, Done, Weight, expect_revision};
+use super::recovery::ensure_verified;
+use super::{Apply, ApplyResult, Severity, expect_revision};
 use crate::command::NewSnapshot;
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{ReplicaPhase, Volume, VolumePhase};
-use crate::snapshot::{self, CopyPhase, Snapshot, SnapshotPhase, Which};
+use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
 use crate::sql;
 
-/// Snapshots of one volume; each is a file per replica and a line of what nodes are told.
-pub(super) const MOST: usize = 1024;
+/// Maximum number of snapshots per volume. Each one needs a file per replica and an entry in the nodes'
+/// desired state.
+pub(super) const MAX_SNAPSHOTS_PER_VOLUME: usize = 1024;
 
 pub(super) fn object(volume: &str, name: &str) -> Object {
     Object::new(Kind::Snapshot, format!("{volume}@{name}"))
 }
 
 impl Apply<'_> {
-    pub(super) async fn create_snapshots(&mut self, batch: Uuid, wanted: &[NewSnapshot]) -> Done {
+    pub(super) async fn create_snapshots(&mut self, group: Uuid, requested: &[NewSnapshot]) -> ApplyResult {
         let mut volumes = Vec::new();
-        let mut there = 0;
-        for new in wanted {
-            let volume = self.snapshot_of(new).await?;
-            let known = snapshot::snapshots(self.conn, Which::Of(volume.row.volume)).await?;
-            there += usize::from(known.iter().any(|one| one.name == new.name && one.is_live()));
-            if known.len() >= MOST {
+        let mut existing = 0;
+        for new in requested {
+            let volume = self.source_volume(new).await?;
+            let snapshots = snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await?;
+            existing += usize::from(
+                snapshots
+                    .iter()
+                    .any(|snapshot| snapshot.name == new.name && snapshot.is_live()),
+            );
+            if snapshots.len() >= MAX_SNAPSHOTS_PER_VOLUME {
                 let state = format!(
-                    "has {}, and no more are possible",
-                    count(known.len() as u64, "snapshot")
+                    "has reached the limit of {}",
+                    count(snapshots.len() as u64, "snapshot")
                 );
                 let object = Object::new(Kind::Volume, &new.volume);
-                return Err(Refused::State { object, state }.into());
+                return Err(Rejected::State { object, state }.into());
             }
             volumes.push(volume);
         }
-        if there == wanted.len() {
+        if existing == requested.len() {
             return Ok(Outcome::Unchanged);
         }
-        if there > 0 {
-            let first = wanted.first().map_or("?", |new| new.name.as_str());
-            let state = "is of another moment: some of these snapshots are there, some are not".into();
+        if existing > 0 {
+            let first = requested.first().map_or("?", |new| new.name.as_str());
+            let state =
+                "already exists for some of these volumes, so the group would not capture a single point \
+                 in time"
+                    .into();
             let object = Object::new(Kind::Snapshot, first);
-            return Err(Refused::State { object, state }.into());
+            return Err(Rejected::State { object, state }.into());
         }
-        let mut of_tenants = BTreeMap::<&String, u64>::new();
-        for tenant in volumes.iter().filter_map(|volume| volume.wish.tenant.as_ref()) {
-            *of_tenants.entry(tenant).or_default() += 1;
+        let mut per_tenant = BTreeMap::<&String, u64>::new();
+        for tenant in volumes.iter().filter_map(|volume| volume.spec.tenant.as_ref()) {
+            *per_tenant.entry(tenant).or_default() += 1;
         }
-        for (name, more) in of_tenants {
-            if let Some(why) = self.need_tenant(name).await?.lacks_snapshots(more) {
+        for (name, added) in per_tenant {
+            if let Some(reason) = self.require_tenant(name).await?.snapshot_quota_violation(added) {
                 let object = Object::new(Kind::Tenant, name);
-                return Err(Refused::Quota { object, why }.into());
+                return Err(Rejected::Quota { object, reason }.into());
             }
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
-        for (new, volume) in wanted.iter().zip(&volumes) {
-            self.insert_snapshot(batch, new, volume).await?;
+        for (new, volume) in requested.iter().zip(&volumes) {
+            self.insert_snapshot(group, new, volume).await?;
         }
         Ok(Outcome::Created)
     }
 
-    pub(super) async fn snapshot_of(&mut self, new: &NewSnapshot) -> Done<Volume> {
+    pub(super) async fn source_volume(&mut self, new: &NewSnapshot) -> ApplyResult<Volume> {
         let object = Object::new(Kind::Volume, &new.volume);
         let found = self.volume_named(&new.volume).await?;
-        let volume = found.ok_or_else(|| Refused::NoSuch {
+        let volume = found.ok_or_else(|| Rejected::NotFound {
             object: object.clone(),
         })?;
-        known(&volume)?;
-        wanted(&volume)?;
+        ensure_verified(&volume)?;
+        ensure_not_deleted(&volume)?;
         let state = match volume.phase {
             VolumePhase::Available => return Ok(volume),
             VolumePhase::Creating => "is still being created",
             VolumePhase::Deleting => "is being deleted",
         };
         let state = state.to_owned();
-        Err(Refused::State { object, state }.into())
+        Err(Rejected::State { object, state }.into())
     }
 
     pub(super) async fn insert_snapshot(
         &mut self,
-        batch: Uuid,
+        group: Uuid,
         new: &NewSnapshot,
         volume: &Volume,
-    ) -> Done<()> {
-        // What became of an earlier one of that name was seen by whoever asks for it again.
-        for old in snapshot::snapshots(self.conn, Which::Of(volume.row.volume)).await? {
+    ) -> ApplyResult<()> {
+        // A new request replaces a failed snapshot of the same name: the user has seen that failure.
+        for old in snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await? {
             if old.name == new.name && old.phase == SnapshotPhase::Failed {
                 self.begin_removal(&old).await?;
             }
@@ -108,25 +118,25 @@ impl Apply<'_> {
             .bind(&volume.name)
             .bind(&new.name)
             .bind(integer(volume.row.size))
-            .bind(batch.to_string())
+            .bind(group.to_string())
             .bind(integer(self.index))
             .bind(self.at)
             .bind(integer(self.index))
-            .bind(&volume.wish.tenant)
+            .bind(&volume.spec.tenant)
             .execute(&mut *self.conn)
             .await?;
         for (replica, member) in &volume.row.replicas {
-            let Some(place) = volume.places.get(replica) else {
+            let Some(location) = volume.locations.get(replica) else {
                 continue;
             };
-            if place.phase != ReplicaPhase::Ready {
+            if location.phase != ReplicaPhase::Ready {
                 continue;
             }
-            sqlx::query(sql::INSERT_SNAPSHOT_COPY)
+            sqlx::query(sql::INSERT_SNAPSHOT_REPLICA)
                 .bind(&id)
                 .bind(replica.0)
                 .bind(&member.node)
-                .bind(&place.pool)
+                .bind(&location.pool)
                 .execute(&mut *self.conn)
                 .await?;
             self.touch(&member.node).await?;
@@ -137,111 +147,123 @@ impl Apply<'_> {
         Ok(())
     }
 
-    pub(super) async fn go_snapshots(&mut self, batch: Uuid) -> Done {
-        let all = snapshot::snapshots(self.conn, Which::Batch(batch)).await?;
-        let waits = !all.is_empty()
+    pub(super) async fn commit_snapshots(&mut self, group: Uuid) -> ApplyResult {
+        let all = snapshot::snapshots(self.conn, SnapshotFilter::Group(group)).await?;
+        let is_waiting = !all.is_empty()
             && all
                 .iter()
-                .all(|one| one.phase == SnapshotPhase::Creating && one.holds());
-        if !waits {
+                .all(|snapshot| snapshot.phase == SnapshotPhase::Creating && snapshot.awaits_commit());
+        if !is_waiting {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::SNAPSHOTS_GO)
+        sqlx::query(sql::COMMIT_SNAPSHOTS)
             .bind(integer(self.index))
-            .bind(batch.to_string())
+            .bind(group.to_string())
             .execute(&mut *self.conn)
             .await?;
-        for one in &all {
-            self.touch_snapshot(one).await?;
+        for snapshot in &all {
+            self.touch_snapshot(snapshot).await?;
         }
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn fail_snapshots(&mut self, batch: Uuid, why: &str) -> Done {
-        let all = snapshot::snapshots(self.conn, Which::Batch(batch)).await?;
-        if !all.iter().any(|one| one.phase == SnapshotPhase::Creating) {
+    pub(super) async fn fail_snapshots(&mut self, group: Uuid, reason: &str) -> ApplyResult {
+        let all = snapshot::snapshots(self.conn, SnapshotFilter::Group(group)).await?;
+        if !all
+            .iter()
+            .any(|snapshot| snapshot.phase == SnapshotPhase::Creating)
+        {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry {
-            self.fail_batch(&all, why).await?;
+        if !self.dry_run {
+            self.fail_group(&all, reason).await?;
         }
         Ok(Outcome::Changed)
     }
 
-    /// All that were asked for together are void: what there is of them goes.
-    async fn fail_batch(&mut self, all: &[Snapshot], why: &str) -> Done<()> {
-        for one in all.iter().filter(|one| one.is_live()) {
-            self.set_snapshot(one, SnapshotPhase::Failed, why).await?;
-            self.remove_copies(one).await?;
-            let message = format!("Snapshot {} was not made: {why}.", one.title());
-            let object = object(&one.volume_name, &one.name);
-            self.event(Weight::Warning, "snapshot-failed", &object, &message)
+    /// Fails every snapshot of a group and removes their snapshot replicas.
+    async fn fail_group(&mut self, all: &[Snapshot], reason: &str) -> ApplyResult<()> {
+        for snapshot in all.iter().filter(|snapshot| snapshot.is_live()) {
+            self.set_snapshot(snapshot, SnapshotPhase::Failed, reason).await?;
+            self.remove_snapshot_replicas(snapshot).await?;
+            let message = format!("Snapshot {} failed: {reason}.", snapshot.full_name());
+            let object = object(&snapshot.volume_name, &snapshot.name);
+            self.event(Severity::Warning, "snapshot-failed", &object, &message)
                 .await?;
         }
         Ok(())
     }
 
-    /// What is being made of a volume that gets another size would have the one before, and lack what is written behind that.
-    pub(super) async fn fail_of_grown(&mut self, volume: VolumeId) -> Done<()> {
-        for one in snapshot::snapshots(self.conn, Which::Of(volume)).await? {
-            if one.phase == SnapshotPhase::Creating {
-                let batch = snapshot::snapshots(self.conn, Which::Batch(one.batch)).await?;
-                let why = format!("volume {} has grown meanwhile; ask for it again", one.volume_name);
-                self.fail_batch(&batch, &why).await?;
+    /// Fails the snapshots in progress of a volume that has grown. They would have the old size and miss
+    /// writes beyond it.
+    pub(super) async fn fail_snapshots_after_resize(&mut self, volume: VolumeId) -> ApplyResult<()> {
+        for snapshot in snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume)).await? {
+            if snapshot.phase == SnapshotPhase::Creating {
+                let group = snapshot::snapshots(self.conn, SnapshotFilter::Group(snapshot.group)).await?;
+                let reason = format!(
+                    "volume {} was resized while the snapshot was being created; create the snapshot again",
+                    snapshot.volume_name
+                );
+                self.fail_group(&group, &reason).await?;
             }
         }
         Ok(())
     }
 
-    /// What an engine says of a snapshot, judged on the volume's row before. `Err`: nothing may be changed by it.
+    /// Validates an engine's report about a snapshot, after the change was checked against the volume's row.
+    /// On `Err`, nothing may be changed.
     pub(super) async fn check_snapshot(
         &mut self,
         volume: &Volume,
         change: &Change,
-    ) -> Done<Option<Snapshot>> {
+    ) -> ApplyResult<Option<Snapshot>> {
         let (Change::SnapshotReady { snapshot: id, .. } | Change::SnapshotFailed { snapshot: id, .. }) =
             change
         else {
             return Ok(None);
         };
         let found = snapshot::snapshot(self.conn, *id).await?;
-        let found = found.filter(|one| one.volume == volume.row.volume && one.is_live());
+        let found = found.filter(|snapshot| snapshot.volume == volume.row.volume && snapshot.is_live());
         let is_ready = matches!(change, Change::SnapshotReady { .. });
         match found {
-            // One of a group was told to go before it may be made.
-            Some(one) if one.phase == SnapshotPhase::Creating && !(is_ready && one.holds()) => Ok(Some(one)),
-            // Asked again: its answer was lost.
-            Some(one) if one.phase != SnapshotPhase::Creating && is_ready => Ok(Some(one)),
-            _ => Err(Refused::View {
-                refusal: Refusal::NoSuchSnapshot { snapshot: *id },
+            // A snapshot in a group may only become ready after the group was committed.
+            Some(snapshot)
+                if snapshot.phase == SnapshotPhase::Creating && !(is_ready && snapshot.awaits_commit()) =>
+            {
+                Ok(Some(snapshot))
+            }
+            // A retry after a lost response.
+            Some(snapshot) if snapshot.phase != SnapshotPhase::Creating && is_ready => Ok(Some(snapshot)),
+            _ => Err(Rejected::View {
+                rejection: Rejection::NoSuchSnapshot { snapshot: *id },
                 row: Box::new(volume.row.clone()),
             }
             .into()),
         }
     }
 
-    /// Does what the change says.
-    pub(super) async fn snapshot_told(
+    /// Applies an engine's report that a snapshot is ready or has failed.
+    pub(super) async fn record_snapshot_report(
         &mut self,
         volume: &Volume,
-        one: &Snapshot,
+        snapshot: &Snapshot,
         change: &Change,
-    ) -> Done<()> {
-        if one.phase != SnapshotPhase::Creating {
+    ) -> ApplyResult<()> {
+        if snapshot.phase != SnapshotPhase::Creating {
             return Ok(());
         }
-        let batch = snapshot::snapshots(self.conn, Which::Batch(one.batch)).await?;
+        let group = snapshot::snapshots(self.conn, SnapshotFilter::Group(snapshot.group)).await?;
         match change {
             Change::SnapshotReady { members, copying, .. } => {
-                self.snapshot_taken(one, members, copying).await
+                self.snapshot_taken(snapshot, members, copying).await
             }
-            Change::SnapshotFailed { why, replica, .. } => {
+            Change::SnapshotFailed { reason, replica, .. } => {
                 let node = replica.and_then(|replica| volume.row.replicas.get(&replica));
-                let why = in_words(*why, node.map(|member| member.node.as_str()));
-                self.fail_batch(&batch, &why).await
+                let reason = describe_failure(*reason, node.map(|member| member.node.as_str()));
+                self.fail_group(&group, &reason).await
             }
             _ => Ok(()),
         }
@@ -249,172 +271,200 @@ impl Apply<'_> {
 
     async fn snapshot_taken(
         &mut self,
-        one: &Snapshot,
+        snapshot: &Snapshot,
         members: &[ReplicaId],
         copying: &[ReplicaId],
-    ) -> Done<()> {
-        for replica in one.copies.keys() {
+    ) -> ApplyResult<()> {
+        for replica in snapshot.replicas.keys() {
             let phase = match (members.contains(replica), copying.contains(replica)) {
-                (true, false) => CopyPhase::Ready,
-                (true, true) => CopyPhase::Creating,
-                (false, _) => CopyPhase::Deleting,
+                (true, false) => SnapshotReplicaPhase::Ready,
+                (true, true) => SnapshotReplicaPhase::Creating,
+                (false, _) => SnapshotReplicaPhase::Deleting,
             };
-            self.set_copy(one.id, *replica, phase).await?;
+            self.set_snapshot_replica_phase(snapshot.id, *replica, phase)
+                .await?;
         }
-        self.set_snapshot(one, SnapshotPhase::Taken, "").await?;
-        self.note_blank(one.id).await?;
-        self.touch_snapshot(one).await?;
-        self.settle_batch(one.batch).await
+        self.set_snapshot(snapshot, SnapshotPhase::Taken, "").await?;
+        self.inherit_unformatted(snapshot.id).await?;
+        self.touch_snapshot(snapshot).await?;
+        self.complete_group(snapshot.group).await
     }
 
-    /// Those that were asked for together are ready when all were taken and no copy is being filled any more.
+    /// Marks the snapshots of a group as ready once all are taken and no snapshot replica is still being
+    /// copied.
     //= docs/replication.md#S4
-    pub(super) async fn settle_batch(&mut self, batch: Uuid) -> Done<()> {
-        let batch = snapshot::snapshots(self.conn, Which::Batch(batch)).await?;
-        let has = |one: &Snapshot, phase| one.copies.values().any(|copy| copy.phase == phase);
-        let settled = |one: &Snapshot| one.phase == SnapshotPhase::Taken && !has(one, CopyPhase::Creating);
-        if !batch.iter().all(settled) {
+    pub(super) async fn complete_group(&mut self, group: Uuid) -> ApplyResult<()> {
+        let group = snapshot::snapshots(self.conn, SnapshotFilter::Group(group)).await?;
+        let has_phase = |snapshot: &Snapshot, phase| {
+            snapshot
+                .replicas
+                .values()
+                .any(|snap_replica| snap_replica.phase == phase)
+        };
+        let is_complete = |snapshot: &Snapshot| {
+            snapshot.phase == SnapshotPhase::Taken && !has_phase(snapshot, SnapshotReplicaPhase::Creating)
+        };
+        if !group.iter().all(is_complete) {
             return Ok(());
         }
-        if !batch.iter().all(|one| has(one, CopyPhase::Ready)) {
-            let why = "no replica could finish its copy: their nodes restarted, or their pools became full";
-            return self.fail_batch(&batch, why).await;
+        if !group
+            .iter()
+            .all(|snapshot| has_phase(snapshot, SnapshotReplicaPhase::Ready))
+        {
+            let reason = "no replica could finish copying the data: the nodes restarted, or the pools ran out of \
+                 space";
+            return self.fail_group(&group, reason).await;
         }
-        for one in &batch {
-            self.set_snapshot(one, SnapshotPhase::Ready, "").await?;
-            let message = format!("Snapshot {} is ready.", one.title());
-            let object = object(&one.volume_name, &one.name);
-            self.event(Weight::Info, "snapshot-ready", &object, &message)
+        for snapshot in &group {
+            self.set_snapshot(snapshot, SnapshotPhase::Ready, "").await?;
+            let message = format!("Snapshot {} is ready.", snapshot.full_name());
+            let object = object(&snapshot.volume_name, &snapshot.name);
+            self.event(Severity::Info, "snapshot-ready", &object, &message)
                 .await?;
         }
         Ok(())
     }
 
-    pub(super) async fn delete_snapshot(&mut self, id: SnapshotId, expect: Option<u64>) -> Done {
+    pub(super) async fn delete_snapshot(&mut self, id: SnapshotId, expect: Option<u64>) -> ApplyResult {
         let found = snapshot::snapshot(self.conn, id).await?;
-        let Some(one) = found.filter(|one| self.sees(one.tenant.as_deref())) else {
+        let Some(snapshot) = found.filter(|snapshot| self.can_see(snapshot.tenant.as_deref())) else {
             let object = Object::new(Kind::Snapshot, id.to_string());
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
-        if one.phase == SnapshotPhase::Deleting {
+        if snapshot.phase == SnapshotPhase::Deleting {
             return Ok(Outcome::Unchanged);
         }
-        let object = object(&one.volume_name, &one.name);
-        expect_revision(&object, expect, one.revision)?;
-        let users = snapshot::users_of(self.conn, id).await?;
+        let object = object(&snapshot.volume_name, &snapshot.name);
+        expect_revision(&object, expect, snapshot.revision)?;
+        let users = snapshot::count_dependents(self.conn, id).await?;
         if users > 0 {
             let by = format!(
-                "{} of another volume are being made of it",
+                "it is the source of {} still being created",
                 count(users, "replica")
             );
-            return Err(Refused::InUse { object, by }.into());
+            return Err(Rejected::InUse { object, by }.into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        if one.phase == SnapshotPhase::Creating || one.phase == SnapshotPhase::Taken {
-            let batch = snapshot::snapshots(self.conn, Which::Batch(one.batch)).await?;
-            self.fail_batch(&batch, "it was deleted while it was being made")
+        if snapshot.phase == SnapshotPhase::Creating || snapshot.phase == SnapshotPhase::Taken {
+            let group = snapshot::snapshots(self.conn, SnapshotFilter::Group(snapshot.group)).await?;
+            self.fail_group(&group, "it was deleted while it was being created")
                 .await?;
         }
-        self.begin_removal(&one).await?;
-        let message = format!("Snapshot {} is being deleted.", one.title());
-        self.event(Weight::Info, "snapshot-deleting", &object, &message)
+        self.begin_removal(&snapshot).await?;
+        let message = format!("Snapshot {} is being deleted.", snapshot.full_name());
+        self.event(Severity::Info, "snapshot-deleting", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    /// Every copy goes, and the snapshot with the last of them.
-    pub(super) async fn begin_removal(&mut self, one: &Snapshot) -> Done<()> {
-        self.set_snapshot(one, SnapshotPhase::Deleting, "").await?;
-        self.remove_copies(one).await?;
-        self.end_removal(one.id).await?;
+    /// Marks every snapshot replica for deletion. The snapshot is deleted with the last one.
+    pub(super) async fn begin_removal(&mut self, snapshot: &Snapshot) -> ApplyResult<()> {
+        self.set_snapshot(snapshot, SnapshotPhase::Deleting, "").await?;
+        self.remove_snapshot_replicas(snapshot).await?;
+        self.end_removal(snapshot.id).await?;
         Ok(())
     }
 
-    pub(super) async fn end_removal(&mut self, id: SnapshotId) -> Done<()> {
+    pub(super) async fn end_removal(&mut self, id: SnapshotId) -> ApplyResult<()> {
         let found = snapshot::snapshot(self.conn, id).await?;
-        if let Some(one) = found.filter(|one| one.phase == SnapshotPhase::Deleting && one.copies.is_empty()) {
+        if let Some(snapshot) =
+            found.filter(|snapshot| snapshot.phase == SnapshotPhase::Deleting && snapshot.replicas.is_empty())
+        {
             sqlx::query(sql::DELETE_SNAPSHOT)
-                .bind(one.id.to_string())
+                .bind(snapshot.id.to_string())
                 .execute(&mut *self.conn)
                 .await?;
-            let message = format!("Snapshot {} is gone with all its copies.", one.title());
-            let object = object(&one.volume_name, &one.name);
-            self.event(Weight::Info, "snapshot-deleted", &object, &message)
+            let message = format!(
+                "Snapshot {} and all its replicas were deleted.",
+                snapshot.full_name()
+            );
+            let object = object(&snapshot.volume_name, &snapshot.name);
+            self.event(Severity::Info, "snapshot-deleted", &object, &message)
                 .await?;
         }
         Ok(())
     }
 
-    /// Refuses while a volume has snapshots that somebody may want.
-    pub(super) async fn without_snapshots(&mut self, volume: &Volume) -> Done<Vec<Snapshot>> {
-        let all = snapshot::snapshots(self.conn, Which::Of(volume.row.volume)).await?;
-        let live = all.iter().filter(|one| one.is_live()).count();
+    /// Rejects the command if the volume has live snapshots. Otherwise returns its failed and deleting
+    /// snapshots.
+    pub(super) async fn ensure_no_live_snapshots(&mut self, volume: &Volume) -> ApplyResult<Vec<Snapshot>> {
+        let all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await?;
+        let live = all.iter().filter(|snapshot| snapshot.is_live()).count();
         if live > 0 {
             let by = format!(
-                "it has {}; delete these first, or say --snapshots; with --keep-snapshots it goes after them",
+                "it has {}; delete the snapshots first, use --snapshots to delete them with the volume, or \
+                 use --keep-snapshots to delete the volume after its last snapshot",
                 count(live as u64, "snapshot")
             );
             let object = Object::new(Kind::Volume, &volume.name);
-            return Err(Refused::InUse { object, by }.into());
+            return Err(Rejected::InUse { object, by }.into());
         }
         Ok(all)
     }
 
-    /// What is left of snapshots of a volume that goes.
-    pub(super) async fn remove_rest(&mut self, rest: &[Snapshot]) -> Done<()> {
-        for one in rest.iter().filter(|one| one.phase == SnapshotPhase::Failed) {
-            self.begin_removal(one).await?;
+    /// Removes the failed snapshots of a volume that is being deleted.
+    pub(super) async fn remove_failed_snapshots(&mut self, snapshots: &[Snapshot]) -> ApplyResult<()> {
+        for snapshot in snapshots
+            .iter()
+            .filter(|snapshot| snapshot.phase == SnapshotPhase::Failed)
+        {
+            self.begin_removal(snapshot).await?;
         }
         Ok(())
     }
 
-    /// The catalogue is older than what there is: a snapshot it knows as being made may have been ready for long. It is
-    /// neither made again in its place nor removed before somebody says so.
-    pub(super) async fn keep_snapshots(&mut self) -> Done<()> {
-        sqlx::query(sql::KEEP_SNAPSHOT_COPIES)
+    /// Preserves the snapshots that were in progress at the time of a restored backup. They may have
+    /// completed long ago, so they are marked as failed and their data is neither recreated nor removed until
+    /// a user deletes them.
+    pub(super) async fn preserve_pending_snapshots(&mut self) -> ApplyResult<()> {
+        sqlx::query(sql::KEEP_SNAPSHOT_REPLICAS)
             .execute(&mut *self.conn)
             .await?;
         sqlx::query(sql::FAIL_SNAPSHOTS)
-            .bind("the catalogue was restored from a backup of the time it was being made; its copies may be whole")
+            .bind(
+                "the catalogue was restored from a backup taken while the snapshot was being created; its \
+                 replicas may be complete",
+            )
             .bind(integer(self.index))
             .execute(&mut *self.conn)
             .await?;
         Ok(())
     }
 
-    pub(super) async fn remove_copies(&mut self, one: &Snapshot) -> Done<()> {
-        for (replica, copy) in &one.copies {
-            self.set_copy(one.id, *replica, CopyPhase::Deleting).await?;
-            self.touch(&copy.node).await?;
+    pub(super) async fn remove_snapshot_replicas(&mut self, snapshot: &Snapshot) -> ApplyResult<()> {
+        for (replica, snap_replica) in &snapshot.replicas {
+            self.set_snapshot_replica_phase(snapshot.id, *replica, SnapshotReplicaPhase::Deleting)
+                .await?;
+            self.touch(&snap_replica.node).await?;
         }
-        self.touch_snapshot(one).await
+        self.touch_snapshot(snapshot).await
     }
 
     pub(super) async fn set_snapshot(
         &mut self,
-        one: &Snapshot,
+        snapshot: &Snapshot,
         phase: SnapshotPhase,
         reason: &str,
-    ) -> Done<()> {
+    ) -> ApplyResult<()> {
         sqlx::query(sql::UPDATE_SNAPSHOT)
             .bind(phase.word())
             .bind(reason)
             .bind(integer(self.index))
-            .bind(one.id.to_string())
+            .bind(snapshot.id.to_string())
             .execute(&mut *self.conn)
             .await?;
         Ok(())
     }
 
-    pub(super) async fn set_copy(
+    pub(super) async fn set_snapshot_replica_phase(
         &mut self,
         id: SnapshotId,
         replica: ReplicaId,
-        phase: CopyPhase,
-    ) -> Done<()> {
-        sqlx::query(sql::UPDATE_SNAPSHOT_COPY)
+        phase: SnapshotReplicaPhase,
+    ) -> ApplyResult<()> {
+        sqlx::query(sql::UPDATE_SNAPSHOT_REPLICA)
             .bind(phase.word())
             .bind(id.to_string())
             .bind(replica.0)
@@ -423,12 +473,12 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Whoever keeps or makes it may have something else to do now.
-    pub(super) async fn touch_snapshot(&mut self, one: &Snapshot) -> Done<()> {
-        for copy in one.copies.values() {
-            self.touch(&copy.node).await?;
+    /// Marks the desired state as changed for the nodes that store the snapshot, and for the volume's owner.
+    pub(super) async fn touch_snapshot(&mut self, snapshot: &Snapshot) -> ApplyResult<()> {
+        for snap_replica in snapshot.replicas.values() {
+            self.touch(&snap_replica.node).await?;
         }
-        let volume = load::volume(self.conn, one.volume).await?;
+        let volume = load::volume(self.conn, snapshot.volume).await?;
         if let Some(owner) = volume.and_then(|volume| volume.row.owner) {
             self.touch(&owner).await?;
         }
@@ -436,22 +486,26 @@ impl Apply<'_> {
     }
 }
 
-fn in_words(why: SnapshotTrouble, node: Option<&str>) -> String {
+fn describe_failure(reason: SnapshotFailReason, node: Option<&str>) -> String {
     let at = node.map_or(String::new(), |node| format!(" on node {node}"));
-    match why {
-        SnapshotTrouble::TimedOut => {
-            "its replicas had not all finished after 5 s, for which writes may be held".to_owned()
+    match reason {
+        SnapshotFailReason::TimedOut => {
+            "not all replicas finished within 5 s, which is the longest time for which writes may be paused"
+                .to_owned()
         }
-        SnapshotTrouble::Disturbed => {
-            format!("a replica{at} left, came back or refused in the middle of it; ask again")
+        SnapshotFailReason::Interrupted => {
+            format!(
+                "a replica{at} disconnected, reconnected or rejected the request; create the snapshot again"
+            )
         }
-        SnapshotTrouble::NotSupported => format!(
-            "the pool of the replica{at} can't share blocks between files: use XFS made with reflink=1, btrfs, or an LVM thin pool"
+        SnapshotFailReason::NotSupported => format!(
+            "the pool of the replica{at} cannot share blocks between files: use XFS formatted with \
+             reflink=1, btrfs, or an LVM thin pool"
         ),
-        SnapshotTrouble::NoSpace => format!("the pool of the replica{at} has not enough room"),
-        SnapshotTrouble::DiskFailed => {
-            format!("the copy{at} could not be made; its satellite's log says why")
+        SnapshotFailReason::NoSpace => format!("the pool of the replica{at} does not have enough free space"),
+        SnapshotFailReason::DiskFailed => {
+            format!("the snapshot replica{at} could not be created; see the satellite's log for the cause")
         }
-        SnapshotTrouble::Stopped => "the volume's engine ended in the middle of it; ask again".to_owned(),
+        SnapshotFailReason::Stopped => "the volume's engine stopped; create the snapshot again".to_owned(),
     }
 }

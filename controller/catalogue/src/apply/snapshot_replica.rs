@@ -1,132 +1,146 @@
-//! Copies of snapshots that are ready: made anew where a replica has none, removed where there is no replica, lost with
-//! a node that is given up.
+//! Maintenance of the replicas of ready snapshots. A snapshot replica is rebuilt where a volume replica lacks
+//! one, removed where the volume has no replica, and recorded as lost when its node or pool is forcibly
+//! deleted.
 
 use stor_replication::ids::{ReplicaId, SnapshotId};
 
 use super::node::count;
 use super::snapshot::object;
-use super::{Apply, Done, Weight};
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use super::{Apply, ApplyResult, Severity};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::row::Volume;
-use crate::snapshot::{self, Copy, CopyPhase, Snapshot, SnapshotPhase, Which};
+use crate::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
 use crate::sql;
 
 impl Apply<'_> {
-    pub(super) async fn recopy_snapshot(&mut self, id: SnapshotId, replica: ReplicaId) -> Done {
-        let (one, volume) = self.with_its_volume(id).await?;
-        if one.copies.contains_key(&replica) {
+    pub(super) async fn rebuild_snapshot_replica(
+        &mut self,
+        id: SnapshotId,
+        replica: ReplicaId,
+    ) -> ApplyResult {
+        let (snapshot, volume) = self.require_snapshot_and_volume(id).await?;
+        if snapshot.replicas.contains_key(&replica) {
             return Ok(Outcome::Unchanged);
         }
-        let place = (volume.row.replicas.get(&replica)).zip(volume.places.get(&replica));
-        let Some((member, place)) = place.filter(|_| one.lacks(&volume, replica)) else {
-            let state = format!("is not to have a copy at replica {replica} now");
-            let object = object(&one.volume_name, &one.name);
-            return Err(Refused::State { object, state }.into());
+        let location = (volume.row.replicas.get(&replica)).zip(volume.locations.get(&replica));
+        let Some((member, location)) = location.filter(|_| snapshot.needs_rebuild(&volume, replica)) else {
+            let state = format!("cannot be rebuilt next to replica {replica} at this time");
+            let object = object(&snapshot.volume_name, &snapshot.name);
+            return Err(Rejected::State { object, state }.into());
         };
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::INSERT_SNAPSHOT_COPY)
+        sqlx::query(sql::INSERT_SNAPSHOT_REPLICA)
             .bind(id.to_string())
             .bind(replica.0)
             .bind(&member.node)
-            .bind(&place.pool)
+            .bind(&location.pool)
             .execute(&mut *self.conn)
             .await?;
         self.touch(&member.node).await?;
         Ok(Outcome::Changed)
     }
 
-    /// The row is looked at again: what its replicas hold may be another now.
-    pub(super) async fn drop_copy(&mut self, id: SnapshotId, replica: ReplicaId) -> Done {
-        let (one, volume) = self.with_its_volume(id).await?;
-        let object = || object(&one.volume_name, &one.name);
-        let Some(copy) = one
-            .copies
+    /// Marks a surplus snapshot replica for deletion. The condition is checked again, because the volume's
+    /// replicas may have changed since the proposal.
+    pub(super) async fn drop_snapshot_replica(&mut self, id: SnapshotId, replica: ReplicaId) -> ApplyResult {
+        let (snapshot, volume) = self.require_snapshot_and_volume(id).await?;
+        let object = || object(&snapshot.volume_name, &snapshot.name);
+        let Some(snap_replica) = snapshot
+            .replicas
             .get(&replica)
-            .filter(|copy| copy.phase != CopyPhase::Deleting)
+            .filter(|snap_replica| snap_replica.phase != SnapshotReplicaPhase::Deleting)
         else {
             return Ok(Outcome::Unchanged);
         };
-        if !one.is_left_over(&volume, copy) {
-            let state = format!("needs its copy on {}", copy.node);
-            return Err(Refused::State {
+        if !snapshot.is_surplus(&volume, snap_replica) {
+            let state = format!("still needs its replica on node {}", snap_replica.node);
+            return Err(Rejected::State {
                 object: object(),
                 state,
             }
             .into());
         }
-        let users = snapshot::users_of(self.conn, id).await?;
+        let users = snapshot::count_dependents(self.conn, id).await?;
         if users > 0 {
             let by = format!(
-                "{} of another volume are being made of it",
+                "it is the source of {} still being created",
                 count(users, "replica")
             );
-            return Err(Refused::InUse { object: object(), by }.into());
+            return Err(Rejected::InUse { object: object(), by }.into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.set_copy(id, replica, CopyPhase::Deleting).await?;
-        self.touch(&copy.node).await?;
+        self.set_snapshot_replica_phase(id, replica, SnapshotReplicaPhase::Deleting)
+            .await?;
+        self.touch(&snap_replica.node).await?;
         Ok(Outcome::Changed)
     }
 
-    async fn with_its_volume(&mut self, id: SnapshotId) -> Done<(Snapshot, Volume)> {
+    async fn require_snapshot_and_volume(&mut self, id: SnapshotId) -> ApplyResult<(Snapshot, Volume)> {
         let found = snapshot::snapshot(self.conn, id).await?;
-        let one = found.ok_or_else(|| Refused::NoSuch {
+        let snapshot = found.ok_or_else(|| Rejected::NotFound {
             object: Object::new(Kind::Snapshot, id.to_string()),
         })?;
-        let volume = self.need_volume(one.volume).await?;
-        Ok((one, volume))
+        let volume = self.require_volume(snapshot.volume).await?;
+        Ok((snapshot, volume))
     }
 
-    pub(super) async fn copies_observed(
+    pub(super) async fn snapshot_replicas_observed(
         &mut self,
         node: &str,
-        gone: &[(SnapshotId, ReplicaId)],
-        made: &[(SnapshotId, ReplicaId)],
+        deleted: &[(SnapshotId, ReplicaId)],
+        created: &[(SnapshotId, ReplicaId)],
         lost: &[(SnapshotId, ReplicaId)],
-    ) -> Done {
+    ) -> ApplyResult {
         let mut changed = false;
-        for (id, replica) in gone {
+        for (id, replica) in deleted {
             if self
-                .copy_in(node, *id, *replica, CopyPhase::Deleting)
+                .snapshot_with_replica(node, *id, *replica, SnapshotReplicaPhase::Deleting)
                 .await?
                 .is_none()
             {
                 continue;
             }
             changed = true;
-            if self.dry {
+            if self.dry_run {
                 continue;
             }
-            self.forget_copy(*id, *replica, node).await?;
+            self.delete_snapshot_replica(*id, *replica, node).await?;
             self.end_removal(*id).await?;
         }
-        for (id, replica) in made {
-            let found = self.copy_in(node, *id, *replica, CopyPhase::Creating).await?;
-            let made = |one: &Snapshot| matches!(one.phase, SnapshotPhase::Taken | SnapshotPhase::Ready);
-            let Some(one) = found.filter(made) else {
+        for (id, replica) in created {
+            let found = self
+                .snapshot_with_replica(node, *id, *replica, SnapshotReplicaPhase::Creating)
+                .await?;
+            let created =
+                |snapshot: &Snapshot| matches!(snapshot.phase, SnapshotPhase::Taken | SnapshotPhase::Ready);
+            let Some(snapshot) = found.filter(created) else {
                 continue;
             };
             changed = true;
-            if self.dry {
+            if self.dry_run {
                 continue;
             }
-            self.set_copy(*id, *replica, CopyPhase::Ready).await?;
+            self.set_snapshot_replica_phase(*id, *replica, SnapshotReplicaPhase::Ready)
+                .await?;
             self.touch(node).await?;
-            if one.phase == SnapshotPhase::Taken {
-                self.settle_batch(one.batch).await?;
+            if snapshot.phase == SnapshotPhase::Taken {
+                self.complete_group(snapshot.group).await?;
                 continue;
             }
-            let message = format!("Snapshot {} has a copy on node {node} again.", one.title());
-            let object = object(&one.volume_name, &one.name);
-            self.event(Weight::Info, "snapshot-copied", &object, &message)
+            let message = format!(
+                "The replica of snapshot {} on node {node} was rebuilt.",
+                snapshot.full_name()
+            );
+            let object = object(&snapshot.volume_name, &snapshot.name);
+            self.event(Severity::Info, "snapshot-copied", &object, &message)
                 .await?;
         }
         for (id, replica) in lost {
-            changed |= self.copy_lost(node, *id, *replica).await?;
+            changed |= self.snapshot_replica_lost(node, *id, *replica).await?;
         }
         Ok(if changed {
             Outcome::Changed
@@ -135,39 +149,59 @@ impl Apply<'_> {
         })
     }
 
-    /// A copy that was to be kept is not there any more: it does not count, and is made anew of another one (S6).
-    async fn copy_lost(&mut self, node: &str, id: SnapshotId, replica: ReplicaId) -> Done<bool> {
-        let found = self.copy_in(node, id, replica, CopyPhase::Creating).await?;
-        if let Some(one) = found.filter(|one| one.phase == SnapshotPhase::Taken) {
-            if !self.dry {
-                // Half of it may be there. When that is gone, it is a copy that is lacking.
-                self.set_copy(id, replica, CopyPhase::Deleting).await?;
+    /// Handles a snapshot replica that its node reports as missing. It no longer counts, and is rebuilt from
+    /// another one (S6).
+    async fn snapshot_replica_lost(
+        &mut self,
+        node: &str,
+        id: SnapshotId,
+        replica: ReplicaId,
+    ) -> ApplyResult<bool> {
+        let found = self
+            .snapshot_with_replica(node, id, replica, SnapshotReplicaPhase::Creating)
+            .await?;
+        if let Some(snapshot) = found.filter(|snapshot| snapshot.phase == SnapshotPhase::Taken) {
+            if !self.dry_run {
+                // Partial data may remain. Once that is deleted, the snapshot replica is rebuilt like any
+                // missing one.
+                self.set_snapshot_replica_phase(id, replica, SnapshotReplicaPhase::Deleting)
+                    .await?;
                 self.touch(node).await?;
-                self.settle_batch(one.batch).await?;
+                self.complete_group(snapshot.group).await?;
             }
             return Ok(true);
         }
-        let found = self.copy_in(node, id, replica, CopyPhase::Ready).await?;
-        let Some(one) = found.filter(|one| one.phase == SnapshotPhase::Ready) else {
+        let found = self
+            .snapshot_with_replica(node, id, replica, SnapshotReplicaPhase::Ready)
+            .await?;
+        let Some(snapshot) = found.filter(|snapshot| snapshot.phase == SnapshotPhase::Ready) else {
             return Ok(false);
         };
-        if self.dry {
+        if self.dry_run {
             return Ok(true);
         }
-        self.forget_copy(id, replica, node).await?;
-        // Whoever makes a copy anew of this one has to take another.
-        self.touch_snapshot(&one).await?;
-        let message = format!("The copy of snapshot {} on node {node} is missing.", one.title());
-        let object = object(&one.volume_name, &one.name);
-        self.event(Weight::Warning, "snapshot-copy-lost", &object, &message)
+        self.delete_snapshot_replica(id, replica, node).await?;
+        // A node that is rebuilding from this snapshot replica must choose another source.
+        self.touch_snapshot(&snapshot).await?;
+        let message = format!(
+            "The replica of snapshot {} on node {node} is missing.",
+            snapshot.full_name()
+        );
+        let object = object(&snapshot.volume_name, &snapshot.name);
+        self.event(Severity::Warning, "snapshot-copy-lost", &object, &message)
             .await?;
-        let why = format!("its last copy was on node {node}, and is missing there");
-        self.note_loss(id, &why).await?;
+        let reason = format!("its last replica, on node {node}, is missing");
+        self.fail_if_no_replica_left(id, &reason).await?;
         Ok(true)
     }
 
-    async fn forget_copy(&mut self, id: SnapshotId, replica: ReplicaId, node: &str) -> Done<()> {
-        sqlx::query(sql::DELETE_SNAPSHOT_COPY)
+    async fn delete_snapshot_replica(
+        &mut self,
+        id: SnapshotId,
+        replica: ReplicaId,
+        node: &str,
+    ) -> ApplyResult<()> {
+        sqlx::query(sql::DELETE_SNAPSHOT_REPLICA)
             .bind(id.to_string())
             .bind(replica.0)
             .execute(&mut *self.conn)
@@ -175,70 +209,78 @@ impl Apply<'_> {
         self.touch(node).await
     }
 
-    /// The snapshot, if its copy of that name is on the node and in that phase.
-    async fn copy_in(
+    /// Loads the snapshot if the given snapshot replica is on `node` and in `phase`.
+    async fn snapshot_with_replica(
         &mut self,
         node: &str,
         id: SnapshotId,
         replica: ReplicaId,
-        phase: CopyPhase,
-    ) -> Done<Option<Snapshot>> {
+        phase: SnapshotReplicaPhase,
+    ) -> ApplyResult<Option<Snapshot>> {
         let found = snapshot::snapshot(self.conn, id).await?;
-        let is = |copy: &Copy| copy.node == node && copy.phase == phase;
-        Ok(found.filter(|one| one.copies.get(&replica).is_some_and(is)))
+        let matches =
+            |snap_replica: &SnapshotReplica| snap_replica.node == node && snap_replica.phase == phase;
+        Ok(found.filter(|snapshot| snapshot.replicas.get(&replica).is_some_and(matches)))
     }
 
-    /// Copies on a node or in a pool that is given up. By force they are forgotten, and a snapshot that had no other
-    /// is lost: it stays, and says so.
+    /// Handles the snapshot replicas on a node or in a pool that is being abandoned. Without `force`, they
+    /// cause a rejection. With `force`, their records are deleted, and a snapshot that has no other replica
+    /// stays listed as failed.
     //= docs/replication.md#S7
-    pub(super) async fn copies_left(
+    pub(super) async fn abandon_snapshot_replicas(
         &mut self,
-        of: &Object,
+        object: &Object,
         (node, pool): (&str, Option<&str>),
         force: bool,
-    ) -> Done<()> {
-        let copies = snapshot::copies_at(self.conn, node, pool).await?;
-        if copies > 0 && !force {
-            let by = format!("it holds {} of snapshots", count(copies, "file"));
-            return Err(Refused::InUse {
-                object: of.clone(),
+    ) -> ApplyResult<()> {
+        let stored = snapshot::count_replicas_on(self.conn, node, pool).await?;
+        if stored > 0 && !force {
+            let by = format!("it holds {} of snapshot data", count(stored, "file"));
+            return Err(Rejected::InUse {
+                object: object.clone(),
                 by,
             }
             .into());
         }
-        if copies == 0 || self.dry {
+        if stored == 0 || self.dry_run {
             return Ok(());
         }
-        let held = snapshot::snapshots(self.conn, Which::At(node, pool)).await?;
-        sqlx::query(sql::DELETE_COPIES_AT)
+        let affected = snapshot::snapshots(self.conn, SnapshotFilter::StoredOn(node, pool)).await?;
+        sqlx::query(sql::DELETE_SNAPSHOT_REPLICAS_ON)
             .bind(node)
             .bind(pool)
             .execute(&mut *self.conn)
             .await?;
-        let why = format!("its last copy was on node {node}, which was given up");
-        for one in held {
-            match one.phase {
-                SnapshotPhase::Ready => self.note_loss(one.id, &why).await?,
-                SnapshotPhase::Deleting => self.end_removal(one.id).await?,
-                SnapshotPhase::Taken => self.settle_batch(one.batch).await?,
+        let reason =
+            format!("its last replica was on node {node}, whose storage was removed from the cluster");
+        for snapshot in affected {
+            match snapshot.phase {
+                SnapshotPhase::Ready => self.fail_if_no_replica_left(snapshot.id, &reason).await?,
+                SnapshotPhase::Deleting => self.end_removal(snapshot.id).await?,
+                SnapshotPhase::Taken => self.complete_group(snapshot.group).await?,
                 SnapshotPhase::Creating | SnapshotPhase::Failed => {}
             }
         }
         Ok(())
     }
 
-    async fn note_loss(&mut self, id: SnapshotId, why: &str) -> Done<()> {
-        let Some(one) = snapshot::snapshot(self.conn, id).await? else {
+    async fn fail_if_no_replica_left(&mut self, id: SnapshotId, reason: &str) -> ApplyResult<()> {
+        let Some(snapshot) = snapshot::snapshot(self.conn, id).await? else {
             return Ok(());
         };
-        if one.copies.values().any(|copy| copy.phase == CopyPhase::Ready) {
+        if snapshot
+            .replicas
+            .values()
+            .any(|snap_replica| snap_replica.phase == SnapshotReplicaPhase::Ready)
+        {
             return Ok(());
         }
-        self.set_snapshot(&one, SnapshotPhase::Failed, why).await?;
-        self.remove_copies(&one).await?;
-        let message = format!("Snapshot {} is lost: {why}.", one.title());
-        let object = object(&one.volume_name, &one.name);
-        self.event(Weight::Warning, "snapshot-lost", &object, &message)
+        self.set_snapshot(&snapshot, SnapshotPhase::Failed, reason)
+            .await?;
+        self.remove_snapshot_replicas(&snapshot).await?;
+        let message = format!("Snapshot {} is lost: {reason}.", snapshot.full_name());
+        let object = object(&snapshot.volume_name, &snapshot.name);
+        self.event(Severity::Warning, "snapshot-lost", &object, &message)
             .await
     }
 }

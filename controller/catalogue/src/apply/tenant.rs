@@ -1,61 +1,71 @@
-//! Tenants, what is theirs, and that nobody has more than he may: decided here, where no two requests are at once.
+//! Tenants, the visibility of their objects, and quota enforcement. Quotas are checked here because commands
+//! are applied one at a time, so concurrent requests cannot exceed them.
 
-use super::{Apply, Done, Weight, expect_revision, json};
+use super::{Apply, ApplyResult, Severity, expect_revision, json};
 use crate::command::Placement;
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Node, Volume};
 use crate::sql;
-use crate::tenant::{self, Tenant, TenantWish};
+use crate::tenant::{self, StoredTenantSpec, Tenant};
 
 impl Apply<'_> {
-    pub(super) async fn create_tenant(&mut self, wish: &TenantWish) -> Done {
-        let object = Object::new(Kind::Tenant, &wish.name);
-        if let Some(found) = tenant::tenant(self.conn, &wish.name).await? {
-            if found.wish == *wish {
+    pub(super) async fn create_tenant(&mut self, spec: &StoredTenantSpec) -> ApplyResult {
+        let object = Object::new(Kind::Tenant, &spec.name);
+        if let Some(found) = tenant::tenant(self.conn, &spec.name).await? {
+            if found.spec == *spec {
                 return Ok(Outcome::Unchanged);
             }
-            let difference = "it may have something else".to_owned();
-            return Err(Refused::Exists { object, difference }.into());
+            let difference = "it has different quotas or allowed pools".to_owned();
+            return Err(Rejected::Exists { object, difference }.into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
-        self.store_tenant(wish).await?;
-        self.event(Weight::Info, "tenant-created", &object, "The tenant was made.")
-            .await?;
+        self.store_tenant(spec).await?;
+        self.event(
+            Severity::Info,
+            "tenant-created",
+            &object,
+            "The tenant was created.",
+        )
+        .await?;
         Ok(Outcome::Created)
     }
 
-    pub(super) async fn change_tenant(&mut self, wish: &TenantWish, expect: Option<u64>) -> Done {
-        let object = Object::new(Kind::Tenant, &wish.name);
-        let found = self.need_tenant(&wish.name).await?;
-        if found.wish == *wish {
+    pub(super) async fn change_tenant(
+        &mut self,
+        spec: &StoredTenantSpec,
+        expect: Option<u64>,
+    ) -> ApplyResult {
+        let object = Object::new(Kind::Tenant, &spec.name);
+        let found = self.require_tenant(&spec.name).await?;
+        if found.spec == *spec {
             return Ok(Outcome::Unchanged);
         }
         expect_revision(&object, expect, found.revision)?;
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.store_tenant(wish).await?;
+        self.store_tenant(spec).await?;
         self.event(
-            Weight::Info,
+            Severity::Info,
             "tenant-changed",
             &object,
-            "What the tenant may have was changed.",
+            "The tenant's quotas or allowed pools were changed.",
         )
         .await?;
         Ok(Outcome::Changed)
     }
 
-    async fn store_tenant(&mut self, wish: &TenantWish) -> Done<()> {
+    async fn store_tenant(&mut self, spec: &StoredTenantSpec) -> ApplyResult<()> {
         sqlx::query(sql::SET_TENANT)
-            .bind(&wish.name)
-            .bind(json(&wish.pools)?)
-            .bind(wish.most_bytes.map(integer))
-            .bind(wish.most_volumes.map(integer))
-            .bind(wish.most_snapshots.map(integer))
+            .bind(&spec.name)
+            .bind(json(&spec.pools)?)
+            .bind(spec.max_bytes.map(integer))
+            .bind(spec.max_volumes.map(integer))
+            .bind(spec.max_snapshots.map(integer))
             .bind(self.at)
             .bind(integer(self.index))
             .execute(&mut *self.conn)
@@ -63,21 +73,21 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Only one that has nothing. Its tokens end with it.
-    pub(super) async fn delete_tenant(&mut self, name: &str, expect: Option<u64>) -> Done {
+    /// Deletes a tenant that has no volumes, snapshots or nodes, and revokes its tokens.
+    pub(super) async fn delete_tenant(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
         let object = Object::new(Kind::Tenant, name);
-        let found = self.need_tenant(name).await?;
+        let found = self.require_tenant(name).await?;
         expect_revision(&object, expect, found.revision)?;
-        let has = [
+        let usage = [
             (found.volumes, "volume"),
             (found.snapshots, "snapshot"),
             (found.nodes, "node"),
         ];
-        if let Some((count, what)) = has.into_iter().find(|(count, _)| *count > 0) {
-            let by = format!("it has {}", super::node::count(count, what));
-            return Err(Refused::InUse { object, by }.into());
+        if let Some((count, noun)) = usage.into_iter().find(|(count, _)| *count > 0) {
+            let by = format!("it has {}", super::node::count(count, noun));
+            return Err(Rejected::InUse { object, by }.into());
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         for statement in [
@@ -88,74 +98,77 @@ impl Apply<'_> {
             sqlx::query(statement).bind(name).execute(&mut *self.conn).await?;
         }
         self.event(
-            Weight::Info,
+            Severity::Info,
             "tenant-deleted",
             &object,
-            "The tenant is no more, and its tokens are good for nothing.",
+            "The tenant was deleted and its tokens were revoked.",
         )
         .await?;
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn need_tenant(&mut self, name: &str) -> Done<Tenant> {
+    pub(super) async fn require_tenant(&mut self, name: &str) -> ApplyResult<Tenant> {
         let found = tenant::tenant(self.conn, name).await?;
-        Ok(found.ok_or_else(|| Refused::NoSuch {
+        Ok(found.ok_or_else(|| Rejected::NotFound {
             object: Object::new(Kind::Tenant, name),
         })?)
     }
 
-    /// Whoever the command is of may know of what belongs to `tenant`.
-    pub(super) fn sees(&self, tenant: Option<&str>) -> bool {
+    /// Whether objects of `tenant` are visible to the issuer of the command.
+    pub(super) fn can_see(&self, tenant: Option<&str>) -> bool {
         self.tenant.is_none_or(|own| Some(own) == tenant)
     }
 
-    /// The volume of that name, for those who may know of it.
-    pub(super) async fn volume_named(&mut self, name: &str) -> Done<Option<Volume>> {
+    /// Loads a volume by name, if it is visible to the issuer of the command.
+    pub(super) async fn volume_named(&mut self, name: &str) -> ApplyResult<Option<Volume>> {
         let found = load::volume_named(self.conn, name).await?;
-        Ok(found.filter(|volume| self.sees(volume.wish.tenant.as_deref())))
+        Ok(found.filter(|volume| self.can_see(volume.spec.tenant.as_deref())))
     }
 
-    /// To a tenant it is not said more of somebody else's volume than that its name is taken.
-    pub(super) fn name_taken(&self, volume: &Volume) -> Done<()> {
-        if self.sees(volume.wish.tenant.as_deref()) {
+    /// Rejects the command if the volume is not visible to the issuer. The rejection only reveals that the
+    /// name is in use.
+    pub(super) fn reject_foreign_volume(&self, volume: &Volume) -> ApplyResult<()> {
+        if self.can_see(volume.spec.tenant.as_deref()) {
             return Ok(());
         }
         let object = Object::new(Kind::Volume, &volume.name);
-        let difference = "the name is taken".to_owned();
-        Err(Refused::Exists { object, difference }.into())
+        let difference = "the name is already in use".to_owned();
+        Err(Rejected::Exists { object, difference }.into())
     }
 
-    /// That a tenant may have so much more, there.
+    /// Checks that a tenant's quota allows the additional volumes and bytes, and that it may use the pools of
+    /// `placements`.
     pub(super) async fn check_quota(
         &mut self,
         tenant: Option<&str>,
         (volumes, bytes): (u64, u64),
         placements: &[Placement],
-    ) -> Done<()> {
+    ) -> ApplyResult<()> {
         let Some(name) = tenant else { return Ok(()) };
-        let found = self.need_tenant(name).await?;
+        let found = self.require_tenant(name).await?;
         let object = Object::new(Kind::Tenant, name);
-        if let Some(why) = found.lacks(volumes, bytes) {
-            return Err(Refused::Quota { object, why }.into());
+        if let Some(reason) = found.quota_violation(volumes, bytes) {
+            return Err(Rejected::Quota { object, reason }.into());
         }
-        let pools = &found.wish.pools;
+        let pools = &found.spec.pools;
         let foreign = placements
             .iter()
             .find(|placement| !pools.is_empty() && !pools.contains(&placement.pool));
         if let Some(placement) = foreign {
-            let why = format!("may not use pool {}", placement.pool);
-            return Err(Refused::Quota { object, why }.into());
+            let reason = format!("is not allowed to use pool {}", placement.pool);
+            return Err(Rejected::Quota { object, reason }.into());
         }
         Ok(())
     }
 
-    /// A tenant's node uses its tenant's volumes, and nobody else's node does unless it is the cluster's own.
-    pub(super) fn may_attach(volume: &Volume, node: &Node) -> Done<()> {
+    /// Checks that a tenant's node only attaches that tenant's volumes. A node without a tenant may attach
+    /// any volume.
+    pub(super) fn check_node_tenant(volume: &Volume, node: &Node) -> ApplyResult<()> {
         match &node.tenant {
-            Some(whose) if volume.wish.tenant.as_ref() != Some(whose) => {
+            Some(tenant) if volume.spec.tenant.as_ref() != Some(tenant) => {
                 let object = Object::new(Kind::Node, &node.name);
-                let state = format!("belongs to tenant {whose}, and volume {} does not", volume.name);
-                Err(Refused::State { object, state }.into())
+                let state = format!("belongs to tenant {tenant}, but volume {} does not", volume.name);
+                Err(Rejected::State { object, state }.into())
             }
             _ => Ok(()),
         }

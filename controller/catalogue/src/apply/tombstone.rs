@@ -1,79 +1,83 @@
-//! A volume that is deleted by force is gone at once. What its nodes have of it stays on record as tombstones: each
-//! node removes its files when it hears of it, and the tombstone goes with them, or with the node or pool when that
-//! is given up.
+//! Tombstones and forced deletion.
+//!
+//! A forced deletion removes the volume from the catalogue immediately, and records each of its replicas as a
+//! tombstone. A node deletes the files when it learns of the tombstone. The tombstone is removed when the
+//! node reports the deletion, or when the node or pool is forcibly deleted.
 
 use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
 use stor_replication::volume_row::{Change, decide};
 
 use super::node::count;
 use super::pool::pool_object;
-use super::recovery::known;
-use super::{Apply, Done, Stop, Weight, expect_revision};
+use super::recovery::ensure_verified;
+use super::{Apply, ApplyError, ApplyResult, Severity, expect_revision};
 use crate::command::ForcedDelete;
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{Tombstone, Volume, VolumePhase};
 use crate::sql;
 
-/// Refuses to give up what a node or pool still has to remove.
-pub(super) fn left_behind(object: Object, left: &[Tombstone]) -> Stop {
+/// The rejection for deleting a node or pool that still has tombstones.
+pub(super) fn pending_cleanup(object: Object, tombstones: &[Tombstone]) -> ApplyError {
     let by = format!(
-        "it still has {} of deleted volumes to remove",
-        count(left.len() as u64, "replica")
+        "cleanup is still pending for {} of deleted volumes",
+        count(tombstones.len() as u64, "replica")
     );
-    Refused::InUse { object, by }.into()
+    Rejected::InUse { object, by }.into()
 }
 
 impl Apply<'_> {
-    pub(super) async fn delete_volume_now(
+    pub(super) async fn force_delete_volume(
         &mut self,
         name: &str,
         expect: Option<u64>,
         force: &ForcedDelete,
-    ) -> Done {
+    ) -> ApplyResult {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
         if volume.phase != VolumePhase::Deleting {
             expect_revision(&object, expect, volume.row.revision)?;
         }
-        known(&volume)?;
-        // Whoever has it is cut off, as by a forced detach; whoever got it since the proposer looked is not.
+        ensure_verified(&volume)?;
+        // The owner is fenced as in a forced detach. If a node attached the volume after the proposal, the
+        // command is rejected instead.
         let change = Change::Detach {
             expect: force.expect,
             clean: false,
             milestone: Milestone(0),
         };
         if volume.row.owner.is_some() {
-            decide(&volume.row, &change).map_err(|refusal| Refused::View {
-                refusal,
+            decide(&volume.row, &change).map_err(|rejection| Rejected::View {
+                rejection,
                 row: Box::new(volume.row.clone()),
             })?;
         }
-        let rest = self.without_snapshots(&volume).await?;
-        if self.dry {
+        let snapshots = self.ensure_no_live_snapshots(&volume).await?;
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.remove_rest(&rest).await?;
-        self.drop_all(&volume).await?;
-        self.bury(&volume, force).await?;
+        self.remove_failed_snapshots(&snapshots).await?;
+        self.drop_secondaries(&volume).await?;
+        self.replace_with_tombstones(&volume, force).await?;
         let mut nodes: Vec<&str> = volume.row.replicas.values().map(|m| m.node.as_str()).collect();
         nodes.sort_unstable();
         let message = format!(
-            "Volume {name} was deleted by force; its replicas on {} are removed as soon as the nodes can.",
+            "Volume {name} was forcibly deleted; its replicas on {} will be removed as soon as the nodes \
+             are able to.",
             nodes.join(", ")
         );
-        self.event(Weight::Warning, "volume-deleted", &object, &message)
+        self.event(Severity::Warning, "volume-deleted", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    /// Puts tombstones in the place of the volume.
-    async fn bury(&mut self, volume: &Volume, force: &ForcedDelete) -> Done<()> {
+    /// Deletes a volume's rows and creates tombstones for its replicas.
+    async fn replace_with_tombstones(&mut self, volume: &Volume, force: &ForcedDelete) -> ApplyResult<()> {
         let id = volume.row.volume.to_string();
-        self.bury_replicas(volume, force).await?;
+        self.create_tombstones(volume, force).await?;
         for statement in [
             sql::DELETE_REPLICAS,
             sql::DELETE_ATTACHMENT,
@@ -82,7 +86,7 @@ impl Apply<'_> {
         ] {
             sqlx::query(statement).bind(&id).execute(&mut *self.conn).await?;
         }
-        self.release_former(volume.row.volume).await?;
+        self.release_previous_state(volume.row.volume).await?;
         self.touch_replica_nodes(volume).await?;
         if let Some(owner) = &volume.row.owner {
             self.touch(owner).await?;
@@ -90,30 +94,34 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Puts tombstones in the place of its replicas.
-    pub(super) async fn bury_replicas(&mut self, volume: &Volume, force: &ForcedDelete) -> Done<()> {
+    /// Creates a tombstone for each replica of a volume.
+    pub(super) async fn create_tombstones(
+        &mut self,
+        volume: &Volume,
+        force: &ForcedDelete,
+    ) -> ApplyResult<()> {
         for replica in volume.row.replicas.keys() {
             let allocated = force.allocated.iter().find(|(of, _)| of == replica);
-            self.bury_replica(volume, *replica, allocated.map(|(_, bytes)| *bytes))
+            self.create_tombstone(volume, *replica, allocated.map(|(_, bytes)| *bytes))
                 .await?;
         }
         Ok(())
     }
 
-    /// Puts a tombstone in the place of one replica.
-    pub(super) async fn bury_replica(
+    /// Creates the tombstone of one replica.
+    pub(super) async fn create_tombstone(
         &mut self,
         volume: &Volume,
         replica: ReplicaId,
         allocated: Option<u64>,
-    ) -> Done<()> {
+    ) -> ApplyResult<()> {
         let Some(member) = volume.row.replicas.get(&replica) else {
             return Ok(());
         };
         let pool = volume
-            .places
+            .locations
             .get(&replica)
-            .map_or("", |place| place.pool.as_str());
+            .map_or("", |location| location.pool.as_str());
         sqlx::query(sql::INSERT_TOMBSTONE)
             .bind(volume.row.volume.to_string())
             .bind(replica.0)
@@ -129,13 +137,13 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// The node has removed what a tombstone stood for. Whether there was one.
-    pub(super) async fn tombstone_gone(
+    /// Removes a tombstone after its node has deleted the replica. Returns whether the tombstone existed.
+    pub(super) async fn tombstone_cleaned_up(
         &mut self,
         node: &str,
         volume: VolumeId,
         replica: ReplicaId,
-    ) -> Done<bool> {
+    ) -> ApplyResult<bool> {
         let found = load::tombstone(self.conn, volume, replica).await?;
         let Some(tombstone) = found.filter(|tombstone| tombstone.node == node) else {
             return Ok(false);
@@ -143,31 +151,34 @@ impl Apply<'_> {
         self.remove_tombstone(&tombstone).await?;
         self.touch(node).await?;
         let message = format!(
-            "Node {node} removed its replica of volume {}, taken away before.",
+            "Node {node} finished cleaning up its removed replica of volume {}.",
             tombstone.name
         );
         let object = Object::new(Kind::Volume, &tombstone.name);
-        self.event(Weight::Info, "replica-removed-late", &object, &message)
+        self.event(Severity::Info, "replica-removed-late", &object, &message)
             .await?;
         Ok(true)
     }
 
-    /// What a node, or one of its pools, still has to remove.
-    pub(super) async fn left_on(&mut self, node: &str, pool: Option<&str>) -> Done<Vec<Tombstone>> {
-        let mut left = load::tombstones(self.conn, Some(node)).await?;
-        left.retain(|tombstone| pool.is_none_or(|pool| tombstone.pool == pool));
-        Ok(left)
+    /// Loads the tombstones of a node, or of one of its pools.
+    pub(super) async fn tombstones_on(
+        &mut self,
+        node: &str,
+        pool: Option<&str>,
+    ) -> ApplyResult<Vec<Tombstone>> {
+        let mut tombstones = load::tombstones(self.conn, Some(node)).await?;
+        tombstones.retain(|tombstone| pool.is_none_or(|pool| tombstone.pool == pool));
+        Ok(tombstones)
     }
 
-    /// Nobody removes these any more.
-    pub(super) async fn give_up(&mut self, left: &[Tombstone]) -> Done<()> {
-        for tombstone in left {
+    /// Removes tombstones without cleanup, and records a warning that their files remain on the node.
+    pub(super) async fn abandon_tombstones(&mut self, tombstones: &[Tombstone]) -> ApplyResult<()> {
+        for tombstone in tombstones {
             self.remove_tombstone(tombstone).await?;
             let Tombstone { name, node, pool, .. } = tombstone;
-            let message =
-                format!("Files of the deleted volume {name} are left in pool {pool} on node {node}.");
+            let message = format!("Files of the deleted volume {name} remain in pool {pool} on node {node}.");
             self.event(
-                Weight::Warning,
+                Severity::Warning,
                 "replica-left-behind",
                 &pool_object(pool, node),
                 &message,
@@ -177,7 +188,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    async fn remove_tombstone(&mut self, tombstone: &Tombstone) -> Done<()> {
+    async fn remove_tombstone(&mut self, tombstone: &Tombstone) -> ApplyResult<()> {
         sqlx::query(sql::DELETE_TOMBSTONE)
             .bind(tombstone.volume.to_string())
             .bind(tombstone.replica.0)

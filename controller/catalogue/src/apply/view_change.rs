@@ -1,85 +1,93 @@
-//! Who has a volume and which replicas are in sync. The decisions are `stor_replication::volume_row::decide`, the
-//! very function the simulation runs; here they are loaded, stored and told.
+//! View changes: updates to a volume's owner and in-sync set.
+//!
+//! The decisions are made by `stor_replication::volume_row::decide`, the same function that the simulation
+//! runs. This module loads the row, stores the result and records events.
 
 use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
-use stor_replication::volume_row::{Change, Member, MemberState, Refusal, VolumeRow, decide};
+use stor_replication::volume_row::{Change, Rejection, ReplicaEntry, SyncState, VolumeRow, decide};
 
-use super::{Apply, Done, Weight};
+use super::{Apply, ApplyResult, Severity};
 use crate::command::Purpose;
 use crate::feature_version::FAULT_RECOVERY;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
 use crate::sql;
 
-pub(super) fn refused(volume: &Volume, refusal: Refusal) -> Refused {
-    Refused::View {
-        refusal,
+pub(super) fn view_rejected(volume: &Volume, rejection: Rejection) -> Rejected {
+    Rejected::View {
+        rejection,
         row: Box::new(volume.row.clone()),
     }
 }
 
 impl Apply<'_> {
-    pub(super) async fn change_view(&mut self, id: VolumeId, change: &Change, caller: &str) -> Done {
-        let volume = self.need_known(id).await?;
-        let not_its_own = matches!(
+    pub(super) async fn change_view(&mut self, id: VolumeId, change: &Change, caller: &str) -> ApplyResult {
+        let volume = self.require_verified(id).await?;
+        let is_controller_only = matches!(
             change,
-            Change::Attach { .. } | Change::Place { .. } | Change::Leave { .. } | Change::Grow { .. }
+            Change::Attach { .. }
+                | Change::Place { .. }
+                | Change::RequestRemoval { .. }
+                | Change::Grow { .. }
         );
-        if not_its_own {
+        if is_controller_only {
             let object = Object::new(Kind::Volume, &volume.name);
-            return Err(Refused::State {
+            return Err(Rejected::State {
                 object,
-                state: "can't be changed so by a node itself".into(),
+                state: "cannot be changed in this way by a node".into(),
             }
             .into());
         }
-        if let (Some(is), Change::Detach { expect, clean, .. }) = (volume.guests.get(caller), change)
-            && is.number == expect.0
+        if let (Some(attachment), Change::Detach { expect, clean, .. }) =
+            (volume.secondaries.get(caller), change)
+            && attachment.number == expect.0
         {
-            return self.guest_ended(&volume, (caller, is), *clean).await;
+            return self
+                .secondary_stopped(&volume, (caller, attachment), *clean)
+                .await;
         }
         match volume.row.owner.as_deref() {
-            None => return Err(refused(&volume, Refusal::NotAttached).into()),
+            None => return Err(view_rejected(&volume, Rejection::NotAttached).into()),
             Some(owner) if owner != caller => {
-                return Err(refused(&volume, Refusal::NotOwner { owner: caller.into() }).into());
+                return Err(view_rejected(&volume, Rejection::NotOwner { owner: caller.into() }).into());
             }
             Some(_) => {}
         }
         // Older controllers ignore the milestone of a detach, and every controller must store the same row.
         let change = &match *change {
-            Change::Detach { expect, clean, .. } if self.level < FAULT_RECOVERY => Change::Detach {
+            Change::Detach { expect, clean, .. } if self.feature_version < FAULT_RECOVERY => Change::Detach {
                 expect,
                 clean,
                 milestone: Milestone(0),
             },
             _ => change.clone(),
         };
-        let mut row = decide(&volume.row, change).map_err(|refusal| refused(&volume, refusal))?;
+        let mut row = decide(&volume.row, change).map_err(|rejection| view_rejected(&volume, rejection))?;
         let snapshot = self.check_snapshot(&volume, change).await?;
         Self::check_scrub(&volume, change)?;
         match change {
-            Change::Add { member, .. } => row = self.succeed(&volume, row, *member),
+            Change::Add { member, .. } => row = self.remove_replaced(&volume, row, *member),
             Change::Remove { .. } => row = self.keep_replaced(&volume, row),
             _ => {}
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         if let Some(snapshot) = snapshot {
-            self.snapshot_told(&volume, &snapshot, change).await?;
+            self.record_snapshot_report(&volume, &snapshot, change).await?;
         }
         if let Change::Scrubbed { report, .. } = change {
-            self.scrub_told(&volume, report).await?;
+            self.record_scrub_report(&volume, report).await?;
         }
         let row = self.store_row(&volume, row).await?;
-        self.tell(&volume, &row, change).await?;
+        self.record_change_events(&volume, &row, change).await?;
         Ok(Outcome::Row(Box::new(row)))
     }
 
-    /// Writes the row that was decided and drops the attachment with its owner. The revision becomes this
-    /// entry's index, which is above any the row had.
-    pub(super) async fn store_row(&mut self, before: &Volume, mut row: VolumeRow) -> Done<VolumeRow> {
+    /// Writes the new row, and deletes the attachment if the volume has no owner. The revision becomes the
+    /// index of this log entry, which is higher than any earlier revision.
+    pub(super) async fn store_row(&mut self, before: &Volume, mut row: VolumeRow) -> ApplyResult<VolumeRow> {
         row.revision = self.index;
         let id = row.volume.to_string();
         sqlx::query(sql::UPDATE_VOLUME_ROW)
@@ -100,7 +108,7 @@ impl Apply<'_> {
                 self.store_member(&id, *replica, member).await?;
             }
         }
-        self.bury_left(before, &row).await?;
+        self.tombstone_removed_replicas(before, &row).await?;
         if row.owner.is_none() {
             sqlx::query(sql::DELETE_ATTACHMENT)
                 .bind(&id)
@@ -108,16 +116,21 @@ impl Apply<'_> {
                 .await?;
         }
         let owners = [&before.row.owner, &row.owner].into_iter().flatten();
-        for node in owners.chain(before.guests.keys()) {
+        for node in owners.chain(before.secondaries.keys()) {
             self.touch(node).await?;
         }
         Ok(row)
     }
 
-    async fn store_member(&mut self, volume: &str, replica: ReplicaId, member: &Member) -> Done<()> {
+    async fn store_member(
+        &mut self,
+        volume: &str,
+        replica: ReplicaId,
+        member: &ReplicaEntry,
+    ) -> ApplyResult<()> {
         let (in_sync, since, reason) = match member.state {
-            MemberState::InSync => (true, None, None),
-            MemberState::Stale { since, reason } => (
+            SyncState::InSync => (true, None, None),
+            SyncState::Stale { since, reason } => (
                 false,
                 since.map(|config| integer(config.0)),
                 Some(reason.to_string()),
@@ -128,7 +141,7 @@ impl Apply<'_> {
             .bind(member.joined.map(|config| integer(config.0)))
             .bind(since)
             .bind(reason)
-            .bind(member.leaving)
+            .bind(member.pending_removal)
             .bind(integer(member.milestone.0))
             .bind(volume)
             .bind(replica.0)
@@ -137,57 +150,66 @@ impl Apply<'_> {
         Ok(())
     }
 
-    pub(super) async fn tell(&mut self, before: &Volume, row: &VolumeRow, change: &Change) -> Done<()> {
+    pub(super) async fn record_change_events(
+        &mut self,
+        before: &Volume,
+        row: &VolumeRow,
+        change: &Change,
+    ) -> ApplyResult<()> {
         let object = Object::new(Kind::Volume, &before.name);
         let name = &before.name;
         let members = &before.row.replicas;
         let node_of = |replica: &ReplicaId| members.get(replica).map_or("?", |m| m.node.as_str());
         match change {
-            // Told where they are made.
+            // The events for these changes are recorded by their own handlers.
             Change::Attach { .. }
             | Change::Place { .. }
-            | Change::Leave { .. }
+            | Change::RequestRemoval { .. }
             | Change::Grow { .. }
             | Change::SnapshotReady { .. }
             | Change::SnapshotFailed { .. }
             | Change::Scrubbed { .. } => {}
             Change::Restart { owner, .. } => {
                 let message = format!("The engine of volume {name} on node {owner} was restarted.");
-                self.event(Weight::Warning, "engine-restarted", &object, &message)
+                self.event(Severity::Warning, "engine-restarted", &object, &message)
                     .await?;
             }
             Change::Detach { clean, .. } => {
                 let owner = before.row.owner.as_deref().unwrap_or_default();
-                let healed = before
+                let was_maintenance = before
                     .attachment
                     .as_ref()
-                    .is_some_and(|a| a.purpose == Purpose::Healing);
-                let kind = if healed {
+                    .is_some_and(|a| a.purpose == Purpose::Maintenance);
+                let kind = if was_maintenance {
                     "healing-ended"
                 } else {
                     "volume-detached"
                 };
-                let how = if *clean { "" } else { " without its engine's word" };
-                let message = format!("Volume {name} was detached from node {owner}{how}.");
-                let weight = if *clean { Weight::Info } else { Weight::Warning };
-                self.event(weight, kind, &object, &message).await?;
+                let suffix = if *clean {
+                    ""
+                } else {
+                    " without confirmation from its engine"
+                };
+                let message = format!("Volume {name} was detached from node {owner}{suffix}.");
+                let severity = if *clean { Severity::Info } else { Severity::Warning };
+                self.event(severity, kind, &object, &message).await?;
             }
             Change::Remove { members, .. } => {
-                // One that was to go is told of by its end.
+                // A replica that was pending removal gets a `replica-left` event instead.
                 let stays = |replica: &ReplicaId| row.replicas.contains_key(replica);
                 for (replica, reason) in members.iter().filter(|(replica, _)| stays(replica)) {
                     let node = node_of(replica);
                     let message = format!(
                         "The replica of volume {name} on node {node} left the in-sync set: {reason}."
                     );
-                    self.event(Weight::Warning, "replica-removed", &object, &message)
+                    self.event(Severity::Warning, "replica-removed", &object, &message)
                         .await?;
                 }
             }
             Change::Add { member, .. } => {
                 let node = node_of(member);
                 let message = format!("The replica of volume {name} on node {node} is in sync again.");
-                self.event(Weight::Info, "replica-added", &object, &message)
+                self.event(Severity::Info, "replica-added", &object, &message)
                     .await?;
             }
         }

@@ -1,52 +1,51 @@
-//! Volumes: made, found ready, removed.
+//! Creation and deletion of volumes, and processing of the nodes' reports about their replicas.
 
 use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
-use stor_replication::volume_row::{Change, MemberState, decide};
+use stor_replication::volume_row::{Change, SyncState, decide};
 
-use super::deferred_delete::wanted;
-use super::recovery::known;
-use super::{Apply, Done, Weight, expect_revision, json};
+use super::deferred_delete::ensure_not_deleted;
+use super::recovery::ensure_verified;
+use super::{Apply, ApplyResult, Severity, expect_revision, json};
 use crate::command::{NewVolume, Placement, Purpose};
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::{ReplicaPhase, Volume, VolumePhase};
 use crate::sql;
 
 impl Apply<'_> {
-    pub(super) async fn create_volume(&mut self, new: &NewVolume) -> Done {
+    pub(super) async fn create_volume(&mut self, new: &NewVolume) -> ApplyResult {
         let object = Object::new(Kind::Volume, &new.name);
         if let Some(volume) = load::volume_named(self.conn, &new.name).await? {
-            self.name_taken(&volume)?;
+            self.reject_foreign_volume(&volume)?;
             if volume.phase == VolumePhase::Deleting {
-                let state =
-                    "is being deleted; its name is free once its replicas are gone, with a forced delete \
-                             at once"
-                        .into();
-                return Err(Refused::State { object, state }.into());
+                let state = "is being deleted; its name can be reused once its replicas are removed, or \
+                     immediately after a forced deletion"
+                    .into();
+                return Err(Rejected::State { object, state }.into());
             }
-            wanted(&volume)?;
-            if volume.wish == new.wish {
+            ensure_not_deleted(&volume)?;
+            if volume.spec == new.spec {
                 return Ok(Outcome::Unchanged);
             }
-            return Err(Refused::Exists {
+            return Err(Rejected::Exists {
                 object,
                 difference: difference(&volume, new),
             }
             .into());
         }
-        // It was there when places were looked for, being deleted.
+        // Placement was skipped because a volume of this name still existed and was being deleted.
         if new.placements.is_empty() {
-            let why = format!("another volume {} has gone just now", new.name);
-            return Err(Refused::PlacementStale { why }.into());
+            let reason = format!("another volume named {} was just deleted", new.name);
+            return Err(Rejected::PlacementStale { reason }.into());
         }
-        self.need_class(new.wish.class.as_deref()).await?;
-        self.check_quota(new.wish.tenant.as_deref(), (1, new.wish.size), &new.placements)
+        self.require_class(new.spec.class.as_deref()).await?;
+        self.check_quota(new.spec.tenant.as_deref(), (1, new.spec.size), &new.placements)
             .await?;
         for placement in &new.placements {
-            self.check_placement(new.wish.size, placement).await?;
+            self.check_placement(new.spec.size, placement).await?;
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Created);
         }
         let id = new.id.to_string();
@@ -67,90 +66,95 @@ impl Apply<'_> {
             new.name,
             nodes.join(", ")
         );
-        self.event(Weight::Info, "volume-created", &object, &message)
+        self.event(Severity::Info, "volume-created", &object, &message)
             .await?;
         Ok(Outcome::Created)
     }
 
-    /// That the class a volume is to have is there.
-    pub(super) async fn need_class(&mut self, class: Option<&str>) -> Done<()> {
+    /// Checks that the volume's class exists, if it has one.
+    pub(super) async fn require_class(&mut self, class: Option<&str>) -> ApplyResult<()> {
         let Some(class) = class else { return Ok(()) };
         if load::class(self.conn, class).await?.is_some() {
             return Ok(());
         }
         let object = Object::new(Kind::Class, class);
-        Err(Refused::NoSuch { object }.into())
+        Err(Rejected::NotFound { object }.into())
     }
 
-    pub(super) async fn insert_volume(&mut self, new: &NewVolume, blank: bool) -> Done<()> {
+    pub(super) async fn insert_volume(&mut self, new: &NewVolume, unformatted: bool) -> ApplyResult<()> {
         sqlx::query(sql::INSERT_VOLUME)
             .bind(new.id.to_string())
             .bind(&new.name)
-            .bind(integer(new.wish.size))
+            .bind(integer(new.spec.size))
             .bind(new.lineage.to_string())
             .bind(new.min_in_sync)
-            .bind(&new.wish.class)
-            .bind(json(&new.wish)?)
+            .bind(&new.spec.class)
+            .bind(json(&new.spec)?)
             .bind(self.at)
             .bind(integer(self.index))
-            .bind(&new.wish.tenant)
-            .bind(blank)
+            .bind(&new.spec.tenant)
+            .bind(unformatted)
             .execute(&mut *self.conn)
             .await?;
         Ok(())
     }
 
-    /// What the planner presumed of a pool must still be so.
-    pub(super) async fn check_placement(&mut self, size: u64, placement: &Placement) -> Done<()> {
+    /// Checks that the assumptions that placement made about a pool still hold.
+    pub(super) async fn check_placement(&mut self, size: u64, placement: &Placement) -> ApplyResult<()> {
         let (name, node) = (&placement.pool, &placement.node);
         let Some(pool) = load::pool(self.conn, name, node).await? else {
-            return Err(Refused::PlacementStale {
-                why: format!("pool {name} on {node} is gone"),
+            return Err(Rejected::PlacementStale {
+                reason: format!("pool {name} on {node} no longer exists"),
             }
             .into());
         };
         if pool.revision != placement.pool_revision {
-            return Err(Refused::PlacementStale {
-                why: format!("pool {name} on {node} was changed"),
+            return Err(Rejected::PlacementStale {
+                reason: format!("pool {name} on {node} was changed"),
             }
             .into());
         }
-        if pool.promised.saturating_add(size) > placement.promise_limit {
-            return Err(Refused::PlacementStale {
-                why: format!("pool {name} on {node} was promised to others"),
+        if pool.provisioned.saturating_add(size) > placement.provision_limit {
+            return Err(Rejected::PlacementStale {
+                reason: format!("the capacity of pool {name} on {node} was provisioned for other volumes"),
             }
             .into());
         }
         Ok(())
     }
 
-    pub(super) async fn delete_volume(&mut self, name: &str, expect: Option<u64>, gone: bool) -> Done {
+    pub(super) async fn delete_volume(
+        &mut self,
+        name: &str,
+        expect: Option<u64>,
+        absent: bool,
+    ) -> ApplyResult {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
         if volume.phase == VolumePhase::Deleting {
             return Ok(Outcome::Unchanged);
         }
         expect_revision(&object, expect, volume.row.revision)?;
-        if !gone {
-            known(&volume)?;
+        if !absent {
+            ensure_verified(&volume)?;
         }
-        unused(&volume, gone)?;
-        let rest = self.without_snapshots(&volume).await?;
-        if self.dry {
+        ensure_unused(&volume, absent)?;
+        let snapshots = self.ensure_no_live_snapshots(&volume).await?;
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.remove_rest(&rest).await?;
-        self.drop_all(&volume).await?;
+        self.remove_failed_snapshots(&snapshots).await?;
+        self.drop_secondaries(&volume).await?;
         if volume.row.owner.is_some() {
             let change = Change::Detach {
                 expect: volume.row.view.epoch,
                 clean: false,
                 milestone: Milestone(0),
             };
-            let row = decide(&volume.row, &change).map_err(|refusal| Refused::View {
-                refusal,
+            let row = decide(&volume.row, &change).map_err(|rejection| Rejected::View {
+                rejection,
                 row: Box::new(volume.row.clone()),
             })?;
             self.store_row(&volume, row).await?;
@@ -164,7 +168,7 @@ impl Apply<'_> {
             .await?;
         self.touch_replica_nodes(&volume).await?;
         self.event(
-            Weight::Info,
+            Severity::Info,
             "volume-deleting",
             &object,
             &format!("Volume {name} is being deleted."),
@@ -173,7 +177,7 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn set_phase(&mut self, volume: VolumeId, phase: VolumePhase) -> Done<()> {
+    pub(super) async fn set_phase(&mut self, volume: VolumeId, phase: VolumePhase) -> ApplyResult<()> {
         sqlx::query(sql::UPDATE_VOLUME_PHASE)
             .bind(phase.word())
             .bind(integer(self.index))
@@ -182,7 +186,7 @@ impl Apply<'_> {
             .await?;
         match phase {
             VolumePhase::Creating => Ok(()),
-            VolumePhase::Available | VolumePhase::Deleting => self.release_former(volume).await,
+            VolumePhase::Available | VolumePhase::Deleting => self.release_previous_state(volume).await,
         }
     }
 
@@ -190,17 +194,17 @@ impl Apply<'_> {
         &mut self,
         node: &str,
         ready: &[(VolumeId, ReplicaId)],
-        gone: &[(VolumeId, ReplicaId)],
-    ) -> Done {
-        if self.dry {
+        deleted: &[(VolumeId, ReplicaId)],
+    ) -> ApplyResult {
+        if self.dry_run {
             return Ok(Outcome::Unchanged);
         }
         let mut changed = false;
         for (volume, replica) in ready {
             changed |= self.replica_ready(node, *volume, *replica).await?;
         }
-        for (volume, replica) in gone {
-            changed |= self.replica_gone(node, *volume, *replica).await?;
+        for (volume, replica) in deleted {
+            changed |= self.replica_deleted(node, *volume, *replica).await?;
         }
         Ok(if changed {
             Outcome::Changed
@@ -209,14 +213,15 @@ impl Apply<'_> {
         })
     }
 
-    /// The volume, when the replica is on `node` and in `phase`; late and foreign reports change nothing.
-    async fn observed(
+    /// Loads the volume if the replica is on `node` and in `phase`, so that late reports and reports from
+    /// other nodes change nothing.
+    async fn volume_with_replica(
         &mut self,
         node: &str,
         volume: VolumeId,
         replica: ReplicaId,
         phase: ReplicaPhase,
-    ) -> Done<Option<Volume>> {
+    ) -> ApplyResult<Option<Volume>> {
         Ok(load::volume(self.conn, volume).await?.filter(|volume| {
             volume
                 .row
@@ -224,14 +229,17 @@ impl Apply<'_> {
                 .get(&replica)
                 .is_some_and(|member| member.node == node)
                 && volume
-                    .places
+                    .locations
                     .get(&replica)
-                    .is_some_and(|place| place.phase == phase)
+                    .is_some_and(|location| location.phase == phase)
         }))
     }
 
-    async fn replica_ready(&mut self, node: &str, id: VolumeId, replica: ReplicaId) -> Done<bool> {
-        let Some(volume) = self.observed(node, id, replica, ReplicaPhase::Creating).await? else {
+    async fn replica_ready(&mut self, node: &str, id: VolumeId, replica: ReplicaId) -> ApplyResult<bool> {
+        let Some(volume) = self
+            .volume_with_replica(node, id, replica, ReplicaPhase::Creating)
+            .await?
+        else {
             return Ok(false);
         };
         sqlx::query(sql::UPDATE_REPLICA_PHASE)
@@ -241,66 +249,71 @@ impl Apply<'_> {
             .execute(&mut *self.conn)
             .await?;
         self.touch(node).await?;
-        // One that gets everything from the others is not waited for.
-        let begins = |id: &ReplicaId| {
+        // The volume does not wait for replicas that start out of sync and get a full resync.
+        let starts_in_sync = |id: &ReplicaId| {
             let member = volume.row.replicas.get(id);
-            member.is_some_and(|member| member.state == MemberState::InSync)
+            member.is_some_and(|member| member.state == SyncState::InSync)
         };
-        let waits = volume.places.iter().any(|(other, place)| {
-            *other != replica && place.phase == ReplicaPhase::Creating && begins(other)
+        let is_waiting = volume.locations.iter().any(|(other, location)| {
+            *other != replica && location.phase == ReplicaPhase::Creating && starts_in_sync(other)
         });
-        if volume.phase == VolumePhase::Creating && !waits {
+        if volume.phase == VolumePhase::Creating && !is_waiting {
             self.set_phase(id, VolumePhase::Available).await?;
             let object = Object::new(Kind::Volume, &volume.name);
-            let message = format!("All replicas of volume {} are there.", volume.name);
-            self.event(Weight::Info, "volume-ready", &object, &message)
+            let message = format!("All replicas of volume {} are ready.", volume.name);
+            self.event(Severity::Info, "volume-ready", &object, &message)
                 .await?;
         }
         Ok(true)
     }
 
-    /// A page of a replica's metadata was damaged. The same finding comes again with every leader.
-    pub(super) async fn replica_mended(
+    /// Records an event for a corrupt page of a replica's metadata. The node reports the same repair to every
+    /// new leader.
+    pub(super) async fn replica_repaired(
         &mut self,
         node: &str,
         id: VolumeId,
         replica: ReplicaId,
-        what: &str,
+        description: &str,
         found: &str,
-    ) -> Done {
-        let volume = self.need_volume(id).await?;
+    ) -> ApplyResult {
+        let volume = self.require_volume(id).await?;
         let member = volume.row.replicas.get(&replica);
         if member.is_none_or(|member| member.node != node) {
             return Ok(Outcome::Unchanged);
         }
         let object = Object::new(Kind::Volume, &volume.name);
         let message = format!(
-            "Metadata of the replica of volume {} on node {node}: {what} (found {found}).",
+            "Metadata of the replica of volume {} on node {node}: {description} (found {found}).",
             volume.name
         );
         self.warn_once("replica-mended", &object, &message).await
     }
 
-    /// An event that comes again with every leader.
-    pub(super) async fn warn_once(&mut self, kind: &str, object: &Object, message: &str) -> Done {
-        let said: Option<i64> = sqlx::query_scalar(sql::EVENT_SAID)
+    /// Records a warning unless an identical event exists. For reports that a node repeats to every new
+    /// leader.
+    pub(super) async fn warn_once(&mut self, kind: &str, object: &Object, message: &str) -> ApplyResult {
+        let existing: Option<i64> = sqlx::query_scalar(sql::EVENT_EXISTS)
             .bind(kind)
             .bind(format!("{}/{}", object.kind.word(), object.name))
             .bind(message)
             .fetch_optional(&mut *self.conn)
             .await?;
-        if said.is_some() {
+        if existing.is_some() {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry {
-            self.event(Weight::Warning, kind, object, message).await?;
+        if !self.dry_run {
+            self.event(Severity::Warning, kind, object, message).await?;
         }
         Ok(Outcome::Changed)
     }
 
-    async fn replica_gone(&mut self, node: &str, id: VolumeId, replica: ReplicaId) -> Done<bool> {
-        let Some(volume) = self.observed(node, id, replica, ReplicaPhase::Deleting).await? else {
-            return self.tombstone_gone(node, id, replica).await;
+    async fn replica_deleted(&mut self, node: &str, id: VolumeId, replica: ReplicaId) -> ApplyResult<bool> {
+        let Some(volume) = self
+            .volume_with_replica(node, id, replica, ReplicaPhase::Deleting)
+            .await?
+        else {
+            return self.tombstone_cleaned_up(node, id, replica).await;
         };
         sqlx::query(sql::DELETE_REPLICA)
             .bind(id.to_string())
@@ -308,52 +321,53 @@ impl Apply<'_> {
             .execute(&mut *self.conn)
             .await?;
         self.touch(node).await?;
-        if volume.places.len() == 1 {
+        if volume.locations.len() == 1 {
             sqlx::query(sql::DELETE_VOLUME)
                 .bind(id.to_string())
                 .execute(&mut *self.conn)
                 .await?;
-            self.forget_scrub(id).await?;
+            self.delete_scrub(id).await?;
             let object = Object::new(Kind::Volume, &volume.name);
-            let message = format!("Volume {} is gone with all its replicas.", volume.name);
-            self.event(Weight::Info, "volume-deleted", &object, &message)
+            let message = format!("Volume {} and all its replicas were deleted.", volume.name);
+            self.event(Severity::Info, "volume-deleted", &object, &message)
                 .await?;
         }
         Ok(true)
     }
 }
 
-/// Refuses while somebody has the volume. Healing gives way; and where nothing is left of it, nobody uses it either.
-pub(super) fn unused(volume: &Volume, gone: bool) -> Done<()> {
+/// Rejects the command while the volume is attached. A maintenance attachment does not count, because it is
+/// preempted. Neither does any attachment if the volume's data is `absent` from all nodes.
+pub(super) fn ensure_unused(volume: &Volume, absent: bool) -> ApplyResult<()> {
     let used = volume
         .attachment
         .as_ref()
-        .is_none_or(|is| is.purpose != Purpose::Healing);
+        .is_none_or(|attachment| attachment.purpose != Purpose::Maintenance);
     let owner = volume.row.owner.as_ref().filter(|_| used);
-    match owner.or(volume.guests.keys().next()) {
-        Some(node) if !gone => {
+    match owner.or(volume.secondaries.keys().next()) {
+        Some(node) if !absent => {
             let object = Object::new(Kind::Volume, &volume.name);
             let by = format!("it is attached on node {node}");
-            Err(Refused::InUse { object, by }.into())
+            Err(Rejected::InUse { object, by }.into())
         }
         _ => Ok(()),
     }
 }
 
 fn difference(volume: &Volume, new: &NewVolume) -> String {
-    let (is, wish) = (&volume.wish, &new.wish);
-    if is.size != wish.size {
-        let shown = stor_api::size::format(is.size);
-        return format!("its size is {shown} ({} bytes)", is.size);
+    let (current, spec) = (&volume.spec, &new.spec);
+    if current.size != spec.size {
+        let formatted = stor_api::size::format(current.size);
+        return format!("its size is {formatted} ({} bytes)", current.size);
     }
-    if is.class != wish.class {
-        return match &is.class {
-            Some(class) => format!("it was made from class {class}"),
-            None => "it was made without a class".into(),
+    if current.class != spec.class {
+        return match &current.class {
+            Some(class) => format!("it was created with class {class}"),
+            None => "it was created without a class".into(),
         };
     }
-    if is.replicas != wish.replicas {
-        return "it was asked for with another number of replicas".into();
+    if current.replicas != spec.replicas {
+        return "it was created with a different number of replicas".into();
     }
-    "it was asked for with other placement rules".into()
+    "it was created with different placement rules".into()
 }

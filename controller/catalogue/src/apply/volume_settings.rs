@@ -1,32 +1,34 @@
-//! What a volume holds and what is said of it: whether anybody has used it yet, its properties, limits, class.
+//! Volume settings: the unformatted flag, properties, rate limits and class.
 //!
-//! A volume that nobody has used is blank, and a file system may be made on it, again and again until somebody says that it
-//! is used. So a death in the midst of making one does no harm, and nobody ever takes data that can't be read for none.
-//! What is not known for sure is not blank: all volumes after a restore of the catalogue, and what was adopted.
+//! A volume that no workload has used is unformatted. A file system may be created on it, repeatedly if
+//! needed, until the volume is marked as initialized. A crash during `mkfs` is therefore harmless, and
+//! unreadable data is never mistaken for an empty volume. If its state is uncertain, a volume counts as
+//! initialized. This applies to adopted volumes, and to all volumes after a catalogue restore.
 
 use std::collections::BTreeMap;
 
 use stor_replication::ids::{Epoch, SnapshotId, VolumeId};
 
-use super::recovery::known;
-use super::replica::available;
-use super::{Apply, Done, Weight, expect_revision, json};
-use crate::command::{Attach, Limits, Purpose};
+use super::recovery::ensure_verified;
+use super::replica::ensure_available;
+use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use crate::command::{Attach, Purpose, RateLimits};
 use crate::load;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
 use crate::sql;
 
-/// Whoever attaches it so may write to it at once.
-pub(super) fn uses(volume: &Volume, attach: &Attach) -> bool {
-    volume.blank && attach.purpose == Purpose::User && !attach.read_only && !attach.formats
+/// Whether this attach marks an unformatted volume as initialized, because the client may write to it
+/// immediately.
+pub(super) fn initializes(volume: &Volume, attach: &Attach) -> bool {
+    volume.unformatted && attach.purpose == Purpose::User && !attach.read_only && !attach.formats
 }
 
 impl Apply<'_> {
-    pub(super) async fn set_blank(&mut self, id: VolumeId, blank: bool) -> Done<()> {
-        sqlx::query(sql::SET_BLANK)
-            .bind(blank)
+    pub(super) async fn set_unformatted(&mut self, id: VolumeId, unformatted: bool) -> ApplyResult<()> {
+        sqlx::query(sql::SET_UNFORMATTED)
+            .bind(unformatted)
             .bind(integer(self.index))
             .bind(id.to_string())
             .execute(&mut *self.conn)
@@ -34,46 +36,55 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// A snapshot was taken a moment ago: if its volume is blank now, it was then.
-    pub(super) async fn note_blank(&mut self, id: SnapshotId) -> Done<()> {
-        sqlx::query(sql::SNAPSHOT_AS_BLANK)
+    /// Copies the unformatted flag from a volume to its just-taken snapshot. If the volume is unformatted
+    /// now, it also was when the snapshot was taken.
+    pub(super) async fn inherit_unformatted(&mut self, id: SnapshotId) -> ApplyResult<()> {
+        sqlx::query(sql::INHERIT_UNFORMATTED)
             .bind(id.to_string())
             .execute(&mut *self.conn)
             .await?;
         Ok(())
     }
 
-    /// Of a snapshot.
-    pub(super) async fn is_blank(&mut self, id: SnapshotId) -> Done<bool> {
-        let blank = sqlx::query_scalar(sql::SNAPSHOT_IS_BLANK).bind(id.to_string());
-        Ok(blank.fetch_optional(&mut *self.conn).await?.unwrap_or(false))
+    /// Whether a snapshot was taken of an unformatted volume.
+    pub(super) async fn snapshot_is_unformatted(&mut self, id: SnapshotId) -> ApplyResult<bool> {
+        let unformatted = sqlx::query_scalar(sql::SNAPSHOT_IS_UNFORMATTED).bind(id.to_string());
+        Ok(unformatted
+            .fetch_optional(&mut *self.conn)
+            .await?
+            .unwrap_or(false))
     }
 
-    pub(super) async fn use_volume(&mut self, id: VolumeId, expect: Epoch, caller: &str) -> Done {
-        let volume = self.need_known(id).await?;
+    pub(super) async fn mark_initialized(
+        &mut self,
+        id: VolumeId,
+        expect: Epoch,
+        caller: &str,
+    ) -> ApplyResult {
+        let volume = self.require_verified(id).await?;
         if volume.row.owner.as_deref() != Some(caller) || volume.row.view.epoch != expect {
-            return Err(Refused::State {
+            return Err(Rejected::State {
                 object: Object::new(Kind::Volume, &volume.name),
-                state: format!("is not attached on node {caller} any more"),
+                state: format!("is no longer attached on node {caller}"),
             }
             .into());
         }
-        if !volume.blank {
+        if !volume.unformatted {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry {
-            self.set_blank(id, false).await?;
+        if !self.dry_run {
+            self.set_unformatted(id, false).await?;
             self.touch(caller).await?;
         }
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn describe_volume(
+    pub(super) async fn set_volume_properties(
         &mut self,
         name: &str,
         expect: Option<u64>,
         changes: &BTreeMap<String, String>,
-    ) -> Done {
+    ) -> ApplyResult {
         let (volume, object) = self.volume_to_change(name, expect).await?;
         let mut properties = volume.properties.clone();
         for (key, value) in changes {
@@ -86,11 +97,11 @@ impl Apply<'_> {
         if properties == volume.properties {
             return Ok(Outcome::Unchanged);
         }
-        stor_api::name::check_properties(&properties).map_err(|error| Refused::State {
+        stor_api::name::check_properties(&properties).map_err(|error| Rejected::State {
             object: object.clone(),
-            state: format!("can't have these properties: {error}"),
+            state: format!("cannot have these properties: {error}"),
         })?;
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::SET_VOLUME_PROPERTIES)
@@ -100,45 +111,55 @@ impl Apply<'_> {
             .execute(&mut *self.conn)
             .await?;
         let message = format!("Properties of volume {name} were changed.");
-        self.event(Weight::Info, "volume-changed", &object, &message)
+        self.event(Severity::Info, "volume-changed", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn reclass_volume(&mut self, name: &str, expect: Option<u64>, class: &str) -> Done {
+    pub(super) async fn change_volume_class(
+        &mut self,
+        name: &str,
+        expect: Option<u64>,
+        class: &str,
+    ) -> ApplyResult {
         let (volume, object) = self.volume_to_change(name, expect).await?;
-        known(&volume)?;
-        available(&volume)?;
+        ensure_verified(&volume)?;
+        ensure_available(&volume)?;
         if load::class(self.conn, class).await?.is_none() {
             let object = Object::new(Kind::Class, class);
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         }
-        let wish = volume.wish.of_class(class);
-        if wish == volume.wish {
+        let spec = volume.spec.with_class(class);
+        if spec == volume.spec {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::SET_CLASS)
             .bind(class)
-            .bind(json(&wish)?)
+            .bind(json(&spec)?)
             .bind(integer(self.index))
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)
             .await?;
-        let message = format!("Volume {name} follows class {class}.");
-        self.event(Weight::Info, "volume-changed", &object, &message)
+        let message = format!("The class of volume {name} was changed to {class}.");
+        self.event(Severity::Info, "volume-changed", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    pub(super) async fn limit_volume(&mut self, name: &str, expect: Option<u64>, limits: Limits) -> Done {
+    pub(super) async fn set_rate_limits(
+        &mut self,
+        name: &str,
+        expect: Option<u64>,
+        limits: RateLimits,
+    ) -> ApplyResult {
         let (volume, object) = self.volume_to_change(name, expect).await?;
         if volume.limits == limits {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry {
+        if self.dry_run {
             return Ok(Outcome::Changed);
         }
         sqlx::query(sql::SET_LIMITS)
@@ -151,29 +172,29 @@ impl Apply<'_> {
         if let Some(owner) = &volume.row.owner {
             self.touch(owner).await?;
         }
-        let message = format!("Volume {name} {}.", in_words(limits));
-        self.event(Weight::Info, "volume-changed", &object, &message)
+        let message = format!("Volume {name} {}.", describe_limits(limits));
+        self.event(Severity::Info, "volume-changed", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }
 
-    async fn volume_to_change(&mut self, name: &str, expect: Option<u64>) -> Done<(Volume, Object)> {
+    async fn volume_to_change(&mut self, name: &str, expect: Option<u64>) -> ApplyResult<(Volume, Object)> {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
-            return Err(Refused::NoSuch { object }.into());
+            return Err(Rejected::NotFound { object }.into());
         };
         expect_revision(&object, expect, volume.row.revision)?;
         Ok((volume, object))
     }
 }
 
-fn in_words(limits: Limits) -> String {
-    let requests = limits.requests.map(|most| format!("{most} requests"));
+fn describe_limits(limits: RateLimits) -> String {
+    let requests = limits.requests.map(|limit| format!("{limit} requests"));
     let bytes = limits.bytes.map(stor_api::size::format);
-    let most: Vec<String> = requests.into_iter().chain(bytes).collect();
-    if most.is_empty() {
-        "serves as much as it can".to_owned()
+    let limit: Vec<String> = requests.into_iter().chain(bytes).collect();
+    if limit.is_empty() {
+        "has no rate limit".to_owned()
     } else {
-        format!("serves at most {} a second", most.join(" and "))
+        format!("is limited to {} per second", limit.join(" and "))
     }
 }

@@ -1,4 +1,4 @@
-//! Who has a volume, as commands say it. Stored like all that is in [`super`].
+//! Command types for attachments. They are stored in the Raft log; see [`super`] for the compatibility rules.
 
 use serde::{Deserialize, Serialize};
 use stor_replication::ids::{Epoch, VolumeId};
@@ -6,58 +6,63 @@ use stor_replication::ids::{Epoch, VolumeId};
 #[cfg(doc)]
 use super::Action;
 
-/// See [`Action::Attach`].
+/// The arguments of [`Action::Attach`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attach {
-    /// Volume.
+    /// Volume ID.
     pub volume: VolumeId,
-    /// Node that gets it.
+    /// The node to attach the volume on.
     pub node: String,
-    /// Epoch the proposer saw.
+    /// The volume's epoch as read by the proposer.
     pub expect: Epoch,
-    /// Take it from a present owner.
+    /// Fence the current owner, if there is one.
     pub force: bool,
-    /// How the device is served.
+    /// The transport that exposes the device.
     pub transport: String,
-    /// Refuse writes.
+    /// Reject writes.
     pub read_only: bool,
-    /// For whom.
+    /// Whether the attachment is for a user or for maintenance.
     pub purpose: Purpose,
-    /// Others may have it at the same time.
+    /// Allow other nodes to attach the volume at the same time.
     #[serde(default)]
     pub shared: bool,
-    /// Whoever uses it makes a file system if it is blank, and says so before anything else is written.
+    /// The client creates a file system if the volume is unformatted, and marks the volume as initialized
+    /// before anything else is written.
     #[serde(default)]
     pub formats: bool,
-    /// Volumes that the node may have, this one included; `None`: any number.
+    /// Maximum number of volumes attached on the node, including the new one. `None` means no limit.
     #[serde(default)]
-    pub most_volumes: Option<u32>,
+    #[serde(rename = "most_volumes")]
+    pub max_volumes: Option<u32>,
 }
 
-/// See [`Action::ChangeGuest`].
+/// A change to a secondary attachment; see [`Action::ChangeSecondary`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "change")]
-pub enum GuestChange {
-    /// It is not to have the volume any more.
+pub enum SecondaryChange {
+    /// Detach the secondary.
     Detach {
-        /// Without its word. Otherwise it is asked to end and says so itself.
+        /// Do not wait for confirmation. Otherwise the engine is asked to stop and reports when it has.
         force: bool,
     },
-    /// It was cut off, and no engine does its I/O any more.
+    /// Remove a fenced node from the list, because no engine can execute its I/O now.
     Forget,
-    /// It takes the place of the owner, who has gone.
-    Succeed {
-        /// Epoch the proposer saw.
+    /// Promote the secondary, because the volume has no primary.
+    #[serde(rename = "succeed")]
+    Promote {
+        /// The volume's epoch as read by the proposer.
         expect: Epoch,
     },
 }
 
-/// For whom a volume is attached.
+/// The reason why a volume is attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Purpose {
-    /// Somebody uses it.
+    /// A user's workload uses the volume.
     User,
-    /// The cluster brings its replicas up to date; gives way to a user at once.
-    Healing,
+    /// The cluster attached the volume for maintenance, such as an offline resync. A user's attach preempts
+    /// it immediately.
+    #[serde(rename = "healing")]
+    Maintenance,
 }

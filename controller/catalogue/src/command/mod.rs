@@ -1,9 +1,11 @@
-//! Every change the catalogue can go through. A [`Command`] is what the Raft log holds: it carries its time,
-//! its ids and the state it presumes, so that applying it needs neither clock nor random numbers and a
-//! repeated or late command is refused instead of doing harm.
+//! The commands that change the catalogue.
 //!
-//! These types are stored: a field may be added with `#[serde(default)]`, never renamed or given another
-//! meaning.
+//! A [`Command`] is the payload of a Raft log entry. It carries its timestamp, its IDs and the state that it
+//! expects. Applying it therefore needs neither a clock nor random numbers, and a repeated or late command is
+//! rejected safely.
+//!
+//! These types are stored. A field may be added with `#[serde(default)]`, but its serialized name and its
+//! meaning must never change.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +15,10 @@ use stor_replication::ids::{Epoch, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::Change;
 use uuid::Uuid;
 
-use super::tenant::TenantWish;
+use super::tenant::StoredTenantSpec;
 use crate::api_token::NewApiToken;
-use crate::ca::Succession;
-pub use attach::{Attach, GuestChange, Purpose};
+use crate::ca::CaRotation;
+pub use attach::{Attach, Purpose, SecondaryChange};
 
 pub(super) mod attach;
 mod node;
@@ -25,346 +27,385 @@ mod recovery;
 mod snapshot;
 mod volume;
 
-pub use node::{Leaving, NewToken, NodeKind, NodeWish, Probe, Seen};
-pub use pool::{Consent, Device, DiskIdentity, PoolKind, PoolWish};
-pub use recovery::{AdoptedOwner, AdoptedReplica, Adoption, NewHistory};
-pub use snapshot::{CloneWish, NewSnapshot, Restore, RollBack};
-pub use volume::{ClassWish, ForcedDelete, Limits, NewVolume, Placement, VolumeWish};
+pub use node::{EvacuationMode, NewToken, NodeKind, Probe, ReportedNodeInfo, StoredNodeSpec};
+pub use pool::{Device, DiskIdentity, PoolKind, StoredPoolSpec, WipeConfirmation};
+pub use recovery::{AdoptedOwner, AdoptedReplica, Adoption, NewTimeline};
+pub use snapshot::{CloneSpec, NewSnapshot, Restore, RollBack};
+pub use volume::{ForcedDelete, NewVolume, Placement, RateLimits, StoredClassSpec, StoredVolumeSpec};
 
-/// On whose behalf a command is proposed.
+/// The client on whose behalf a command is proposed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct By {
-    /// Who.
-    pub who: String,
-    /// From where.
+    /// The client's identity.
+    #[serde(rename = "who")]
+    pub actor: String,
+    /// The origin of the request.
     pub origin: String,
-    /// Method and path of the request, or the token with which a program joined.
+    /// Method and path of the request, or the join token that a node or controller presented.
     pub request: String,
-    /// He knows of nothing but what is this tenant's.
+    /// The client's tenant, if any. Only that tenant's objects are visible to the command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
-/// An entry of the log.
+/// The payload of a Raft log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Command {
-    /// When it was proposed, RFC 3339 in UTC; goes into events and `created`.
+    /// Time of the proposal, RFC 3339 in UTC. Used for events and creation times.
     pub at: String,
-    /// Who asked for it, when somebody did: for the audit log.
+    /// The client that requested the change, for the audit log. `None` for internal commands.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub by: Option<By>,
-    /// What to change.
+    #[serde(rename = "by")]
+    pub principal: Option<By>,
+    /// The change to apply.
     pub action: Action,
 }
 
-/// What to change. `expect` of an object is its revision as the proposer saw it; `None`: whatever it is.
+/// A change to the catalogue. An `expect` field holds the object's revision as read by the proposer; `None`
+/// skips the check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "action")]
 pub enum Action {
-    /// Gives the cluster its identity; done once, ignored afterwards.
+    /// Sets the cluster ID. Ignored if the cluster already has one.
     InitCluster {
-        /// The identity.
+        /// Cluster ID.
         id: Uuid,
     },
-    /// Every controller can apply commands by these rules, and does from now on.
-    RaiseLevel {
-        /// See [`crate::feature_version`].
+    /// Raises the cluster feature version, once every controller supports it.
+    #[serde(rename = "raise-level")]
+    RaiseFeatureVersion {
+        /// The new version; see [`crate::feature_version`].
         to: u32,
     },
-    /// A controller signs rights with this key from now on; one it had before is retired. Only the public half:
-    /// the log, snapshots and backups hold no secret.
-    AddSigner {
-        /// Controller, by its id in Raft.
+    /// Registers a controller's signing key for attach tokens, and retires its previous key. Only the public
+    /// key is stored, so the log, snapshots and backups contain no secret.
+    #[serde(rename = "add-signer")]
+    AddSigningKey {
+        /// Raft ID of the controller.
         controller: u64,
-        /// Its name, for the event.
+        /// Controller name, for the event.
         name: String,
-        /// The key.
+        /// The public key.
         key: PublicKey,
     },
-    /// A controller is no more: its keys open no new epoch.
-    RetireSigners {
-        /// Controller, by its id in Raft.
+    /// Retires the signing keys of a removed controller. Tokens signed with them cannot open a new epoch.
+    #[serde(rename = "retire-signers")]
+    RetireSigningKeys {
+        /// Raft ID of the controller.
         controller: u64,
     },
-    /// A token with which somebody can join.
+    /// Adds a join token.
     AddToken(NewToken),
-    /// What was made for somebody to join with is good for nothing any more.
-    EndTokens {
+    /// Revokes all join tokens for a name.
+    #[serde(rename = "end-tokens")]
+    RevokeJoinTokens {
         /// "node" or "controller".
         role: String,
-        /// Under which name.
+        /// Name of the node or controller.
         name: String,
     },
-    /// Somebody came with a token.
+    /// Enrolls a node or controller that presented a join token.
     Join {
-        /// Which.
+        /// Public ID of the join token.
         token: String,
-        /// Hash of the secret that was shown.
+        /// Hash of the secret that was presented.
         secret: String,
         /// "node" or "controller".
         role: String,
-        /// Under which name.
+        /// Name of the node or controller.
         name: String,
-        /// Fingerprint of the key it will show from now on.
+        /// Fingerprint of the key that it will authenticate with.
         key: String,
     },
-    /// Somebody whom the cluster's authority vouches for joined after the backup this catalogue was restored from.
-    RecallMember {
+    /// Recovers the enrollment of a node or controller that has a certificate from the cluster's CA, but
+    /// joined after the restored backup was taken.
+    #[serde(rename = "recall-member")]
+    RecoverEnrollment {
         /// "node" or "controller".
         role: String,
-        /// Its name.
+        /// Name of the node or controller.
         name: String,
         /// Fingerprint of its key.
         key: String,
     },
-    /// This one is to issue certificates next: its key is given to every controller now.
-    PrepareAuthority(Succession),
-    /// Another authority issues certificates from now on; the one before is believed as well.
-    SucceedAuthority(Succession),
-    /// It is not any more.
-    DropAuthority {
-        /// Certificate of the one that issues, as the proposer saw it. PEM.
-        stays: String,
+    /// Prepares a CA rotation. The key of the new CA is then distributed to every controller.
+    #[serde(rename = "prepare-authority")]
+    PrepareCa(CaRotation),
+    /// Makes the prepared CA the issuer. The previous CA remains trusted.
+    #[serde(rename = "succeed-authority")]
+    RotateCa(CaRotation),
+    /// Finishes a CA rotation: the previous CA is no longer trusted.
+    #[serde(rename = "drop-authority")]
+    DropPreviousCa {
+        /// Certificate (PEM) of the issuing CA, as read by the proposer.
+        #[serde(rename = "stays")]
+        current: String,
     },
-    /// Nodes say that these keys were worth nothing before the catalogue was restored from a backup.
-    RecallRevoked {
+    /// Recovers keys that nodes report as revoked before the catalogue was restored from a backup.
+    #[serde(rename = "recall-revoked")]
+    RecoverRevokedKeys {
         /// Fingerprints, as in [`Action::Join`].
         keys: Vec<String>,
     },
-    /// A token for the API.
+    /// Creates an API token.
     AddApiToken(NewApiToken),
-    /// Whoever has a token knows the controllers by another authority from now on.
+    /// Records that the holder of an API token now pins another CA.
     RenewApiToken {
-        /// Its public part.
+        /// Public ID of the token.
         id: String,
-        /// Fingerprint of the authority.
-        authority: String,
+        /// Fingerprint of the CA.
+        #[serde(rename = "authority")]
+        ca_fingerprint: String,
     },
-    /// Makes it worthless.
+    /// Revokes an API token.
     DeleteApiToken {
-        /// Token.
+        /// Token name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
     },
-    /// Somebody who has volumes of his own.
-    CreateTenant(TenantWish),
-    /// What he may have.
+    /// Creates a tenant.
+    CreateTenant(StoredTenantSpec),
+    /// Changes a tenant's quotas and allowed pools.
     ChangeTenant {
-        /// From now on.
-        wish: TenantWish,
-        /// Revision.
+        /// The new settings.
+        #[serde(rename = "wish")]
+        spec: StoredTenantSpec,
+        /// Expected revision.
         expect: Option<u64>,
     },
-    /// He has nothing any more, and his tokens end.
+    /// Deletes a tenant that owns nothing, and revokes its tokens.
     DeleteTenant {
-        /// Tenant.
+        /// Tenant name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
     },
-    /// Something was asked for that is no change of the catalogue. For the audit log only.
+    /// Records an operation outside the catalogue in the audit log. Changes nothing else.
     Note {
-        /// What, in words.
+        /// Human-readable description of the operation.
         name: String,
-        /// What became of it; `None`, in older logs: it was done.
+        /// Outcome of the operation. `None`, as in older logs, means that it succeeded.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         outcome: Option<String>,
     },
-    /// A new node.
-    RegisterNode(NodeWish),
-    /// Sets properties; an empty value removes one.
+    /// Registers a node.
+    RegisterNode(StoredNodeSpec),
+    /// Sets a node's properties and address. An empty value removes a property.
     ChangeNode {
-        /// Node.
+        /// Node name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
-        /// Values to set.
+        /// The properties to set.
         properties: BTreeMap<String, String>,
-        /// The new address. Not before [`crate::feature_version::FAULT_RECOVERY`].
+        /// The new address. Requires [`crate::feature_version::FAULT_RECOVERY`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         address: Option<String>,
     },
-    /// Forgets a node that holds nothing.
+    /// Deletes a node that has no replicas and no attachments.
     DeleteNode {
-        /// Node.
+        /// Node name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
-        /// Give up its pools without replicas, and what it still has to remove of deleted volumes.
+        /// Also delete the node's pools, and abandon its snapshot replicas and the pending cleanup of deleted
+        /// volumes.
         #[serde(default)]
         force: bool,
     },
-    /// What a satellite told in its first message.
-    NodeSeen {
-        /// Node.
+    /// Records the information from the first message of a satellite's session.
+    #[serde(rename = "node-seen")]
+    NodeReported {
+        /// Node name.
         name: String,
-        /// What it told.
-        seen: Seen,
+        /// The reported information.
+        #[serde(rename = "seen")]
+        info: ReportedNodeInfo,
     },
-    /// A node came or went. For the event only; nothing is decided by it.
+    /// Records that a node connected or went offline, with an event and the time at which it went offline.
     NodeConnection {
-        /// Node.
+        /// Node name.
         name: String,
-        /// Connected.
+        /// Whether the node is connected.
         online: bool,
     },
-    /// A pool on one node.
-    CreatePool(PoolWish),
-    /// Changes a pool on one node; `None` stays.
+    /// Creates a pool on one node.
+    CreatePool(StoredPoolSpec),
+    /// Changes a pool on one node. A setting that is `None` is left unchanged.
     ChangePool {
-        /// Pool.
+        /// Pool name.
         name: String,
-        /// Node.
+        /// Node name.
         node: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
-        /// Replaces the tags.
+        /// The new tags, which replace all existing ones.
         tags: Option<Vec<String>>,
-        /// Replaces the limit.
+        /// The new over-provisioning limit, in thousandths.
         overprovision_milli: Option<u64>,
     },
-    /// What a node reported of pools that it had not made before.
+    /// Records that a node has finished creating pools.
     PoolsObserved {
-        /// Reporting node; pools of others are ignored.
+        /// The reporting node. Pools of other nodes are ignored.
         node: String,
-        /// Can be used.
+        /// Names of the pools that are now usable.
         ready: Vec<String>,
     },
-    /// Records that a pool's storage has failed, or works again.
+    /// Records that a pool's storage has failed or recovered.
     PoolFailure {
-        /// Pool.
+        /// Pool name.
         name: String,
-        /// Node.
+        /// Node name.
         node: String,
-        /// Whether it has failed.
+        /// Whether the storage has failed.
         failed: bool,
     },
     /// Gives a pool new storage. Everything on the previous storage is lost.
     ReplacePool {
         /// The new storage. The pool keeps its tags and its over-provisioning limit.
-        wish: PoolWish,
-        /// The revision of the pool that was seen to have failed.
+        #[serde(rename = "wish")]
+        spec: StoredPoolSpec,
+        /// The revision at which the pool was observed to have failed.
         expect: u64,
-        /// Proceed even if the pool holds the last copy of a volume or snapshot.
+        /// Proceed even if the pool holds the last replica of a volume or snapshot.
         force: bool,
     },
-    /// Forgets a pool without replicas; its directory is left alone.
+    /// Deletes a pool that has no replicas. Its directory is not removed.
     DeletePool {
-        /// Pool.
+        /// Pool name.
         name: String,
-        /// Node.
+        /// Node name.
         node: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
-        /// Give up what the node still has to remove there of deleted volumes.
+        /// Abandon the pool's snapshot replicas and the pending cleanup of deleted volumes.
         #[serde(default)]
         force: bool,
-        /// Why its node can't use it, when it says so. For the event of a pool that never came to be.
+        /// The reason why the node cannot use the pool, if it reported one. Used in the event for a pool that
+        /// never became ready.
         #[serde(default)]
-        refused: Option<String>,
+        #[serde(rename = "refused")]
+        unusable_reason: Option<String>,
     },
-    /// A template.
-    CreateClass(ClassWish),
-    /// Removes a template; volumes made from it stay as they are.
+    /// Creates a class, which is a template for volumes.
+    CreateClass(StoredClassSpec),
+    /// Deletes a class. Volumes created from it are not changed.
     DeleteClass {
-        /// Class.
+        /// Class name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
     },
-    /// A volume with its replicas where the planner put them.
+    /// Creates a volume, with replicas at the locations that placement chose.
     CreateVolume(NewVolume),
     /// Marks a detached volume and its replicas for removal.
     DeleteVolume {
-        /// Volume.
+        /// Volume name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
-        /// Every node was heard and nothing of it is left: nothing can be lost, though its row may be old.
+        /// Every node has reported, and none has data of the volume. Deleting it loses nothing, even if its
+        /// row is unverified.
         #[serde(default)]
-        gone: bool,
-        /// At once: what its nodes have of it becomes tombstones.
+        #[serde(rename = "gone")]
+        absent: bool,
+        /// Delete the volume immediately, and record its replicas as tombstones.
         #[serde(default)]
         force: Option<ForcedDelete>,
     },
-    /// Deletes a detached volume, its snapshots not: nobody gets it any more, and it goes with the last of them.
-    RetireVolume {
-        /// Volume.
+    /// Deletes a detached volume but keeps its snapshots. The volume can no longer be attached, and is
+    /// removed with its last snapshot.
+    #[serde(rename = "retire-volume")]
+    DeferVolumeDeletion {
+        /// Volume name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
     },
-    /// Snapshots of one moment: all become ready, or none.
+    /// Creates a group of snapshots at one point in time. Either all become ready, or none.
     CreateSnapshots {
-        /// Identity of the batch, made by the proposer.
-        batch: Uuid,
-        /// Which.
+        /// Group ID, generated by the proposer.
+        #[serde(rename = "batch")]
+        group: Uuid,
+        /// The snapshots to create.
         snapshots: Vec<NewSnapshot>,
     },
-    /// Every engine of the batch holds its writes.
-    GoSnapshots {
-        /// The batch.
-        batch: Uuid,
+    /// Commits a snapshot group: every engine of the group has paused writes, so the snapshots may be taken.
+    #[serde(rename = "go-snapshots")]
+    CommitSnapshots {
+        /// Group ID.
+        #[serde(rename = "batch")]
+        group: Uuid,
     },
-    /// They take too long, or can't be made.
+    /// Fails a snapshot group that timed out or cannot be created.
     FailSnapshots {
-        /// The batch.
-        batch: Uuid,
-        /// In words.
-        why: String,
+        /// Group ID.
+        #[serde(rename = "batch")]
+        group: Uuid,
+        /// Human-readable reason.
+        #[serde(rename = "why")]
+        reason: String,
     },
-    /// Marks a snapshot and its copies for removal.
+    /// Marks a snapshot and its snapshot replicas for removal.
     DeleteSnapshot {
-        /// Which.
+        /// Snapshot ID.
         snapshot: SnapshotId,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
     },
-    /// What a node reported of copies: removed, made anew, or lost.
-    CopiesObserved {
-        /// Reporting node; copies of others are ignored.
+    /// Records the snapshot replicas that a node has deleted, created or lost.
+    #[serde(rename = "copies-observed")]
+    SnapshotReplicasObserved {
+        /// The reporting node. Snapshot replicas of other nodes are ignored.
         node: String,
-        /// Were to be removed and are gone.
-        gone: Vec<(SnapshotId, ReplicaId)>,
-        /// Were to be made anew and are there.
+        /// Snapshot replicas whose deletion is complete.
+        #[serde(rename = "gone")]
+        deleted: Vec<(SnapshotId, ReplicaId)>,
+        /// Snapshot replicas whose creation or rebuild is complete.
         #[serde(default)]
-        made: Vec<(SnapshotId, ReplicaId)>,
-        /// Were to be kept and are not there any more.
+        #[serde(rename = "made")]
+        created: Vec<(SnapshotId, ReplicaId)>,
+        /// Snapshot replicas that should exist but are missing.
         #[serde(default)]
         lost: Vec<(SnapshotId, ReplicaId)>,
     },
-    /// A replica is to have a copy of a snapshot that is ready: it is made anew, of another one.
-    RecopySnapshot {
-        /// Which.
+    /// Rebuilds a missing replica of a ready snapshot from another snapshot replica.
+    #[serde(rename = "recopy-snapshot")]
+    RebuildSnapshotReplica {
+        /// Snapshot ID.
         snapshot: SnapshotId,
-        /// Whose replica has none.
+        /// The volume replica that lacks the snapshot.
         replica: ReplicaId,
     },
-    /// A copy where its volume has no replica any more is to go.
-    DropCopy {
-        /// Of which.
+    /// Deletes a snapshot replica from a pool in which its volume no longer has a replica.
+    #[serde(rename = "drop-copy")]
+    DropSnapshotReplica {
+        /// Snapshot ID.
         snapshot: SnapshotId,
-        /// The replica it is called after.
+        /// The replica number that identifies the snapshot replica.
         replica: ReplicaId,
     },
-    /// A volume is to be made of what another one holds: by a snapshot, which goes when it is there.
+    /// Clones a volume through a temporary snapshot, which is deleted when the clone is complete.
     CloneVolume {
-        /// Identity of the batch, made by the proposer.
-        batch: Uuid,
-        /// The snapshot.
+        /// Snapshot group ID, generated by the proposer.
+        #[serde(rename = "batch")]
+        group: Uuid,
+        /// The temporary snapshot.
         snapshot: NewSnapshot,
-        /// What is made of it.
-        into: CloneWish,
+        /// The volume to create from the snapshot.
+        into: CloneSpec,
     },
-    /// What a snapshot was made for can't be made: it goes, and the reason is shown for a while.
+    /// Fails a clone whose volume cannot be created. The temporary snapshot's data is removed, and the reason
+    /// stays visible for a while.
     FailClone {
-        /// The snapshot.
+        /// ID of the temporary snapshot.
         snapshot: SnapshotId,
-        /// In words.
-        why: String,
+        /// Human-readable reason.
+        #[serde(rename = "why")]
+        reason: String,
     },
-    /// A volume that begins as a snapshot.
+    /// Creates a volume from a snapshot.
     RestoreSnapshot(Restore),
     /// Places the replicas of a restore again. Only a volume that has never been usable is changed.
     RetryRestore {
@@ -373,123 +414,138 @@ pub enum Action {
         /// The volume's revision.
         expect: u64,
     },
-    /// A detached volume becomes what a snapshot of it holds.
+    /// Rolls a detached volume back to one of its snapshots.
     RollBack(RollBack),
-    /// A volume that goes back to a snapshot, and is not there yet, is again what it was before.
+    /// Undoes an unfinished rollback, which returns the volume to its previous state.
     UndoRollBack {
-        /// The volume.
+        /// Volume ID.
         volume: VolumeId,
-        /// Epoch the proposer saw.
+        /// The volume's epoch as read by the proposer.
         expect: Epoch,
     },
-    /// What a node reported of replicas that are being made or removed.
+    /// Records the replicas that a node has created or deleted.
     ReplicasObserved {
-        /// Reporting node; replicas of others are ignored.
+        /// The reporting node. Replicas of other nodes are ignored.
         node: String,
-        /// There and served.
+        /// Replicas that exist and are being served.
         ready: Vec<(VolumeId, ReplicaId)>,
-        /// Were to be deleted and are gone.
-        gone: Vec<(VolumeId, ReplicaId)>,
+        /// Replicas whose deletion is complete.
+        #[serde(rename = "gone")]
+        deleted: Vec<(VolumeId, ReplicaId)>,
     },
-    /// A node found metadata of a replica damaged and did without. For the event only; said once.
-    ReplicaMended {
-        /// Reporting node.
+    /// Reports that a node recovered from corrupt replica metadata. Only records an event, and only once.
+    #[serde(rename = "replica-mended")]
+    ReplicaRepaired {
+        /// The reporting node.
         node: String,
-        /// Volume.
+        /// Volume ID.
         volume: VolumeId,
-        /// Replica.
+        /// Replica number.
         replica: ReplicaId,
-        /// What was damaged, where, and what was done.
-        what: String,
-        /// When its node found it, RFC 3339.
+        /// Describes the corruption, its location and the repair.
+        #[serde(rename = "what")]
+        description: String,
+        /// When the node found the corruption, RFC 3339.
         found: String,
     },
-    /// A node mended what an LVM command that was cut short had left in a pool. For the event only; said once.
-    PoolMended {
-        /// Reporting node.
+    /// Reports that a node repaired a pool after an interrupted LVM command. Only records an event, and only
+    /// once.
+    #[serde(rename = "pool-mended")]
+    PoolRepaired {
+        /// The reporting node.
         node: String,
-        /// Pool.
+        /// Pool name.
         pool: String,
-        /// What was wrong, and what was done.
-        what: String,
-        /// When, RFC 3339.
+        /// Describes the problem and the repair.
+        #[serde(rename = "what")]
+        description: String,
+        /// When the node found the problem, RFC 3339.
         found: String,
     },
-    /// An engine's node asks to move the view; see [`Change`].
+    /// Changes a volume's view at the request of its engine's node; see [`Change`].
     ChangeView {
-        /// Volume.
+        /// Volume ID.
         volume: VolumeId,
-        /// What to change. Only [`Action::Attach`] attaches.
+        /// The requested change. It cannot be an attach, which requires [`Action::Attach`].
         change: Change,
-        /// The node that asks; must be the owner.
+        /// The requesting node, which must be the owner.
         caller: String,
     },
-    /// Gives the right to run the engine to a node.
+    /// Attaches a volume on a node, which authorizes the node to run its engine.
     Attach(Attach),
-    /// Takes it back.
+    /// Detaches a volume from its owner.
     Detach {
-        /// Volume.
+        /// Volume ID.
         volume: VolumeId,
-        /// Epoch the proposer saw.
+        /// The volume's epoch as read by the proposer.
         expect: Epoch,
-        /// At once, without the engine's word: the next engine fences it. Otherwise the engine is asked
-        /// to end and says so itself.
+        /// Detach immediately, without confirmation; the next engine fences the old one. Otherwise the engine
+        /// is asked to stop and reports when it has.
         force: bool,
     },
-    /// Of a node that has a volume beside its owner.
-    ChangeGuest {
-        /// Volume.
+    /// Changes a secondary attachment.
+    #[serde(rename = "change-guest")]
+    ChangeSecondary {
+        /// Volume ID.
         volume: VolumeId,
-        /// The node.
+        /// The secondary's node.
         node: String,
-        /// Its attachment, and no later one.
+        /// The attachment number, so that a later attachment on the same node is not affected.
         number: u64,
-        /// What becomes of it.
-        change: GuestChange,
+        /// The change to apply.
+        change: SecondaryChange,
     },
-    /// The first entry after a restore from a backup: a new history begins, and nothing is held for known.
-    BeginHistory(NewHistory),
-    /// Replicas or engines show views above the rows': those rows are older than the data.
-    DoubtVolumes {
-        /// Volume and the view seen.
-        seen: Vec<(VolumeId, View)>,
+    /// Starts a new timeline and marks all volumes as unverified. This is the first entry after a restore
+    /// from a backup.
+    #[serde(rename = "begin-history")]
+    BeginTimeline(NewTimeline),
+    /// Marks volumes as unverified, because replicas or engines report newer views than the catalogue has.
+    #[serde(rename = "doubt-volumes")]
+    MarkUnverified {
+        /// Each volume with its reported view.
+        #[serde(rename = "seen")]
+        reported: Vec<(VolumeId, View)>,
     },
-    /// All that could hold a later view was heard, and does not: the rows are right.
-    TrustVolumes {
-        /// Volume and its view as compared.
+    /// Marks volumes as verified: every node that could hold a newer view has reported, and none has one.
+    #[serde(rename = "trust-volumes")]
+    MarkVerified {
+        /// Each volume with the view that was verified.
         volumes: Vec<(VolumeId, View)>,
     },
-    /// Every node was heard and nothing is left that this history does not know.
-    SettleHistory {
-        /// The history.
-        history: Uuid,
+    /// Completes the recovery: every node has reported, and no data remains that this timeline does not know.
+    #[serde(rename = "settle-history")]
+    CompleteRecovery {
+        /// Timeline ID.
+        #[serde(rename = "history")]
+        timeline: Uuid,
     },
-    /// Makes the row of a volume what its replicas say.
+    /// Rebuilds a volume's row from the state that its replicas report.
     AdoptVolume(Adoption),
-    /// Continues a detached volume from a rolled-back replica, giving up the later writes. Not before
+    /// Continues a detached volume from a rolled-back replica, and discards the later writes. Requires
     /// [`crate::feature_version::FAULT_RECOVERY`].
     AcceptRollback {
-        /// Volume.
+        /// Volume ID.
         volume: VolumeId,
-        /// Revision of its row.
+        /// Expected revision of the volume's row.
         expect: u64,
-        /// The in-sync replica whose data counts; all others are rebuilt from it.
+        /// The in-sync replica whose data is kept. All others are rebuilt from it.
         replica: ReplicaId,
     },
-    /// A further replica of a volume, which may be in use.
+    /// Adds a replica to a volume, which may be in use.
     PlaceReplica {
-        /// Volume.
+        /// Volume ID.
         volume: VolumeId,
-        /// Where.
+        /// The node and pool of the new replica.
         placement: Placement,
-        /// The one whose place it takes: that one leaves once this one is in sync.
+        /// The replica to replace. It is removed once the new replica is in sync.
         replaces: Option<ReplicaId>,
     },
-    /// A replica is to go, as soon as nothing is lost by it.
-    LeaveReplica {
-        /// Volume.
+    /// Removes a replica as soon as no data would be lost.
+    #[serde(rename = "leave-replica")]
+    RemoveReplica {
+        /// Volume ID.
         volume: VolumeId,
-        /// Replica.
+        /// Replica number.
         replica: ReplicaId,
     },
     /// Starts a rebalance, or changes its limit.
@@ -499,114 +555,123 @@ pub enum Action {
     },
     /// Ends the rebalance. Moves that have started are completed.
     EndRebalance {
-        /// No move is left; otherwise it was cancelled.
+        /// `true` if no moves remain, `false` if the rebalance was cancelled.
         finished: bool,
     },
-    /// Empties a node, or takes that back.
-    EmptyNode {
-        /// Node.
+    /// Starts or cancels the evacuation of a node.
+    #[serde(rename = "empty-node")]
+    EvacuateNode {
+        /// Node name.
         name: String,
-        /// How; `None`: it may hold replicas again.
-        leaving: Option<Leaving>,
+        /// The kind of evacuation. `None` cancels it, and the node accepts replicas again.
+        #[serde(rename = "leaving")]
+        mode: Option<EvacuationMode>,
     },
-    /// A volume is to be larger. The size replaces the target of a pending resize.
+    /// Starts growing a volume. The size replaces the target of a pending resize.
     ResizeVolume {
-        /// Volume.
+        /// Volume name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
-        /// Bytes.
+        /// The new size, in bytes.
         size: u64,
-        /// What was presumed of the pools of its replicas.
+        /// The proposer's assumptions about the pools of the volume's replicas.
         pools: Vec<Placement>,
     },
     /// Cancels a pending resize: the volume keeps its size.
     CancelResize {
-        /// Volume.
+        /// Volume name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
     },
-    /// How many replicas must be in sync for a volume to be written is another number.
-    SetLeastInSync {
-        /// Volume.
+    /// Sets the minimum number of in-sync replicas that a volume needs to accept writes.
+    #[serde(rename = "set-least-in-sync")]
+    SetMinInSync {
+        /// Volume name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
-        /// Replicas.
-        least: u8,
+        /// The new minimum.
+        #[serde(rename = "least")]
+        min: u8,
     },
-    /// What is said of a volume for people: adds these properties; an empty value removes one.
-    DescribeVolume {
-        /// Volume.
+    /// Sets descriptive properties of a volume. An empty value removes a property.
+    #[serde(rename = "describe-volume")]
+    SetVolumeProperties {
+        /// Volume name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
-        /// Values to set.
+        /// The properties to set.
         properties: BTreeMap<String, String>,
     },
-    /// A volume follows another class from now on, and nothing else that was asked for when it was made.
-    ReclassVolume {
-        /// Volume.
+    /// Changes a volume's class, and discards the placement settings given at its creation.
+    #[serde(rename = "reclass-volume")]
+    ChangeVolumeClass {
+        /// Volume name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
-        /// The class.
+        /// Name of the new class.
         class: String,
     },
-    /// What a volume's engine does for clients.
-    LimitVolume {
-        /// Volume.
+    /// Sets a volume's I/O rate limits.
+    #[serde(rename = "limit-volume")]
+    SetRateLimits {
+        /// Volume name.
         name: String,
-        /// Revision.
+        /// Expected revision.
         expect: Option<u64>,
-        /// From now on.
-        limits: Limits,
+        /// The new limits.
+        limits: RateLimits,
     },
-    /// The node that has a volume says that somebody uses it: it is blank no more.
-    UseVolume {
-        /// Volume.
+    /// Marks a volume as initialized, because its owner reports that a workload uses it.
+    #[serde(rename = "use-volume")]
+    MarkInitialized {
+        /// Volume ID.
         volume: VolumeId,
         /// Epoch of the node's engine.
         expect: Epoch,
-        /// The node.
+        /// The reporting node.
         caller: String,
     },
-    /// All copies of a volume are to be compared.
+    /// Starts a scrub, which compares all replicas of a volume.
     StartScrub {
-        /// Volume.
+        /// Volume name.
         volume: String,
-        /// The cluster wants it by itself.
+        /// Whether the scrub was started by the schedule and not by a user.
         scheduled: bool,
-        /// What differs is made equal, where it is known what is right.
-        mend: bool,
-        /// Where it is not, the replica on this node is right.
+        /// Repair mismatches where the correct data is known.
+        #[serde(rename = "mend")]
+        repair: bool,
+        /// The node whose replica is authoritative where the correct data is not known.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         prefer: Option<String>,
-        /// Bytes each replica may read a second.
+        /// Read rate limit of each replica, in bytes per second.
         rate: u64,
     },
-    /// The scrub under way ends.
+    /// Ends the running scrub.
     EndScrub {
-        /// Volume.
+        /// Volume name.
         volume: String,
-        /// Only this one; `None`: whichever.
+        /// The scrub run to end. `None` ends any running scrub.
         run: Option<u64>,
-        /// It took too long; otherwise somebody wants it.
+        /// `true` if the scrub timed out, `false` if a user cancelled it.
         overdue: bool,
     },
-    /// Somebody has seen what scrubs found.
+    /// Acknowledges the scrub findings of a volume.
     AcknowledgeScrub {
-        /// Volume.
+        /// Volume name.
         volume: String,
     },
-    /// Every replica in sync reported this size: the volume has it.
+    /// Completes a resize, after every in-sync replica has reported the new size.
     GrowVolume {
-        /// Volume.
+        /// Volume ID.
         volume: VolumeId,
-        /// Bytes.
+        /// The new size, in bytes.
         size: u64,
-        /// View under which they were in sync; `None`: whatever it is now.
+        /// The view in which those replicas were in sync. `None` skips the check.
         #[serde(default)]
         expect: Option<View>,
     },

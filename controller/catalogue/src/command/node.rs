@@ -1,86 +1,88 @@
-//! Nodes, and what lets them in.
+//! Command types for nodes and join tokens.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// See [`super::Action::AddToken`]. No secret is in it.
+/// A join token to be added; see [`super::Action::AddToken`]. It does not contain the secret.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NewToken {
-    /// Its public part.
+    /// Public ID of the token.
     pub id: String,
     /// Hash of the secret.
     pub secret: String,
     /// "node" or "controller".
     pub role: String,
-    /// Who may join with it.
+    /// Name of the node or controller that may join with the token.
     pub name: String,
-    /// Until when, RFC 3339.
+    /// Expiry time, RFC 3339.
     pub expires: String,
-    /// Fingerprint of the authority that it names.
+    /// Fingerprint of the CA that the token pins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub authority: Option<String>,
-    /// Any number of diskless nodes of this tenant may join with it, under names of their own; those made before end.
+    #[serde(rename = "authority")]
+    pub ca_fingerprint: Option<String>,
+    /// If set, any number of this tenant's diskless nodes may join with the token, under names of their
+    /// choice. The tenant's previous join tokens are revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
-/// How a node is emptied.
+/// The way in which a node is evacuated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Leaving {
-    /// It is there: its replicas move away.
+pub enum EvacuationMode {
+    /// The node is available, and its replicas are moved to other nodes.
     Drain,
-    /// It is gone: its replicas are replaced.
+    /// The node is lost, and its replicas are rebuilt on other nodes.
     Lost,
 }
 
-/// What a node is for.
+/// Whether a node provides storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeKind {
-    /// Has pools.
+    /// The node has pools.
     Storage,
-    /// Only attaches.
+    /// The node only attaches volumes.
     Diskless,
 }
 
-/// See [`super::Action::RegisterNode`].
+/// The requested settings of a node; see [`super::Action::RegisterNode`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct NodeWish {
-    /// Name.
+pub struct StoredNodeSpec {
+    /// Node name.
     pub name: String,
-    /// Host under which others reach it.
+    /// The host name or address at which other nodes reach it.
     pub address: String,
-    /// What for.
+    /// Storage or diskless.
     pub kind: NodeKind,
     /// Properties for placement.
     pub properties: BTreeMap<String, String>,
-    /// Whose; `None`: the cluster's own.
+    /// The owning tenant. `None` if the node belongs to the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
-/// See [`super::Action::NodeSeen`].
+/// The information that a satellite reports when it connects; see [`super::Action::NodeReported`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Seen {
-    /// Of its replica server.
+pub struct ReportedNodeInfo {
+    /// Address of the node's replica server.
     pub data_address: Option<String>,
-    /// Of its satellite.
+    /// Version of the satellite.
     pub version: String,
-    /// Kernel boot.
+    /// The kernel's boot ID.
     pub boot_id: String,
-    /// What its probe found.
+    /// The result of probing each transport.
     pub transports: Vec<Probe>,
 }
 
-/// A way a device can reach a node's kernel.
+/// The availability of one transport, which exposes volumes as devices on a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Probe {
-    /// `ublk`, `nbd`, `fuse`, `socket`.
+    /// Transport name: `ublk`, `nbd`, `fuse` or `socket`.
     pub name: String,
-    /// Usable.
+    /// Whether the transport is usable.
     pub available: bool,
-    /// What to do about it; empty when usable.
+    /// How to make the transport usable. Empty if it already is.
     pub remedy: String,
 }

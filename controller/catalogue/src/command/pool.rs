@@ -1,8 +1,8 @@
-//! Pools as they are asked for.
+//! Command types for pools and their disks.
 
 use serde::{Deserialize, Serialize};
 
-/// Kinds of pools.
+/// The storage backend of a pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PoolKind {
@@ -14,7 +14,7 @@ pub enum PoolKind {
 }
 
 impl PoolKind {
-    /// As it is stored and told.
+    /// The name of the kind, as stored and sent to nodes.
     pub fn word(self) -> &'static str {
         match self {
             Self::File => "file",
@@ -22,7 +22,7 @@ impl PoolKind {
         }
     }
 
-    /// The kind of this word.
+    /// Parses the result of [`PoolKind::word`].
     pub fn from_word(word: &str) -> Option<Self> {
         [Self::File, Self::LvmThin]
             .into_iter()
@@ -30,66 +30,71 @@ impl PoolKind {
     }
 }
 
-/// A disk as it was when it was chosen.
+/// A disk, as its node reported it when it was selected for a pool.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Device {
-    /// `/dev/…`.
+    /// Device path, `/dev/…`.
     pub path: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// As its node told.
+    /// Model name.
     pub model: String,
-    /// As its node told.
+    /// Serial number.
     pub serial: String,
-    /// As its node told; older ones told none.
+    /// Additional identifiers. Older satellites do not report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<DiskIdentity>,
-    /// To overwrite what is on it; without, it is taken only while it is blank.
+    /// Permission to wipe the disk. Without it, the disk is only used if it is empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub consent: Option<Consent>,
+    #[serde(rename = "consent")]
+    pub wipe_confirmation: Option<WipeConfirmation>,
 }
 
-/// To lose what a disk held when somebody was asked, and nothing that came on it later.
+/// A user's confirmation to wipe a disk. It covers only the contents that the disk had at that time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Consent {
-    /// Why the disk could not be had, as somebody was told.
-    pub shown: String,
-    /// As its node told. Only the node makes something of it.
-    pub content: String,
+pub struct WipeConfirmation {
+    /// The reason why the disk was in use, as displayed to the user.
+    #[serde(rename = "shown")]
+    pub in_use_reason: String,
+    /// Fingerprint of the disk's contents. Only the node interprets it.
+    #[serde(rename = "content")]
+    pub fingerprint: String,
 }
 
-/// What tells a disk from others of its size, model and serial number. Only its node makes something of it.
+/// Identifiers that distinguish a disk from others with the same size, model and serial number. Only the node
+/// interprets them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DiskIdentity {
-    /// World-wide name.
+    /// World-wide identifier.
     pub wwid: String,
-    /// In which boot it had its number.
+    /// ID of the boot in which the disk had `number`.
     pub boot_id: String,
-    /// As the kernel counts disks.
+    /// The kernel's disk sequence number.
     pub number: u64,
 }
 
-/// See [`super::Action::CreatePool`].
+/// The requested settings of a pool; see [`super::Action::CreatePool`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PoolWish {
-    /// Pool.
+pub struct StoredPoolSpec {
+    /// Pool name.
     pub name: String,
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// What kind it is of.
+    /// The storage backend.
     #[serde(default)]
     pub kind: PoolKind,
-    /// Directory; `VG/POOL` of a thin pool.
+    /// The directory of a file pool, or `VG/POOL` for a thin pool.
     pub dir: String,
-    /// Disks of which a thin pool is made.
+    /// The disks on which a thin pool is created.
     #[serde(default)]
     pub devices: Vec<Device>,
-    /// A volume group that Stor did not make may be used.
+    /// Allow the use of a volume group that Stor did not create.
     #[serde(default)]
     pub adopt: bool,
-    /// Tags, sorted, each once.
+    /// Tags, sorted and without duplicates.
     pub tags: Vec<String>,
-    /// Limit of promised over capacity, in thousandths: whole numbers are equal everywhere.
+    /// Maximum ratio of provisioned bytes to capacity, in thousandths. An integer compares identically on
+    /// every controller.
     pub overprovision_milli: u64,
 }
 
@@ -97,13 +102,14 @@ pub struct PoolWish {
 mod tests {
     use super::*;
 
-    /// It covered whatever was on any of the disks: nobody agreed to lose what is there now.
+    /// The old `wipe` flag covered any contents of any disk, so it does not confirm the loss of the current
+    /// contents.
     #[test]
-    fn consent_of_older_versions_is_none() {
+    fn legacy_wipe_flag_is_not_a_wipe_confirmation() {
         let old = r#"{"name":"sp01","node":"s1","kind":"lvm-thin","dir":"vg/thin","adopt":false,"wipe":true,"tags":[],
             "overprovision_milli":20000,"devices":[{"path":"/dev/sdb","size":1,"model":"M","serial":"S"}]}"#;
-        let wish: PoolWish = serde_json::from_str(old).unwrap();
-        assert_eq!(wish.devices.len(), 1);
-        assert_eq!(wish.devices[0].consent, None);
+        let spec: StoredPoolSpec = serde_json::from_str(old).unwrap();
+        assert_eq!(spec.devices.len(), 1);
+        assert_eq!(spec.devices[0].wipe_confirmation, None);
     }
 }

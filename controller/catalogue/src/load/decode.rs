@@ -1,4 +1,4 @@
-//! Rows of the database as what they stand for.
+//! Decoding of database rows into the catalogue's types.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -6,14 +6,17 @@ use std::str::FromStr;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
-use stor_replication::volume_row::{EjectReason, Member, MemberState, VolumeRow};
+use stor_replication::volume_row::{EjectReason, ReplicaEntry, SyncState, VolumeRow};
 use uuid::Uuid;
 
-use super::Moving;
-use crate::command::{ClassWish, Leaving, Limits, NodeKind, PoolKind, PoolWish, Purpose};
+use super::PendingReplica;
+use crate::command::{
+    EvacuationMode, NodeKind, PoolKind, Purpose, RateLimits, StoredClassSpec, StoredPoolSpec,
+};
 use crate::query::{Result, json, malformed};
 use crate::row::{
-    Attachment, Class, Event, Node, Place, Pool, PoolOn, ReplicaPhase, Signer, Tombstone, Volume, VolumePhase,
+    Attachment, Class, Event, Node, NodePool, Pool, ReplicaLocation, ReplicaPhase, TokenSigningKey,
+    Tombstone, Volume, VolumePhase,
 };
 use crate::scrub::Scrub;
 
@@ -22,13 +25,13 @@ pub(super) fn uuid(row: &SqliteRow, column: &str) -> Result<Uuid> {
     Uuid::from_str(&text).map_err(|_| malformed(column, text))
 }
 
-fn word<T>(row: &SqliteRow, column: &str, parse: impl Fn(&str) -> Option<T>) -> Result<T> {
+fn parse_column<T>(row: &SqliteRow, column: &str, parse: impl Fn(&str) -> Option<T>) -> Result<T> {
     let text: String = row.try_get(column)?;
     parse(&text).ok_or_else(|| malformed(column, text))
 }
 
-/// An [`EjectReason`] from its stored form.
-pub fn eject_reason(word: &str) -> Option<EjectReason> {
+/// Parses an [`EjectReason`] from its stored form.
+pub fn eject_reason(text: &str) -> Option<EjectReason> {
     use EjectReason::{CacheLost, Disagrees, DiskFailed, New, NoSpace, Operator, TimedOut, Unreachable};
     [
         New,
@@ -41,7 +44,7 @@ pub fn eject_reason(word: &str) -> Option<EjectReason> {
         Operator,
     ]
     .into_iter()
-    .find(|reason| reason.to_string() == word)
+    .find(|reason| reason.to_string() == text)
 }
 
 impl FromRow<'_, SqliteRow> for Node {
@@ -49,16 +52,16 @@ impl FromRow<'_, SqliteRow> for Node {
         Ok(Self {
             name: row.try_get("name")?,
             address: row.try_get("address")?,
-            kind: word(row, "kind", NodeKind::from_word)?,
+            kind: parse_column(row, "kind", NodeKind::from_word)?,
             properties: json(row, "properties")?,
             data_address: row.try_get("data_address")?,
             version: row.try_get("version")?,
             boot_id: row.try_get("boot_id")?,
             transports: json(row, "transports")?,
             online: row.try_get("online")?,
-            leaving: match row.try_get::<Option<&str>, _>("leaving")? {
+            evacuation: match row.try_get::<Option<&str>, _>("leaving")? {
                 None => None,
-                Some(_) => Some(word(row, "leaving", Leaving::from_word)?),
+                Some(_) => Some(parse_column(row, "leaving", EvacuationMode::from_word)?),
             },
             offline_since: row.try_get("offline_since")?,
             tenant: row.try_get("tenant")?,
@@ -71,17 +74,17 @@ impl FromRow<'_, SqliteRow> for Node {
 impl FromRow<'_, SqliteRow> for Pool {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
-            wish: PoolWish {
+            spec: StoredPoolSpec {
                 name: row.try_get("name")?,
                 node: row.try_get("node")?,
-                kind: word(row, "kind", PoolKind::from_word)?,
+                kind: parse_column(row, "kind", PoolKind::from_word)?,
                 dir: row.try_get("dir")?,
                 devices: json(row, "devices")?,
                 adopt: row.try_get("adopt")?,
                 tags: json(row, "tags")?,
                 overprovision_milli: row.try_get("overprovision_milli")?,
             },
-            promised: row.try_get("promised")?,
+            provisioned: row.try_get("promised")?,
             replicas: row.try_get("replicas")?,
             ready: row.try_get("ready")?,
             revision: row.try_get("revision")?,
@@ -89,11 +92,11 @@ impl FromRow<'_, SqliteRow> for Pool {
     }
 }
 
-impl FromRow<'_, SqliteRow> for PoolOn {
+impl FromRow<'_, SqliteRow> for NodePool {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
             name: row.try_get("name")?,
-            kind: word(row, "kind", PoolKind::from_word)?,
+            kind: parse_column(row, "kind", PoolKind::from_word)?,
             dir: row.try_get("dir")?,
             devices: json(row, "devices")?,
             adopt: row.try_get("adopt")?,
@@ -107,14 +110,14 @@ impl FromRow<'_, SqliteRow> for PoolOn {
 impl FromRow<'_, SqliteRow> for Class {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
-            wish: ClassWish {
+            spec: StoredClassSpec {
                 name: row.try_get("name")?,
                 replicas: row.try_get("replicas")?,
                 pool: row.try_get("pool")?,
                 tags: json(row, "tags")?,
                 transport: row.try_get("transport")?,
-                spread: row.try_get("spread")?,
-                together: row.try_get("together")?,
+                anti_affinity: row.try_get("spread")?,
+                affinity: row.try_get("together")?,
                 scrub_days: row.try_get("scrub_days")?,
             },
             volumes: row.try_get("volumes")?,
@@ -143,7 +146,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             Some(transport) => Some(Attachment {
                 transport,
                 read_only: row.try_get("read_only")?,
-                purpose: word(row, "purpose", Purpose::from_word)?,
+                purpose: parse_column(row, "purpose", Purpose::from_word)?,
                 detaching: row.try_get("detaching")?,
                 shared: row.try_get("shared")?,
                 number: row.try_get("number")?,
@@ -166,21 +169,21 @@ impl FromRow<'_, SqliteRow> for Volume {
                 replicas: BTreeMap::new(),
             },
             name: row.try_get("name")?,
-            phase: word(row, "phase", VolumePhase::from_word)?,
-            wish: json(row, "wish")?,
+            phase: parse_column(row, "phase", VolumePhase::from_word)?,
+            spec: json(row, "wish")?,
             created: row.try_get("created")?,
-            places: BTreeMap::new(),
+            locations: BTreeMap::new(),
             attachment,
-            guests: BTreeMap::new(),
-            cut_off: BTreeMap::new(),
-            doubt: row.try_get("doubt")?,
+            secondaries: BTreeMap::new(),
+            fenced: BTreeMap::new(),
+            unverified: row.try_get("doubt")?,
             grow_to: row.try_get("grow_to")?,
-            scrub: Scrub::beside(row)?,
-            blank: row.try_get("blank")?,
-            retired: row.try_get("retired")?,
-            goes_back: row.try_get("goes_back")?,
+            scrub: Scrub::from_joined_row(row)?,
+            unformatted: row.try_get("blank")?,
+            deletion_deferred: row.try_get("retired")?,
+            rolling_back: row.try_get("goes_back")?,
             properties: json(row, "properties")?,
-            limits: Limits {
+            limits: RateLimits {
                 requests: row.try_get("most_requests")?,
                 bytes: row.try_get("most_bytes")?,
             },
@@ -188,20 +191,20 @@ impl FromRow<'_, SqliteRow> for Volume {
     }
 }
 
-pub(super) struct Guest {
+pub(super) struct SecondaryRow {
     pub(super) volume: VolumeId,
     pub(super) node: String,
-    pub(super) is: Attachment,
-    /// See [`CutOff::since`]; 0: it has the volume.
-    pub(super) cut_off: u64,
+    pub(super) attachment: Attachment,
+    /// See [`FencedAttachment::since`]. 0 if the node is an active secondary.
+    pub(super) fenced_since: u64,
 }
 
-impl FromRow<'_, SqliteRow> for Guest {
+impl FromRow<'_, SqliteRow> for SecondaryRow {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
             volume: VolumeId(uuid(row, "volume")?),
             node: row.try_get("node")?,
-            is: Attachment {
+            attachment: Attachment {
                 transport: row.try_get("transport")?,
                 read_only: row.try_get("read_only")?,
                 purpose: Purpose::User,
@@ -209,7 +212,7 @@ impl FromRow<'_, SqliteRow> for Guest {
                 shared: true,
                 number: row.try_get("number")?,
             },
-            cut_off: row.try_get("cut_off")?,
+            fenced_since: row.try_get("cut_off")?,
         })
     }
 }
@@ -217,33 +220,33 @@ impl FromRow<'_, SqliteRow> for Guest {
 pub(super) struct Replica {
     pub(super) volume: VolumeId,
     pub(super) id: ReplicaId,
-    pub(super) member: Member,
-    pub(super) place: Place,
+    pub(super) member: ReplicaEntry,
+    pub(super) location: ReplicaLocation,
 }
 
 impl FromRow<'_, SqliteRow> for Replica {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         let state = if row.try_get("in_sync")? {
-            MemberState::InSync
+            SyncState::InSync
         } else {
-            MemberState::Stale {
+            SyncState::Stale {
                 since: row.try_get::<Option<u64>, _>("since")?.map(ConfigSeq),
-                reason: word(row, "reason", eject_reason)?,
+                reason: parse_column(row, "reason", eject_reason)?,
             }
         };
         Ok(Self {
             volume: VolumeId(uuid(row, "volume")?),
             id: ReplicaId(row.try_get("replica")?),
-            member: Member {
+            member: ReplicaEntry {
                 node: row.try_get("node")?,
                 joined: row.try_get::<Option<u64>, _>("joined")?.map(ConfigSeq),
                 state,
-                leaving: row.try_get("leaving")?,
+                pending_removal: row.try_get("leaving")?,
                 milestone: Milestone(row.try_get("milestone")?),
             },
-            place: Place {
+            location: ReplicaLocation {
                 pool: row.try_get("pool")?,
-                phase: word(row, "phase", ReplicaPhase::from_word)?,
+                phase: parse_column(row, "phase", ReplicaPhase::from_word)?,
                 replaces: row.try_get::<Option<u32>, _>("replaces")?.map(ReplicaId),
             },
         })
@@ -267,22 +270,22 @@ impl FromRow<'_, SqliteRow> for Tombstone {
     }
 }
 
-impl FromRow<'_, SqliteRow> for Moving {
+impl FromRow<'_, SqliteRow> for PendingReplica {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
             volume: VolumeId(uuid(row, "volume")?),
             replica: ReplicaId(row.try_get("replica")?),
             node: row.try_get("node")?,
-            phase: word(row, "phase", ReplicaPhase::from_word)?,
+            phase: parse_column(row, "phase", ReplicaPhase::from_word)?,
         })
     }
 }
 
-impl FromRow<'_, SqliteRow> for Signer {
+impl FromRow<'_, SqliteRow> for TokenSigningKey {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
             controller: row.try_get("controller")?,
-            key: word(row, "key", |text| text.parse().ok())?,
+            key: parse_column(row, "key", |text| text.parse().ok())?,
             retired: row.try_get("retired")?,
         })
     }

@@ -1,4 +1,4 @@
-//! Reads the catalogue. A row that does not decode is an error of the database, never a default.
+//! Catalogue queries. A row that cannot be decoded is a database error, and is never replaced by a default.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,8 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use uuid::Uuid;
 
 use super::row::{
-    Class, CutOff, Event, History, JoinToken, Node, Pool, PoolOn, ReplicaPhase, Signer, Tombstone, Volume,
+    Class, Event, FencedAttachment, JoinToken, Node, NodePool, Pool, ReplicaPhase, Timeline, TokenSigningKey,
+    Tombstone, Volume,
 };
 use super::sql;
 use crate::feature_version::NEWEST;
@@ -17,22 +18,22 @@ pub mod pool_failure;
 
 use crate::query::{Loading, integer};
 pub use decode::eject_reason;
-use decode::{Guest, Replica, uuid};
+use decode::{Replica, SecondaryRow, uuid};
 
-/// A replica whose files are being made or removed.
+/// A replica whose files are being created or deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Moving {
-    /// Volume.
+pub struct PendingReplica {
+    /// Volume ID.
     pub volume: VolumeId,
-    /// Replica.
+    /// Replica number.
     pub replica: ReplicaId,
-    /// Node.
+    /// Node name.
     pub node: String,
     /// Creating or deleting.
     pub phase: ReplicaPhase,
 }
 
-/// Identity of the cluster, once it has one.
+/// Loads the cluster ID, or `None` before the cluster is initialized.
 pub fn cluster_id(conn: &mut SqliteConnection) -> Loading<'_, Option<Uuid>> {
     Box::pin(async move {
         sqlx::query(sql::CLUSTER)
@@ -43,12 +44,14 @@ pub fn cluster_id(conn: &mut SqliteConnection) -> Loading<'_, Option<Uuid>> {
     })
 }
 
-/// By which rules commands are applied, see [`crate::feature_version`].
-pub fn level(conn: &mut SqliteConnection) -> Loading<'_, u32> {
+/// Loads the cluster feature version; see [`crate::feature_version`].
+pub fn feature_version(conn: &mut SqliteConnection) -> Loading<'_, u32> {
     Box::pin(async move {
-        let level: Option<u32> = sqlx::query_scalar(sql::LEVEL).fetch_optional(conn).await?;
-        // Where there is no cluster yet, nobody has decided anything by older ones.
-        Ok(level.unwrap_or(NEWEST))
+        let version: Option<u32> = sqlx::query_scalar(sql::FEATURE_VERSION)
+            .fetch_optional(conn)
+            .await?;
+        // A cluster that is not initialized yet has applied no command under an older version.
+        Ok(version.unwrap_or(NEWEST))
     })
 }
 
@@ -60,37 +63,38 @@ pub fn rebalance(conn: &mut SqliteConnection) -> Loading<'_, Option<u32>> {
     })
 }
 
-/// The keys of all controllers, oldest first.
-pub fn signers(conn: &mut SqliteConnection) -> Loading<'_, Vec<Signer>> {
-    Box::pin(async move { sqlx::query_as(sql::SIGNERS).fetch_all(conn).await })
+/// Loads the token signing keys of all controllers, oldest first.
+pub fn signing_keys(conn: &mut SqliteConnection) -> Loading<'_, Vec<TokenSigningKey>> {
+    Box::pin(async move { sqlx::query_as(sql::SIGNING_KEYS).fetch_all(conn).await })
 }
 
-/// The history of the catalogue, once the cluster has its identity.
-pub fn history(conn: &mut SqliteConnection) -> Loading<'_, Option<History>> {
+/// Loads the current timeline, or `None` before the cluster is initialized.
+pub fn timeline(conn: &mut SqliteConnection) -> Loading<'_, Option<Timeline>> {
     Box::pin(async move {
-        let Some(row) = sqlx::query(sql::HISTORY).fetch_optional(conn).await? else {
+        let Some(row) = sqlx::query(sql::TIMELINE).fetch_optional(conn).await? else {
             return Ok(None);
         };
-        Ok(Some(History {
+        Ok(Some(Timeline {
             id: uuid(&row, "history")?,
             generation: row.try_get("generation")?,
             restored: row.try_get("restored")?,
-            unsettled: row.try_get("unsettled")?,
+            in_recovery: row.try_get("unsettled")?,
         }))
     })
 }
 
-/// Whether nodes are to keep what this history does not mention: it is not settled, or a row is in doubt.
-pub fn keeps(conn: &mut SqliteConnection) -> Loading<'_, bool> {
-    Box::pin(async move { sqlx::query_scalar(sql::KEEPS).fetch_one(conn).await })
+/// Whether nodes must retain data that this timeline does not list. This is the case during recovery, and
+/// while any volume is unverified.
+pub fn must_retain(conn: &mut SqliteConnection) -> Loading<'_, bool> {
+    Box::pin(async move { sqlx::query_scalar(sql::MUST_RETAIN).fetch_one(conn).await })
 }
 
-/// All nodes, by name.
+/// Loads all nodes, ordered by name.
 pub fn nodes(conn: &mut SqliteConnection) -> Loading<'_, Vec<Node>> {
     Box::pin(async move { sqlx::query_as(sql::NODES).fetch_all(conn).await })
 }
 
-/// A page of nodes.
+/// Loads up to `limit` nodes whose names sort after `after`.
 pub fn nodes_page<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) -> Loading<'a, Vec<Node>> {
     Box::pin(async move {
         sqlx::query_as(sql::NODES_PAGE)
@@ -101,12 +105,12 @@ pub fn nodes_page<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64
     })
 }
 
-/// One node.
+/// Loads a node by name.
 pub fn node<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Node>> {
     Box::pin(async move { sqlx::query_as(sql::NODE).bind(name).fetch_optional(conn).await })
 }
 
-/// A token to join with.
+/// Loads a join token by its public ID.
 pub fn join_token<'a>(conn: &'a mut SqliteConnection, id: &'a str) -> Loading<'a, Option<JoinToken>> {
     Box::pin(async move {
         sqlx::query_as(sql::JOIN_TOKEN)
@@ -116,7 +120,7 @@ pub fn join_token<'a>(conn: &'a mut SqliteConnection, id: &'a str) -> Loading<'a
     })
 }
 
-/// Fingerprint of the key that joined last under a name.
+/// Loads the fingerprint of the key that most recently joined under a name.
 pub fn identity_key<'a>(
     conn: &'a mut SqliteConnection,
     role: &'a str,
@@ -131,17 +135,17 @@ pub fn identity_key<'a>(
     })
 }
 
-/// Nodes last recorded as online.
+/// Loads the names of the nodes that were last recorded as online.
 pub fn nodes_online(conn: &mut SqliteConnection) -> Loading<'_, Vec<String>> {
     Box::pin(async move { sqlx::query_scalar(sql::NODES_ONLINE).fetch_all(conn).await })
 }
 
-/// All pools, by name and node.
+/// Loads all pools, ordered by name and node.
 pub fn pools(conn: &mut SqliteConnection) -> Loading<'_, Vec<Pool>> {
     Box::pin(async move { sqlx::query_as(sql::POOLS).fetch_all(conn).await })
 }
 
-/// One pool on one node.
+/// Loads one pool of one node.
 pub fn pool<'a>(conn: &'a mut SqliteConnection, name: &'a str, node: &'a str) -> Loading<'a, Option<Pool>> {
     Box::pin(async move {
         sqlx::query_as(sql::POOL)
@@ -152,12 +156,12 @@ pub fn pool<'a>(conn: &'a mut SqliteConnection, name: &'a str, node: &'a str) ->
     })
 }
 
-/// A node's pools, as it is told of them.
-pub fn pools_on<'a>(conn: &'a mut SqliteConnection, node: &'a str) -> Loading<'a, Vec<PoolOn>> {
+/// Loads a node's pools for its desired state.
+pub fn pools_on<'a>(conn: &'a mut SqliteConnection, node: &'a str) -> Loading<'a, Vec<NodePool>> {
     Box::pin(async move { sqlx::query_as(sql::POOLS_ON).bind(node).fetch_all(conn).await })
 }
 
-/// A page of classes.
+/// Loads up to `limit` classes whose names sort after `after`.
 pub fn classes_page<'a>(
     conn: &'a mut SqliteConnection,
     after: &'a str,
@@ -172,12 +176,12 @@ pub fn classes_page<'a>(
     })
 }
 
-/// One class.
+/// Loads a class by name.
 pub fn class<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Class>> {
     Box::pin(async move { sqlx::query_as(sql::CLASS).bind(name).fetch_optional(conn).await })
 }
 
-/// The volume of a name.
+/// Loads a volume by name.
 pub fn volume_named<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Volume>> {
     Box::pin(async move {
         match sqlx::query(sql::VOLUME_ID)
@@ -191,12 +195,12 @@ pub fn volume_named<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loadin
     })
 }
 
-/// One volume.
+/// Loads a volume by ID.
 pub fn volume(conn: &mut SqliteConnection, id: VolumeId) -> Loading<'_, Option<Volume>> {
     Box::pin(async move { Ok(volumes(conn, &[id.to_string()]).await?.pop()) })
 }
 
-/// Those of `ids` that exist, by name.
+/// Loads the volumes with the given IDs, ordered by name. Unknown IDs are ignored.
 pub fn volumes<'a>(conn: &'a mut SqliteConnection, ids: &'a [String]) -> Loading<'a, Vec<Volume>> {
     Box::pin(async move {
         if ids.is_empty() {
@@ -211,7 +215,10 @@ pub fn volumes<'a>(conn: &'a mut SqliteConnection, ids: &'a [String]) -> Loading
             .bind(&list)
             .fetch_all(&mut *conn)
             .await?;
-        let guests: Vec<Guest> = sqlx::query_as(sql::GUESTS).bind(&list).fetch_all(conn).await?;
+        let secondaries: Vec<SecondaryRow> = sqlx::query_as(sql::SECONDARIES)
+            .bind(&list)
+            .fetch_all(conn)
+            .await?;
         let mut by_volume: BTreeMap<VolumeId, Vec<Replica>> = BTreeMap::new();
         for replica in replicas {
             by_volume.entry(replica.volume).or_default().push(replica);
@@ -219,16 +226,18 @@ pub fn volumes<'a>(conn: &'a mut SqliteConnection, ids: &'a [String]) -> Loading
         for volume in &mut volumes {
             for replica in by_volume.remove(&volume.row.volume).unwrap_or_default() {
                 volume.row.replicas.insert(replica.id, replica.member);
-                volume.places.insert(replica.id, replica.place);
+                volume.locations.insert(replica.id, replica.location);
             }
-            let of = guests.iter().filter(|guest| guest.volume == volume.row.volume);
-            for guest in of {
-                let (node, is) = (guest.node.clone(), guest.is.clone());
-                if guest.cut_off == 0 {
-                    volume.guests.insert(node, is);
+            let of_volume = secondaries
+                .iter()
+                .filter(|secondary| secondary.volume == volume.row.volume);
+            for secondary in of_volume {
+                let (node, attachment) = (secondary.node.clone(), secondary.attachment.clone());
+                if secondary.fenced_since == 0 {
+                    volume.secondaries.insert(node, attachment);
                 } else {
-                    let since = guest.cut_off;
-                    volume.cut_off.insert(node, CutOff { was: is, since });
+                    let since = secondary.fenced_since;
+                    volume.fenced.insert(node, FencedAttachment { attachment, since });
                 }
             }
         }
@@ -236,77 +245,81 @@ pub fn volumes<'a>(conn: &'a mut SqliteConnection, ids: &'a [String]) -> Loading
     })
 }
 
-/// Which volumes to load.
+/// A filter that selects the volumes to load.
 #[derive(Clone, Copy, Debug)]
-pub enum Which<'a> {
-    /// All.
+pub enum VolumeFilter<'a> {
+    /// All volumes.
     All,
-    /// A page by name.
+    /// One page of volumes, ordered by name.
     Page {
-        /// Names after this one.
+        /// Only names that sort after this name.
         after: &'a str,
-        /// At most.
+        /// Maximum number of volumes.
         limit: u64,
     },
-    /// Of a tenant.
-    Of(&'a str),
-    /// With a replica on the node, or attached there.
-    On(&'a str),
-    /// With an owner, or guests.
+    /// The volumes of a tenant.
+    Tenant(&'a str),
+    /// Volumes that have a replica on the node or are attached on it.
+    Node(&'a str),
+    /// Volumes that have an owner or secondaries.
     Attached,
-    /// With guests.
+    /// Volumes that have secondaries.
     Shared,
-    /// Without an owner, and not clean or with a stale replica.
-    Unhealed,
-    /// Without an owner, and a snapshot of it is to be made.
-    Snapping,
-    /// Without an owner, and a scrub of it is under way.
+    /// Detached volumes that were not shut down cleanly, or have a replica that is out of sync or pending
+    /// removal.
+    NeedsResync,
+    /// Detached volumes with a snapshot waiting to be created.
+    SnapshotPending,
+    /// Detached volumes with a running scrub.
     Scrubbing,
-    /// Attached to be healed.
-    Healing,
-    /// Whose engine is asked to end.
+    /// Volumes with a maintenance attachment.
+    Maintenance,
+    /// Volumes whose engine was asked to stop.
     Detaching,
-    /// Whose row may be older than the data.
-    Doubted,
-    /// With a replica that is to go.
-    Leaving,
-    /// With a replica whose place another one in sync has taken.
+    /// Volumes whose row may be older than their data.
+    Unverified,
+    /// Volumes with a replica that is pending removal.
+    RemovalPending,
+    /// Volumes with a replica whose replacement is in sync.
     Replaced,
-    /// Deleted before its snapshots, of which none is left.
-    Bereft,
-    /// That are to be larger.
+    /// Volumes with a deferred deletion and no remaining live snapshot.
+    ReadyForDeletion,
+    /// Volumes with a pending resize.
     Growing,
 }
 
-/// Volumes, by name.
-pub fn volumes_which<'a>(conn: &'a mut SqliteConnection, which: Which<'a>) -> Loading<'a, Vec<Volume>> {
+/// Loads the volumes that match a filter, ordered by name.
+pub fn volumes_matching<'a>(
+    conn: &'a mut SqliteConnection,
+    filter: VolumeFilter<'a>,
+) -> Loading<'a, Vec<Volume>> {
     Box::pin(async move {
-        let query = match which {
-            Which::All => sqlx::query_scalar(sql::VOLUME_IDS),
-            Which::Page { after, limit } => sqlx::query_scalar(sql::VOLUME_IDS_PAGE)
+        let query = match filter {
+            VolumeFilter::All => sqlx::query_scalar(sql::VOLUME_IDS),
+            VolumeFilter::Page { after, limit } => sqlx::query_scalar(sql::VOLUME_IDS_PAGE)
                 .bind(after)
                 .bind(integer(limit)),
-            Which::Of(tenant) => sqlx::query_scalar(sql::VOLUME_IDS_OF).bind(tenant),
-            Which::On(node) => sqlx::query_scalar(sql::VOLUME_IDS_ON).bind(node),
-            Which::Attached => sqlx::query_scalar(sql::VOLUME_IDS_ATTACHED),
-            Which::Shared => sqlx::query_scalar(sql::VOLUME_IDS_SHARED),
-            Which::Unhealed => sqlx::query_scalar(sql::VOLUME_IDS_UNHEALED),
-            Which::Snapping => sqlx::query_scalar(sql::VOLUME_IDS_SNAPPING),
-            Which::Scrubbing => sqlx::query_scalar(sql::VOLUME_IDS_SCRUBBING),
-            Which::Healing => sqlx::query_scalar(sql::VOLUME_IDS_HEALING),
-            Which::Detaching => sqlx::query_scalar(sql::VOLUME_IDS_DETACHING),
-            Which::Doubted => sqlx::query_scalar(sql::VOLUME_IDS_DOUBTED),
-            Which::Leaving => sqlx::query_scalar(sql::VOLUME_IDS_LEAVING),
-            Which::Replaced => sqlx::query_scalar(sql::VOLUME_IDS_REPLACED),
-            Which::Bereft => sqlx::query_scalar(sql::VOLUME_IDS_BEREFT),
-            Which::Growing => sqlx::query_scalar(sql::VOLUME_IDS_GROWING),
+            VolumeFilter::Tenant(tenant) => sqlx::query_scalar(sql::VOLUME_IDS_OF).bind(tenant),
+            VolumeFilter::Node(node) => sqlx::query_scalar(sql::VOLUME_IDS_ON).bind(node),
+            VolumeFilter::Attached => sqlx::query_scalar(sql::VOLUME_IDS_ATTACHED),
+            VolumeFilter::Shared => sqlx::query_scalar(sql::VOLUME_IDS_SHARED),
+            VolumeFilter::NeedsResync => sqlx::query_scalar(sql::VOLUME_IDS_NEEDING_RESYNC),
+            VolumeFilter::SnapshotPending => sqlx::query_scalar(sql::VOLUME_IDS_SNAPSHOT_PENDING),
+            VolumeFilter::Scrubbing => sqlx::query_scalar(sql::VOLUME_IDS_SCRUBBING),
+            VolumeFilter::Maintenance => sqlx::query_scalar(sql::VOLUME_IDS_MAINTENANCE),
+            VolumeFilter::Detaching => sqlx::query_scalar(sql::VOLUME_IDS_DETACHING),
+            VolumeFilter::Unverified => sqlx::query_scalar(sql::VOLUME_IDS_UNVERIFIED),
+            VolumeFilter::RemovalPending => sqlx::query_scalar(sql::VOLUME_IDS_REMOVAL_PENDING),
+            VolumeFilter::Replaced => sqlx::query_scalar(sql::VOLUME_IDS_REPLACED),
+            VolumeFilter::ReadyForDeletion => sqlx::query_scalar(sql::VOLUME_IDS_READY_FOR_DELETION),
+            VolumeFilter::Growing => sqlx::query_scalar(sql::VOLUME_IDS_GROWING),
         };
         let ids: Vec<String> = query.fetch_all(&mut *conn).await?;
         volumes(conn, &ids).await
     })
 }
 
-/// Ids of all volumes.
+/// Loads the IDs of all volumes.
 pub fn volume_ids(conn: &mut SqliteConnection) -> Loading<'_, BTreeSet<VolumeId>> {
     Box::pin(async move {
         let rows = sqlx::query(sql::VOLUME_IDS).fetch_all(conn).await?;
@@ -314,7 +327,7 @@ pub fn volume_ids(conn: &mut SqliteConnection) -> Loading<'_, BTreeSet<VolumeId>
     })
 }
 
-/// What is left of deleted volumes, on one node or all.
+/// Loads the tombstones of one node, or of all nodes.
 pub fn tombstones<'a>(conn: &'a mut SqliteConnection, node: Option<&'a str>) -> Loading<'a, Vec<Tombstone>> {
     Box::pin(async move {
         match node {
@@ -326,7 +339,7 @@ pub fn tombstones<'a>(conn: &'a mut SqliteConnection, node: Option<&'a str>) -> 
     })
 }
 
-/// What is left of one replica.
+/// Loads the tombstone of one replica.
 pub fn tombstone(
     conn: &mut SqliteConnection,
     volume: VolumeId,
@@ -354,12 +367,13 @@ pub fn cancelled_sizes(conn: &mut SqliteConnection) -> Loading<'_, BTreeMap<Stri
     })
 }
 
-/// Replicas being made or removed.
-pub fn moving(conn: &mut SqliteConnection) -> Loading<'_, Vec<Moving>> {
-    Box::pin(async move { sqlx::query_as(sql::REPLICAS_MOVING).fetch_all(conn).await })
+/// Loads the replicas that are being created or deleted.
+pub fn pending_replicas(conn: &mut SqliteConnection) -> Loading<'_, Vec<PendingReplica>> {
+    Box::pin(async move { sqlx::query_as(sql::REPLICAS_PENDING).fetch_all(conn).await })
 }
 
-/// Nodes whose desired state may have changed after entry `after`, with the entry that did it.
+/// Loads the nodes whose desired state may have changed after log entry `after`, each with the index of its
+/// last change.
 pub fn desired_since(conn: &mut SqliteConnection, after: u64) -> Loading<'_, Vec<(String, u64)>> {
     Box::pin(async move {
         sqlx::query_as(sql::DESIRED_SINCE)
@@ -369,7 +383,7 @@ pub fn desired_since(conn: &mut SqliteConnection, after: u64) -> Loading<'_, Vec
     })
 }
 
-/// Events after `after`, oldest first.
+/// Loads up to `limit` events with sequence numbers above `after`, oldest first.
 pub fn events(conn: &mut SqliteConnection, after: u64, limit: u64) -> Loading<'_, Vec<Event>> {
     Box::pin(async move {
         sqlx::query_as(sql::EVENTS_AFTER)
@@ -380,7 +394,7 @@ pub fn events(conn: &mut SqliteConnection, after: u64, limit: u64) -> Loading<'_
     })
 }
 
-/// Number of the newest event, 0 without any.
+/// Loads the sequence number of the newest event, or 0 if no event exists.
 pub fn last_event(conn: &mut SqliteConnection) -> Loading<'_, u64> {
     Box::pin(async move {
         Ok(sqlx::query_scalar::<_, Option<u64>>(sql::EVENTS_LAST)
@@ -390,7 +404,7 @@ pub fn last_event(conn: &mut SqliteConnection) -> Loading<'_, u64> {
     })
 }
 
-/// Number of volumes and replicas.
+/// Counts the volumes and the replicas.
 pub fn counts(conn: &mut SqliteConnection) -> Loading<'_, (u64, u64)> {
     Box::pin(async move {
         let volumes = sqlx::query_scalar(sql::COUNT_VOLUMES)

@@ -10,9 +10,9 @@ use crate::sql;
 /// Whether a pool works, as last recorded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PoolCondition {
-    /// Pool.
+    /// Pool name.
     pub name: String,
-    /// Node.
+    /// Node name.
     pub node: String,
     /// Its current storage has been usable at least once.
     pub ready: bool,
@@ -30,11 +30,11 @@ from_columns!(PoolCondition {
 /// A replica on storage that has been replaced.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LostReplica {
-    /// Volume.
+    /// Volume ID.
     pub volume: VolumeId,
-    /// Replica.
+    /// Replica number.
     pub replica: ReplicaId,
-    /// Node.
+    /// Node name.
     pub node: String,
 }
 

@@ -1,25 +1,25 @@
-//! Volumes made of what another one holds: one wish, whoever carries it out.
+//! Tests of volume cloning: one request, which any leader can complete.
 
 use stor_replication::ids::SnapshotId;
 
 use super::*;
-use crate::command::CloneWish;
+use crate::command::CloneSpec;
 use crate::snapshot::{self, Snapshot, SnapshotPhase};
 
 fn snap(n: u128) -> SnapshotId {
     SnapshotId(Uuid::from_u128(700 + n))
 }
 
-/// v1 is to be cloned as v`into`; the n-th time somebody asks.
+/// The n-th request to clone v1 as v`into`.
 fn clone(n: u128, into: u128, replicas: Option<u8>) -> Action {
     Action::CloneVolume {
-        batch: Uuid::from_u128(800 + n),
+        group: Uuid::from_u128(800 + n),
         snapshot: NewSnapshot {
             id: snap(n),
             volume: "v1".into(),
             name: format!("clone-v{into}"),
         },
-        into: CloneWish {
+        into: CloneSpec {
             id: VolumeId(Uuid::from_u128(900 + n)),
             name: format!("v{into}"),
             lineage: Lineage(Uuid::from_u128(950 + n)),
@@ -29,13 +29,13 @@ fn clone(n: u128, into: u128, replicas: Option<u8>) -> Action {
             class: None,
             pool: None,
             tags: Vec::new(),
-            spread: None,
-            together: None,
+            anti_affinity: None,
+            affinity: None,
         },
     }
 }
 
-async fn one(c: &mut Catalogue, n: u128) -> Option<Snapshot> {
+async fn load_snapshot(c: &mut Catalogue, n: u128) -> Option<Snapshot> {
     snapshot::snapshot(&mut c.conn, snap(n)).await.unwrap()
 }
 
@@ -52,7 +52,7 @@ async fn ready(c: &mut Catalogue, n: u128) {
     row(c.run(super::change(1, change, "k1")).await);
 }
 
-/// What the leader makes of it.
+/// The restore that the leader proposes for the n-th clone request.
 fn restore(n: u128, into: u128) -> Action {
     Action::RestoreSnapshot(Restore {
         new: NewVolume {
@@ -60,7 +60,7 @@ fn restore(n: u128, into: u128) -> Action {
             ..volume(into)
         },
         snapshot: snap(n),
-        copies: vec![Some(ReplicaId(0)), Some(ReplicaId(1))],
+        sources: vec![Some(ReplicaId(0)), Some(ReplicaId(1))],
         replaces: Vec::new(),
         transfer: false,
     })
@@ -79,72 +79,72 @@ async fn attached() -> Catalogue {
     c
 }
 
-/// Asked once more, nothing changes.
-async fn again(c: &mut Catalogue) {
+/// Asserts that repeating the clone request changes nothing.
+async fn assert_retry_is_noop(c: &mut Catalogue) {
     assert_eq!(c.run(clone(2, 3, None)).await, Ok(Outcome::Unchanged));
-    assert!(one(c, 2).await.is_none());
+    assert!(load_snapshot(c, 2).await.is_none());
 }
 
 #[tokio::test]
-async fn asked_again_at_any_step_it_is_the_same_one() {
+async fn clone_request_is_idempotent_at_every_step() {
     let mut c = attached().await;
     assert_eq!(c.run(clone(1, 3, None)).await, Ok(Outcome::Created));
-    again(&mut c).await;
+    assert_retry_is_noop(&mut c).await;
     assert!(matches!(
         c.run(clone(3, 3, Some(1))).await,
-        Err(Refused::Exists { .. })
+        Err(Rejected::Exists { .. })
     ));
     ready(&mut c, 1).await;
-    again(&mut c).await;
-    let waits = one(&mut c, 1).await.unwrap();
-    assert!(waits.clone.is_some() && !waits.clone_made);
+    assert_retry_is_noop(&mut c).await;
+    let pending = load_snapshot(&mut c, 1).await.unwrap();
+    assert!(pending.clone.is_some() && !pending.clone_created);
     assert_eq!(c.run(restore(1, 3)).await, Ok(Outcome::Created));
     assert_eq!(c.run(restore(1, 3)).await, Ok(Outcome::Unchanged));
-    again(&mut c).await;
-    assert!(one(&mut c, 1).await.unwrap().clone_made);
+    assert_retry_is_noop(&mut c).await;
+    assert!(load_snapshot(&mut c, 1).await.unwrap().clone_created);
     assert!(
-        matches!(c.run(delete(1)).await, Err(Refused::InUse { .. })),
-        "it is being made of it"
+        matches!(c.run(delete(1)).await, Err(Rejected::InUse { .. })),
+        "the clone is still being created from the snapshot"
     );
     for (node, replica) in [("s1", 0), ("s2", 1)] {
-        let made = Action::ReplicasObserved {
+        let created = Action::ReplicasObserved {
             node: node.into(),
             ready: vec![(VolumeId(Uuid::from_u128(901)), ReplicaId(replica))],
-            gone: Vec::new(),
+            deleted: Vec::new(),
         };
-        c.run(made).await.unwrap();
+        c.run(created).await.unwrap();
     }
     assert_eq!(c.run(delete(1)).await, Ok(Outcome::Changed));
-    again(&mut c).await;
-    // A volume of that name that was not made of it is another thing.
+    assert_retry_is_noop(&mut c).await;
+    // An existing volume of that name that is not a clone of v1 is a conflict.
     c.run(Action::CreateVolume(volume(4))).await.unwrap();
     assert!(matches!(
         c.run(clone(5, 4, None)).await,
-        Err(Refused::Exists { .. })
+        Err(Rejected::Exists { .. })
     ));
 }
 
 #[tokio::test]
-async fn what_can_not_be_made_is_undone_and_says_why() {
+async fn failed_clone_records_its_reason_and_can_be_retried() {
     let mut c = attached().await;
     c.run(clone(1, 3, None)).await.unwrap();
     let fail = |n| Action::FailClone {
         snapshot: snap(n),
-        why: "no room".into(),
+        reason: "no room".into(),
     };
     assert_eq!(
         c.run(fail(1)).await,
         Ok(Outcome::Unchanged),
-        "it is not known yet"
+        "the snapshot is not ready yet"
     );
     ready(&mut c, 1).await;
     assert_eq!(c.run(fail(1)).await, Ok(Outcome::Changed));
-    let failed = one(&mut c, 1).await.unwrap();
+    let failed = load_snapshot(&mut c, 1).await.unwrap();
     assert_eq!(
         (failed.phase, failed.reason.as_str()),
         (SnapshotPhase::Failed, "no room")
     );
-    assert!(matches!(c.run(restore(1, 3)).await, Err(Refused::State { .. })));
+    assert!(matches!(c.run(restore(1, 3)).await, Err(Rejected::State { .. })));
     assert_eq!(
         c.run(clone(2, 3, None)).await,
         Ok(Outcome::Created),
@@ -152,5 +152,9 @@ async fn what_can_not_be_made_is_undone_and_says_why() {
     );
     ready(&mut c, 2).await;
     c.run(restore(2, 3)).await.unwrap();
-    assert_eq!(c.run(fail(2)).await, Ok(Outcome::Unchanged), "it was made");
+    assert_eq!(
+        c.run(fail(2)).await,
+        Ok(Outcome::Unchanged),
+        "the clone was already created"
+    );
 }

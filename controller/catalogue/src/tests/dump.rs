@@ -1,9 +1,11 @@
-//! A catalogue as text, to be compared. Also used by the tests of running controllers, by its path.
+//! A text dump of a catalogue, for comparisons. The tests of running controllers include this file by its
+//! path.
 
 use sqlx::{AssertSqlSafe, Row, SqliteConnection};
 
-/// The schema, and every row of every table in its order, but for tables that `leave_out`.
-pub(crate) async fn dump(conn: &mut SqliteConnection, leave_out: fn(&str) -> bool) -> String {
+/// Dumps the schema and the rows of every table, in storage order. Rows of tables that match `exclude` are
+/// omitted.
+pub(crate) async fn dump(conn: &mut SqliteConnection, exclude: fn(&str) -> bool) -> String {
     let objects =
         sqlx::query("SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY type, name")
             .fetch_all(&mut *conn)
@@ -13,8 +15,8 @@ pub(crate) async fn dump(conn: &mut SqliteConnection, leave_out: fn(&str) -> boo
     for object in objects {
         let (name, sql): (String, String) = (object.get(0), object.get(1));
         text = format!("{text}{sql}\n");
-        // When sqlx made its own table says the clock, not the log.
-        if !sql.starts_with("CREATE TABLE") || name == "_sqlx_migrations" || leave_out(&name) {
+        // The timestamps in sqlx's migration table come from the clock, not from the log.
+        if !sql.starts_with("CREATE TABLE") || name == "_sqlx_migrations" || exclude(&name) {
             continue;
         }
         let columns = format!(
@@ -34,7 +36,7 @@ pub(crate) async fn dump(conn: &mut SqliteConnection, leave_out: fn(&str) -> boo
     text
 }
 
-/// Nothing is left out.
+/// A filter for `dump` that excludes no table.
 pub(crate) fn nothing(_: &str) -> bool {
     false
 }

@@ -32,27 +32,31 @@ impl Catalogue {
     }
 
     pub(crate) async fn run(&mut self, action: Action) -> Reply {
-        // A dry run tells the same, as far as done and refused go, and leaves no trace.
+        // A dry run must predict success or rejection correctly, and must not write.
         let before = dump(&mut self.conn, nothing).await;
         let dry = check(&mut self.conn, &action, None).await.unwrap();
-        assert_eq!(before, dump(&mut self.conn, nothing).await, "a dry run wrote");
+        assert_eq!(
+            before,
+            dump(&mut self.conn, nothing).await,
+            "a dry run changed the database"
+        );
         self.index += 1;
         let command = Command {
             at: format!("2026-01-01T00:00:{:02}Z", self.index % 60),
-            by: None,
+            principal: None,
             action,
         };
         let reply = apply(&mut self.conn, self.index, &command).await.unwrap();
         match (&dry, &reply) {
             (Ok(_), Ok(_)) => {}
             (Err(dry), Err(reply)) => assert_eq!(dry, reply),
-            (dry, reply) => panic!("the dry run said {dry:?}, applying {reply:?}"),
+            (dry, reply) => panic!("the dry run returned {dry:?}, but applying returned {reply:?}"),
         }
         if reply.is_err() {
             assert_eq!(
                 before,
                 dump(&mut self.conn, nothing).await,
-                "a refused command wrote"
+                "a rejected command changed the database"
             );
         }
         self.log.push(command);
@@ -69,7 +73,7 @@ impl Catalogue {
 }
 
 pub(crate) fn node(name: &str, kind: NodeKind) -> Action {
-    Action::RegisterNode(NodeWish {
+    Action::RegisterNode(StoredNodeSpec {
         name: name.into(),
         address: "10.0.0.1".into(),
         kind,
@@ -78,8 +82,8 @@ pub(crate) fn node(name: &str, kind: NodeKind) -> Action {
     })
 }
 
-pub(crate) fn pool_wish(node: &str) -> PoolWish {
-    PoolWish {
+pub(crate) fn pool_spec(node: &str) -> StoredPoolSpec {
+    StoredPoolSpec {
         name: "sp01".into(),
         node: node.into(),
         kind: PoolKind::File,
@@ -91,11 +95,11 @@ pub(crate) fn pool_wish(node: &str) -> PoolWish {
     }
 }
 
-pub(crate) fn wish(size: u64) -> VolumeWish {
-    VolumeWish {
+pub(crate) fn volume_spec(size: u64) -> StoredVolumeSpec {
+    StoredVolumeSpec {
         size,
         replicas: Some(2),
-        ..VolumeWish::default()
+        ..StoredVolumeSpec::default()
     }
 }
 
@@ -109,13 +113,13 @@ pub(crate) fn volume(n: u128) -> NewVolume {
         node: node.into(),
         pool: "sp01".into(),
         pool_revision,
-        promise_limit: 100 * GIB,
+        provision_limit: 100 * GIB,
     };
     NewVolume {
         id: id(n),
         name: format!("v{n}"),
         lineage: Lineage(Uuid::from_u128(1000 + n)),
-        wish: wish(10 * GIB),
+        spec: volume_spec(10 * GIB),
         min_in_sync: 1,
         placements: vec![placement("s1", 4), placement("s2", 5)],
     }
@@ -132,7 +136,7 @@ pub(crate) fn attach(n: u128, node: &str, epoch: u64) -> Attach {
         purpose: Purpose::User,
         formats: false,
         shared: false,
-        most_volumes: None,
+        max_volumes: None,
     }
 }
 
@@ -140,15 +144,15 @@ pub(crate) fn observed(node: &str, n: u128, replica: u32) -> Action {
     Action::ReplicasObserved {
         node: node.into(),
         ready: vec![(id(n), ReplicaId(replica))],
-        gone: Vec::new(),
+        deleted: Vec::new(),
     }
 }
 
-pub(crate) fn gone(node: &str, n: u128, replica: u32) -> Action {
+pub(crate) fn replica_removed(node: &str, n: u128, replica: u32) -> Action {
     Action::ReplicasObserved {
         node: node.into(),
         ready: Vec::new(),
-        gone: vec![(id(n), ReplicaId(replica))],
+        deleted: vec![(id(n), ReplicaId(replica))],
     }
 }
 
@@ -167,7 +171,7 @@ pub(crate) fn row(reply: Reply) -> stor_replication::volume_row::VolumeRow {
     }
 }
 
-/// Two storage nodes with pools and a diskless one.
+/// A catalogue with two storage nodes that have pools, and one diskless node.
 pub(crate) async fn cluster() -> Catalogue {
     let mut c = Catalogue::new().await;
     for (name, kind) in [
@@ -179,14 +183,14 @@ pub(crate) async fn cluster() -> Catalogue {
     }
     for name in ["s1", "s2"] {
         assert_eq!(
-            c.run(Action::CreatePool(pool_wish(name))).await,
+            c.run(Action::CreatePool(pool_spec(name))).await,
             Ok(Outcome::Created)
         );
     }
     c
 }
 
-/// The same with volume v1, available.
+/// The catalogue of `cluster` with the available volume v1.
 pub(crate) async fn with_volume() -> Catalogue {
     let mut c = cluster().await;
     assert_eq!(c.run(Action::CreateVolume(volume(1))).await, Ok(Outcome::Created));
@@ -200,14 +204,14 @@ pub(crate) fn snap(n: u128) -> SnapshotId {
     SnapshotId(Uuid::from_u128(500 + n))
 }
 
-/// Snapshot n of volume v<n>, for each of `volumes`, as one batch.
-pub(crate) fn ask(batch: u128, name: &str, volumes: &[u128]) -> Action {
+/// Requests one snapshot group, with a snapshot of volume `v<n>` for each n in `volumes`.
+pub(crate) fn create_snapshots(group: u128, name: &str, volumes: &[u128]) -> Action {
     Action::CreateSnapshots {
-        batch: Uuid::from_u128(batch),
+        group: Uuid::from_u128(group),
         snapshots: volumes
             .iter()
             .map(|n| NewSnapshot {
-                id: SnapshotId(Uuid::from_u128(500 + 10 * batch + n)),
+                id: SnapshotId(Uuid::from_u128(500 + 10 * group + n)),
                 volume: format!("v{n}"),
                 name: name.into(),
             })
@@ -215,8 +219,8 @@ pub(crate) fn ask(batch: u128, name: &str, volumes: &[u128]) -> Action {
     }
 }
 
-pub(crate) fn of(batch: u128, n: u128) -> SnapshotId {
-    snap(10 * batch + n)
+pub(crate) fn of(group: u128, n: u128) -> SnapshotId {
+    snap(10 * group + n)
 }
 
 pub(crate) fn ready(id: SnapshotId, n: u128, expect: View) -> Action {
@@ -233,7 +237,7 @@ pub(crate) fn change_of(n: u128, change: Change) -> Action {
     self::change(n, change, "k1")
 }
 
-/// Volume v1, attached on k1 under epoch 1.
+/// A catalogue with volume v1 attached on k1 under epoch 1.
 pub(crate) async fn attached() -> Catalogue {
     let mut c = with_volume().await;
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
@@ -247,10 +251,10 @@ pub(crate) fn view() -> View {
     }
 }
 
-/// The same with snapshot v1@a, ready, and v1 detached.
+/// A catalogue with the detached volume v1 and its ready snapshot v1@a.
 pub(crate) async fn with_snapshot() -> Catalogue {
     let mut c = attached().await;
-    assert_eq!(c.run(ask(1, "a", &[1])).await, Ok(Outcome::Created));
+    assert_eq!(c.run(create_snapshots(1, "a", &[1])).await, Ok(Outcome::Created));
     row(c.run(ready(of(1, 1), 1, view())).await);
     let detach = Change::Detach {
         expect: Epoch(1),
@@ -267,7 +271,7 @@ pub(crate) fn back(expect: u64, lineage: u128, copies: &[u32]) -> Action {
         snapshot: of(1, 1),
         expect: Epoch(expect),
         lineage: Lineage(Uuid::from_u128(lineage)),
-        copies: copies.iter().copied().map(ReplicaId).collect(),
-        keeps: true,
+        sources: copies.iter().copied().map(ReplicaId).collect(),
+        keep_previous: true,
     })
 }

@@ -1,5 +1,5 @@
-//! Commands against a bare database: what each does, what it refuses, and that replaying them gives the same
-//! database again.
+//! Tests of catalogue commands on a database without Raft: their effects, their rejections, and that
+//! replaying them produces the same database.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -11,52 +11,52 @@ use std::collections::BTreeMap;
 
 use sqlx::{AssertSqlSafe, Executor, SqlSafeStr};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
-use stor_replication::volume_row::{Change, EjectReason, MemberState, Refusal};
+use stor_replication::volume_row::{Change, EjectReason, Rejection, SyncState};
 use uuid::Uuid;
 
 use super::command::*;
 use super::row::{ReplicaPhase, VolumePhase};
-use super::tenant::TenantWish;
+use super::tenant::StoredTenantSpec;
 use super::*;
 use crate::feature_version::NEWEST;
 
 mod clones;
-mod contents;
-mod copies;
-mod differing;
+mod divergent_replicas;
 mod dump;
+mod enrollment;
 mod fixture;
-mod forced;
-mod guests;
-mod members;
+mod forced_delete;
+mod multi_attach;
 mod objects;
 mod pool_failure;
 mod replicas;
 mod resize_cancel;
 mod restores;
 mod rollback;
+mod snapshot_replicas;
 mod snapshots;
 mod view;
+mod volume_settings;
 
 use dump::{dump, nothing};
 use fixture::{
-    Catalogue, GIB, attach, change, cluster, gone, id, node, observed, pool_wish, row, volume, wish,
-    with_volume,
+    Catalogue, GIB, attach, change, cluster, id, node, observed, pool_spec, replica_removed, row, volume,
+    volume_spec, with_volume,
 };
 
-/// One that may have as much as it likes.
-fn tenant(name: &str) -> TenantWish {
-    TenantWish {
+/// Returns the spec of a tenant without quotas.
+fn tenant(name: &str) -> StoredTenantSpec {
+    StoredTenantSpec {
         name: name.into(),
         pools: Vec::new(),
-        most_bytes: None,
-        most_volumes: None,
-        most_snapshots: None,
+        max_bytes: None,
+        max_volumes: None,
+        max_snapshots: None,
     }
 }
 
 #[tokio::test]
-async fn every_statement_fits_the_schema() {
+async fn every_sql_statement_is_valid_for_the_schema() {
     let mut c = Catalogue::new().await;
     assert!(sql::ALL.len() > 40);
     for (name, statement) in sql::ALL {
@@ -68,7 +68,7 @@ async fn every_statement_fits_the_schema() {
 }
 
 #[tokio::test]
-async fn only_the_newest_events_are_kept() {
+async fn only_the_newest_events_are_retained() {
     let mut c = cluster().await;
     let first = load::last_event(&mut c.conn).await.unwrap();
     sqlx::query("UPDATE events SET seq = seq + ?")
@@ -84,20 +84,23 @@ async fn only_the_newest_events_are_kept() {
     .unwrap();
     let kept = load::events(&mut c.conn, 0, 100_000).await.unwrap();
     assert_eq!(kept.last().unwrap().seq, first + 10_001);
-    assert!(kept.iter().all(|e| e.seq > first + 1), "older ones were dropped");
+    assert!(
+        kept.iter().all(|e| e.seq > first + 1),
+        "older events must have been dropped"
+    );
 }
 
 fn add_signer(controller: u64, key: u8) -> Action {
-    Action::AddSigner {
+    Action::AddSigningKey {
         controller,
         name: format!("c{controller}"),
         key: stor_attach_token::PublicKey([key; 32]),
     }
 }
 
-/// Whose, key and whether it is retired, in order.
+/// Returns the controller id, first key byte and retired flag of each signing key, in catalogue order.
 async fn signers(c: &mut Catalogue) -> Vec<(u64, u8, bool)> {
-    let signers = load::signers(&mut c.conn).await.unwrap();
+    let signers = load::signing_keys(&mut c.conn).await.unwrap();
     signers
         .iter()
         .map(|one| (one.controller, one.key.0[0], one.retired))
@@ -105,21 +108,21 @@ async fn signers(c: &mut Catalogue) -> Vec<(u64, u8, bool)> {
 }
 
 #[tokio::test]
-async fn signing_keys_come_go_and_concern_every_node() {
+async fn signing_key_changes_update_every_nodes_desired_state() {
     let mut c = cluster().await;
     let before = c.desired("k1").await;
     assert_eq!(c.run(add_signer(1, 11)).await, Ok(Outcome::Created));
     assert!(c.desired("k1").await > before && c.desired("s1").await > before);
     assert_eq!(c.run(add_signer(1, 11)).await, Ok(Outcome::Unchanged));
     c.run(add_signer(2, 9)).await.unwrap();
-    // It lost its key and made another.
+    // Controller 1 lost its key and generated a new one.
     c.run(add_signer(1, 12)).await.unwrap();
     assert_eq!(
         signers(&mut c).await,
         [(1, 11, true), (2, 9, false), (1, 12, false)]
     );
     let before = c.desired("s2").await;
-    let retire = Action::RetireSigners { controller: 2 };
+    let retire = Action::RetireSigningKeys { controller: 2 };
     assert_eq!(c.run(retire.clone()).await, Ok(Outcome::Changed));
     assert!(c.desired("s2").await > before);
     assert_eq!(c.run(retire).await, Ok(Outcome::Unchanged));
@@ -127,7 +130,7 @@ async fn signing_keys_come_go_and_concern_every_node() {
         signers(&mut c).await,
         [(1, 11, true), (2, 9, true), (1, 12, false)]
     );
-    // Back with the key it had.
+    // Controller 1 returns with its first key.
     c.run(add_signer(1, 11)).await.unwrap();
     assert_eq!(
         signers(&mut c).await,
@@ -139,39 +142,43 @@ async fn signing_keys_come_go_and_concern_every_node() {
     let kept = signers(&mut c).await;
     let retired = kept.iter().filter(|(_, _, retired)| *retired).count();
     assert_eq!((kept.len(), retired), (34, 32));
-    assert_eq!(kept[0], (1, 11, false), "one that is used is kept, however old");
+    assert_eq!(
+        kept[0],
+        (1, 11, false),
+        "an active key must be retained regardless of its age"
+    );
     assert_eq!(kept.last(), Some(&(3, 199, false)));
 }
 
 #[tokio::test]
-async fn replaying_the_log_gives_the_same_database() {
+async fn replaying_the_log_produces_the_same_database() {
     let mut c = with_volume().await;
     c.run(Action::InitCluster {
         id: Uuid::from_u128(5),
     })
     .await
     .unwrap();
-    c.run(Action::RaiseLevel { to: NEWEST }).await.unwrap();
+    c.run(Action::RaiseFeatureVersion { to: NEWEST }).await.unwrap();
     c.run(add_signer(1, 7)).await.unwrap();
     c.run(add_signer(1, 8)).await.unwrap();
-    c.run(Action::RetireSigners { controller: 1 }).await.unwrap();
-    c.run(Action::CreateClass(ClassWish {
+    c.run(Action::RetireSigningKeys { controller: 1 }).await.unwrap();
+    c.run(Action::CreateClass(StoredClassSpec {
         name: "fast".into(),
         replicas: 3,
         pool: None,
         tags: vec!["nvme".into()],
         transport: Some("fuse".into()),
-        spread: Some("zone".into()),
-        together: None,
+        anti_affinity: Some("zone".into()),
+        affinity: None,
         scrub_days: None,
     }))
     .await
     .unwrap();
     for n in 2..6 {
         let new = NewVolume {
-            wish: VolumeWish {
+            spec: StoredVolumeSpec {
                 class: Some("fast".into()),
-                ..wish(GIB)
+                ..volume_spec(GIB)
             },
             ..volume(n)
         };
@@ -189,7 +196,7 @@ async fn replaying_the_log_gives_the_same_database() {
         milestone: Milestone(0),
     };
     row(c.run(change(3, remove, "k1")).await);
-    // And one on several nodes.
+    // Also attach one volume on several nodes.
     for node in ["k1", "s1", "s2"] {
         let attach = Attach {
             shared: true,
@@ -208,17 +215,17 @@ async fn replaying_the_log_gives_the_same_database() {
     c.run(Action::DeleteVolume {
         name: "v4".into(),
         expect: None,
-        gone: false,
+        absent: false,
         force: None,
     })
     .await
     .unwrap();
-    c.run(gone("s1", 4, 0)).await.unwrap();
+    c.run(replica_removed("s1", 4, 0)).await.unwrap();
     assert!(
         c.run(Action::DeleteVolume {
             name: "v3".into(),
             expect: None,
-            gone: false,
+            absent: false,
             force: None,
         })
         .await
@@ -234,7 +241,7 @@ async fn replaying_the_log_gives_the_same_database() {
     c.run(Action::DeleteVolume {
         name: "v5".into(),
         expect: None,
-        gone: false,
+        absent: false,
         force: Some(ForcedDelete {
             expect: Epoch(1),
             allocated: vec![(ReplicaId(0), 4096)],
@@ -242,14 +249,14 @@ async fn replaying_the_log_gives_the_same_database() {
     })
     .await
     .unwrap();
-    c.run(gone("s1", 5, 0)).await.unwrap();
+    c.run(replica_removed("s1", 5, 0)).await.unwrap();
 
     let written = dump(&mut c.conn, nothing).await;
     assert!(written.contains("cache-lost") && written.contains("v5"));
     for _ in 0..2 {
         let mut fresh = Catalogue::new().await;
         for (index, command) in (1_u64..).zip(&c.log) {
-            // As a follower sees it: through the log's JSON.
+            // Pass the command through JSON, as it reaches a follower through the log.
             let text = serde_json::to_string(command).unwrap();
             let command: Command = serde_json::from_str(&text).unwrap();
             let reply = apply(&mut fresh.conn, index, &command).await.unwrap();

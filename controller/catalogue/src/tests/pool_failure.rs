@@ -1,8 +1,8 @@
 //! Failed pools and the replacement of their storage.
 
-use super::fixture::{GIB, attached, change_of, id, of, pool_wish, view, with_snapshot, with_volume};
+use super::fixture::{GIB, attached, change_of, id, of, pool_spec, view, with_snapshot, with_volume};
 use super::*;
-use crate::feature_version::DIFFERENCES_KEPT;
+use crate::feature_version::PERSISTENT_MISMATCHES;
 use crate::load::pool_failure::{conditions, lost_replicas};
 
 fn failure(node: &str, failed: bool) -> Action {
@@ -22,19 +22,19 @@ fn ready(node: &str) -> Action {
 
 fn replace(node: &str, expect: u64, force: bool) -> Action {
     Action::ReplacePool {
-        wish: pool_wish(node),
+        spec: pool_spec(node),
         expect,
         force,
     }
 }
 
 #[tokio::test]
-async fn a_failure_keeps_its_first_time_until_the_pool_recovers() {
+async fn failed_pool_keeps_first_failure_time_until_it_recovers() {
     let mut c = with_volume().await;
     assert_eq!(
         c.run(failure("s1", true)).await,
         Ok(Outcome::Unchanged),
-        "it never worked"
+        "a pool that was never ready cannot fail"
     );
     c.run(ready("s1")).await.unwrap();
     assert_eq!(c.run(failure("s1", true)).await, Ok(Outcome::Changed));
@@ -47,7 +47,7 @@ async fn a_failure_keeps_its_first_time_until_the_pool_recovers() {
 }
 
 #[tokio::test]
-async fn a_lost_replica_may_be_rebuilt_in_its_own_pool() {
+async fn lost_replica_can_be_rebuilt_in_its_replaced_pool() {
     let mut c = with_snapshot().await;
     let rebuild = |pool_revision| Action::PlaceReplica {
         volume: id(1),
@@ -55,15 +55,15 @@ async fn a_lost_replica_may_be_rebuilt_in_its_own_pool() {
             node: "s1".into(),
             pool: "sp01".into(),
             pool_revision,
-            // One replica fits: the lost one does not count.
-            promise_limit: 10 * GIB,
+            // Only one replica fits, so the lost replica must not count against the limit.
+            provision_limit: 10 * GIB,
         },
         replaces: Some(ReplicaId(0)),
     };
     assert!(c.run(rebuild(4)).await.is_err());
     assert!(matches!(
         c.run(replace("s1", 3, false)).await,
-        Err(Refused::Revision { .. })
+        Err(Rejected::Revision { .. })
     ));
     assert_eq!(c.run(replace("s1", 4, false)).await, Ok(Outcome::Changed));
     let revision = c.index;
@@ -72,23 +72,23 @@ async fn a_lost_replica_may_be_rebuilt_in_its_own_pool() {
     let pool = load::pools_on(&mut c.conn, "s1").await.unwrap().remove(0);
     assert!(pool.replaced && !pool.ready);
     let kept = snapshot::snapshot(&mut c.conn, of(1, 1)).await.unwrap().unwrap();
-    assert_eq!(kept.copies.keys().collect::<Vec<_>>(), [&ReplicaId(1)]);
+    assert_eq!(kept.replicas.keys().collect::<Vec<_>>(), [&ReplicaId(1)]);
     c.run(rebuild(revision)).await.unwrap();
 
-    let Err(Refused::InUse { by, .. }) = c.run(replace("s2", 5, false)).await else {
-        panic!("s2 has the only copies now");
+    let Err(Rejected::InUse { by, .. }) = c.run(replace("s2", 5, false)).await else {
+        panic!("replacing the pool on s2 must be rejected: it holds the only replicas");
     };
     assert_eq!(by, "it holds the last good copy of volume v1, snapshot v1@a");
 }
 
 #[tokio::test]
-async fn the_last_good_copy_is_given_up_only_by_force() {
+async fn replacing_pool_with_last_good_replica_requires_force() {
     let mut c = with_volume().await;
     c.run(ready("s2")).await.unwrap();
     c.run(failure("s2", true)).await.unwrap();
     assert!(matches!(
         c.run(replace("s1", 4, false)).await,
-        Err(Refused::InUse { .. })
+        Err(Rejected::InUse { .. })
     ));
 
     let mut c = attached().await;
@@ -100,7 +100,7 @@ async fn the_last_good_copy_is_given_up_only_by_force() {
     c.run(change_of(1, remove)).await.unwrap();
     assert!(matches!(
         c.run(replace("s1", 4, false)).await,
-        Err(Refused::InUse { .. })
+        Err(Rejected::InUse { .. })
     ));
     assert_eq!(c.run(replace("s1", 4, true)).await, Ok(Outcome::Changed));
     let members: Vec<_> = c.volume("v1").await.row.in_sync().collect();
@@ -108,18 +108,22 @@ async fn the_last_good_copy_is_given_up_only_by_force() {
 }
 
 #[tokio::test]
-async fn nothing_is_replaced_until_every_controller_is_upgraded() {
+async fn pool_replacement_requires_all_controllers_to_be_upgraded() {
     let mut c = with_volume().await;
     c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    c.run(Action::RaiseLevel { to: DIFFERENCES_KEPT }).await.unwrap();
+    c.run(Action::RaiseFeatureVersion {
+        to: PERSISTENT_MISMATCHES,
+    })
+    .await
+    .unwrap();
     assert!(matches!(
         c.run(replace("s1", 4, false)).await,
-        Err(Refused::State { .. })
+        Err(Rejected::State { .. })
     ));
 }
 
 #[tokio::test]
-async fn a_copy_on_a_node_that_is_offline_is_not_a_good_copy() {
+async fn replica_on_offline_node_does_not_count_as_good() {
     let mut c = with_snapshot().await;
     for online in [true, false] {
         c.run(Action::NodeConnection {
@@ -129,8 +133,8 @@ async fn a_copy_on_a_node_that_is_offline_is_not_a_good_copy() {
         .await
         .unwrap();
     }
-    let Err(Refused::InUse { by, .. }) = c.run(replace("s1", 4, false)).await else {
-        panic!("s2 may never come back");
+    let Err(Rejected::InUse { by, .. }) = c.run(replace("s1", 4, false)).await else {
+        panic!("replacing the pool on s1 must be rejected: s2 may never reconnect");
     };
     assert_eq!(by, "it holds the last good copy of volume v1, snapshot v1@a");
 }

@@ -1,35 +1,35 @@
-//! Replicas that come and go, nodes that are emptied, volumes that grow.
+//! Tests of adding, moving and removing replicas, draining nodes, and growing volumes.
 
 use super::*;
 
-/// A third node, whose pool is entry `revision`.
-pub(super) async fn with_third() -> (Catalogue, u64) {
+/// Returns a catalogue with a third storage node, s3, and the revision of its pool.
+pub(super) async fn with_third_node() -> (Catalogue, u64) {
     let mut c = with_volume().await;
     for (node, replica) in [("s1", 0), ("s2", 1)] {
         c.run(observed(node, 1, replica)).await.unwrap();
     }
     c.run(node("s3", NodeKind::Storage)).await.unwrap();
-    c.run(Action::CreatePool(pool_wish("s3"))).await.unwrap();
+    c.run(Action::CreatePool(pool_spec("s3"))).await.unwrap();
     let revision = c.index;
     (c, revision)
 }
 
-/// A replica of v1 for s3, whose pool is entry `revision`.
-pub(super) fn place(revision: u64, replaces: Option<u32>) -> Action {
+/// Builds the action that places a replica of v1 on s3. `revision` is the expected revision of the pool.
+pub(super) fn place_on_s3(revision: u64, replaces: Option<u32>) -> Action {
     Action::PlaceReplica {
         volume: id(1),
         placement: Placement {
             node: "s3".into(),
             pool: "sp01".into(),
             pool_revision: revision,
-            promise_limit: 100 * GIB,
+            provision_limit: 100 * GIB,
         },
         replaces: replaces.map(ReplicaId),
     }
 }
 
-fn leave(replica: u32) -> Action {
-    Action::LeaveReplica {
+fn request_removal(replica: u32) -> Action {
+    Action::RemoveReplica {
         volume: id(1),
         replica: ReplicaId(replica),
     }
@@ -37,26 +37,32 @@ fn leave(replica: u32) -> Action {
 
 async fn replicas(c: &mut Catalogue) -> Vec<(u32, String, bool, bool)> {
     let volume = c.volume("v1").await;
-    let one = |(id, m): (&ReplicaId, &stor_replication::volume_row::Member)| {
-        (id.0, m.node.clone(), m.state == MemberState::InSync, m.leaving)
+    let one = |(id, m): (&ReplicaId, &stor_replication::volume_row::ReplicaEntry)| {
+        (
+            id.0,
+            m.node.clone(),
+            m.state == SyncState::InSync,
+            m.pending_removal,
+        )
     };
     volume.row.replicas.iter().map(one).collect()
 }
 
-async fn left(c: &mut Catalogue) -> Vec<(u32, String)> {
+async fn tombstones(c: &mut Catalogue) -> Vec<(u32, String)> {
     let left = load::tombstones(&mut c.conn, None).await.unwrap();
     left.into_iter().map(|one| (one.replica.0, one.node)).collect()
 }
 
-fn of(id: u32, node: &str, in_sync: bool, leaving: bool) -> (u32, String, bool, bool) {
+fn replica_state(id: u32, node: &str, in_sync: bool, leaving: bool) -> (u32, String, bool, bool) {
     (id, node.to_owned(), in_sync, leaving)
 }
 
-/// v1 attached on k1, with the third replica made and about to be added.
-async fn moving() -> Catalogue {
-    let (mut c, revision) = with_third().await;
+/// Returns a catalogue with v1 attached on k1 and replica 0 being moved to s3. The new replica exists but is
+/// not in sync yet.
+async fn with_move_in_progress() -> Catalogue {
+    let (mut c, revision) = with_third_node().await;
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
-    row(c.run(place(revision, Some(0))).await);
+    row(c.run(place_on_s3(revision, Some(0))).await);
     c.run(observed("s3", 1, 2)).await.unwrap();
     c
 }
@@ -96,192 +102,222 @@ fn remove(member: u32, config: u64, reason: EjectReason) -> Action {
 }
 
 #[tokio::test]
-async fn one_moves_and_there_are_never_fewer_in_sync() {
-    let mut c = moving().await;
+async fn replica_move_never_reduces_the_in_sync_count() {
+    let mut c = with_move_in_progress().await;
     assert_eq!(
         replicas(&mut c).await,
         [
-            of(0, "s1", true, false),
-            of(1, "s2", true, false),
-            of(2, "s3", false, false)
+            replica_state(0, "s1", true, false),
+            replica_state(1, "s2", true, false),
+            replica_state(2, "s3", false, false)
         ]
     );
-    let told = row(c.run(add(2, 0)).await);
+    let updated = row(c.run(add(2, 0)).await);
     assert!(
-        told.replicas[&ReplicaId(0)].leaving,
-        "the engine hears it with the addition"
+        updated.replicas[&ReplicaId(0)].pending_removal,
+        "the reply to the addition must mark the old replica for removal"
     );
     assert_eq!(
         replicas(&mut c).await,
         [
-            of(0, "s1", true, true),
-            of(1, "s2", true, false),
-            of(2, "s3", true, false)
+            replica_state(0, "s1", true, true),
+            replica_state(1, "s2", true, false),
+            replica_state(2, "s3", true, false)
         ]
     );
     let before = c.desired("s1").await;
-    let told = row(c.run(remove(0, 1, EjectReason::Operator)).await);
-    assert!(!told.replicas.contains_key(&ReplicaId(0)));
+    let updated = row(c.run(remove(0, 1, EjectReason::Operator)).await);
+    assert!(!updated.replicas.contains_key(&ReplicaId(0)));
     assert_eq!(
         replicas(&mut c).await,
-        [of(1, "s2", true, false), of(2, "s3", true, false)]
+        [
+            replica_state(1, "s2", true, false),
+            replica_state(2, "s3", true, false)
+        ]
     );
-    assert_eq!(left(&mut c).await, [(0, "s1".into())]);
-    assert!(c.desired("s1").await > before, "its node removes it");
-    c.run(gone("s1", 1, 0)).await.unwrap();
-    assert_eq!(left(&mut c).await, []);
+    assert_eq!(tombstones(&mut c).await, [(0, "s1".into())]);
+    assert!(
+        c.desired("s1").await > before,
+        "s1 must be notified to delete the replica"
+    );
+    c.run(replica_removed("s1", 1, 0)).await.unwrap();
+    assert_eq!(tombstones(&mut c).await, []);
 }
 
 #[tokio::test]
-async fn one_that_fell_out_meanwhile_goes_with_the_addition() {
-    let mut c = moving().await;
+async fn ejected_move_source_is_removed_when_its_replacement_joins() {
+    let mut c = with_move_in_progress().await;
     row(c.run(remove(0, 0, EjectReason::Unreachable)).await);
     row(c.run(add(2, 1)).await);
     assert_eq!(
         replicas(&mut c).await,
-        [of(1, "s2", true, false), of(2, "s3", true, false)]
+        [
+            replica_state(1, "s2", true, false),
+            replica_state(2, "s3", true, false)
+        ]
     );
-    assert_eq!(left(&mut c).await, [(0, "s1".into())]);
+    assert_eq!(tombstones(&mut c).await, [(0, "s1".into())]);
 }
 
 #[tokio::test]
-async fn one_that_was_replaced_stays_while_another_one_is_behind() {
-    let mut c = moving().await;
+async fn replaced_replica_stays_while_another_is_out_of_sync() {
+    let mut c = with_move_in_progress().await;
     row(c.run(remove(1, 0, EjectReason::Unreachable)).await);
     row(c.run(add(2, 1)).await);
     let all = [
-        of(0, "s1", true, false),
-        of(1, "s2", false, false),
-        of(2, "s3", true, false),
+        replica_state(0, "s1", true, false),
+        replica_state(1, "s2", false, false),
+        replica_state(2, "s3", true, false),
     ];
-    assert_eq!(replicas(&mut c).await, all, "s3 would be the only one");
+    assert_eq!(
+        replicas(&mut c).await,
+        all,
+        "s3 would otherwise hold the only in-sync replica"
+    );
     let volume = c.volume("v1").await;
     assert_eq!(volume.replaced(&volume.row).len(), 0);
-    // The move is taken back: nobody has its place.
-    let mut back = volume.row.clone();
-    back.replicas.get_mut(&ReplicaId(1)).unwrap().state = MemberState::InSync;
-    assert_eq!(volume.replaced(&back).len(), 1);
-    back.replicas.get_mut(&ReplicaId(2)).unwrap().leaving = true;
-    assert_eq!(volume.replaced(&back).len(), 0);
+    // If the move is cancelled, the old replica no longer counts as replaced.
+    let mut modified = volume.row.clone();
+    modified.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::InSync;
+    assert_eq!(volume.replaced(&modified).len(), 1);
+    modified.replicas.get_mut(&ReplicaId(2)).unwrap().leaving = true;
+    assert_eq!(volume.replaced(&modified).len(), 0);
     row(c.run(add(1, 2)).await);
-    assert_eq!(replicas(&mut c).await[0], of(0, "s1", true, true));
-    // Who took its place fell out before it went.
+    assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, true));
+    // The replacement is ejected before the old replica has been removed.
     row(c.run(remove(2, 3, EjectReason::Unreachable)).await);
-    assert_eq!(replicas(&mut c).await[0], of(0, "s1", true, false));
+    assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, false));
     row(c.run(add(2, 4)).await);
-    assert_eq!(replicas(&mut c).await[0], of(0, "s1", true, true));
+    assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, true));
 }
 
 #[tokio::test]
-async fn a_node_holds_one_replica() {
-    let (mut c, revision) = with_third().await;
-    row(c.run(place(revision, Some(0))).await);
+async fn node_holds_at_most_one_replica_of_a_volume() {
+    let (mut c, revision) = with_third_node().await;
+    row(c.run(place_on_s3(revision, Some(0))).await);
     for replaces in [None, Some(1)] {
-        let second = c.run(place(revision, replaces)).await;
+        let second = c.run(place_on_s3(revision, replaces)).await;
         assert!(
-            matches!(second, Err(Refused::PlacementStale { .. })),
+            matches!(second, Err(Rejected::PlacementStale { .. })),
             "{second:?}"
         );
     }
 }
 
 #[tokio::test]
-async fn until_every_controller_has_the_new_version_the_old_rules_hold() {
-    let mut c = moving().await;
+async fn old_apply_rules_hold_until_feature_version_is_raised() {
+    let mut c = with_move_in_progress().await;
     let init = Action::InitCluster {
         id: Uuid::from_u128(5),
     };
     c.run(init).await.unwrap();
     row(c.run(remove(1, 0, EjectReason::Unreachable)).await);
     row(c.run(add(2, 1)).await);
-    assert_eq!(replicas(&mut c).await[0], of(0, "s1", true, true), "as it was");
-    let raise = Action::RaiseLevel { to: NEWEST };
+    assert_eq!(
+        replicas(&mut c).await[0],
+        replica_state(0, "s1", true, true),
+        "the old rule must still apply"
+    );
+    let raise = Action::RaiseFeatureVersion { to: NEWEST };
     assert_eq!(c.run(raise.clone()).await, Ok(Outcome::Changed));
     assert_eq!(c.run(raise).await, Ok(Outcome::Unchanged));
-    let told = load::events(&mut c.conn, 0, 100).await.unwrap();
+    let events = load::events(&mut c.conn, 0, 100).await.unwrap();
     assert!(
-        told.iter().any(|event| event.kind == "upgrade-finished"),
-        "{told:?}"
+        events.iter().any(|event| event.kind == "upgrade-finished"),
+        "{events:?}"
     );
     row(c.run(remove(2, 2, EjectReason::Unreachable)).await);
-    assert_eq!(replicas(&mut c).await[0], of(0, "s1", true, false));
+    assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, false));
 }
 
 #[tokio::test]
-async fn asked_again_nothing_changes_and_a_move_is_taken_back() {
-    let (mut c, revision) = with_third().await;
-    row(c.run(place(revision, Some(0))).await);
-    assert_eq!(c.run(place(revision, Some(0))).await, Ok(Outcome::Unchanged));
-    row(c.run(leave(2)).await);
+async fn replica_move_is_idempotent_and_can_be_cancelled() {
+    let (mut c, revision) = with_third_node().await;
+    row(c.run(place_on_s3(revision, Some(0))).await);
+    assert_eq!(
+        c.run(place_on_s3(revision, Some(0))).await,
+        Ok(Outcome::Unchanged)
+    );
+    row(c.run(request_removal(2)).await);
     assert_eq!(
         replicas(&mut c).await,
-        [of(0, "s1", true, false), of(1, "s2", true, false)]
+        [
+            replica_state(0, "s1", true, false),
+            replica_state(1, "s2", true, false)
+        ]
     );
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
-    row(c.run(leave(0)).await);
-    assert_eq!(c.run(leave(0)).await, Ok(Outcome::Unchanged));
-    assert!(matches!(c.run(leave(7)).await, Err(Refused::View { .. })));
-    let too_few = c.run(leave(1)).await;
+    row(c.run(request_removal(0)).await);
+    assert_eq!(c.run(request_removal(0)).await, Ok(Outcome::Unchanged));
+    assert!(matches!(
+        c.run(request_removal(7)).await,
+        Err(Rejected::View { .. })
+    ));
+    let too_few = c.run(request_removal(1)).await;
     assert!(matches!(
         too_few,
-        Err(Refused::View {
-            refusal: Refusal::TooFewInSync { left: 0, min: 1 },
+        Err(Rejected::View {
+            rejection: Rejection::TooFewInSync { left: 0, min: 1 },
             ..
         })
     ));
 }
 
 #[tokio::test]
-async fn a_number_is_never_used_again() {
-    let (mut c, revision) = with_third().await;
+async fn replica_ids_are_never_reused() {
+    let (mut c, revision) = with_third_node().await;
     for number in 2..5 {
-        row(c.run(place(revision, None)).await);
-        assert!(replicas(&mut c).await.contains(&of(number, "s3", false, false)));
-        row(c.run(leave(number)).await);
-        c.run(gone("s3", 1, number)).await.unwrap();
-        assert_eq!(left(&mut c).await, []);
+        row(c.run(place_on_s3(revision, None)).await);
+        assert!(
+            replicas(&mut c)
+                .await
+                .contains(&replica_state(number, "s3", false, false))
+        );
+        row(c.run(request_removal(number)).await);
+        c.run(replica_removed("s3", 1, number)).await.unwrap();
+        assert_eq!(tombstones(&mut c).await, []);
     }
 }
 
 #[tokio::test]
-async fn a_detached_volume_lets_go_at_once() {
-    let (mut c, _) = with_third().await;
-    row(c.run(leave(1)).await);
-    assert_eq!(replicas(&mut c).await, [of(0, "s1", true, false)]);
+async fn replica_of_detached_volume_is_removed_immediately() {
+    let (mut c, _) = with_third_node().await;
+    row(c.run(request_removal(1)).await);
+    assert_eq!(replicas(&mut c).await, [replica_state(0, "s1", true, false)]);
     assert_eq!(c.volume("v1").await.row.view.config, ConfigSeq(1));
 }
 
 #[tokio::test]
-async fn what_was_presumed_of_the_pool_must_hold() {
-    let (mut c, revision) = with_third().await;
+async fn stale_pool_revision_or_unknown_replaced_replica_is_rejected() {
+    let (mut c, revision) = with_third_node().await;
     assert!(matches!(
-        c.run(place(revision - 1, None)).await,
-        Err(Refused::PlacementStale { .. })
+        c.run(place_on_s3(revision - 1, None)).await,
+        Err(Rejected::PlacementStale { .. })
     ));
     assert!(matches!(
-        c.run(place(revision, Some(9))).await,
-        Err(Refused::View { .. })
+        c.run(place_on_s3(revision, Some(9))).await,
+        Err(Rejected::View { .. })
     ));
 }
 
 #[tokio::test]
-async fn a_node_is_emptied_and_used_again() {
-    let (mut c, _) = with_third().await;
-    let empty = |leaving| Action::EmptyNode {
+async fn node_evacuation_is_idempotent_and_can_be_cancelled() {
+    let (mut c, _) = with_third_node().await;
+    let evacuate = |leaving| Action::EvacuateNode {
         name: "s1".into(),
-        leaving,
+        mode: leaving,
     };
-    for how in [Some(Leaving::Drain), Some(Leaving::Lost), None] {
-        assert_eq!(c.run(empty(how)).await, Ok(Outcome::Changed));
-        assert_eq!(c.run(empty(how)).await, Ok(Outcome::Unchanged));
+    for mode in [Some(EvacuationMode::Drain), Some(EvacuationMode::Lost), None] {
+        assert_eq!(c.run(evacuate(mode)).await, Ok(Outcome::Changed));
+        assert_eq!(c.run(evacuate(mode)).await, Ok(Outcome::Unchanged));
         let node = load::node(&mut c.conn, "s1").await.unwrap().unwrap();
-        assert_eq!(node.leaving, how);
+        assert_eq!(node.evacuation, mode);
     }
 }
 
 #[tokio::test]
-async fn since_when_a_node_is_away_is_known_to_every_leader() {
-    let (mut c, _) = with_third().await;
+async fn offline_since_is_stored_in_the_catalogue() {
+    let (mut c, _) = with_third_node().await;
     let connection = |online| Action::NodeConnection {
         name: "s1".into(),
         online,
@@ -297,8 +333,8 @@ async fn since_when_a_node_is_away_is_known_to_every_leader() {
 }
 
 #[tokio::test]
-async fn replicas_grow_before_the_volume() {
-    let (mut c, _) = with_third().await;
+async fn replicas_grow_before_the_volume_does() {
+    let (mut c, _) = with_third_node().await;
     let resize = |size| Action::ResizeVolume {
         name: "v1".into(),
         expect: None,
@@ -306,34 +342,38 @@ async fn replicas_grow_before_the_volume() {
         pools: volume(1).placements,
     };
     assert!(
-        matches!(c.run(resize(5 * GIB)).await, Err(Refused::View { .. })),
-        "smaller"
+        matches!(c.run(resize(5 * GIB)).await, Err(Rejected::View { .. })),
+        "shrinking must be rejected"
     );
     assert!(matches!(
         c.run(resize(200 * GIB)).await,
-        Err(Refused::PlacementStale { .. })
+        Err(Rejected::PlacementStale { .. })
     ));
     let before = c.desired("s1").await;
     assert_eq!(c.run(resize(20 * GIB)).await, Ok(Outcome::Changed));
     assert_eq!(c.run(resize(20 * GIB)).await, Ok(Outcome::Unchanged));
     assert!(c.desired("s1").await > before);
-    let grows = c.volume("v1").await;
-    assert_eq!((grows.row.size, grows.grow_to), (10 * GIB, Some(20 * GIB)));
+    let growing = c.volume("v1").await;
+    assert_eq!((growing.row.size, growing.grow_to), (10 * GIB, Some(20 * GIB)));
     let pool = load::pool(&mut c.conn, "sp01", "s1").await.unwrap().unwrap();
-    assert_eq!(pool.promised, 20 * GIB, "nobody else gets the room");
-    let view = grows.row.view;
+    assert_eq!(
+        pool.provisioned,
+        20 * GIB,
+        "the new size must already count as provisioned"
+    );
+    let view = growing.row.view;
     let grow = |expect| Action::GrowVolume {
         volume: id(1),
         size: 20 * GIB,
         expect: Some(expect),
     };
-    let before_somebody_joined = View {
+    let other_view = View {
         config: ConfigSeq(view.config.0 + 1),
         ..view
     };
     assert!(matches!(
-        c.run(grow(before_somebody_joined)).await,
-        Err(Refused::View { .. })
+        c.run(grow(other_view)).await,
+        Err(Rejected::View { .. })
     ));
     row(c.run(grow(view)).await);
     let grown = c.volume("v1").await;
@@ -342,26 +382,26 @@ async fn replicas_grow_before_the_volume() {
 }
 
 #[tokio::test]
-async fn the_least_in_sync_can_be_lowered_and_raised_to_what_is_there() {
-    let (mut c, _) = with_third().await;
-    let set = |least| Action::SetLeastInSync {
+async fn min_in_sync_cannot_exceed_current_in_sync_count() {
+    let (mut c, _) = with_third_node().await;
+    let set = |least| Action::SetMinInSync {
         name: "v1".into(),
         expect: None,
-        least,
+        min: least,
     };
     let before = c.volume("v1").await.row;
-    let there = u8::try_from(before.in_sync().count()).unwrap();
+    let in_sync = u8::try_from(before.in_sync().count()).unwrap();
     assert!(
-        matches!(c.run(set(there + 1)).await, Err(Refused::View { .. })),
-        "I/O would stop at once"
+        matches!(c.run(set(in_sync + 1)).await, Err(Rejected::View { .. })),
+        "a minimum above the in-sync count would suspend I/O"
     );
-    assert_eq!(c.run(set(there)).await, Ok(Outcome::Changed));
-    assert_eq!(c.run(set(there)).await, Ok(Outcome::Unchanged));
+    assert_eq!(c.run(set(in_sync)).await, Ok(Outcome::Changed));
+    assert_eq!(c.run(set(in_sync)).await, Ok(Outcome::Unchanged));
     let raised = c.volume("v1").await.row;
-    assert_eq!(raised.min_in_sync, there);
+    assert_eq!(raised.min_in_sync, in_sync);
     assert!(
         raised.revision > before.revision,
-        "engines take no row that is not newer"
+        "the revision must increase, or engines ignore the row"
     );
     assert_eq!(c.run(set(1)).await, Ok(Outcome::Changed));
     assert_eq!(c.volume("v1").await.row.min_in_sync, 1);

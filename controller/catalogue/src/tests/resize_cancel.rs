@@ -1,8 +1,8 @@
-//! Resizes that are cancelled while they are pending.
+//! Tests of cancelling a pending resize.
 
 use super::fixture::{GIB, id, with_volume};
 use super::*;
-use crate::feature_version::DIFFERENCES_KEPT;
+use crate::feature_version::PERSISTENT_MISMATCHES;
 
 fn resize(gib: u64) -> Action {
     Action::ResizeVolume {
@@ -29,7 +29,7 @@ fn cancel() -> Action {
 }
 
 #[tokio::test]
-async fn a_cancelled_resize_is_not_completed_by_a_late_command() {
+async fn late_grow_command_does_not_complete_cancelled_resize() {
     let mut c = with_volume().await;
     assert_eq!(c.run(cancel()).await, Ok(Outcome::Unchanged));
     c.run(resize(40)).await.unwrap();
@@ -38,11 +38,11 @@ async fn a_cancelled_resize_is_not_completed_by_a_late_command() {
     assert_eq!(c.run(grown(40)).await, Ok(Outcome::Unchanged));
     let volume = c.volume("v1").await;
     assert_eq!((volume.row.size, volume.grow_to), (10 * GIB, None));
-    assert_eq!(load::pools(&mut c.conn).await.unwrap()[0].promised, 10 * GIB);
+    assert_eq!(load::pools(&mut c.conn).await.unwrap()[0].provisioned, 10 * GIB);
 }
 
 #[tokio::test]
-async fn a_smaller_target_needs_a_cancellation_first() {
+async fn smaller_resize_target_requires_cancelling_first() {
     let mut c = with_volume().await;
     c.run(resize(40)).await.unwrap();
     assert!(c.run(resize(10)).await.is_err());
@@ -57,10 +57,14 @@ async fn a_smaller_target_needs_a_cancellation_first() {
 }
 
 #[tokio::test]
-async fn nothing_is_cancelled_until_every_controller_is_upgraded() {
+async fn resize_cancellation_requires_all_controllers_to_be_upgraded() {
     let mut c = with_volume().await;
     c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    c.run(Action::RaiseLevel { to: DIFFERENCES_KEPT }).await.unwrap();
+    c.run(Action::RaiseFeatureVersion {
+        to: PERSISTENT_MISMATCHES,
+    })
+    .await
+    .unwrap();
     c.run(resize(40)).await.unwrap();
     assert!(c.run(resize(20)).await.is_err());
     assert!(c.run(cancel()).await.is_err());

@@ -1,18 +1,18 @@
-//! Volumes that begin as a snapshot.
+//! Tests of restoring a snapshot into a new volume.
 
 use super::fixture::{of, with_snapshot};
 use super::*;
 use crate::snapshot;
 
 #[tokio::test]
-async fn a_volume_begins_as_a_snapshot() {
+async fn volume_is_restored_from_a_snapshot() {
     let mut c = with_snapshot().await;
     let id = of(1, 1);
     let restore = |copies: Vec<Option<ReplicaId>>| {
         Action::RestoreSnapshot(Restore {
             new: volume(3),
             snapshot: id,
-            copies,
+            sources: copies,
             replaces: Vec::new(),
             transfer: false,
         })
@@ -20,13 +20,13 @@ async fn a_volume_begins_as_a_snapshot() {
     assert!(
         matches!(
             c.run(restore(vec![Some(ReplicaId(1)), None])).await,
-            Err(Refused::PlacementStale { .. })
+            Err(Rejected::PlacementStale { .. })
         ),
-        "that copy is on the other node"
+        "snapshot replica 1 is on the other node"
     );
-    let some = restore(vec![Some(ReplicaId(0)), None]);
-    assert_eq!(c.run(some.clone()).await, Ok(Outcome::Created));
-    assert_eq!(c.run(some).await, Ok(Outcome::Unchanged));
+    let partial = restore(vec![Some(ReplicaId(0)), None]);
+    assert_eq!(c.run(partial.clone()).await, Ok(Outcome::Created));
+    assert_eq!(c.run(partial).await, Ok(Outcome::Unchanged));
     let sources = snapshot::sources_on(&mut c.conn, "s1").await.unwrap();
     assert_eq!(
         (sources.len(), sources[0].snapshot, sources[0].replica),
@@ -37,27 +37,28 @@ async fn a_volume_begins_as_a_snapshot() {
         snapshot: id,
         expect: None,
     };
-    assert!(matches!(c.run(remove.clone()).await, Err(Refused::InUse { .. })));
-    // The one that gets everything from the first is not waited for.
+    assert!(matches!(c.run(remove.clone()).await, Err(Rejected::InUse { .. })));
+    // The volume does not wait for the second replica, which is resynced in full from the first.
     c.run(observed("s1", 3, 0)).await.unwrap();
-    let made = c.volume("v3").await;
-    assert_eq!(made.phase, VolumePhase::Available);
-    assert_eq!(made.row.in_sync().collect::<Vec<_>>(), [ReplicaId(0)]);
+    let restored = c.volume("v3").await;
+    assert_eq!(restored.phase, VolumePhase::Available);
+    assert_eq!(restored.row.in_sync().collect::<Vec<_>>(), [ReplicaId(0)]);
     assert_eq!(
         c.run(remove).await,
         Ok(Outcome::Changed),
-        "it shares blocks and needs no snapshot"
+        "the restored volume shares the blocks and no longer needs the snapshot"
     );
 }
 
-/// Where its rules want none of the copies, it begins at one all the same.
+/// If the placement rules exclude every node that holds a snapshot replica, the volume still starts on one of
+/// those nodes and then moves.
 #[tokio::test]
-async fn a_volume_of_a_snapshot_leaves_the_copy_it_began_as() {
+async fn restored_volume_moves_off_its_initial_snapshot_replica() {
     let mut c = with_snapshot().await;
     let restore = Action::RestoreSnapshot(Restore {
         new: volume(3),
         snapshot: of(1, 1),
-        copies: vec![None, Some(ReplicaId(1))],
+        sources: vec![None, Some(ReplicaId(1))],
         replaces: vec![Some(ReplicaId(1)), None],
         transfer: false,
     });
@@ -72,21 +73,23 @@ async fn a_volume_of_a_snapshot_leaves_the_copy_it_began_as() {
         size: None,
     };
     row(c.run(change(3, caught_up, "k1")).await);
-    let made = c.volume("v3").await.row;
-    assert!(made.replicas[&ReplicaId(1)].leaving && !made.replicas[&ReplicaId(0)].leaving);
+    let restored = c.volume("v3").await.row;
+    assert!(
+        restored.replicas[&ReplicaId(1)].pending_removal && !restored.replicas[&ReplicaId(0)].pending_removal
+    );
 }
 
 #[tokio::test]
-async fn a_volume_of_a_snapshot_may_be_larger_and_not_smaller() {
+async fn restored_volume_may_be_larger_but_not_smaller() {
     let mut c = with_snapshot().await;
     let restore = |n, size| {
         Action::RestoreSnapshot(Restore {
             new: NewVolume {
-                wish: wish(size),
+                spec: volume_spec(size),
                 ..volume(n)
             },
             snapshot: of(1, 1),
-            copies: vec![Some(ReplicaId(0)), Some(ReplicaId(1))],
+            sources: vec![Some(ReplicaId(0)), Some(ReplicaId(1))],
             replaces: Vec::new(),
             transfer: false,
         })
@@ -96,24 +99,24 @@ async fn a_volume_of_a_snapshot_may_be_larger_and_not_smaller() {
     assert_eq!(c.run(restore(3, 20 * GIB)).await, Ok(Outcome::Unchanged));
     assert!(matches!(
         c.run(restore(3, 10 * GIB)).await,
-        Err(Refused::Exists { .. })
+        Err(Rejected::Exists { .. })
     ));
     assert!(matches!(
         c.run(restore(4, GIB)).await,
-        Err(Refused::PlacementStale { .. })
+        Err(Rejected::PlacementStale { .. })
     ));
 }
 
 #[tokio::test]
-async fn a_restore_elsewhere_keeps_a_copy_there_until_its_replica_is_created() {
+async fn remote_restore_keeps_snapshot_replica_until_replica_is_created() {
     let mut c = with_snapshot().await;
     c.run(node("s3", NodeKind::Storage)).await.unwrap();
-    c.run(Action::CreatePool(pool_wish("s3"))).await.unwrap();
+    c.run(Action::CreatePool(pool_spec("s3"))).await.unwrap();
     let placement = Placement {
         node: "s3".into(),
         pool: "sp01".into(),
         pool_revision: c.index,
-        promise_limit: u64::MAX,
+        provision_limit: u64::MAX,
     };
     for n in [3, 4] {
         let restore = Action::RestoreSnapshot(Restore {
@@ -122,7 +125,7 @@ async fn a_restore_elsewhere_keeps_a_copy_there_until_its_replica_is_created() {
                 ..volume(n)
             },
             snapshot: of(1, 1),
-            copies: Vec::new(),
+            sources: Vec::new(),
             replaces: Vec::new(),
             transfer: true,
         });
@@ -130,15 +133,19 @@ async fn a_restore_elsewhere_keeps_a_copy_there_until_its_replica_is_created() {
     }
     let sources = snapshot::sources_on(&mut c.conn, "s3").await.unwrap();
     let sources: Vec<_> = sources.iter().map(|source| source.replica).collect();
-    assert_eq!(sources, [ReplicaId(2); 2], "one copy serves both");
-    let drop_copy = Action::DropCopy {
+    assert_eq!(
+        sources,
+        [ReplicaId(2); 2],
+        "both restores must use the same snapshot replica"
+    );
+    let drop_copy = Action::DropSnapshotReplica {
         snapshot: of(1, 1),
         replica: ReplicaId(2),
     };
     for n in [3, 4] {
         assert!(matches!(
             c.run(drop_copy.clone()).await,
-            Err(Refused::InUse { .. })
+            Err(Rejected::InUse { .. })
         ));
         c.run(observed("s3", n, 0)).await.unwrap();
     }
@@ -152,17 +159,17 @@ async fn a_restore_elsewhere_keeps_a_copy_there_until_its_replica_is_created() {
     let replicas = c.volume("v1").await.row.replicas;
     assert!(
         replicas.contains_key(&ReplicaId(3)),
-        "the copy's number is not reused"
+        "the id of the snapshot replica must not be reused"
     );
 }
 
 #[tokio::test]
-async fn a_restore_is_placed_again_only_until_the_volume_is_usable() {
+async fn restore_can_be_retried_only_until_volume_is_available() {
     let mut c = with_snapshot().await;
     let restore = |copies: [Option<u32>; 2], replaces: [Option<u32>; 2]| Restore {
         new: volume(3),
         snapshot: of(1, 1),
-        copies: copies.map(|copy| copy.map(ReplicaId)).into(),
+        sources: copies.map(|copy| copy.map(ReplicaId)).into(),
         replaces: replaces.map(|old| old.map(ReplicaId)).into(),
         transfer: false,
     };
@@ -176,14 +183,14 @@ async fn a_restore_is_placed_again_only_until_the_volume_is_usable() {
     assert_eq!(c.run(retry(created)).await, Ok(Outcome::Changed));
     assert!(matches!(
         c.run(retry(created)).await,
-        Err(Refused::Revision { .. })
+        Err(Rejected::Revision { .. })
     ));
     let placed = c.volume("v3").await;
     assert_eq!(placed.row.in_sync().collect::<Vec<_>>(), [ReplicaId(3)]);
-    assert_eq!(placed.places[&ReplicaId(2)].replaces, Some(ReplicaId(3)));
+    assert_eq!(placed.locations[&ReplicaId(2)].replaces, Some(ReplicaId(3)));
     assert_eq!(load::tombstones(&mut c.conn, None).await.unwrap().len(), 2);
 
     c.run(observed("s2", 3, 3)).await.unwrap();
     let usable = c.volume("v3").await.row.revision;
-    assert!(matches!(c.run(retry(usable)).await, Err(Refused::State { .. })));
+    assert!(matches!(c.run(retry(usable)).await, Err(Rejected::State { .. })));
 }

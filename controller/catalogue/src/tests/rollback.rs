@@ -1,40 +1,49 @@
-//! Volumes that go back to a snapshot, and those that can't and are what they were.
+//! Tests of rolling a volume back to a snapshot, and of undoing a rollback.
 
 use super::fixture::back;
-use super::fixture::{ask, of, with_snapshot};
-use super::replicas::place;
+use super::fixture::{create_snapshots, of, with_snapshot};
+use super::replicas::place_on_s3;
 use super::*;
 
 #[tokio::test]
-async fn a_volume_goes_back_with_new_replicas_of_a_new_history() {
+async fn rollback_creates_new_replicas_with_a_new_lineage() {
     let mut c = with_snapshot().await;
-    let back = |expect: u64, copies: &[u32]| {
+    let roll_back = |expect: u64, copies: &[u32]| {
         Action::RollBack(RollBack {
             volume: id(1),
             snapshot: of(1, 1),
             expect: Epoch(expect),
             lineage: Lineage(Uuid::from_u128(77)),
-            copies: copies.iter().copied().map(ReplicaId).collect(),
-            keeps: false,
+            sources: copies.iter().copied().map(ReplicaId).collect(),
+            keep_previous: false,
         })
     };
-    assert!(c.run(back(0, &[0, 1])).await.is_err(), "somebody had it since");
-    assert!(c.run(back(1, &[])).await.is_err(), "nobody has a copy");
-    assert_eq!(c.run(ask(2, "safety", &[1])).await, Ok(Outcome::Created));
-    let under_way = c.run(back(1, &[0])).await;
     assert!(
-        under_way.is_err(),
-        "what it is to keep would be gone: {under_way:?}"
+        c.run(roll_back(0, &[0, 1])).await.is_err(),
+        "the volume was attached after the expected epoch"
+    );
+    assert!(
+        c.run(roll_back(1, &[])).await.is_err(),
+        "no snapshot replica was given"
+    );
+    assert_eq!(
+        c.run(create_snapshots(2, "safety", &[1])).await,
+        Ok(Outcome::Created)
+    );
+    let during_snapshot = c.run(roll_back(1, &[0])).await;
+    assert!(
+        during_snapshot.is_err(),
+        "the rollback would destroy the data of the pending snapshot: {during_snapshot:?}"
     );
     c.run(Action::FailSnapshots {
-        batch: Uuid::from_u128(2),
-        why: "nobody makes it".into(),
+        group: Uuid::from_u128(2),
+        reason: "snapshot was not started".into(),
     })
     .await
     .unwrap();
     let before = c.volume("v1").await;
-    assert_eq!(c.run(back(1, &[0])).await, Ok(Outcome::Changed));
-    assert_eq!(c.run(back(1, &[0])).await, Ok(Outcome::Unchanged));
+    assert_eq!(c.run(roll_back(1, &[0])).await, Ok(Outcome::Changed));
+    assert_eq!(c.run(roll_back(1, &[0])).await, Ok(Outcome::Unchanged));
     let after = c.volume("v1").await;
     assert_eq!(after.phase, VolumePhase::Creating);
     assert!(after.row.view.epoch > before.row.view.epoch && after.row.view.config > before.row.view.config);
@@ -51,47 +60,47 @@ async fn a_volume_goes_back_with_new_replicas_of_a_new_history() {
         .run(Action::Attach(attach(1, "k1", after.row.view.epoch.0)))
         .await);
     assert!(
-        c.run(back(after.row.view.epoch.0 + 1, &[0])).await.is_ok(),
-        "done already"
+        c.run(roll_back(after.row.view.epoch.0 + 1, &[0])).await.is_ok(),
+        "repeating a completed rollback must succeed"
     );
     let again = Action::RollBack(RollBack {
         volume: id(1),
         snapshot: of(1, 1),
         expect: Epoch(after.row.view.epoch.0 + 1),
         lineage: Lineage(Uuid::from_u128(78)),
-        copies: vec![ReplicaId(0)],
-        keeps: true,
+        sources: vec![ReplicaId(0)],
+        keep_previous: true,
     });
     assert!(
-        matches!(c.run(again).await, Err(Refused::InUse { .. })),
-        "it is attached"
+        matches!(c.run(again).await, Err(Rejected::InUse { .. })),
+        "an attached volume must not be rolled back"
     );
 }
 
 #[tokio::test]
-async fn going_back_uses_no_number_of_a_replica_that_left() {
+async fn rollback_does_not_reuse_ids_of_removed_replicas() {
     let mut c = with_snapshot().await;
     c.run(node("s3", NodeKind::Storage)).await.unwrap();
-    c.run(Action::CreatePool(pool_wish("s3"))).await.unwrap();
+    c.run(Action::CreatePool(pool_spec("s3"))).await.unwrap();
     let revision = c.index;
-    row(c.run(place(revision, None)).await);
-    let leave = Action::LeaveReplica {
+    row(c.run(place_on_s3(revision, None)).await);
+    let leave = Action::RemoveReplica {
         volume: id(1),
         replica: ReplicaId(2),
     };
     c.run(leave).await.unwrap();
-    c.run(gone("s3", 1, 2)).await.unwrap();
+    c.run(replica_removed("s3", 1, 2)).await.unwrap();
     let volume = c.volume("v1").await;
     assert!(!volume.row.replicas.contains_key(&ReplicaId(2)));
-    let back = Action::RollBack(RollBack {
+    let roll_back = Action::RollBack(RollBack {
         volume: id(1),
         snapshot: of(1, 1),
         expect: volume.row.view.epoch,
         lineage: Lineage(Uuid::from_u128(77)),
-        copies: vec![ReplicaId(0)],
-        keeps: true,
+        sources: vec![ReplicaId(0)],
+        keep_previous: true,
     });
-    assert_eq!(c.run(back).await, Ok(Outcome::Changed));
+    assert_eq!(c.run(roll_back).await, Ok(Outcome::Changed));
     let after = c.volume("v1").await;
     assert_eq!(
         after.row.replicas.keys().copied().collect::<Vec<_>>(),
@@ -100,16 +109,16 @@ async fn going_back_uses_no_number_of_a_replica_that_left() {
 }
 
 #[tokio::test]
-async fn a_volume_that_goes_back_during_a_move_knows_what_replaces_what() {
+async fn rollback_during_a_move_preserves_replica_replacements() {
     let mut c = with_snapshot().await;
     c.run(node("s3", NodeKind::Storage)).await.unwrap();
-    c.run(Action::CreatePool(pool_wish("s3"))).await.unwrap();
+    c.run(Action::CreatePool(pool_spec("s3"))).await.unwrap();
     let revision = c.index;
-    row(c.run(place(revision, Some(1))).await);
+    row(c.run(place_on_s3(revision, Some(1))).await);
     c.run(observed("s3", 1, 2)).await.unwrap();
     let replaces = async |c: &mut Catalogue| {
-        let places = c.volume("v1").await.places.into_iter();
-        let all = places.filter_map(|(new, place)| Some((new.0, place.replaces?.0)));
+        let locations = c.volume("v1").await.locations.into_iter();
+        let all = locations.filter_map(|(new, location)| Some((new.0, location.replaces?.0)));
         all.collect::<Vec<_>>()
     };
     assert_eq!(replaces(&mut c).await, [(2, 1)]);
@@ -125,23 +134,23 @@ async fn a_volume_that_goes_back_during_a_move_knows_what_replaces_what() {
 }
 
 #[tokio::test]
-async fn a_volume_that_has_grown_goes_back_and_keeps_its_size() {
+async fn rollback_of_a_grown_volume_keeps_its_size() {
     let mut c = with_snapshot().await;
     let size = c.volume("v1").await.row.size;
     sqlx::query("UPDATE volumes SET size = size * 2")
         .execute(&mut c.conn)
         .await
         .unwrap();
-    let back = |lineage| {
+    let roll_back = |lineage| {
         Action::RollBack(RollBack {
             volume: id(1),
             snapshot: of(1, 1),
             expect: Epoch(1),
             lineage: Lineage(Uuid::from_u128(lineage)),
-            copies: vec![ReplicaId(0)],
-            keeps: true,
+            sources: vec![ReplicaId(0)],
+            keep_previous: true,
         })
     };
-    assert_eq!(c.run(back(77)).await, Ok(Outcome::Changed));
+    assert_eq!(c.run(roll_back(77)).await, Ok(Outcome::Changed));
     assert_eq!(c.volume("v1").await.row.size, 2 * size);
 }

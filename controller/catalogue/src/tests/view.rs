@@ -1,24 +1,24 @@
-//! Who has a volume and which replicas are in sync.
+//! Tests of attachments and of changes to the in-sync set.
 
 use super::*;
 
 #[tokio::test]
-async fn a_volume_is_available_once_all_replicas_are_there() {
+async fn volume_is_available_once_all_replicas_are_ready() {
     let mut c = cluster().await;
     c.run(Action::CreateVolume(volume(1))).await.unwrap();
     assert!(matches!(
         c.run(Action::Attach(attach(1, "k1", 0))).await,
-        Err(Refused::State { .. })
+        Err(Rejected::State { .. })
     ));
     assert_eq!(
         c.run(observed("s2", 1, 0)).await,
         Ok(Outcome::Unchanged),
-        "not its replica"
+        "s2 does not hold replica 0"
     );
     assert_eq!(c.run(observed("s1", 1, 0)).await, Ok(Outcome::Changed));
     let volume = c.volume("v1").await;
     assert_eq!(volume.phase, VolumePhase::Creating);
-    assert_eq!(volume.places[&ReplicaId(0)].phase, ReplicaPhase::Ready);
+    assert_eq!(volume.locations[&ReplicaId(0)].phase, ReplicaPhase::Ready);
     assert_eq!(c.run(observed("s2", 1, 1)).await, Ok(Outcome::Changed));
     let volume = c.volume("v1").await;
     assert_eq!(volume.phase, VolumePhase::Available);
@@ -27,7 +27,7 @@ async fn a_volume_is_available_once_all_replicas_are_there() {
 }
 
 #[tokio::test]
-async fn one_node_at_a_time_has_a_volume() {
+async fn exclusive_attachment_allows_one_node_at_a_time() {
     let mut c = with_volume().await;
     let first = row(c.run(Action::Attach(attach(1, "k1", 0))).await);
     assert_eq!(
@@ -44,10 +44,10 @@ async fn one_node_at_a_time_has_a_volume() {
     };
     assert!(matches!(
         c.run(Action::Attach(as_file)).await,
-        Err(Refused::Exists { .. })
+        Err(Rejected::Exists { .. })
     ));
-    let refused = c.run(Action::Attach(attach(1, "s1", 1))).await.unwrap_err();
-    assert_eq!(refused.to_string(), "the volume is attached on node k1");
+    let rejected = c.run(Action::Attach(attach(1, "s1", 1))).await.unwrap_err();
+    assert_eq!(rejected.to_string(), "the volume is attached on node k1");
     let forced = Attach {
         force: true,
         ..attach(1, "s1", 1)
@@ -57,8 +57,8 @@ async fn one_node_at_a_time_has_a_volume() {
         (second.view.epoch, second.owner.as_deref(), second.clean_before),
         (Epoch(2), Some("s1"), false)
     );
-    // The fenced engine of k1 asks in vain.
-    let refused = c
+    // The fenced engine on k1 requests a restart, which is rejected.
+    let rejected = c
         .run(change(
             1,
             Change::Restart {
@@ -69,9 +69,9 @@ async fn one_node_at_a_time_has_a_volume() {
         ))
         .await;
     assert!(matches!(
-        refused,
-        Err(Refused::View {
-            refusal: Refusal::NotOwner { .. },
+        rejected,
+        Err(Rejected::View {
+            rejection: Rejection::NotOwner { .. },
             ..
         })
     ));
@@ -84,7 +84,7 @@ async fn one_node_at_a_time_has_a_volume() {
 }
 
 #[tokio::test]
-async fn a_detach_asks_the_engine_first_and_force_does_not() {
+async fn detach_waits_for_the_engine_unless_forced() {
     let mut c = with_volume().await;
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
     let detach = |force| Action::Detach {
@@ -92,66 +92,86 @@ async fn a_detach_asks_the_engine_first_and_force_does_not() {
         expect: Epoch(1),
         force,
     };
-    let asked = row(c.run(detach(false)).await);
-    assert_eq!(asked.owner.as_deref(), Some("k1"));
+    let requested = row(c.run(detach(false)).await);
+    assert_eq!(requested.owner.as_deref(), Some("k1"));
     assert!(c.volume("v1").await.attachment.unwrap().detaching);
     assert_eq!(c.run(detach(false)).await, Ok(Outcome::Unchanged));
     assert!(matches!(
         c.run(Action::Attach(attach(1, "k1", 1))).await,
-        Err(Refused::View { .. })
+        Err(Rejected::View { .. })
     ));
-    let ended = row(c.run(detach(true)).await);
-    assert_eq!((ended.owner, ended.clean), (None, false));
+    let detached = row(c.run(detach(true)).await);
+    assert_eq!((detached.owner, detached.clean), (None, false));
     assert!(c.volume("v1").await.attachment.is_none());
     assert_eq!(c.run(detach(true)).await, Ok(Outcome::Unchanged));
 }
 
 #[tokio::test]
-async fn an_owner_that_was_cut_off_is_listed_until_another_engine_has_begun() {
+async fn fenced_primary_is_listed_until_another_engine_has_started() {
     let mut c = with_volume().await;
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
-    let cut = |expect| Action::Detach {
+    let fence = |expect| Action::Detach {
         volume: id(1),
         expect: Epoch(expect),
         force: true,
     };
     let listed = async |c: &mut Catalogue| {
         let volume = c.volume("v1").await;
-        volume.cut_off.into_keys().collect::<Vec<_>>()
+        volume.fenced.into_keys().collect::<Vec<_>>()
     };
-    row(c.run(cut(1)).await);
+    row(c.run(fence(1)).await);
     assert_eq!(listed(&mut c).await, ["k1"]);
-    let heals = Attach {
+    let resync = Attach {
         transport: "none".into(),
-        purpose: Purpose::Healing,
+        purpose: Purpose::Maintenance,
         ..attach(1, "s1", 1)
     };
-    row(c.run(Action::Attach(heals)).await);
-    assert_eq!(listed(&mut c).await, ["k1"], "its engine may need a while");
-    row(c.run(cut(2)).await);
-    assert_eq!(listed(&mut c).await, ["k1"], "nobody waits for one that healed");
+    row(c.run(Action::Attach(resync)).await);
+    assert_eq!(
+        listed(&mut c).await,
+        ["k1"],
+        "the new engine may not have started yet"
+    );
+    row(c.run(fence(2)).await);
+    assert_eq!(
+        listed(&mut c).await,
+        ["k1"],
+        "a fenced maintenance attachment must not be listed"
+    );
     row(c.run(Action::Attach(attach(1, "s2", 2))).await);
     assert_eq!(listed(&mut c).await, ["k1"]);
-    row(c.run(cut(3)).await);
+    row(c.run(fence(3)).await);
     assert_eq!(listed(&mut c).await, ["k1", "s2"]);
     row(c.run(Action::Attach(attach(1, "k1", 3))).await);
-    assert_eq!(listed(&mut c).await, ["s2"], "the other one has it again");
-    let taken = Attach {
+    assert_eq!(
+        listed(&mut c).await,
+        ["s2"],
+        "k1 is attached again and must no longer be listed"
+    );
+    let forced = Attach {
         force: true,
         ..attach(1, "s1", 4)
     };
-    row(c.run(Action::Attach(taken)).await);
-    assert_eq!(listed(&mut c).await, ["k1", "s2"], "by force too");
+    row(c.run(Action::Attach(forced)).await);
+    assert_eq!(
+        listed(&mut c).await,
+        ["k1", "s2"],
+        "a forced attach must list the fenced primary too"
+    );
     let k1 = Action::DeleteNode {
         name: "k1".into(),
         expect: None,
         force: false,
     };
-    assert_eq!(c.run(k1).await, Ok(Outcome::Changed), "it has nothing any more");
+    assert_eq!(
+        c.run(k1).await,
+        Ok(Outcome::Changed),
+        "a fenced node must be deletable"
+    );
 }
 
 #[tokio::test]
-async fn members_leave_and_join_under_the_view_only() {
+async fn in_sync_set_changes_require_the_primary_and_current_view() {
     let mut c = with_volume().await;
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
     let view = |config| View {
@@ -167,8 +187,8 @@ async fn members_leave_and_join_under_the_view_only() {
     let by_other = c.run(change(1, remove(view(0)), "s1")).await.unwrap_err();
     assert!(matches!(
         by_other,
-        Refused::View {
-            refusal: Refusal::NotOwner { .. },
+        Rejected::View {
+            rejection: Rejection::NotOwner { .. },
             ..
         }
     ));
@@ -176,15 +196,15 @@ async fn members_leave_and_join_under_the_view_only() {
     let stored = c.volume("v1").await.row;
     assert_eq!(
         stored.replicas[&ReplicaId(1)].state,
-        MemberState::Stale {
+        SyncState::Stale {
             since: Some(view(1).config),
             reason: EjectReason::Unreachable
         }
     );
-    // Proposed again because its answer was lost: refused, with the row that shows it was done.
+    // A retry after a lost response is rejected. The returned row shows that the change was applied.
     match c.run(change(1, remove(view(0)), "k1")).await {
-        Err(Refused::View {
-            refusal: Refusal::ViewChanged { .. },
+        Err(Rejected::View {
+            rejection: Rejection::ViewChanged { .. },
             row,
         }) => assert_eq!(*row, stored),
         other => panic!("{other:?}"),
@@ -205,24 +225,24 @@ async fn members_leave_and_join_under_the_view_only() {
 }
 
 #[tokio::test]
-async fn healing_gives_way_to_users() {
+async fn user_attachment_preempts_offline_resync() {
     let mut c = with_volume().await;
-    let healing = |node: &str, epoch| Attach {
+    let offline_resync = |node: &str, epoch| Attach {
         transport: "none".into(),
-        purpose: Purpose::Healing,
+        purpose: Purpose::Maintenance,
         ..attach(1, node, epoch)
     };
-    row(c.run(Action::Attach(healing("s1", 0))).await);
+    row(c.run(Action::Attach(offline_resync("s1", 0))).await);
     let second = c
         .run(Action::Attach(Attach {
             force: true,
-            ..healing("s2", 1)
+            ..offline_resync("s2", 1)
         }))
         .await;
     assert!(matches!(
         second,
-        Err(Refused::View {
-            refusal: Refusal::Attached { .. },
+        Err(Rejected::View {
+            rejection: Rejection::Attached { .. },
             ..
         })
     ));
@@ -231,13 +251,13 @@ async fn healing_gives_way_to_users() {
     let over_user = c
         .run(Action::Attach(Attach {
             force: true,
-            ..healing("s1", 2)
+            ..offline_resync("s1", 2)
         }))
         .await;
     assert!(matches!(
         over_user,
-        Err(Refused::View {
-            refusal: Refusal::Attached { .. },
+        Err(Rejected::View {
+            rejection: Rejection::Attached { .. },
             ..
         })
     ));
@@ -252,12 +272,12 @@ async fn healing_gives_way_to_users() {
             "k1",
         ))
         .await);
-    row(c.run(Action::Attach(healing("s1", 2))).await);
+    row(c.run(Action::Attach(offline_resync("s1", 2))).await);
     assert_eq!(
         c.run(Action::DeleteVolume {
             name: "v1".into(),
             expect: None,
-            gone: false,
+            absent: false,
             force: None,
         })
         .await,
@@ -267,7 +287,7 @@ async fn healing_gives_way_to_users() {
 }
 
 #[tokio::test]
-async fn a_node_never_attaches_by_itself() {
+async fn node_cannot_attach_a_volume_through_a_view_change() {
     let mut c = with_volume().await;
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
     let grab = Change::Attach {
@@ -277,41 +297,41 @@ async fn a_node_never_attaches_by_itself() {
     };
     assert!(matches!(
         c.run(change(1, grab, "k1")).await,
-        Err(Refused::State { .. })
+        Err(Rejected::State { .. })
     ));
 }
 
 #[tokio::test]
-async fn a_node_has_no_more_volumes_than_it_may() {
+async fn attached_volumes_per_node_are_limited() {
     let mut c = with_volume().await;
     for n in [2, 3] {
         c.run(Action::CreateVolume(volume(n))).await.unwrap();
         c.run(observed("s1", n, 0)).await.unwrap();
         c.run(observed("s2", n, 1)).await.unwrap();
     }
-    let asked = |n, epoch, shared| {
+    let attach_k1 = |n, epoch, shared| {
         Action::Attach(Attach {
-            most_volumes: Some(2),
+            max_volumes: Some(2),
             shared,
             ..attach(n, "k1", epoch)
         })
     };
-    row(c.run(asked(1, 0, false)).await);
+    row(c.run(attach_k1(1, 0, false)).await);
     let elsewhere = Attach {
         shared: true,
         ..attach(2, "s1", 0)
     };
     row(c.run(Action::Attach(elsewhere)).await);
-    row(c.run(asked(2, 1, true)).await);
-    let refused = c.run(asked(3, 0, false)).await.unwrap_err();
+    row(c.run(attach_k1(2, 1, true)).await);
+    let rejected = c.run(attach_k1(3, 0, false)).await.unwrap_err();
     assert_eq!(
-        refused.to_string(),
+        rejected.to_string(),
         "node k1 has 2 volumes, and 2 is the most it may have"
     );
     assert_eq!(
-        c.run(asked(1, 1, false)).await,
+        c.run(attach_k1(1, 1, false)).await,
         Ok(Outcome::Unchanged),
-        "it has it"
+        "an existing attachment must not be rejected by the limit"
     );
     let force = Action::Detach {
         volume: id(1),
@@ -320,21 +340,21 @@ async fn a_node_has_no_more_volumes_than_it_may() {
     };
     row(c.run(force).await);
     assert!(
-        c.run(asked(3, 0, false)).await.is_err(),
-        "it may still write there"
+        c.run(attach_k1(3, 0, false)).await.is_err(),
+        "a fenced attachment may still write and must count against the limit"
     );
-    let fenced = Action::ChangeGuest {
+    let fenced = Action::ChangeSecondary {
         volume: id(1),
         node: "k1".into(),
-        number: c.volume("v1").await.cut_off["k1"].was.number,
-        change: GuestChange::Forget,
+        number: c.volume("v1").await.fenced["k1"].attachment.number,
+        change: SecondaryChange::Forget,
     };
     assert_eq!(c.run(fenced).await, Ok(Outcome::Changed));
-    row(c.run(asked(3, 0, false)).await);
+    row(c.run(attach_k1(3, 0, false)).await);
 }
 
 #[tokio::test]
-async fn a_detach_stores_its_milestone_once_every_controller_does() {
+async fn detach_stores_milestone_once_all_controllers_support_it() {
     use crate::feature_version::FAULT_RECOVERY;
     let mut c = with_volume().await;
     c.run(Action::InitCluster {
@@ -342,17 +362,17 @@ async fn a_detach_stores_its_milestone_once_every_controller_does() {
     })
     .await
     .unwrap();
-    for (epoch, (level, told, stored)) in (0..).zip([
+    for (epoch, (version, reported, stored)) in (0..).zip([
         (FAULT_RECOVERY - 1, 7, 0),
         (FAULT_RECOVERY, 7, 7),
         (FAULT_RECOVERY, 0, 7),
     ]) {
-        c.run(Action::RaiseLevel { to: level }).await.unwrap();
+        c.run(Action::RaiseFeatureVersion { to: version }).await.unwrap();
         row(c.run(Action::Attach(attach(1, "k1", epoch))).await);
         let detach = Change::Detach {
             expect: Epoch(epoch + 1),
             clean: true,
-            milestone: Milestone(told),
+            milestone: Milestone(reported),
         };
         assert_eq!(
             row(c.run(change(1, detach, "k1")).await).milestone(),

@@ -1,4 +1,4 @@
-//! The cluster as one authorized request sees it.
+//! The view of the cluster for one authorized request.
 //!
 //! A [`Context`] carries the principal to every read and change. Its reads are restricted to the principal's
 //! tenant, and its changes are checked against that tenant and recorded in the audit log. Handlers and
@@ -10,59 +10,59 @@ use futures_util::future::BoxFuture;
 use stor_catalogue::command::By;
 use stor_catalogue::{Action, Reply};
 
-use super::{Cluster, Look, Trouble};
+use super::{Cluster, ClusterError, ReadView};
 
 /// A cluster and the principal that acts on it.
 #[derive(Clone, Debug)]
 pub struct Context {
     cluster: Arc<Cluster>,
-    by: By,
+    principal: By,
 }
 
 impl Context {
-    /// The context of a request that `by` is authorized to make.
-    pub fn new(cluster: Arc<Cluster>, by: By) -> Self {
-        Self { cluster, by }
+    /// Creates the context of a request that `principal` is authorized to make.
+    pub fn new(cluster: Arc<Cluster>, principal: By) -> Self {
+        Self { cluster, principal }
     }
 
-    /// The shared state, for what belongs to no tenant: Raft, sessions, credentials and policy.
-    /// Do not read or change the catalogue through it.
+    /// Returns the shared state that belongs to no tenant: Raft, sessions, credentials and policy. Do not
+    /// read or change the catalogue through it.
     pub fn cluster(&self) -> &Arc<Cluster> {
         &self.cluster
     }
 
-    /// The principal's tenant; `None` for the cluster's own users.
+    /// Returns the principal's tenant, or `None` for a cluster-wide principal.
     pub fn tenant(&self) -> Option<&str> {
-        self.by.tenant.as_deref()
+        self.principal.tenant.as_deref()
     }
 
-    /// [`Cluster::look`], restricted to the principal's tenant. Cancel-safe.
-    pub async fn look(&self) -> Result<Look, Trouble> {
-        let mut look = self.cluster.look().await?;
-        look.tenant.clone_from(&self.by.tenant);
-        Ok(look)
+    /// Like [`Cluster::read_view`], restricted to the principal's tenant. Cancel-safe.
+    pub async fn read_view(&self) -> Result<ReadView, ClusterError> {
+        let mut view = self.cluster.read_view().await?;
+        view.tenant.clone_from(&self.principal.tenant);
+        Ok(view)
     }
 
-    /// Proposes a change on behalf of the principal. Cancel-safe, but the change may still happen.
-    pub fn propose(&self, action: Action) -> BoxFuture<'_, Result<Reply, Trouble>> {
-        Box::pin(self.cluster.propose_by(Some(self.by.clone()), action))
+    /// Proposes a change on behalf of the principal. Cancel-safe, but the change may still be applied.
+    pub fn propose(&self, action: Action) -> BoxFuture<'_, Result<Reply, ClusterError>> {
+        Box::pin(self.cluster.propose_by(Some(self.principal.clone()), action))
     }
 
-    /// Has something noted in the audit log that is no change of the catalogue. Before it is done: a controller that
-    /// hands over the leadership can't afterwards.
-    pub async fn note(&self, what: &str) -> Result<(), Trouble> {
-        self.note_outcome(what, "begun".to_owned()).await
+    /// Records an operation that does not change the catalogue in the audit log. Call it before the
+    /// operation: a controller that has transferred its leadership can no longer write the record.
+    pub async fn audit(&self, operation: &str) -> Result<(), ClusterError> {
+        self.audit_outcome(operation, "begun".to_owned()).await
     }
 
-    async fn note_outcome(&self, what: &str, outcome: String) -> Result<(), Trouble> {
-        let (name, outcome) = (what.to_owned(), Some(outcome));
+    async fn audit_outcome(&self, operation: &str, outcome: String) -> Result<(), ClusterError> {
+        let (name, outcome) = (operation.to_owned(), Some(outcome));
         self.propose(Action::Note { name, outcome }).await.map(drop)
     }
 
-    /// Has it noted that something failed which was noted when it began.
-    pub async fn note_failure(&self, what: &str, why: &str) {
-        if let Err(error) = self.note_outcome(what, format!("failed: {why}")).await {
-            tracing::warn!(what, why, %error, "something failed that the audit log has for begun");
+    /// Records in the audit log that an operation failed whose start was recorded with [`Context::audit`].
+    pub async fn audit_failure(&self, operation: &str, reason: &str) {
+        if let Err(error) = self.audit_outcome(operation, format!("failed: {reason}")).await {
+            tracing::warn!(operation, reason, %error, "cannot record a failed operation in the audit log; it remains listed as begun");
         }
     }
 }

@@ -1,11 +1,11 @@
-//! The progress of the other controllers in a CA rotation, as the leader last heard it.
+//! The progress of the other controllers in a CA rotation, as last reported to the leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use stor_raft::MemberInfo;
 
-/// What is known of the other controllers, by their Raft ids: a digest of what each shows and believes.
+/// A digest of each other controller's certificate and trust bundle, by Raft id.
 #[derive(Debug, Default)]
 pub struct Followers(Mutex<BTreeMap<u64, String>>);
 

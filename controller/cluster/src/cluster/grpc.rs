@@ -2,16 +2,16 @@
 
 use tonic::Status;
 
-use super::{Cluster, Trouble};
+use super::{Cluster, ClusterError};
 
-/// Where controllers and satellites meet: TLS always.
+/// Returns the URL for a peer address. Connections between controllers and satellites always use TLS.
 pub fn https(address: &str) -> String {
     format!("https://{address}")
 }
 
-/// Refuses a session and names the leader where it is known.
+/// Returns the status that rejects a request on a non-leader. It includes the leader's address, if known.
 pub(crate) fn not_leader(cluster: &Cluster) -> Status {
-    let mut status = Status::failed_precondition("this controller does not lead the cluster");
+    let mut status = Status::failed_precondition("this controller is not the leader");
     let leadership = cluster.raft.leadership().borrow().clone();
     if let Some(leader) = leadership.leader.filter(|_| !leadership.is_self)
         && let Ok(address) = https(&leader.peer_address).parse()
@@ -21,14 +21,14 @@ pub(crate) fn not_leader(cluster: &Cluster) -> Status {
     status
 }
 
-/// The status for a failure of the cluster.
-pub(crate) fn trouble(cluster: &Cluster, trouble: &Trouble) -> Status {
-    match trouble {
-        Trouble::NotLeader => not_leader(cluster),
-        Trouble::Undecided(_) | Trouble::TooLarge(_) => Status::unavailable(trouble.to_string()),
-        Trouble::Database(source) => {
-            tracing::error!(error = %source, "reading the catalogue for a satellite failed");
-            Status::internal(trouble.to_string())
+/// Converts a [`ClusterError`] to a gRPC status.
+pub(crate) fn error_status(cluster: &Cluster, error: &ClusterError) -> Status {
+    match error {
+        ClusterError::NotLeader => not_leader(cluster),
+        ClusterError::OutcomeUnknown(_) | ClusterError::TooLarge(_) => Status::unavailable(error.to_string()),
+        ClusterError::Database(source) => {
+            tracing::error!(error = %source, "cannot read the catalogue for a satellite");
+            Status::internal(error.to_string())
         }
     }
 }

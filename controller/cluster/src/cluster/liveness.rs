@@ -1,4 +1,4 @@
-//! Whether the satellite at the other end of an open session still runs.
+//! Liveness detection for the satellite of an open session.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The state that a session shares with those that want to replace it.
+/// The liveness state of a session, shared with new sessions that want to replace it.
 #[derive(Debug)]
 pub(crate) struct Liveness {
     /// Cancelled when the session has ended or must end.
     pub(crate) ended: CancellationToken,
-    heard: Mutex<Instant>,
+    last_message: Mutex<Instant>,
     /// The number of the last probe that was requested.
     requested: watch::Sender<u64>,
     /// The number of the last probe that the satellite answered.
@@ -20,50 +20,51 @@ pub(crate) struct Liveness {
 
 /// The result of [`Liveness::probe`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Probed {
+pub(crate) enum ProbeResult {
     /// The satellite answered on this session after the probe began.
     Alive,
     /// The session has ended.
     Ended,
-    /// Neither happened in time.
-    NoAnswer,
+    /// The probe timed out.
+    TimedOut,
 }
 
 impl Liveness {
     pub(super) fn new() -> Self {
         Self {
             ended: CancellationToken::new(),
-            heard: Mutex::new(Instant::now()),
+            last_message: Mutex::new(Instant::now()),
             requested: watch::Sender::new(0),
             answered: watch::Sender::new(0),
         }
     }
 
     /// Records that a message has arrived.
-    pub(crate) fn hear(&self) {
-        *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    pub(crate) fn record_message(&self) {
+        *self.last_message.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
     /// The time since the last message.
     pub(crate) fn silence(&self) -> Duration {
-        self.heard
+        self.last_message
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .elapsed()
     }
 
-    /// The numbers of the probes that the session is to send. Concurrent probes are coalesced.
+    /// Subscribes to the numbers of the probes that the session must send. Concurrent probes are coalesced.
     pub(crate) fn requests(&self) -> watch::Receiver<u64> {
         self.requested.subscribe()
     }
 
-    /// Records the answer to a probe.
-    pub(crate) fn answer(&self, number: u64) {
+    /// Records the response to a probe.
+    pub(crate) fn record_response(&self, number: u64) {
         self.answered.send_replace(number);
     }
 
-    /// Asks the satellite for an answer. Unlike a heartbeat, an answer cannot have been waiting in a buffer.
-    pub(crate) async fn probe(&self, timeout: Duration) -> Probed {
+    /// Sends a probe to the satellite and waits for the response. Unlike a heartbeat, the response cannot be
+    /// an old message that was waiting in a buffer.
+    pub(crate) async fn probe(&self, timeout: Duration) -> ProbeResult {
         let mut number = 0;
         self.requested.send_modify(|last| {
             *last += 1;
@@ -72,9 +73,9 @@ impl Liveness {
         let mut answered = self.answered.subscribe();
         tokio::select! {
             biased;
-            () = self.ended.cancelled() => Probed::Ended,
-            _ = answered.wait_for(|last| *last >= number) => Probed::Alive,
-            () = tokio::time::sleep(timeout) => Probed::NoAnswer,
+            () = self.ended.cancelled() => ProbeResult::Ended,
+            _ = answered.wait_for(|last| *last >= number) => ProbeResult::Alive,
+            () = tokio::time::sleep(timeout) => ProbeResult::TimedOut,
         }
     }
 }

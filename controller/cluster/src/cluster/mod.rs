@@ -1,4 +1,4 @@
-//! What every part of a controller shares: the Raft node with the catalogue, what satellites report, and
+//! State shared by all parts of a controller: the Raft node with the catalogue, the satellites' reports, and
 //! their sessions.
 
 mod context;
@@ -11,8 +11,8 @@ mod sessions;
 pub use context::Context;
 pub use followers::Followers;
 pub use grpc::https;
-pub(crate) use grpc::{not_leader, trouble};
-pub(crate) use liveness::{Liveness, Probed};
+pub(crate) use grpc::{error_status, not_leader};
+pub(crate) use liveness::{Liveness, ProbeResult};
 pub use sessions::Sessions;
 pub(crate) use sessions::{Claim, Outgoing};
 
@@ -34,19 +34,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::credentials::Papers;
+use crate::credentials::ControllerCredentials;
 use crate::observed::{Observations, Observed};
 use crate::policy::Policy;
 
-/// A proposal without an outcome by then is reported as undecided.
-const PROPOSE_WITHIN: Duration = Duration::from_secs(8);
-/// A read that can't be made linearizable by then fails.
-const LINEARIZE_WITHIN: Duration = Duration::from_secs(5);
+/// A proposal that has no result after this time is reported as having an unknown outcome.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
+/// A read fails if it cannot be made linearizable within this time.
+const LINEARIZE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A new leader takes nobody for lost before all had the time to dial it.
-const SETTLE: Duration = Duration::from_secs(6);
-/// Until it settled, it looks again after this time even without news.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+/// Time that a new leader gives all satellites to reconnect before it considers any of them offline.
+const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(6);
+/// During the grace period, the maximum wait for a new report before the caller checks again.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 thread_local! {
     static IS_API_THREAD: Cell<bool> = const { Cell::new(false) };
@@ -67,75 +67,77 @@ pub fn is_api_thread() -> bool {
 pub struct Cluster {
     /// The Raft node.
     pub raft: Node<Catalogue>,
-    /// What satellites report.
+    /// The state reported by satellites.
     pub observed: Observed,
-    /// Their sessions.
+    /// The open satellite sessions.
     pub sessions: Sessions,
-    /// Signs rights to attach.
+    /// Signs attach tokens.
     pub signer: Signer,
-    /// Who it is, whom it believes, and the cluster's authority.
-    pub papers: Arc<Papers>,
-    /// How far the other controllers are with another authority.
+    /// This controller's certificate and trust bundle, and the cluster CA.
+    pub credentials: Arc<ControllerCredentials>,
+    /// The progress of the other controllers in a CA rotation.
     pub followers: Followers,
-    /// What it does by itself.
+    /// The policy for automatic maintenance.
     pub policy: Policy,
-    /// Term and beginning of the present leadership.
+    /// The term and start time of this controller's current leadership.
     leading: Mutex<Option<(u64, Instant)>>,
-    /// Cancelled when this controller is told to stop.
+    /// Cancelled when this controller is asked to shut down.
     pub stopping: CancellationToken,
 }
 
-/// Why the cluster could not answer.
+/// An error reading or changing the catalogue.
 #[derive(Debug, Error)]
-pub enum Trouble {
-    /// Another controller leads, or none. Nothing was done.
-    #[error("this controller does not lead the cluster")]
+pub enum ClusterError {
+    /// Another controller is the leader, or there is no leader. Nothing was changed.
+    #[error("this controller is not the leader")]
     NotLeader,
-    /// The command may be done now, later or never.
-    #[error("the outcome is not known: {0}")]
-    Undecided(String),
-    /// More than Raft carries in one entry.
-    #[error("the change has {0} bytes, too many for one entry of the log")]
+    /// The command may have been applied, may be applied later, or may never be applied.
+    #[error("the outcome is unknown: {0}")]
+    OutcomeUnknown(String),
+    /// The command exceeds the maximum size of a Raft log entry.
+    #[error("the change is too large for one Raft log entry: {0} bytes")]
     TooLarge(usize),
     /// This controller's database failed.
-    #[error("the catalogue could not be read")]
+    #[error("cannot read the catalogue")]
     Database(#[source] sqlx::Error),
 }
 
-impl From<sqlx::Error> for Trouble {
+impl From<sqlx::Error> for ClusterError {
     fn from(error: sqlx::Error) -> Self {
         match error {
-            // This controller is stopping, or has more to do than it can: another one may answer.
+            // This controller is shutting down or overloaded. Another controller may be able to handle the
+            // request.
             sqlx::Error::PoolClosed | sqlx::Error::PoolTimedOut => Self::NotLeader,
             error => Self::Database(error),
         }
     }
 }
 
-/// A consistent look at everything: rows from one moment, and the observations.
-pub struct Look {
+/// A consistent read view of the cluster: a read transaction on the catalogue, and the observed state.
+pub struct ReadView {
     transaction: Transaction<'static, Sqlite>,
-    /// The tenant that [`Context::look`] restricted it to.
+    /// The tenant to which [`Context::read_view`] restricted this view.
     tenant: Option<String>,
-    /// What satellites report.
-    pub seen: Observations,
+    /// The state reported by satellites.
+    pub observations: Observations,
 }
 
-impl std::fmt::Debug for Look {
+impl std::fmt::Debug for ReadView {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Look")
-            .field("seen", &self.seen)
+        f.debug_struct("ReadView")
+            .field("observations", &self.observations)
             .finish_non_exhaustive()
     }
 }
 
-impl Look {
-    /// Ends the transaction; the observations stay.
+impl ReadView {
+    /// Ends the transaction and returns the observations.
     pub fn end(self) -> Observations {
-        self.seen
+        self.observations
     }
 
-    /// The tenant whose objects alone the caller may see; `None` if the caller may see everything.
+    /// Returns the tenant to whose objects the caller is restricted, or `None` if the caller may see all
+    /// objects.
     pub fn tenant(&self) -> Option<&str> {
         self.tenant.as_deref()
     }
@@ -145,26 +147,31 @@ impl Look {
         self.tenant.is_none() || owner == self.tenant.as_ref()
     }
 
-    /// The reply that the caller would get for proposing an action.
+    /// Performs a dry run: returns the reply that the caller would get by proposing `action`.
     pub async fn check(&mut self, action: &Action) -> Result<Reply, sqlx::Error> {
         stor_catalogue::check(&mut self.transaction, action, self.tenant.as_deref()).await
     }
 
-    /// For the functions of [`stor_catalogue::load`].
+    /// Returns the transaction's connection, for use with the functions of [`stor_catalogue::load`].
     pub fn rows(&mut self) -> &mut SqliteConnection {
         &mut self.transaction
     }
 }
 
 impl Cluster {
-    /// Around a Raft node.
-    pub fn new(raft: Node<Catalogue>, signer: Signer, papers: Arc<Papers>, policy: Policy) -> Self {
+    /// Creates the shared state for a Raft node.
+    pub fn new(
+        raft: Node<Catalogue>,
+        signer: Signer,
+        credentials: Arc<ControllerCredentials>,
+        policy: Policy,
+    ) -> Self {
         Self {
             raft,
             observed: Observed::default(),
             sessions: Sessions::default(),
             signer,
-            papers,
+            credentials,
             followers: Followers::default(),
             policy,
             leading: Mutex::default(),
@@ -172,55 +179,60 @@ impl Cluster {
         }
     }
 
-    /// Proposes a change of the controller's own, which is not audited; requests use [`Context::propose`].
-    /// Cancel-safe in that nothing is left half done: the change may still happen.
-    pub fn propose(&self, action: Action) -> BoxFuture<'_, Result<Reply, Trouble>> {
+    /// Proposes a change that the controller itself initiates, which is not audited. Requests use
+    /// [`Context::propose`]. Cancel-safe: the change is atomic, but may still be applied.
+    pub fn propose(&self, action: Action) -> BoxFuture<'_, Result<Reply, ClusterError>> {
         Box::pin(self.propose_by(None, action))
     }
 
-    async fn propose_by(&self, by: Option<By>, action: Action) -> Result<Reply, Trouble> {
+    async fn propose_by(&self, by: Option<By>, action: Action) -> Result<Reply, ClusterError> {
         let command = Command {
             at: now(),
-            by,
+            principal: by,
             action,
         };
-        let asked = command.by.clone().map(|by| (by, Summary::of(&command.action)));
-        match self.raft.propose_within(command, PROPOSE_WITHIN).await {
+        let audit = command
+            .principal
+            .clone()
+            .map(|by| (by, Summary::of(&command.action)));
+        match self.raft.propose_within(command, PROPOSE_TIMEOUT).await {
             Ok(reply) => {
-                if let Some((by, summary)) = asked {
+                if let Some((by, summary)) = audit {
                     self.log_change(&by, &summary, &reply).await;
                 }
                 Ok(reply)
             }
-            Err(ProposeError::NotLeader { .. } | ProposeError::NoLeader { .. }) => Err(Trouble::NotLeader),
-            Err(ProposeError::TooLarge { size }) => Err(Trouble::TooLarge(size)),
+            Err(ProposeError::NotLeader { .. } | ProposeError::NoLeader { .. }) => {
+                Err(ClusterError::NotLeader)
+            }
+            Err(ProposeError::TooLarge { size }) => Err(ClusterError::TooLarge(size)),
             Err(
                 error @ (ProposeError::OutcomeUnknown { .. }
                 | ProposeError::Stopped { .. }
                 | ProposeError::Encoding { .. }),
-            ) => Err(Trouble::Undecided(error.to_string())),
+            ) => Err(ClusterError::OutcomeUnknown(error.to_string())),
         }
     }
 
     async fn log_change(&self, by: &By, summary: &Summary, reply: &Reply) {
         let named = async {
-            let mut look = self.look_local().await?;
-            summary.change(look.rows()).await.map_err(Trouble::from)
+            let mut view = self.local_read_view().await?;
+            summary.change(view.rows()).await.map_err(ClusterError::from)
         };
         let change = named
             .await
-            .unwrap_or_else(|error| format!("a change whose object can't be read: {error}"));
-        let (who, origin, request) = (&by.who, &by.origin, &by.request);
+            .unwrap_or_else(|error| format!("unknown change (cannot read its object: {error})"));
+        let (who, origin, request) = (&by.actor, &by.origin, &by.request);
         let outcome = summary.outcome(reply);
         tracing::info!(target: "audit", who, origin, request, change, outcome);
     }
 
-    /// A connection to another controller, made within `limit`. Cancel-safe.
+    /// Connects to another controller, with `limit` as the connect timeout. Cancel-safe.
     pub async fn dial(&self, member: &MemberInfo, limit: Duration) -> Result<Channel, Status> {
         let endpoint = Endpoint::from_shared(https(&member.peer.peer_address))
             .map_err(|error| Status::invalid_argument(error.to_string()))?
             .connect_timeout(limit);
-        let connector = Connector::to(&self.papers.trust, &Identity::controller(&member.peer.name))
+        let connector = Connector::to(&self.credentials.trust, &Identity::controller(&member.peer.name))
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         endpoint
             .connect_with_connector(connector)
@@ -228,70 +240,80 @@ impl Cluster {
             .map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// Everything that was answered to anybody before this call. Leader only. Cancel-safe.
-    pub fn look(&self) -> BoxFuture<'_, Result<Look, Trouble>> {
+    /// Returns a linearizable read view, which includes every change acknowledged before this call. Works
+    /// only on the leader. Cancel-safe.
+    pub fn read_view(&self) -> BoxFuture<'_, Result<ReadView, ClusterError>> {
         Box::pin(async move {
-            match self.raft.linearize_within(LINEARIZE_WITHIN).await {
+            match self.raft.linearize_within(LINEARIZE_TIMEOUT).await {
                 Ok(()) => {
-                    let mut look = self.look_local().await?;
-                    look.seen = look.seen.listened(self.led_for());
-                    if !self.settled() {
-                        let online = load::nodes_online(look.rows()).await?;
-                        look.seen = look.seen.presuming(online);
+                    let mut view = self.local_read_view().await?;
+                    view.observations = view.observations.with_leader_uptime(self.time_as_leader());
+                    if !self.grace_period_over() {
+                        let online = load::nodes_online(view.rows()).await?;
+                        view.observations = view.observations.presume_online(online);
                     }
-                    Ok(look)
+                    Ok(view)
                 }
-                // A read that failed did nothing, whatever the reason: it can be asked again elsewhere.
-                Err(_) => Err(Trouble::NotLeader),
+                // A failed read has no effect, whatever the cause, so it can be retried on another
+                // controller.
+                Err(_) => Err(ClusterError::NotLeader),
             }
         })
     }
 
-    /// What this controller has, which may be behind. Cancel-safe.
-    pub fn look_local(&self) -> BoxFuture<'_, Result<Look, Trouble>> {
+    /// Returns a read view of this controller's local state, which may be stale. Cancel-safe.
+    pub fn local_read_view(&self) -> BoxFuture<'_, Result<ReadView, ClusterError>> {
         Box::pin(async move {
-            // Satellites wait for no client.
+            // API clients use a separate connection pool, so that they never delay satellites.
             let reader = if is_api_thread() {
                 self.raft.reader_for_clients()
             } else {
                 self.raft.reader()
             };
             let transaction = reader.begin().await?;
-            Ok(Look {
+            Ok(ReadView {
                 transaction,
                 tenant: None,
-                seen: self.observed.look(),
+                observations: self.observed.snapshot(),
             })
         })
     }
 
-    /// A leadership begins: what was heard in an earlier one says nothing about now.
+    /// Records the start of a leadership term and clears the observations, which are stale if they come from
+    /// an earlier term.
     pub fn begin_leading(&self) {
         let term = self.raft.leadership().borrow().term;
         self.observed.clear();
         *self.leading() = Some((term, Instant::now()));
     }
 
-    /// Whether this leader has led long enough to take a node that is not heard for lost.
-    pub fn settled(&self) -> bool {
-        self.led_for() >= SETTLE
+    /// Returns whether this controller has been the leader long enough to consider a node without a report
+    /// offline.
+    pub fn grace_period_over(&self) -> bool {
+        self.time_as_leader() >= RECONNECT_GRACE_PERIOD
     }
 
-    /// How long this leader has led; nothing on others.
-    pub fn led_for(&self) -> Duration {
+    /// Returns how long this controller has been the leader, or zero if it has not become the leader in the
+    /// current term.
+    pub fn time_as_leader(&self) -> Duration {
         let term = self.raft.leadership().borrow().term;
         let leading = self.leading().filter(|(of, _)| *of == term);
         leading.map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    /// For whoever found in `seen` that a node is missing: when some are still presumed to come, waits for the next
-    /// report (or a moment) and answers that it is worth to look again. Cancel-safe.
-    pub async fn may_still_come(&self, seen: &Observations, reports: &mut watch::Receiver<u64>) -> bool {
-        if !seen.awaits() {
+    /// For callers that found a node missing from `observations`. If some nodes are still expected to
+    /// reconnect, waits briefly for the next report and returns `true`, meaning that the caller should check
+    /// again. Cancel-safe.
+    pub async fn wait_for_expected_nodes(
+        &self,
+        observations: &Observations,
+        reports: &mut watch::Receiver<u64>,
+    ) -> bool {
+        if !observations.awaits_nodes() {
             return false;
         }
-        // Either way there is reason to look again.
-        let _changed = tokio::time::timeout(LOOK_AGAIN, reports.changed()).await;
+        // The caller should check again after either a report or a timeout.
+        let _changed = tokio::time::timeout(RECHECK_INTERVAL, reports.changed()).await;
         true
     }
 
@@ -299,13 +321,13 @@ impl Cluster {
         self.leading.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this controller believes that it leads.
-    pub fn leads(&self) -> bool {
+    /// Returns whether this controller considers itself the leader. The result may be stale.
+    pub fn is_leader(&self) -> bool {
         self.raft.leadership().borrow().is_self
     }
 }
 
-/// The time as events and commands carry it: RFC 3339, UTC, milliseconds.
+/// Returns the current time in the format of events and commands: RFC 3339, UTC, with milliseconds.
 pub fn now() -> String {
     format!("{:.3}", jiff::Timestamp::now())
 }

@@ -1,14 +1,15 @@
-//! The open sessions, and how they learn that what their node should hold may have changed.
+//! The registry of open satellite sessions, which notifies a session when its node's desired state may have
+//! changed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use stor_proto::satellite::{Changed, FindChanges, FromController, from_controller};
+use stor_proto::satellite::{ChangedBlocks, FindChangedBlocks, FromController, from_controller};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Liveness;
-use super::registration_limit::News;
+use super::registration_limit::RegistrationLimiter;
 
 /// The queue of messages to one satellite.
 pub(crate) type Outgoing = mpsc::Sender<Result<FromController, tonic::Status>>;
@@ -16,33 +17,33 @@ pub(crate) type Outgoing = mpsc::Sender<Result<FromController, tonic::Status>>;
 /// The open sessions of this controller.
 #[derive(Debug, Default)]
 pub struct Sessions {
-    open: Mutex<BTreeMap<String, Open>>,
-    asked: Mutex<Asked>,
-    /// What nodes say of themselves and is written.
-    pub(crate) news: News,
+    open: Mutex<BTreeMap<String, OpenSession>>,
+    diffs: Mutex<PendingDiffs>,
+    /// Rate limit on the registration updates that nodes report.
+    pub(crate) registration_limiter: RegistrationLimiter,
 }
 
-/// Looks into snapshots that were asked for, and who waits for them.
+/// The pending snapshot diff requests, each with its node and the channel for its response.
 #[derive(Debug, Default)]
-struct Asked {
+struct PendingDiffs {
     next: u64,
-    waiting: BTreeMap<u64, (String, oneshot::Sender<Changed>)>,
+    waiting: BTreeMap<u64, (String, oneshot::Sender<ChangedBlocks>)>,
 }
 
-/// A node takes three seconds, and may be busy.
-const LOOK: Duration = Duration::from_secs(20);
-/// Looks that are waited for at once.
-const MOST_LOOKS: usize = 64;
+/// Timeout for a snapshot diff request. A node works on one for three seconds, and may also be busy.
+const DIFF_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of concurrent snapshot diff requests.
+const MAX_PENDING_DIFFS: usize = 64;
 
 #[derive(Debug)]
-struct Open {
-    /// Entry of the log that last touched what the node should hold.
+struct OpenSession {
+    /// Index of the last log entry that affected the node's desired state.
     desired: watch::Sender<u64>,
     liveness: Arc<Liveness>,
     out: Outgoing,
 }
 
-/// A session's exclusive hold on its node. Dropping it ends the registration.
+/// A session's exclusive claim on its node. Dropping it unregisters the session.
 #[derive(Debug)]
 pub(crate) struct Claim<'a> {
     sessions: &'a Sessions,
@@ -57,7 +58,7 @@ pub(crate) struct Claim<'a> {
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         let mut open = self.sessions.lock();
-        let is_mine = |open: &Open| Arc::ptr_eq(&open.liveness, &self.liveness);
+        let is_mine = |open: &OpenSession| Arc::ptr_eq(&open.liveness, &self.liveness);
         if open.get(self.node).is_some_and(is_mine) {
             open.remove(self.node);
         }
@@ -66,12 +67,13 @@ impl Drop for Claim<'_> {
 }
 
 impl Sessions {
-    /// The node's open session.
+    /// Returns the liveness state of the node's open session, if it has one.
     pub(crate) fn current(&self, node: &str) -> Option<Arc<Liveness>> {
         self.lock().get(node).map(|open| Arc::clone(&open.liveness))
     }
 
-    /// Registers a session in place of `dead`. `None` if the node has any other session.
+    /// Registers a session, replacing the session `dead` if given. Returns `None` if the node has any other
+    /// session.
     pub(crate) fn claim<'a>(
         &'a self,
         node: &'a str,
@@ -93,7 +95,7 @@ impl Sessions {
             probes: liveness.requests(),
             liveness: Arc::clone(&liveness),
         };
-        let open = Open {
+        let open = OpenSession {
             desired,
             liveness,
             out: out.clone(),
@@ -102,7 +104,7 @@ impl Sessions {
         Some(claim)
     }
 
-    /// Tells sessions that their node's desired state may have changed.
+    /// Notifies sessions that their node's desired state may have changed.
     pub fn touch(&self, touched: &[(String, u64)]) {
         let open = self.lock();
         for (node, index) in touched {
@@ -128,50 +130,56 @@ impl Sessions {
         self.lock().contains_key(node)
     }
 
-    /// Tells a node's satellite something that is no state. Whether it could be handed over.
-    pub fn tell(&self, node: &str, kind: from_controller::Kind) -> bool {
+    /// Sends a satellite a message that is not part of its desired state. Returns whether the message was
+    /// queued.
+    pub fn send(&self, node: &str, kind: from_controller::Kind) -> bool {
         let message = FromController { kind: Some(kind) };
         let open = self.lock();
         open.get(node)
             .is_some_and(|open| open.out.try_send(Ok(message)).is_ok())
     }
 
-    /// Has a node look into copies of snapshots. The error is for people. Cancel-safe.
-    pub async fn find_changes(&self, node: &str, mut ask: FindChanges) -> Result<Changed, String> {
-        let (tell, told) = oneshot::channel();
+    /// Asks a node for the changed blocks between its snapshot replicas. The error is a human-readable
+    /// message. Cancel-safe.
+    pub async fn find_changes(
+        &self,
+        node: &str,
+        mut request: FindChangedBlocks,
+    ) -> Result<ChangedBlocks, String> {
+        let (sender, response) = oneshot::channel();
         {
-            let mut asked = self.asked();
-            asked.waiting.retain(|_, (_, waits)| !waits.is_closed());
-            if asked.waiting.len() >= MOST_LOOKS {
-                return Err("too many are looked into at once; ask again".to_owned());
+            let mut pending = self.pending_diffs();
+            pending.waiting.retain(|_, (_, waiter)| !waiter.is_closed());
+            if pending.waiting.len() >= MAX_PENDING_DIFFS {
+                return Err("too many concurrent snapshot diff requests; retry later".to_owned());
             }
-            ask.id = asked.next;
-            asked.next += 1;
-            asked.waiting.insert(ask.id, (node.to_owned(), tell));
+            request.id = pending.next;
+            pending.next += 1;
+            pending.waiting.insert(request.id, (node.to_owned(), sender));
         }
-        if !self.tell(node, from_controller::Kind::FindChanges(ask)) {
+        if !self.send(node, from_controller::Kind::FindChangedBlocks(request)) {
             return Err(format!("node {node} is not connected"));
         }
-        match tokio::time::timeout(LOOK, told).await {
+        match tokio::time::timeout(DIFF_TIMEOUT, response).await {
             Ok(Ok(changed)) if changed.error.is_empty() => Ok(changed),
             Ok(Ok(changed)) => Err(changed.error),
-            Ok(Err(_)) | Err(_) => Err(format!("node {node} does not answer")),
+            Ok(Err(_)) | Err(_) => Err(format!("node {node} did not respond")),
         }
     }
 
-    /// What a node found.
-    pub(crate) fn changed(&self, node: &str, changed: Changed) {
-        let mut asked = self.asked();
-        if asked.waiting.get(&changed.id).is_some_and(|(of, _)| of == node)
-            && let Some((_, waits)) = asked.waiting.remove(&changed.id)
+    /// Delivers a node's snapshot diff response to the waiting request.
+    pub(crate) fn complete_diff(&self, node: &str, changed: ChangedBlocks) {
+        let mut pending = self.pending_diffs();
+        if pending.waiting.get(&changed.id).is_some_and(|(of, _)| of == node)
+            && let Some((_, waiter)) = pending.waiting.remove(&changed.id)
         {
-            // Nobody may wait any more.
-            drop(waits.send(changed));
+            // The requester may have stopped waiting.
+            drop(waiter.send(changed));
         }
     }
 
-    fn asked(&self) -> std::sync::MutexGuard<'_, Asked> {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending_diffs(&self) -> std::sync::MutexGuard<'_, PendingDiffs> {
+        self.diffs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Number of open sessions.
@@ -179,7 +187,7 @@ impl Sessions {
         self.lock().len()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Open>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, OpenSession>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

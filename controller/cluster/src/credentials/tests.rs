@@ -1,96 +1,108 @@
 use super::*;
 
-fn made() -> (tempfile::TempDir, Subject) {
+fn fixture() -> (tempfile::TempDir, Subject) {
     let dir = tempfile::tempdir().unwrap();
     let subject = Subject {
         name: "c1".into(),
         hosts: vec!["127.0.0.1".into(), "::1".into(), "localhost".into()],
     };
-    make(dir.path()).unwrap();
+    ensure_ca(dir.path()).unwrap();
     (dir, subject)
 }
 
-/// A directory that was copied has files of today.
+/// The files of a copied directory have a recent modification time.
 #[test]
-fn a_certificate_is_as_old_as_it_says_and_not_as_its_file() {
-    let (dir, subject) = made();
-    let papers = open(dir.path(), &subject).unwrap();
-    let (authority, known) = (papers.authority(), papers.trust.credentials());
-    let then = std::time::SystemTime::now() - Duration::from_hours(24 * 200);
-    let who = Identity::controller("c1");
-    let old = authority.issue_at(then, &who, &known.public_key().unwrap(), &[]);
+fn certificate_age_is_read_from_certificate_not_file() {
+    let (dir, subject) = fixture();
+    let credentials = open(dir.path(), &subject).unwrap();
+    let (authority, current) = (credentials.authority(), credentials.trust.credentials());
+    let issued_at = std::time::SystemTime::now() - Duration::from_hours(24 * 200);
+    let identity = Identity::controller("c1");
+    let old = authority.issue_at(issued_at, &identity, &current.public_key().unwrap(), &[]);
     let old = stor_pki::certificate_pem(&old.unwrap());
-    let path = dir.path().join(IDENTITY);
+    let path = dir.path().join(IDENTITY_FILE);
     let text = std::fs::read_to_string(&path).unwrap();
-    let shown = stor_pki::certificate_pem(known.certificate());
-    std::fs::write(&path, text.replacen(&shown, &old, 1)).unwrap();
+    let presented = stor_pki::certificate_pem(current.certificate());
+    std::fs::write(&path, text.replacen(&presented, &old, 1)).unwrap();
 
-    let papers = open(dir.path(), &subject).unwrap();
-    let shown = stor_pki::certificate_pem(papers.trust.credentials().certificate());
-    assert_ne!(shown, old, "it would expire before it is renewed");
+    let credentials = open(dir.path(), &subject).unwrap();
+    let presented = stor_pki::certificate_pem(credentials.trust.credentials().certificate());
+    assert_ne!(
+        presented, old,
+        "the old certificate would expire before it is renewed"
+    );
 }
 
-/// It began when its clock was behind, and the clock is right now.
+/// The certificate was issued while the controller's clock was behind. The clock is correct now.
 #[test]
-fn who_is_cut_off_with_an_expired_certificate_makes_another() {
-    let (dir, subject) = made();
-    let papers = open(dir.path(), &subject).unwrap();
-    let known = papers.trust.credentials();
-    papers.renew().unwrap();
-    assert_eq!(papers.trust.credentials().certificate(), known.certificate());
+fn isolated_controller_renews_its_expired_certificate() {
+    let (dir, subject) = fixture();
+    let credentials = open(dir.path(), &subject).unwrap();
+    let current = credentials.trust.credentials();
+    credentials.renew().unwrap();
+    assert_eq!(
+        credentials.trust.credentials().certificate(),
+        current.certificate()
+    );
 
-    let then = std::time::SystemTime::now() - Duration::from_hours(24 * 400);
-    let (who, key) = (Identity::controller("c1"), known.public_key().unwrap());
-    let old = papers.authority().issue_at(then, &who, &key, &[]).unwrap();
-    let path = dir.path().join(IDENTITY);
+    let issued_at = std::time::SystemTime::now() - Duration::from_hours(24 * 400);
+    let (identity, key) = (Identity::controller("c1"), current.public_key().unwrap());
+    let old = credentials
+        .authority()
+        .issue_at(issued_at, &identity, &key, &[])
+        .unwrap();
+    let path = dir.path().join(IDENTITY_FILE);
     let text = std::fs::read_to_string(&path).unwrap();
-    let [shown, old] = [known.certificate(), &old].map(|one| stor_pki::certificate_pem(one));
-    std::fs::write(&path, text.replacen(&shown, &old, 1)).unwrap();
+    let [presented, old] =
+        [current.certificate(), &old].map(|certificate| stor_pki::certificate_pem(certificate));
+    std::fs::write(&path, text.replacen(&presented, &old, 1)).unwrap();
     let expired = Credentials::load(&path).unwrap().unwrap();
-    papers.trust.replace(expired).unwrap();
-    papers.renew().unwrap();
-    for now in [
-        papers.trust.credentials(),
+    credentials.trust.replace(expired).unwrap();
+    credentials.renew().unwrap();
+    for renewed in [
+        credentials.trust.credentials(),
         Credentials::load(&path).unwrap().unwrap(),
     ] {
-        assert!(!now.is_due());
+        assert!(!renewed.is_due());
     }
 }
 
 #[test]
-fn one_that_was_killed_between_its_new_certificate_and_the_key_goes_on_with_both() {
-    let (dir, subject) = made();
-    let papers = open(dir.path(), &subject).unwrap();
-    let (old, new) = (papers.authority(), Authority::generate().unwrap());
-    let believed = Believed {
-        authorities: vec![new.certificate().clone(), old.certificate().clone()],
-        bridge: Some(new.bridge(&old).unwrap()),
-        ..Believed::default()
+fn crash_between_certificate_and_ca_key_update_is_recovered() {
+    let (dir, subject) = fixture();
+    let credentials = open(dir.path(), &subject).unwrap();
+    let (old, new) = (credentials.authority(), CertificateAuthority::generate().unwrap());
+    let trust_bundle = TrustBundle {
+        ca_certificates: vec![new.certificate().clone(), old.certificate().clone()],
+        cross_signed: Some(new.cross_sign(&old).unwrap()),
+        ..TrustBundle::default()
     };
-    papers.keep_successor(&new).unwrap();
-    papers.follow(believed.clone(), None).unwrap();
-    // Back to before the last step.
-    std::fs::write(dir.path().join(AUTHORITY), old.to_pem()).unwrap();
-    std::fs::write(dir.path().join(NEXT), new.to_pem()).unwrap();
+    credentials.store_next_ca(&new).unwrap();
+    credentials
+        .apply_trust_bundle(trust_bundle.clone(), None)
+        .unwrap();
+    // Restore the files to their state before the last step.
+    std::fs::write(dir.path().join(CA_FILE), old.to_pem()).unwrap();
+    std::fs::write(dir.path().join(NEXT_CA_FILE), new.to_pem()).unwrap();
 
     let issuing = open(dir.path(), &subject).unwrap().issuing();
     assert_eq!(
-        (issuing.authority.pin(), &*issuing.believed),
-        (new.pin(), &believed)
+        (issuing.authority.pin(), &*issuing.trust_bundle),
+        (new.pin(), &trust_bundle)
     );
-    assert!(!dir.path().join(NEXT).exists());
+    assert!(!dir.path().join(NEXT_CA_FILE).exists());
 }
 
 #[test]
-fn a_new_address_gets_a_new_certificate_and_nothing_else_does() {
-    let (dir, mut subject) = made();
+fn certificate_is_reissued_only_for_a_new_address() {
+    let (dir, mut subject) = fixture();
     subject.hosts.extend(["c1.stor".to_owned(), "no name".to_owned()]);
-    let shown = |subject: &Subject| open(dir.path(), subject).unwrap().trust.credentials();
-    let first = shown(&subject);
-    assert_eq!(shown(&subject).certificate(), first.certificate());
+    let presented = |subject: &Subject| open(dir.path(), subject).unwrap().trust.credentials();
+    let first = presented(&subject);
+    assert_eq!(presented(&subject).certificate(), first.certificate());
     for host in ["10.1.0.11", "c1.example"] {
-        assert!(!shown(&subject).covers(host));
+        assert!(!presented(&subject).covers(host));
         subject.hosts.push(host.to_owned());
-        assert!(shown(&subject).covers(host));
+        assert!(presented(&subject).covers(host));
     }
 }

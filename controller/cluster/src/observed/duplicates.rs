@@ -1,4 +1,4 @@
-//! The leader's record of machines that were refused because another machine runs as the same node.
+//! The leader's record of machines that were rejected because another machine runs as the same node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this silence a duplicate is forgotten.
 const RETENTION: Duration = Duration::from_mins(10);
-/// Duplicates that are recorded for one node.
+/// Maximum number of duplicates recorded for one node.
 const MAX_PER_NODE: usize = 4;
 
-/// What tells one satellite from another with the same certificate. A memory snapshot may equal its original.
+/// The attributes that distinguish satellites with the same certificate. A machine restored from a memory
+/// snapshot may be identical to its original.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Machine {
     /// The source address of its connection.
@@ -32,7 +33,7 @@ impl fmt::Display for Machine {
         if let Some(source) = self.source {
             write!(f, " at {source}")?;
         }
-        // The node chooses these texts.
+        // These strings come from the node, so they are escaped.
         write!(f, " (boot id {}", self.boot_id.escape_debug())?;
         if let Some(address) = &self.data_address {
             write!(f, ", replica server {}", address.escape_debug())?;
@@ -41,34 +42,35 @@ impl fmt::Display for Machine {
     }
 }
 
-/// The machines that presently claim one node.
+/// The machines that currently claim to be one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Conflict {
-    /// The node.
+    /// The node name.
     pub node: String,
     /// The machine that this leader admitted last, if any.
     pub admitted: Option<Machine>,
-    /// The machines that are refused.
-    pub refused: Vec<Machine>,
+    /// The machines that are rejected.
+    pub rejected: Vec<Machine>,
 }
 
 #[derive(Debug)]
-struct Refusal {
+struct Rejection {
     machine: Machine,
     last: Instant,
-    /// A single refusal may be that of a delayed hello of the admitted satellite.
+    /// Whether the machine was rejected more than once. A single rejection may be caused by a delayed hello
+    /// of the admitted satellite.
     repeated: bool,
 }
 
 #[derive(Debug, Default)]
 struct Claims {
     admitted: Option<Machine>,
-    refusals: Vec<Refusal>,
+    rejections: Vec<Rejection>,
     /// The node has joined with a new key, and no machine was admitted since.
     enrolled: bool,
 }
 
-/// Admitted and refused machines by node.
+/// Admitted and rejected machines by node.
 #[derive(Debug, Default)]
 pub struct Duplicates(Mutex<BTreeMap<String, Claims>>);
 
@@ -80,23 +82,23 @@ impl Duplicates {
         (claims.admitted, claims.enrolled) = (Some(machine), false);
     }
 
-    /// Records that a machine was refused as a duplicate.
-    pub(crate) fn refuse(&self, node: &str, machine: &Machine, now: Instant) {
+    /// Records that a machine was rejected as a duplicate.
+    pub(crate) fn reject(&self, node: &str, machine: &Machine, now: Instant) {
         let mut all = self.lock();
-        let refusals = &mut all.entry(node.to_owned()).or_default().refusals;
-        let repeated = refusals.iter().any(|one| one.machine == *machine);
-        refusals.retain(|one| one.machine != *machine);
-        if refusals.len() >= MAX_PER_NODE {
-            refusals.remove(0);
+        let rejections = &mut all.entry(node.to_owned()).or_default().rejections;
+        let repeated = rejections.iter().any(|one| one.machine == *machine);
+        rejections.retain(|one| one.machine != *machine);
+        if rejections.len() >= MAX_PER_NODE {
+            rejections.remove(0);
         }
-        refusals.push(Refusal {
+        rejections.push(Rejection {
             machine: machine.clone(),
             last: now,
             repeated,
         });
     }
 
-    /// Whether the machine is a known duplicate that can be told from the admitted one.
+    /// Whether the machine is a known duplicate that can be distinguished from the admitted machine.
     pub(crate) fn is_known(&self, node: &str, machine: &Machine, now: Instant) -> bool {
         self.lock().get(node).is_some_and(|claims| {
             claims.admitted.as_ref() != Some(machine)
@@ -113,18 +115,18 @@ impl Duplicates {
         self.lock().insert(node.to_owned(), claims);
     }
 
-    /// Whether the node's first session with a new key is still to come.
+    /// Whether the node has joined with a new key and has not opened a session with it yet.
     pub(crate) fn is_newly_enrolled(&self, node: &str) -> bool {
         self.lock().get(node).is_some_and(|claims| claims.enrolled)
     }
 
     pub(super) fn conflicts(&self, now: Instant) -> Vec<Conflict> {
         let conflict = |(node, claims): (&String, &Claims)| {
-            let refused: Vec<_> = claims.recent(REPORT_TIMEOUT, now).cloned().collect();
-            (!refused.is_empty()).then(|| Conflict {
+            let rejected: Vec<_> = claims.recent(REPORT_TIMEOUT, now).cloned().collect();
+            (!rejected.is_empty()).then(|| Conflict {
                 node: node.clone(),
                 admitted: claims.admitted.clone(),
-                refused,
+                rejected,
             })
         };
         self.lock().iter().filter_map(conflict).collect()
@@ -146,8 +148,8 @@ impl Duplicates {
 impl Claims {
     fn recent(&self, within: Duration, now: Instant) -> impl Iterator<Item = &Machine> {
         let is_recent =
-            move |one: &&Refusal| one.repeated && now.saturating_duration_since(one.last) < within;
-        self.refusals.iter().filter(is_recent).map(|one| &one.machine)
+            move |one: &&Rejection| one.repeated && now.saturating_duration_since(one.last) < within;
+        self.rejections.iter().filter(is_recent).map(|one| &one.machine)
     }
 }
 
@@ -163,27 +165,27 @@ mod tests {
     }
 
     #[test]
-    fn a_duplicate_is_reported_from_its_second_refusal_until_it_stops_dialling() {
+    fn duplicate_is_reported_from_second_rejection_until_silent() {
         let (duplicates, now) = (Duplicates::default(), Instant::now());
         duplicates.admit("s1", machine(0));
-        duplicates.refuse("s1", &machine(1), now);
+        duplicates.reject("s1", &machine(1), now);
         assert_eq!(duplicates.conflicts(now), []);
-        duplicates.refuse("s1", &machine(1), now);
-        assert_eq!(duplicates.conflicts(now)[0].refused, [machine(1)]);
+        duplicates.reject("s1", &machine(1), now);
+        assert_eq!(duplicates.conflicts(now)[0].rejected, [machine(1)]);
         assert_eq!(duplicates.conflicts(now + REPORT_TIMEOUT), []);
         assert!(duplicates.is_known("s1", &machine(1), now + REPORT_TIMEOUT));
         assert!(!duplicates.is_known("s1", &machine(1), now + RETENTION));
     }
 
     #[test]
-    fn an_identical_duplicate_does_not_lock_the_original_out_and_the_record_is_bounded() {
+    fn identical_duplicate_keeps_original_admitted_and_record_bounded() {
         let (duplicates, now) = (Duplicates::default(), Instant::now());
         duplicates.admit("s1", machine(0));
         for boot in (0..100).rev() {
-            duplicates.refuse("s1", &machine(boot), now);
-            duplicates.refuse("s1", &machine(boot), now);
+            duplicates.reject("s1", &machine(boot), now);
+            duplicates.reject("s1", &machine(boot), now);
         }
         assert!(!duplicates.is_known("s1", &machine(0), now));
-        assert_eq!(duplicates.conflicts(now)[0].refused.len(), MAX_PER_NODE);
+        assert_eq!(duplicates.conflicts(now)[0].rejected.len(), MAX_PER_NODE);
     }
 }

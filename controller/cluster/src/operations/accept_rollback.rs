@@ -1,4 +1,4 @@
-//! Chooses the replica to continue from when every in-sync replica that can be reached was rolled back.
+//! Choice of the replica to continue from when every reachable in-sync replica was rolled back.
 
 use stor_catalogue::Action;
 use stor_catalogue::row::Volume;
@@ -6,19 +6,19 @@ use stor_catalogue::row::Volume;
 use crate::observed::Observations;
 use crate::status::is_rolled_back;
 
-/// The command that accepts the newest rolled-back replica, and that replica's node. `None` if no replica is rolled
-/// back, or if a current one is online.
-pub fn accept_rollback<'a>(volume: &'a Volume, seen: &Observations) -> Option<(Action, &'a str)> {
+/// Returns the command that accepts the newest rolled-back replica, and that replica's node. Returns `None`
+/// if no replica is rolled back, or if an up-to-date replica is online.
+pub fn accept_rollback<'a>(volume: &'a Volume, observed: &Observations) -> Option<(Action, &'a str)> {
     let row = &volume.row;
     let reported = row.in_sync().filter_map(|id| {
         let node = row.replicas.get(&id)?.node.as_str();
-        let report = seen.replica(node, row.volume, id)?;
+        let report = observed.replica(node, row.volume, id)?;
         (report.state() == stor_proto::satellite::ReplicaState::Ready).then_some((report.milestone, id, node))
     });
     let reported: Vec<_> = reported.collect();
     if !reported
         .iter()
-        .all(|(_, id, _)| is_rolled_back(volume, *id, seen))
+        .all(|(_, id, _)| is_rolled_back(volume, *id, observed))
     {
         return None;
     }

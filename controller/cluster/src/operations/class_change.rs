@@ -1,11 +1,11 @@
-//! Changes the class of a volume: first its rules, then its replicas, one command each. A repeated request
-//! continues with what is left.
+//! Class change of a volume. It changes the rules first and then the replicas, with one command each. A
+//! repeated request continues with the remaining steps.
 
 use stor_catalogue::{Action, Outcome, load, row};
 
-use super::lookup::need_volume;
+use super::lookup::require_volume;
 use super::placing::{inventory, no_placement};
-use super::replicas::refuse_loss;
+use super::replicas::reject_data_loss;
 use super::volume_create::min_in_sync;
 use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, contended, plan, propose_placed};
 use crate::cluster::Context;
@@ -19,70 +19,74 @@ pub(super) async fn change_class(
     options: Options,
 ) -> Result<Done> {
     for _ in 0..MAX_ATTEMPTS {
-        let mut look = ctx.look().await?;
-        let volume = need_volume(&mut look, name).await?;
-        let found = load::class(look.rows(), class).await?;
+        let mut view = ctx.read_view().await?;
+        let volume = require_volume(&mut view, name).await?;
+        let found = load::class(view.rows(), class).await?;
         let rules = found
             .ok_or_else(|| OperationError::NotFound(format!("class {class}")))?
-            .wish;
-        let least = min_in_sync(volume.wish.min_in_sync, usize::from(rules.replicas))?;
-        let wanted = row::Volume {
-            wish: volume.wish.of_class(class),
+            .spec;
+        let min = min_in_sync(volume.spec.min_in_sync, usize::from(rules.replicas))?;
+        let target = row::Volume {
+            spec: volume.spec.with_class(class),
             ..volume.clone()
         };
-        let nodes = inventory(&mut look).await?;
-        // Nothing is begun that can't be ended.
-        let steps = placement::follow(&wanted, &rules, &nodes).map_err(|refusal| {
-            let title = format!("volume {name} can't follow class {class}: there is no place for a replica");
-            let remedy = "add or bring back a node or pool that satisfies the rules of the class";
-            no_placement(&look, title, remedy, refusal.verdicts)
+        let nodes = inventory(&mut view).await?;
+        // Plan all steps first, so that a change that cannot finish is never started.
+        let steps = placement::plan_class_change(&target, &rules, &nodes).map_err(|rejection| {
+            let title =
+                format!("cannot change volume {name} to class {class}: no node can hold a new replica");
+            let remedy = "add a node or pool that satisfies the rules of the class, or bring one back online";
+            no_placement(&view, title, remedy, rejection.decisions)
         })?;
-        let too_many = steps.iter().filter_map(|step| match step {
-            Step::Leave(replica) => Some(*replica),
+        let surplus = steps.iter().filter_map(|step| match step {
+            Step::Remove(replica) => Some(*replica),
             Step::Place(..) => None,
         });
-        let too_many: Vec<_> = too_many.collect();
+        let surplus: Vec<_> = surplus.collect();
         if !options.force {
-            refuse_loss(&volume, &too_many, &look)?;
+            reject_data_loss(&volume, &surplus, &view)?;
         }
-        let change = Action::ReclassVolume {
+        let change = Action::ChangeVolumeClass {
             name: name.to_owned(),
             expect: expect.take(),
             class: class.to_owned(),
         };
         if options.dry_run {
-            look.check(&change).await??;
-            return Ok(Done::Planned(plan(told(&volume, class, &steps))));
+            view.check(&change).await??;
+            return Ok(Done::Planned(plan(describe_steps(&volume, class, &steps))));
         }
-        drop(look);
+        drop(view);
         let mut actions = vec![change];
-        // As many as can be asked for now: more than are in sync would stop writes.
-        let least = usize::from(least).min(volume.row.in_sync().count());
-        if let Some(least) = u8::try_from(least).ok().filter(|least| *least > 0) {
-            actions.push(Action::SetLeastInSync {
+        // Cap the minimum at the current number of in-sync replicas. A higher minimum would suspend writes.
+        let min = usize::from(min).min(volume.row.in_sync().count());
+        if let Some(min) = u8::try_from(min).ok().filter(|min| *min > 0) {
+            actions.push(Action::SetMinInSync {
                 name: name.to_owned(),
                 expect: None,
-                least,
+                min,
             });
         }
-        let of = volume.row.volume;
+        let volume_id = volume.row.volume;
         actions.extend(steps.into_iter().map(|step| match step {
             Step::Place(placement, replaces) => Action::PlaceReplica {
-                volume: of,
+                volume: volume_id,
                 placement,
                 replaces,
             },
-            Step::Leave(replica) => Action::LeaveReplica { volume: of, replica },
+            Step::Remove(replica) => Action::RemoveReplica {
+                volume: volume_id,
+                replica,
+            },
         }));
-        if all(ctx, actions).await? {
+        if propose_all(ctx, actions).await? {
             return Ok(Done::Applied(Outcome::Changed));
         }
     }
     Err(contended())
 }
 
-/// Proposes one after the other; `false`: what one presumed is not so any more.
-async fn all(ctx: &Context, actions: Vec<Action>) -> Result<bool> {
+/// Proposes the actions in order. Returns `false` as soon as the placement of one of them is stale.
+async fn propose_all(ctx: &Context, actions: Vec<Action>) -> Result<bool> {
     for action in actions {
         if propose_placed(ctx, action).await?.is_none() {
             return Ok(false);
@@ -91,22 +95,22 @@ async fn all(ctx: &Context, actions: Vec<Action>) -> Result<bool> {
     Ok(true)
 }
 
-fn told(volume: &row::Volume, class: &str, steps: &[Step]) -> Vec<String> {
+fn describe_steps(volume: &row::Volume, class: &str, steps: &[Step]) -> Vec<String> {
     let node = |replica| {
         let member = volume.row.replicas.get(&replica);
         member.map_or("?", |member| member.node.as_str())
     };
-    let one = |step: &Step| match step {
+    let describe = |step: &Step| match step {
         Step::Place(placement, old) => {
             let (pool, new) = (&placement.pool, &placement.node);
-            let place = old.map_or_else(String::new, |old| {
-                format!(", in place of the one on node {}", node(old))
+            let replacing = old.map_or_else(String::new, |old| {
+                format!(", replacing the replica on node {}", node(old))
             });
-            format!("make a replica in pool {pool} on node {new}{place}")
+            format!("create a replica in pool {pool} on node {new}{replacing}")
         }
-        Step::Leave(replica) => format!("take the replica on node {} away", node(*replica)),
+        Step::Remove(replica) => format!("remove the replica on node {}", node(*replica)),
     };
-    let mut all = vec![format!("have volume {} follow class {class}", volume.name)];
-    all.extend(steps.iter().map(one));
-    all
+    let mut lines = vec![format!("change volume {} to class {class}", volume.name)];
+    lines.extend(steps.iter().map(describe));
+    lines
 }

@@ -1,27 +1,27 @@
-//! Why an operation was not carried out.
+//! Errors of operations.
 
 use stor_api::objects::PlacementVerdict;
-use stor_catalogue::Refused;
+use stor_catalogue::Rejected;
 use thiserror::Error;
 
-use crate::cluster::Trouble;
+use crate::cluster::ClusterError;
 
-/// Why an operation was not carried out.
+/// The reason why an operation failed.
 #[derive(Debug, Error)]
 pub enum OperationError {
     /// The request is malformed.
     #[error("{0}")]
     Invalid(String),
     /// The object, given as kind and name, does not exist or is not visible to the caller.
-    #[error("there is no {0}")]
+    #[error("{0} not found")]
     NotFound(String),
     /// The new volume would be smaller than its source.
     #[error("{0}")]
     Smaller(String),
-    /// No node or pool satisfies the rules. Holds the verdicts that the caller may see.
+    /// No node or pool satisfies the rules. Holds the placement decisions that the caller may see.
     #[error("{0}")]
     NoPlacement(Box<Explanation>, Vec<PlacementVerdict>),
-    /// The replica is already being moved to another place.
+    /// The replica is already being moved to another location.
     #[error("{0}")]
     AlreadyMoving(Box<Explanation>),
     /// The change would remove the last usable replica.
@@ -29,19 +29,19 @@ pub enum OperationError {
     LastReplica(Box<Explanation>),
     /// The catalogue rejected the command.
     #[error(transparent)]
-    Refused(Box<Refused>),
-    /// The cluster could not read or commit.
+    Refused(Box<Rejected>),
+    /// The cluster could not read the catalogue or commit the command.
     #[error(transparent)]
-    Cluster(#[from] Trouble),
+    Cluster(#[from] ClusterError),
 }
 
-/// An error in three parts, for the user.
+/// A user-facing error in three parts: title, detail and remedy.
 #[derive(Debug, Error)]
 #[error("{title}: {detail}")]
 pub struct Explanation {
     /// What failed.
     pub title: String,
-    /// Why.
+    /// Why it failed.
     pub detail: String,
     /// What the user can do.
     pub remedy: String,
@@ -58,13 +58,13 @@ impl Explanation {
 }
 
 impl OperationError {
-    pub(super) fn invalid(why: impl std::fmt::Display) -> Self {
-        Self::Invalid(why.to_string())
+    pub(super) fn invalid(reason: impl std::fmt::Display) -> Self {
+        Self::Invalid(reason.to_string())
     }
 }
 
-impl From<Refused> for OperationError {
-    fn from(refused: Refused) -> Self {
+impl From<Rejected> for OperationError {
+    fn from(refused: Rejected) -> Self {
         Self::Refused(Box::new(refused))
     }
 }

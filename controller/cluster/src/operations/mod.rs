@@ -17,13 +17,13 @@ pub mod volume_update;
 
 use futures_util::future::BoxFuture;
 use stor_api::objects::Plan;
-use stor_catalogue::{Action, Outcome, Refused};
+use stor_catalogue::{Action, Outcome, Rejected};
 
 pub use error::{Explanation, OperationError};
 
-use crate::cluster::{Context, Look};
+use crate::cluster::{Context, ReadView};
 
-/// How often an operation starts over because its placement was stale.
+/// Maximum number of attempts for an operation whose placement turns out to be stale.
 const MAX_ATTEMPTS: u32 = 8;
 
 /// The result of a step of an operation.
@@ -32,7 +32,7 @@ pub type Result<T> = std::result::Result<T, OperationError>;
 /// An operation in progress. It is boxed so that it is compiled here, and not again in each crate that awaits it.
 pub type Running<'a> = BoxFuture<'a, Result<Done>>;
 
-/// How an operation ended.
+/// The result of a successful operation.
 #[derive(Debug)]
 pub enum Done {
     /// A dry run: what the operation would do.
@@ -59,8 +59,8 @@ fn plan(steps: Vec<String>) -> Plan {
 }
 
 /// Checks `action` and returns `plan`, without its steps if the action would change nothing.
-async fn preview(look: &mut Look, action: &Action, mut plan: Plan) -> Result<Done> {
-    if look.check(action).await?? == Outcome::Unchanged {
+async fn preview(view: &mut ReadView, action: &Action, mut plan: Plan) -> Result<Done> {
+    if view.check(action).await?? == Outcome::Unchanged {
         plan.steps.clear();
     }
     Ok(Done::Planned(plan))
@@ -70,13 +70,13 @@ async fn preview(look: &mut Look, action: &Action, mut plan: Plan) -> Result<Don
 async fn propose_placed(ctx: &Context, action: Action) -> Result<Option<Outcome>> {
     match ctx.propose(action).await? {
         Ok(outcome) => Ok(Some(outcome)),
-        Err(Refused::PlacementStale { .. }) => Ok(None),
+        Err(Rejected::PlacementStale { .. }) => Ok(None),
         Err(refused) => Err(refused.into()),
     }
 }
 
 /// The error after [`MAX_ATTEMPTS`] stale placements.
 fn contended() -> OperationError {
-    let why = "other volumes were placed at the same time, again and again".into();
-    Refused::PlacementStale { why }.into()
+    let reason = "too many conflicts with volumes that were placed at the same time".into();
+    Rejected::PlacementStale { reason }.into()
 }

@@ -1,66 +1,68 @@
-//! The inputs of a placement, and its verdicts as the caller may see them.
+//! The inputs of a placement, and its decisions filtered for the caller.
 
 use stor_api::objects::PlacementVerdict;
 use stor_catalogue::{load, tenant};
 use tokio::sync::watch;
 
 use super::{Explanation, OperationError, Result};
-use crate::cluster::{Context, Look};
-use crate::placement::{self, Verdict};
+use crate::cluster::{Context, ReadView};
+use crate::placement::{self, Decision};
 
 /// The nodes and pools that a placement chooses from.
-pub(super) async fn inventory(look: &mut Look) -> Result<Vec<placement::Node>> {
-    let nodes = load::nodes(look.rows()).await?;
-    let pools = load::pools(look.rows()).await?;
-    let tenants = tenant::all(look.rows()).await?;
-    Ok(placement::nodes(&nodes, &pools, &tenants, &look.seen))
+pub(super) async fn inventory(view: &mut ReadView) -> Result<Vec<placement::Node>> {
+    let nodes = load::nodes(view.rows()).await?;
+    let pools = load::pools(view.rows()).await?;
+    let tenants = tenant::all(view.rows()).await?;
+    Ok(placement::nodes(&nodes, &pools, &tenants, &view.observations))
 }
 
-/// The verdicts that the caller may see: a tenant does not learn of pools that are closed to it.
-pub(super) fn visible(look: &Look, verdicts: Vec<Verdict>) -> Vec<PlacementVerdict> {
-    verdicts
+/// The placement decisions that the caller may see. Pools that a tenant may not use are hidden from it.
+pub(super) fn visible(view: &ReadView, decisions: Vec<Decision>) -> Vec<PlacementVerdict> {
+    decisions
         .into_iter()
-        .filter(|verdict| look.tenant().is_none() || verdict.reason != placement::CLOSED)
-        .map(|verdict| PlacementVerdict {
-            node: verdict.node,
-            pool: verdict.pool,
-            chosen: verdict.chosen,
-            reason: verdict.reason,
+        .filter(|decision| view.tenant().is_none() || decision.reason != placement::CLOSED)
+        .map(|decision| PlacementVerdict {
+            node: decision.node,
+            pool: decision.pool,
+            chosen: decision.chosen,
+            reason: decision.reason,
         })
         .collect()
 }
 
-/// A failed placement. Its detail repeats the verdicts in one sentence, for clients that show no table.
+/// Builds the error for a failed placement. Its detail repeats the decisions in one sentence, for clients
+/// that show no table.
 pub(super) fn no_placement(
-    look: &Look,
+    view: &ReadView,
     title: String,
     remedy: &str,
-    verdicts: Vec<Verdict>,
+    decisions: Vec<Decision>,
 ) -> OperationError {
-    let no_nodes = verdicts.is_empty();
-    let verdicts = visible(look, verdicts);
+    let no_nodes = decisions.is_empty();
+    let decisions = visible(view, decisions);
     let detail = if no_nodes {
         "No node is registered.".to_owned()
     } else {
-        let each = verdicts
+        let each = decisions
             .iter()
-            .map(|verdict| format!("{}: {}", verdict.node, verdict.reason));
+            .map(|decision| format!("{}: {}", decision.node, decision.reason));
         format!("{}.", each.collect::<Vec<_>>().join("; "))
     };
-    OperationError::NoPlacement(Explanation::boxed(title, detail, remedy), verdicts)
+    OperationError::NoPlacement(Explanation::boxed(title, detail, remedy), decisions)
 }
 
 /// Returns `error`, unless a placement failed while a new leader still waits for nodes to connect. In that case
 /// it waits for the next report, and the caller tries again.
 pub(super) async fn retry_if_nodes_may_connect(
     ctx: &Context,
-    look: Look,
+    view: ReadView,
     reports: &mut watch::Receiver<u64>,
     error: OperationError,
 ) -> Result<()> {
     // The read transaction must not stay open during the wait.
-    let seen = look.end();
-    if matches!(error, OperationError::NoPlacement(..)) && ctx.cluster().may_still_come(&seen, reports).await
+    let observed = view.end();
+    if matches!(error, OperationError::NoPlacement(..))
+        && ctx.cluster().wait_for_expected_nodes(&observed, reports).await
     {
         return Ok(());
     }

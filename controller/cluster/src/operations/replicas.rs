@@ -4,31 +4,31 @@ use stor_api::objects::{PlacementVerdict, Plan, ReplicaSpec};
 use stor_catalogue::command::Placement;
 use stor_catalogue::{Action, Outcome, load, row};
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::Member;
+use stor_replication::volume_row::ReplicaEntry;
 
-use super::lookup::need_volume;
+use super::lookup::require_volume;
 use super::placing::{inventory, no_placement, visible};
 use super::{
     Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, plan, preview,
     propose_placed,
 };
-use crate::cluster::{Context, Look};
+use crate::cluster::{Context, ReadView};
 use crate::{placement, status};
 
 /// Adds a replica to a volume, optionally in place of another one.
 pub fn add<'a>(ctx: &'a Context, name: &'a str, spec: &'a ReplicaSpec, options: Options) -> Running<'a> {
     Box::pin(async move {
         for _ in 0..MAX_ATTEMPTS {
-            let mut look = ctx.look().await?;
-            let volume = need_volume(&mut look, name).await?;
-            if is_under_way(&volume, spec)? {
+            let mut view = ctx.read_view().await?;
+            let volume = require_volume(&mut view, name).await?;
+            if is_already_moving(&volume, spec)? {
                 return Ok(if options.dry_run {
                     Done::Planned(plan(Vec::new()))
                 } else {
                     Done::Applied(Outcome::Unchanged)
                 });
             }
-            let (placement, verdicts) = place(&mut look, &volume, spec).await?;
+            let (placement, decisions) = place(&mut view, &volume, spec).await?;
             let steps = steps(&volume, spec, &placement);
             let action = Action::PlaceReplica {
                 volume: volume.row.volume,
@@ -37,16 +37,16 @@ pub fn add<'a>(ctx: &'a Context, name: &'a str, spec: &'a ReplicaSpec, options: 
             };
             if options.dry_run {
                 return preview(
-                    &mut look,
+                    &mut view,
                     &action,
                     Plan {
                         steps,
-                        placement: verdicts,
+                        placement: decisions,
                     },
                 )
                 .await;
             }
-            drop(look);
+            drop(view);
             if let Some(outcome) = propose_placed(ctx, action).await? {
                 return Ok(Done::Applied(outcome));
             }
@@ -55,38 +55,40 @@ pub fn add<'a>(ctx: &'a Context, name: &'a str, spec: &'a ReplicaSpec, options: 
     })
 }
 
-/// Marks a replica for removal. The volume's engine removes it as soon as no data is lost by that.
+/// Marks a replica for removal. The volume's engine removes it as soon as that loses no data.
 pub fn remove<'a>(ctx: &'a Context, name: &'a str, replica: ReplicaId, options: Options) -> Running<'a> {
     Box::pin(async move {
-        let mut look = ctx.look().await?;
-        let volume = need_volume(&mut look, name).await?;
+        let mut view = ctx.read_view().await?;
+        let volume = require_volume(&mut view, name).await?;
         let Some(member) = volume.row.replicas.get(&replica) else {
             return Err(OperationError::NotFound(format!(
                 "replica {replica} of volume {name}"
             )));
         };
         if !options.force {
-            refuse_loss(&volume, &[replica], &look)?;
+            reject_data_loss(&volume, &[replica], &view)?;
         }
-        let action = Action::LeaveReplica {
+        let action = Action::RemoveReplica {
             volume: volume.row.volume,
             replica,
         };
         if options.dry_run {
-            let step = format!("take the replica on node {} away from volume {name}", member.node);
-            return preview(&mut look, &action, plan(vec![step])).await;
+            let step = format!("remove the replica on node {} from volume {name}", member.node);
+            return preview(&mut view, &action, plan(vec![step])).await;
         }
-        drop(look);
+        drop(view);
         Ok(Done::Applied(ctx.propose(action).await??))
     })
 }
 
-/// Whether another replica takes the place of that one already, where it was asked for.
-fn is_under_way(volume: &row::Volume, spec: &ReplicaSpec) -> Result<bool> {
-    let mut places = volume.places.iter();
-    let replaces =
-        |place: &row::Place| place.replaces.is_some() && place.replaces == spec.replaces.map(ReplicaId);
-    let Some((id, place)) = places.find(|(_, place)| replaces(place)) else {
+/// Whether the replica is already being moved to the requested location. Fails if it is being moved
+/// elsewhere.
+fn is_already_moving(volume: &row::Volume, spec: &ReplicaSpec) -> Result<bool> {
+    let mut locations = volume.locations.iter();
+    let replaces = |location: &row::ReplicaLocation| {
+        location.replaces.is_some() && location.replaces == spec.replaces.map(ReplicaId)
+    };
+    let Some((id, location)) = locations.find(|(_, location)| replaces(location)) else {
         return Ok(false);
     };
     let node = volume
@@ -94,22 +96,23 @@ fn is_under_way(volume: &row::Volume, spec: &ReplicaSpec) -> Result<bool> {
         .replicas
         .get(id)
         .map_or("", |member| member.node.as_str());
-    let agrees = |wanted: &Option<String>, is: &str| wanted.as_ref().is_none_or(|wanted| wanted == is);
-    if agrees(&spec.node, node) && agrees(&spec.pool, &place.pool) {
+    let matches =
+        |wanted: &Option<String>, actual: &str| wanted.as_ref().is_none_or(|wanted| wanted == actual);
+    if matches(&spec.node, node) && matches(&spec.pool, &location.pool) {
         return Ok(true);
     }
-    let (name, pool) = (&volume.name, &place.pool);
-    let title = format!("the replica of volume {name} is on its way to node {node} (pool {pool}) already");
-    let detail = "One replica can take the place of another, not two.";
+    let (name, pool) = (&volume.name, &location.pool);
+    let title = format!("the replica of volume {name} is already being moved to node {node} (pool {pool})");
+    let detail = "A replica can have only one replacement at a time.";
     let remedy =
-        format!("wait until it is there, or give it up first: storctl replica remove {name} --id {id}");
+        format!("wait for the move to finish, or cancel it first: storctl replica remove {name} --id {id}");
     Err(OperationError::AlreadyMoving(Explanation::boxed(
         title, detail, remedy,
     )))
 }
 
 async fn place(
-    look: &mut Look,
+    view: &mut ReadView,
     volume: &row::Volume,
     spec: &ReplicaSpec,
 ) -> Result<(Placement, Vec<PlacementVerdict>)> {
@@ -121,78 +124,85 @@ async fn place(
         )));
     }
     if let Some(node) = &spec.node
-        && load::node(look.rows(), node).await?.is_none()
+        && load::node(view.rows(), node).await?.is_none()
     {
         return Err(OperationError::NotFound(format!("node {node}")));
     }
-    let class = match &volume.wish.class {
-        Some(class) => load::class(look.rows(), class).await?.map(|class| class.wish),
+    let class = match &volume.spec.class {
+        Some(class) => load::class(view.rows(), class).await?.map(|class| class.spec),
         None => None,
     };
-    let asked = placement::Asked {
+    let constraints = placement::ReplicaConstraints {
         node: spec.node.clone(),
         pool: spec.pool.clone(),
         replaces,
     };
-    let nodes = inventory(look).await?;
-    let refused = |said: Vec<placement::Verdict>| {
-        let title = format!("no node can take a further replica of volume {}", volume.name);
+    let nodes = inventory(view).await?;
+    let refused = |decisions: Vec<placement::Decision>| {
+        let title = format!(
+            "cannot add a replica to volume {}: no node can hold it",
+            volume.name
+        );
         no_placement(
-            look,
+            view,
             title,
-            "add or bring back a node or pool that satisfies the rules",
-            said,
+            "add a node or pool that satisfies the placement rules, or bring one back online",
+            decisions,
         )
     };
-    let found = placement::further(volume, class.as_ref(), &asked, &nodes);
-    let found = found.map_err(|refusal| refused(refusal.verdicts))?;
-    let said = found.verdicts.clone();
-    let placement = placement::placed(found).ok_or_else(|| refused(said.clone()))?;
-    Ok((placement, visible(look, said)))
+    let found = placement::place_additional(volume, class.as_ref(), &constraints, &nodes);
+    let found = found.map_err(|rejection| refused(rejection.decisions))?;
+    let decisions = found.decisions.clone();
+    let placement = placement::single_placement(found).ok_or_else(|| refused(decisions.clone()))?;
+    Ok((placement, visible(view, decisions)))
 }
 
 fn steps(volume: &row::Volume, spec: &ReplicaSpec, placement: &Placement) -> Vec<String> {
     let (node, pool) = (&placement.node, &placement.pool);
     let mut steps = vec![
         format!(
-            "make a replica of volume {} in pool {pool} on node {node}",
+            "create a replica of volume {} in pool {pool} on node {node}",
             volume.name
         ),
-        "copy to it what is used, while the volume goes on".to_owned(),
+        "copy the allocated data to it while the volume stays available".to_owned(),
     ];
     let old = spec
         .replaces
         .and_then(|old| volume.row.replicas.get(&ReplicaId(old)));
     if let Some(old) = old {
         steps.push(format!(
-            "let the replica on node {} go when the new one is in sync",
+            "remove the replica on node {} when the new replica is in sync",
             old.node
         ));
     }
     steps
 }
 
-/// The last replicas that can be reached are not given away without being told so twice.
-pub fn refuse_loss(volume: &row::Volume, gone: &[ReplicaId], look: &Look) -> Result<()> {
-    let stays = |one: &stor_api::objects::Replica| gone.iter().all(|gone| gone.0 != one.id);
-    let good = |one: &stor_api::objects::Replica| {
-        stays(one)
-            && one.state == stor_api::objects::ReplicaState::InSync
-            && !one.leaving
-            && !status::is_rolled_back(volume, ReplicaId(one.id), &look.seen)
+/// Rejects the removal of replicas if no reachable in-sync replica would remain. Callers skip this check for
+/// a forced request.
+pub fn reject_data_loss(volume: &row::Volume, removed: &[ReplicaId], view: &ReadView) -> Result<()> {
+    let stays = |replica: &stor_api::objects::Replica| removed.iter().all(|removed| removed.0 != replica.id);
+    let usable = |replica: &stor_api::objects::Replica| {
+        stays(replica)
+            && replica.state == stor_api::objects::ReplicaState::InSync
+            && !replica.leaving
+            && !status::is_rolled_back(volume, ReplicaId(replica.id), &view.observations)
     };
-    let members = gone.iter().filter_map(|gone| volume.row.replicas.get(gone));
-    // One that is behind may be all that is left.
-    let nothing = members.into_iter().all(Member::is_new);
-    if nothing || status::replicas(volume, &look.seen).iter().any(good) {
+    let members = removed
+        .iter()
+        .filter_map(|removed| volume.row.replicas.get(removed));
+    // Only replicas that were never in sync are exempt. An out-of-sync replica may hold the only remaining
+    // data.
+    let all_new = members.into_iter().all(ReplicaEntry::is_new);
+    if all_new || status::replicas(volume, &view.observations).iter().any(usable) {
         return Ok(());
     }
     let title = format!(
-        "no other replica of volume {} is in sync and can be reached",
+        "no other replica of volume {} is in sync and reachable",
         volume.name
     );
-    let detail = "What only this one has would be lost.";
-    let remedy = "bring the other nodes back, or add a replica and wait until it is in sync";
+    let detail = "Data that exists only on this replica would be lost.";
+    let remedy = "bring the other nodes back online, or add a replica and wait until it is in sync";
     Err(OperationError::LastReplica(Explanation::boxed(
         title, detail, remedy,
     )))

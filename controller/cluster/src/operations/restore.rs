@@ -2,20 +2,20 @@
 
 use stor_api::objects::RestoreSpec;
 use stor_api::{name, size};
-use stor_catalogue::command::{CloneWish, NewVolume, Placement, Restore, VolumeWish};
+use stor_catalogue::command::{CloneSpec, NewVolume, Placement, Restore, StoredVolumeSpec};
 use stor_catalogue::feature_version::FAULT_RECOVERY;
 use stor_catalogue::row::Volume;
-use stor_catalogue::snapshot::{self, Copy, CopyPhase, Snapshot};
+use stor_catalogue::snapshot::{self, Snapshot, SnapshotReplica, SnapshotReplicaPhase};
 use stor_catalogue::{Action, load};
 use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
 use uuid::Uuid;
 
-use super::lookup::{class_of, need_snapshot};
+use super::lookup::{class_of, require_snapshot};
 use super::placing::{inventory, no_placement, retry_if_nodes_may_connect};
 use super::restore_targets::{is_readable, targets};
-use super::volume_create::{checked, min_in_sync};
+use super::volume_create::{min_in_sync, normalize_spec};
 use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, plan, propose_placed};
-use crate::cluster::{Context, Look};
+use crate::cluster::{Context, ReadView};
 use crate::placement;
 
 /// Creates a volume from the snapshot `volume@name`.
@@ -31,21 +31,21 @@ pub fn restore<'a>(
         let mut reports = ctx.cluster().observed.changes();
         let mut attempts = 0;
         while attempts < MAX_ATTEMPTS {
-            let mut look = ctx.look().await?;
-            let row = need_snapshot(&mut look, volume, name).await?;
-            let action = match draft(&mut look, &row, spec).await {
+            let mut view = ctx.read_view().await?;
+            let row = require_snapshot(&mut view, volume, name).await?;
+            let action = match draft(&mut view, &row, spec).await {
                 Ok(restore) => Action::RestoreSnapshot(restore),
                 Err(error) => {
-                    retry_if_nodes_may_connect(ctx, look, &mut reports, error).await?;
+                    retry_if_nodes_may_connect(ctx, view, &mut reports, error).await?;
                     continue;
                 }
             };
             if options.dry_run {
-                look.check(&action).await??;
-                let step = format!("make volume {} of snapshot {volume}@{name}", spec.name);
+                view.check(&action).await??;
+                let step = format!("create volume {} from snapshot {volume}@{name}", spec.name);
                 return Ok(Done::Planned(plan(vec![step])));
             }
-            drop(look);
+            drop(view);
             if let Some(outcome) = propose_placed(ctx, action).await? {
                 return Ok(Done::Applied(outcome));
             }
@@ -55,40 +55,45 @@ pub fn restore<'a>(
     })
 }
 
-/// The volume a snapshot was made for, as it would be made now. The same volume every time, wherever it is placed.
-pub(crate) async fn draft_clone(look: &mut Look, one: &Snapshot, wish: &CloneWish) -> Result<Restore> {
+/// Drafts the restore that creates a clone from its temporary snapshot. Every draft has the same volume id
+/// and lineage, whatever its placement.
+pub(crate) async fn draft_clone(
+    view: &mut ReadView,
+    snapshot_row: &Snapshot,
+    clone_spec: &CloneSpec,
+) -> Result<Restore> {
     let spec = RestoreSpec {
-        name: wish.name.clone(),
-        size_bytes: wish.size,
-        class: wish.class.clone(),
-        replicas: wish.replicas,
-        pool: wish.pool.clone(),
-        tags: wish.tags.clone(),
-        spread: wish.spread.clone(),
-        together: wish.together.clone(),
-        min_in_sync: wish.min_in_sync,
+        name: clone_spec.name.clone(),
+        size_bytes: clone_spec.size,
+        class: clone_spec.class.clone(),
+        replicas: clone_spec.replicas,
+        pool: clone_spec.pool.clone(),
+        tags: clone_spec.tags.clone(),
+        spread: clone_spec.anti_affinity.clone(),
+        together: clone_spec.affinity.clone(),
+        min_in_sync: clone_spec.min_in_sync,
     };
-    let mut restore = draft(look, one, &spec).await?;
-    (restore.new.id, restore.new.lineage) = (wish.id, wish.lineage);
+    let mut restore = draft(view, snapshot_row, &spec).await?;
+    (restore.new.id, restore.new.lineage) = (clone_spec.id, clone_spec.lineage);
     Ok(restore)
 }
 
-/// What is asked for of a volume that is made of something of `source` bytes, whose it is.
-pub fn wish_of(spec: &RestoreSpec, source: u64, tenant: Option<String>) -> Result<VolumeWish> {
-    checked(VolumeWish {
+/// Builds the spec of a volume that belongs to `tenant` and is restored from a source of `source` bytes.
+pub fn volume_spec(spec: &RestoreSpec, source: u64, tenant: Option<String>) -> Result<StoredVolumeSpec> {
+    normalize_spec(StoredVolumeSpec {
         size: size_of(spec, source)?,
         class: spec.class.clone(),
         replicas: spec.replicas,
         pool: spec.pool.clone(),
         tags: spec.tags.clone(),
-        spread: spec.spread.clone(),
-        together: spec.together.clone(),
+        anti_affinity: spec.spread.clone(),
+        affinity: spec.together.clone(),
         min_in_sync: spec.min_in_sync,
         tenant,
     })
 }
 
-/// The size of what is made of something that has `source` bytes.
+/// The size of a volume that is restored from a source of `source` bytes.
 fn size_of(spec: &RestoreSpec, source: u64) -> Result<u64> {
     let Some(wanted) = spec.size_bytes else {
         return Ok(source);
@@ -97,118 +102,137 @@ fn size_of(spec: &RestoreSpec, source: u64) -> Result<u64> {
     if bytes >= source {
         return Ok(bytes);
     }
-    let (wanted, least) = (size::format(bytes), size::format(source));
+    let (wanted, minimum) = (size::format(bytes), size::format(source));
     let title = format!(
-        "volume {} can't have {wanted}: what it is made of has {least}",
+        "cannot create volume {} with size {wanted}: its source is larger ({minimum})",
         spec.name
     );
     Err(OperationError::Smaller(title))
 }
 
-/// The volume as it would be made now: see [`placement::begin`].
-async fn draft(look: &mut Look, row: &Snapshot, spec: &RestoreSpec) -> Result<Restore> {
+/// Drafts the restore for the current state of the cluster. See [`placement::place_from_snapshot`].
+async fn draft(view: &mut ReadView, row: &Snapshot, spec: &RestoreSpec) -> Result<Restore> {
     let new = NewVolume {
         id: VolumeId(Uuid::now_v7()),
         name: spec.name.clone(),
         lineage: Lineage(Uuid::new_v4()),
-        wish: wish_of(spec, row.size, row.tenant.clone())?,
+        spec: volume_spec(spec, row.size, row.tenant.clone())?,
         min_in_sync: 1,
         placements: Vec::new(),
     };
     let restore = unplaced(new, row);
     let copies = ready_copies(row);
-    if copies.is_empty() || load::volume_named(look.rows(), &spec.name).await?.is_some() {
-        // Whether it is this one, and why there are none, is told where it is applied.
+    if copies.is_empty() || load::volume_named(view.rows(), &spec.name).await?.is_some() {
+        // Applying the command decides whether an existing volume matches the request, and reports why no
+        // snapshot replica is ready.
         return Ok(restore);
     }
-    let class = class_of(look, &restore.new.wish).await?;
-    let mut wish = placement::wish(&restore.new.wish, class.as_ref());
+    let class = class_of(view, &restore.new.spec).await?;
+    let mut placement_spec = placement::placement_spec(&restore.new.spec, class.as_ref());
     if spec.replicas.is_none() && class.is_none() {
-        wish.replicas = kept(look, row).await?.unwrap_or(copies.len());
+        placement_spec.replicas = source_replica_count(view, row).await?.unwrap_or(copies.len());
     }
-    place(look, row, wish, restore).await
+    place(view, row, placement_spec, restore).await
 }
 
-/// The restore of a volume whose replicas could not be created, placed as it would be now.
-pub(crate) async fn draft_again(look: &mut Look, row: &Snapshot, volume: &Volume) -> Result<Restore> {
-    let class = class_of(look, &volume.wish).await?;
-    let mut wish = placement::wish(&volume.wish, class.as_ref());
-    wish.replicas = volume.places.len() - volume.places.values().filter_map(|place| place.replaces).count();
+/// Drafts a new placement for a restored volume whose replicas could not be created.
+pub(crate) async fn draft_retry(view: &mut ReadView, row: &Snapshot, volume: &Volume) -> Result<Restore> {
+    let class = class_of(view, &volume.spec).await?;
+    let mut placement_spec = placement::placement_spec(&volume.spec, class.as_ref());
+    placement_spec.replicas = volume.locations.len()
+        - volume
+            .locations
+            .values()
+            .filter_map(|location| location.replaces)
+            .count();
     let new = NewVolume {
         id: volume.row.volume,
         name: volume.name.clone(),
         lineage: volume.row.lineage,
-        wish: volume.wish.clone(),
+        spec: volume.spec.clone(),
         min_in_sync: volume.row.min_in_sync,
         placements: Vec::new(),
     };
-    place(look, row, wish, unplaced(new, row)).await
+    place(view, row, placement_spec, unplaced(new, row)).await
 }
 
 fn unplaced(new: NewVolume, row: &Snapshot) -> Restore {
     Restore {
         new,
         snapshot: row.id,
-        copies: Vec::new(),
+        sources: Vec::new(),
         replaces: Vec::new(),
         transfer: false,
     }
 }
 
-fn ready_copies(row: &Snapshot) -> Vec<(ReplicaId, &Copy)> {
+fn ready_copies(row: &Snapshot) -> Vec<(ReplicaId, &SnapshotReplica)> {
     let ready = row
-        .copies
+        .replicas
         .iter()
-        .filter(|(_, copy)| copy.phase == CopyPhase::Ready);
+        .filter(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready);
     ready.map(|(replica, copy)| (*replica, copy)).collect()
 }
 
-/// Fills in the placements: beside the snapshot if any of its pools can take a replica, otherwise by a transfer.
+/// Fills in the placements: next to the snapshot if any of its pools can take a replica, otherwise with a
+/// transfer.
 async fn place(
-    look: &mut Look,
+    view: &mut ReadView,
     row: &Snapshot,
-    mut wish: placement::Wish,
+    mut spec: placement::PlacementSpec,
     mut restore: Restore,
 ) -> Result<Restore> {
     let copies = ready_copies(row);
-    wish.clones = snapshot::clones_by_pool(look.rows(), row).await?;
-    let nodes = inventory(look).await?;
-    let may_transfer = load::level(look.rows()).await? >= FAULT_RECOVERY && is_readable(row, &look.seen);
-    let local = placement::begin(&wish, &copies, &targets(&nodes, row, &look.seen, false));
+    spec.clones = snapshot::clones_by_pool(view.rows(), row).await?;
+    let nodes = inventory(view).await?;
+    let may_transfer =
+        load::feature_version(view.rows()).await? >= FAULT_RECOVERY && is_readable(row, &view.observations);
+    let local =
+        placement::place_from_snapshot(&spec, &copies, &targets(&nodes, row, &view.observations, false));
     restore.transfer = local.is_err() && may_transfer;
     let found = if restore.transfer {
-        placement::begin_by_transfer(&wish, &targets(&nodes, row, &look.seen, true))
+        placement::place_by_transfer(&spec, &targets(&nodes, row, &view.observations, true))
     } else {
         local
     };
-    let begun = found.map_err(|refusal| {
-        let title = format!("volume {} can't be made of snapshot {}", restore.new.name, row.title());
+    let replicas = found.map_err(|rejection| {
+        let title = format!(
+            "cannot create volume {} from snapshot {}",
+            restore.new.name,
+            row.full_name()
+        );
         let remedy = if may_transfer {
-            "add or bring back a node or pool that satisfies the rules, free some space, or ask for fewer replicas"
+            "add a node or pool that satisfies the placement rules or bring one back online, free some \
+             space, or request fewer replicas"
         } else {
-            "bring back a node that has a copy of the snapshot, make room there, or ask for fewer replicas"
+            "bring a node that holds the snapshot back online, free space on it, or request fewer replicas"
         };
-        no_placement(look, title, remedy, refusal.verdicts)
+        no_placement(view, title, remedy, rejection.decisions)
     })?;
-    restore.new.min_in_sync = min_in_sync(restore.new.wish.min_in_sync, wish.replicas)?;
-    for one in begun {
-        restore.new.placements.push(Placement::from(one.place));
-        restore.copies.push(one.of);
-        restore.replaces.push(one.replaces);
+    restore.new.min_in_sync = min_in_sync(restore.new.spec.min_in_sync, spec.replicas)?;
+    for replica in replicas {
+        restore.new.placements.push(Placement::from(replica.location));
+        restore.sources.push(replica.source);
+        restore.replaces.push(replica.replaces);
     }
     Ok(restore)
 }
 
-/// The replicas that the volume has and keeps which it is a snapshot of.
-async fn kept(look: &mut Look, row: &Snapshot) -> Result<Option<usize>> {
-    let found = load::volumes(look.rows(), &[row.volume.to_string()]).await?;
+/// The number of replicas of the snapshot's volume, without those that are being removed or replaced.
+async fn source_replica_count(view: &mut ReadView, row: &Snapshot) -> Result<Option<usize>> {
+    let found = load::volumes(view.rows(), &[row.volume.to_string()]).await?;
     let Some(volume) = found.first() else {
         return Ok(None);
     };
-    let stays = |id: &ReplicaId| volume.places.values().all(|place| place.replaces != Some(*id));
+    let stays = |id: &ReplicaId| {
+        volume
+            .locations
+            .values()
+            .all(|location| location.replaces != Some(*id))
+    };
     let replicas = volume.row.replicas.iter();
     let count = replicas
-        .filter(|(id, member)| !member.leaving && stays(id))
+        .filter(|(id, member)| !member.pending_removal && stays(id))
         .count();
     Ok(Some(count).filter(|count| *count > 0))
 }

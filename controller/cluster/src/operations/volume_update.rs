@@ -7,14 +7,14 @@ use stor_api::{name, size};
 use stor_catalogue::command::{self, Placement};
 use stor_catalogue::{Action, row};
 
-use super::lookup::need_volume;
+use super::lookup::require_volume;
 use super::placing::inventory;
 use super::volume_create::min_in_sync;
 use super::{
     Done, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, class_change, contended, plan,
     preview, propose_placed,
 };
-use crate::cluster::{Context, Look};
+use crate::cluster::{Context, ReadView};
 use crate::placement;
 
 /// Changes the size, the minimum of in-sync replicas, the properties, the limits or the class of a volume.
@@ -27,16 +27,16 @@ pub fn update<'a>(
     options: Options,
 ) -> Running<'a> {
     Box::pin(async move {
-        let named = [
+        let fields_set = [
             wanted.size_bytes.is_some(),
             wanted.min_in_sync.is_some(),
             wanted.properties.is_some(),
             wanted.limits.is_some(),
             wanted.class.is_some(),
         ];
-        if named.into_iter().filter(|is| *is).count() != 1 {
+        if fields_set.into_iter().filter(|is_set| *is_set).count() != 1 {
             return Err(OperationError::invalid(
-                "a change names one of size_bytes, min_in_sync, properties, limits and class",
+                "a change must set exactly one of size_bytes, min_in_sync, properties, limits and class",
             ));
         }
         if let Some(class) = &wanted.class {
@@ -45,18 +45,18 @@ pub fn update<'a>(
         let bytes = wanted.size_bytes.map(size::check_volume).transpose();
         let bytes = bytes.map_err(OperationError::invalid)?;
         for _ in 0..MAX_ATTEMPTS {
-            let mut look = ctx.look().await?;
-            let volume = need_volume(&mut look, name).await?;
+            let mut view = ctx.read_view().await?;
+            let volume = require_volume(&mut view, name).await?;
             let (action, steps) = match (bytes, wanted.limits, &wanted.properties) {
-                (Some(bytes), ..) => grow_to(&mut look, &volume, expect, bytes).await?,
-                (None, Some(limits), _) => limit(&volume, expect, limits),
-                (None, None, Some(properties)) => describe(&volume, expect, properties)?,
-                (None, None, None) => least_in_sync(&volume, expect, wanted.min_in_sync)?,
+                (Some(bytes), ..) => grow_to(&mut view, &volume, expect, bytes).await?,
+                (None, Some(limits), _) => set_limits(&volume, expect, limits),
+                (None, None, Some(properties)) => set_properties(&volume, expect, properties)?,
+                (None, None, None) => set_min_in_sync(&volume, expect, wanted.min_in_sync)?,
             };
             if options.dry_run {
-                return preview(&mut look, &action, plan(steps)).await;
+                return preview(&mut view, &action, plan(steps)).await;
             }
-            drop(look);
+            drop(view);
             if let Some(outcome) = propose_placed(ctx, action).await? {
                 return Ok(Done::Applied(outcome));
             }
@@ -66,7 +66,7 @@ pub fn update<'a>(
 }
 
 async fn grow_to(
-    look: &mut Look,
+    view: &mut ReadView,
     volume: &row::Volume,
     expect: Option<u64>,
     bytes: u64,
@@ -77,37 +77,37 @@ async fn grow_to(
         expect,
         size: bytes,
         pools: if grows {
-            room(look, volume, bytes).await?
+            check_capacity(view, volume, bytes).await?
         } else {
             Vec::new()
         },
     };
-    Ok((action, growth(volume, bytes)))
+    Ok((action, grow_steps(volume, bytes)))
 }
 
-fn limit(volume: &row::Volume, expect: Option<u64>, limits: Limits) -> (Action, Vec<String>) {
-    let some = |most: Option<u64>| most.filter(|most| *most > 0);
-    let action = Action::LimitVolume {
+fn set_limits(volume: &row::Volume, expect: Option<u64>, limits: Limits) -> (Action, Vec<String>) {
+    let nonzero = |max: Option<u64>| max.filter(|max| *max > 0);
+    let action = Action::SetRateLimits {
         name: volume.name.clone(),
         expect,
-        limits: command::Limits {
-            requests: some(limits.iops),
-            bytes: some(limits.bytes_per_second),
+        limits: command::RateLimits {
+            requests: nonzero(limits.iops),
+            bytes: nonzero(limits.bytes_per_second),
         },
     };
     (
         action,
-        vec![format!("change the limits of volume {}", volume.name)],
+        vec![format!("change the rate limits of volume {}", volume.name)],
     )
 }
 
-fn describe(
+fn set_properties(
     volume: &row::Volume,
     expect: Option<u64>,
     properties: &BTreeMap<String, String>,
 ) -> Result<(Action, Vec<String>)> {
     name::check_properties(properties).map_err(OperationError::invalid)?;
-    let action = Action::DescribeVolume {
+    let action = Action::SetVolumeProperties {
         name: volume.name.clone(),
         expect,
         properties: properties.clone(),
@@ -118,38 +118,39 @@ fn describe(
     ))
 }
 
-fn least_in_sync(
+fn set_min_in_sync(
     volume: &row::Volume,
     expect: Option<u64>,
     wanted: Option<u8>,
 ) -> Result<(Action, Vec<String>)> {
-    let least = min_in_sync(wanted, volume.row.replicas.len())?;
-    let action = Action::SetLeastInSync {
+    let min = min_in_sync(wanted, volume.row.replicas.len())?;
+    let action = Action::SetMinInSync {
         name: volume.name.clone(),
         expect,
-        least,
+        min,
     };
     let step = format!(
-        "write volume {} with at least {least} replicas in sync, instead of {}",
+        "set min-in-sync of volume {} to {min} (currently {})",
         volume.name, volume.row.min_in_sync
     );
     Ok((action, vec![step]))
 }
 
-/// What the pools of its replicas may promise; refused by the first that may not promise so much.
-async fn room(look: &mut Look, volume: &row::Volume, bytes: u64) -> Result<Vec<Placement>> {
-    let more = bytes.saturating_sub(volume.row.size.max(volume.grow_to.unwrap_or(0)));
-    let nodes = inventory(look).await?;
+/// Checks that the pool of each replica can provision the new size, and returns the pools with their
+/// provisioning limits. Fails at the first pool that cannot.
+async fn check_capacity(view: &mut ReadView, volume: &row::Volume, bytes: u64) -> Result<Vec<Placement>> {
+    let additional = bytes.saturating_sub(volume.row.size.max(volume.grow_to.unwrap_or(0)));
+    let nodes = inventory(view).await?;
     let mut pools = Vec::new();
     for (id, member) in &volume.row.replicas {
-        let Some(place) = volume.places.get(id) else {
+        let Some(location) = volume.locations.get(id) else {
             continue;
         };
         let node = nodes.iter().find(|node| node.name == member.node);
-        let pool = node.and_then(|node| node.pools.iter().find(|pool| pool.name == place.pool));
+        let pool = node.and_then(|node| node.pools.iter().find(|pool| pool.name == location.pool));
         if let Some(reason) = pool.and_then(|pool| pool.too_large(bytes)) {
-            let title = format!("volume {} can't grow to {}", volume.name, size::format(bytes));
-            let detail = format!("Pool {} on node {}: {reason}.", place.pool, member.node);
+            let title = format!("cannot grow volume {} to {}", volume.name, size::format(bytes));
+            let detail = format!("Pool {} on node {}: {reason}.", location.pool, member.node);
             let remedy = format!(
                 "choose a smaller size, or move the replica to a pool on XFS or LVM thin: storctl replica move {} \
                  --from {} --pool POOL",
@@ -160,23 +161,23 @@ async fn room(look: &mut Look, volume: &row::Volume, bytes: u64) -> Result<Vec<P
                 Vec::new(),
             ));
         }
-        // Of a pool that is away nothing is known but what it was promised.
+        // The capacity of an offline pool is unknown, so its limit cannot be checked.
         let Some((pool, placement::Report::Space { capacity, .. })) = pool.map(|pool| (pool, &pool.report))
         else {
             continue;
         };
-        let limit = placement::promise_limit(*capacity, pool.overprovision_milli);
-        if more > 0 && pool.promised.saturating_add(more) > limit {
-            let title = format!("volume {} can't grow to {}", volume.name, size::format(bytes));
+        let limit = placement::provision_limit(*capacity, pool.overprovision_milli);
+        if additional > 0 && pool.provisioned.saturating_add(additional) > limit {
+            let title = format!("cannot grow volume {} to {}", volume.name, size::format(bytes));
             let detail = format!(
-                "In pool {} on node {} {} are promised already, and {} more would pass its limit of {}.",
-                place.pool,
+                "Pool {} on node {} already has {} provisioned, and another {} would exceed its limit of {}.",
+                location.pool,
                 member.node,
-                size::format(pool.promised),
-                size::format(more),
+                size::format(pool.provisioned),
+                size::format(additional),
                 size::format(limit)
             );
-            let remedy = "move that replica elsewhere, or raise the pool's over-provisioning limit";
+            let remedy = "move the replica to another pool, or raise the pool's over-provisioning limit";
             return Err(OperationError::NoPlacement(
                 Explanation::boxed(title, detail, remedy),
                 Vec::new(),
@@ -184,15 +185,15 @@ async fn room(look: &mut Look, volume: &row::Volume, bytes: u64) -> Result<Vec<P
         }
         pools.push(Placement {
             node: member.node.clone(),
-            pool: place.pool.clone(),
+            pool: location.pool.clone(),
             pool_revision: pool.revision,
-            promise_limit: limit,
+            provision_limit: limit,
         });
     }
     Ok(pools)
 }
 
-fn growth(volume: &row::Volume, bytes: u64) -> Vec<String> {
+fn grow_steps(volume: &row::Volume, bytes: u64) -> Vec<String> {
     let size = size::format(bytes);
     let nodes = volume.row.replicas.values().map(|member| member.node.as_str());
     let mut steps: Vec<String> = nodes
@@ -201,7 +202,7 @@ fn growth(volume: &row::Volume, bytes: u64) -> Vec<String> {
     steps.push(format!("grow volume {} to {size}", volume.name));
     if let Some(node) = &volume.row.owner {
         steps.push(format!(
-            "grow its device on node {node}; NBD clients see the new size when they connect again"
+            "grow its device on node {node}; NBD clients see the new size when they reconnect"
         ));
     }
     steps

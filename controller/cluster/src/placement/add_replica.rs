@@ -1,117 +1,132 @@
-//! Where one more replica of a volume goes: the same rules as for a new volume, and those the replicas it has bring
-//! with them.
+//! Placement of an additional replica. The rules for a new volume apply, plus the constraints that follow
+//! from the existing replicas.
 
-use stor_catalogue::command::{self, ClassWish};
+use stor_catalogue::command::{self, StoredClassSpec};
 use stor_catalogue::row::Volume;
 use stor_replication::ids::ReplicaId;
 
-use super::{Node, Placement, Refusal, Wish, place};
+use super::{Node, Placement, PlacementSpec, Rejection, place};
 
-/// What was asked for beyond the volume's own rules.
+/// Constraints for a new replica, in addition to the volume's own rules.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Asked {
-    /// On this node.
+pub struct ReplicaConstraints {
+    /// The node to use.
     pub node: Option<String>,
-    /// In this pool, instead of the volume's own.
+    /// The pool to use. Overrides the volume's own pool.
     pub pool: Option<String>,
-    /// In place of this one.
+    /// The replica that the new one replaces.
     pub replaces: Option<ReplicaId>,
 }
 
 /// Places one more replica of `volume`.
-pub fn further(
+pub fn place_additional(
     volume: &Volume,
-    class: Option<&ClassWish>,
-    asked: &Asked,
+    class: Option<&StoredClassSpec>,
+    constraints: &ReplicaConstraints,
     nodes: &[Node],
-) -> Result<Placement, Refusal> {
-    let mut wish = super::inventory::wish(&volume.wish, class);
-    wish.replicas = 1;
-    wish.size = volume.row.size.max(volume.grow_to.unwrap_or(0));
-    if asked.pool.is_some() {
-        wish.pool.clone_from(&asked.pool);
+) -> Result<Placement, Rejection> {
+    let mut spec = super::inventory::placement_spec(&volume.spec, class);
+    spec.replicas = 1;
+    spec.size = volume.row.size.max(volume.grow_to.unwrap_or(0));
+    if constraints.pool.is_some() {
+        spec.pool.clone_from(&constraints.pool);
     }
-    let bar = |node: &Node| Node {
-        barred: node
-            .barred
+    let exclude = |node: &Node| Node {
+        excluded: node
+            .excluded
             .clone()
-            .or_else(|| not_asked(node, asked))
-            .or_else(|| holds(node, volume, asked, &wish))
-            .or_else(|| against(node, volume, asked, &wish, nodes)),
+            .or_else(|| node_mismatch(node, constraints))
+            .or_else(|| replica_conflict(node, volume, constraints, &spec))
+            .or_else(|| affinity_conflict(node, volume, constraints, &spec, nodes)),
         ..node.clone()
     };
-    let barred: Vec<Node> = nodes.iter().map(bar).collect();
-    // What the others' values say is said above; of one replica alone there is nothing to spread.
-    place(&wish, &barred)
+    let candidates: Vec<Node> = nodes.iter().map(exclude).collect();
+    // Affinity and anti-affinity with the existing replicas were checked above. They add no constraint for a
+    // single replica.
+    place(&spec, &candidates)
 }
 
-fn not_asked(node: &Node, asked: &Asked) -> Option<String> {
-    let wanted = asked.node.as_ref().filter(|wanted| **wanted != node.name)?;
-    Some(format!("node {wanted} was asked for"))
+fn node_mismatch(node: &Node, constraints: &ReplicaConstraints) -> Option<String> {
+    let wanted = constraints.node.as_ref().filter(|wanted| **wanted != node.name)?;
+    Some(format!("node {wanted} was requested"))
 }
 
-/// One replica per node, except on the way from one of its pools to another.
-fn holds(node: &Node, volume: &Volume, asked: &Asked, wish: &Wish) -> Option<String> {
+/// Excludes a node that already holds a replica, unless that replica moves to another pool of the node.
+fn replica_conflict(
+    node: &Node,
+    volume: &Volume,
+    constraints: &ReplicaConstraints,
+    spec: &PlacementSpec,
+) -> Option<String> {
     let of_node = |id: &ReplicaId| {
         let member = volume.row.replicas.get(id);
         member.is_some_and(|member| member.node == node.name)
     };
-    let held = volume.places.iter().filter(|(id, _)| of_node(id));
+    let held = volume.locations.iter().filter(|(id, _)| of_node(id));
     let moves = |id: ReplicaId, pool: &str| {
-        asked.replaces == Some(id) && wish.pool.as_deref().is_some_and(|wanted| wanted != pool)
+        constraints.replaces == Some(id) && spec.pool.as_deref().is_some_and(|wanted| wanted != pool)
     };
-    let stays = held.into_iter().find(|(id, place)| !moves(**id, &place.pool));
-    stays.map(|(_, place)| format!("it holds a replica of the volume in pool {}", place.pool))
+    let stays = held
+        .into_iter()
+        .find(|(id, location)| !moves(**id, &location.pool));
+    stays.map(|(_, location)| format!("it holds a replica of the volume in pool {}", location.pool))
 }
 
-/// What the replicas that stay say about spread and together.
-fn against(node: &Node, volume: &Volume, asked: &Asked, wish: &Wish, nodes: &[Node]) -> Option<String> {
-    let stay = volume
+/// Excludes a node that violates `spread` or `together` with respect to the remaining replicas.
+fn affinity_conflict(
+    node: &Node,
+    volume: &Volume,
+    constraints: &ReplicaConstraints,
+    spec: &PlacementSpec,
+    nodes: &[Node],
+) -> Option<String> {
+    let remaining = volume
         .row
         .replicas
         .iter()
-        .filter(|(id, member)| Some(**id) != asked.replaces && !member.leaving);
-    let holders: Vec<&Node> = stay
+        .filter(|(id, member)| Some(**id) != constraints.replaces && !member.pending_removal);
+    let holders: Vec<&Node> = remaining
         .filter_map(|(_, member)| nodes.iter().find(|node| node.name == member.node))
         .collect();
     let value = |node: &Node, key: &String| node.properties.get(key).cloned().unwrap_or_default();
-    if let Some(key) = &wish.spread
+    if let Some(key) = &spec.spread
         && let Some(holder) = holders
             .iter()
             .find(|holder| value(holder, key) == value(node, key))
     {
         return Some(format!(
-            "{key}={} is taken by node {}",
+            "{key}={} is already used by node {}",
             value(node, key),
             holder.name
         ));
     }
-    if let Some(key) = &wish.together
+    if let Some(key) = &spec.together
         && let Some(holder) = holders
             .iter()
             .find(|holder| value(holder, key) != value(node, key))
     {
-        return Some(format!(
-            "the replicas stay together in {key}={}",
-            value(holder, key)
-        ));
+        return Some(format!("all replicas must be in {key}={}", value(holder, key)));
     }
     None
 }
 
-/// The placement of one replica as a command carries it.
-pub fn placed(placement: Placement) -> Option<command::Placement> {
-    placement.places.into_iter().next().map(command::Placement::from)
+/// Converts the placement of a single replica to the form that a command carries.
+pub fn single_placement(placement: Placement) -> Option<command::Placement> {
+    placement
+        .locations
+        .into_iter()
+        .next()
+        .map(command::Placement::from)
 }
 
-/// What one replica takes is not there for the next.
-pub fn take(nodes: &mut [Node], node: &str, pool: &str, size: u64) {
+/// Accounts for a planned replica in `nodes`, so that later placements see less available capacity.
+pub fn reserve(nodes: &mut [Node], node: &str, pool: &str, size: u64) {
     let pools = nodes
         .iter_mut()
         .filter(|one| one.name == node)
         .flat_map(|one| &mut one.pools);
     for pool in pools.filter(|one| one.name == pool) {
-        pool.promised = pool.promised.saturating_add(size);
+        pool.provisioned = pool.provisioned.saturating_add(size);
         pool.replicas += 1;
     }
 }

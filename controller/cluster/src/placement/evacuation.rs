@@ -1,109 +1,114 @@
-//! Nodes that are emptied: drained, declared lost, or away for so long that they are taken for lost. Each of their
-//! replicas gets another one in its place; when that is in sync, the catalogue itself lets the old one go.
-//! Replicas in [failed pools](super::failed_pools) are rebuilt by the same steps.
+//! Evacuation planning for nodes that are drained, declared lost, or offline for so long that they are
+//! treated as lost. Each of their replicas gets a replacement. When the replacement is in sync, the catalogue
+//! removes the old replica automatically. Replicas in [failed pools](super::failed_pools) are rebuilt by the
+//! same steps.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stor_catalogue::Action;
-use stor_catalogue::command::{ClassWish, Leaving, NodeKind};
+use stor_catalogue::command::{EvacuationMode, NodeKind, StoredClassSpec};
 use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::{MAX_REPLICAS, Member, MemberState};
+use stor_replication::volume_row::{MAX_REPLICAS, ReplicaEntry, SyncState};
 
 use crate::observed::Observations;
 use crate::placement::failed_pools::Failures;
-use crate::placement::{self, Asked};
+use crate::placement::{self, ReplicaConstraints};
 use crate::policy::Policy;
 
-/// A node that is to hold nothing.
+/// A node whose replicas must all move elsewhere.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Empty {
-    /// Its name.
+pub struct EvacuatedNode {
+    /// The node name.
     pub node: String,
-    /// It is gone: what it has can't be waited for.
+    /// Whether the node is lost, so that the evacuation cannot wait for its data.
     pub lost: bool,
 }
 
-/// Which nodes are to be emptied now.
+/// Returns the nodes to evacuate now.
 pub fn nodes(
     rows: &[Node],
-    seen: &Observations,
+    observed: &Observations,
     policy: Policy,
     settled: bool,
     now: jiff::Timestamp,
-) -> Vec<Empty> {
+) -> Vec<EvacuatedNode> {
     let storage = || rows.iter().filter(|node| node.kind == NodeKind::Storage);
-    // One that was given up says nothing of the network.
-    let counted = || storage().filter(|node| node.leaving != Some(Leaving::Lost));
-    let away = counted().filter(|node| !seen.online(&node.name)).count();
-    let automatic = settled && policy.may_replace(away, counted().count());
-    let one = |node: &Node| {
-        let overdue =
-            automatic && !seen.online(&node.name) && is_overdue(node.offline_since.as_deref(), policy, now);
-        let lost = match node.leaving {
-            Some(Leaving::Lost) => true,
-            Some(Leaving::Drain) => overdue,
+    // A node that was declared lost is no evidence of a network outage.
+    let counted = || storage().filter(|node| node.evacuation != Some(EvacuationMode::Lost));
+    let offline = counted().filter(|node| !observed.online(&node.name)).count();
+    let automatic = settled && policy.may_replace(offline, counted().count());
+    let evacuated = |node: &Node| {
+        let overdue = automatic
+            && !observed.online(&node.name)
+            && is_overdue(node.offline_since.as_deref(), policy, now);
+        let lost = match node.evacuation {
+            Some(EvacuationMode::Lost) => true,
+            Some(EvacuationMode::Drain) => overdue,
             None if overdue => true,
             None => return None,
         };
         let node = node.name.clone();
-        Some(Empty { node, lost })
+        Some(EvacuatedNode { node, lost })
     };
-    storage().filter_map(one).collect()
+    storage().filter_map(evacuated).collect()
 }
 
-/// Away for longer than the policy allows.
+/// Whether a node or pool has been unavailable for longer than the policy allows.
 pub(super) fn is_overdue(since: Option<&str>, policy: Policy, now: jiff::Timestamp) -> bool {
     let since = since.and_then(|at| at.parse().ok());
     let (Some(since), Some(limit)) = (since, policy.replace_after) else {
         return false;
     };
-    let away = now.duration_since(since);
-    Duration::try_from(away).is_ok_and(|away| away >= limit)
+    let elapsed = now.duration_since(since);
+    Duration::try_from(elapsed).is_ok_and(|elapsed| elapsed >= limit)
 }
 
-/// One replica of a node that is emptied, and what becomes of it.
+/// The evacuation plan for one replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
-    /// The volume.
+    /// The volume name.
     pub volume: String,
-    /// The replica.
+    /// The replica to evacuate.
     pub replica: ReplicaId,
-    /// Where it is.
+    /// The node that holds the replica.
     pub node: String,
-    /// What is done about it, or why nothing can be.
-    pub fate: Fate,
+    /// The next action, or the reason why none is possible.
+    pub action: EvacuationAction,
 }
 
-/// See [`Step`].
+/// The next action for a replica that must be evacuated.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Fate {
-    /// It is to be replaced: where, by which command.
+pub enum EvacuationAction {
+    /// Create a replacement. Holds the command, the target node and the target pool.
     Replace(Box<Action>, String, String),
-    /// It is being replaced, by the replica on this node.
-    UnderWay(String),
-    /// Its engine lets it go.
-    Leaving,
-    /// Another one has taken its place, and it stays as long as a third one is behind.
+    /// The replacement is being resynced. Holds a description for the user.
+    InProgress(String),
+    /// The replica is marked for removal, and its engine will remove it.
+    PendingRemoval,
+    /// The replacement is in sync, but the old replica is kept while another replica is out of sync.
     Kept(String),
-    /// It was to take the place of another one, and has nothing yet: that one is replaced elsewhere.
-    GiveUp(Box<Action>),
-    /// Nothing can be done.
-    Stuck(String),
+    /// The replica is itself a replacement and has no data yet. Remove it, so that the original is replaced
+    /// elsewhere.
+    Abandon(Box<Action>),
+    /// No action is possible. Holds the reason.
+    Blocked(String),
 }
 
 /// The reasons for which replicas are evacuated.
 #[derive(Clone, Copy)]
 struct Causes<'a> {
-    empty: &'a [Empty],
+    evacuated: &'a [EvacuatedNode],
     failures: &'a Failures,
 }
 
 impl Causes<'_> {
-    fn node(&self, volume: &Volume, replica: ReplicaId) -> Option<&Empty> {
+    fn node(&self, volume: &Volume, replica: ReplicaId) -> Option<&EvacuatedNode> {
         let member = volume.row.replicas.get(&replica)?;
-        self.empty.iter().find(|empty| empty.node == member.node)
+        self.evacuated
+            .iter()
+            .find(|evacuated| evacuated.node == member.node)
     }
 
     /// Whether the replica has to be replaced.
@@ -111,60 +116,61 @@ impl Causes<'_> {
         self.node(volume, replica).is_some() || self.failures.is_due(volume, replica)
     }
 
-    /// Whether the replica cannot be the source of a copy.
+    /// Whether the replica cannot be the source of a resync.
     fn is_lost(&self, volume: &Volume, replica: ReplicaId) -> bool {
-        self.node(volume, replica).is_some_and(|empty| empty.lost) || self.failures.affects(volume, replica)
+        self.node(volume, replica).is_some_and(|evacuated| evacuated.lost)
+            || self.failures.affects(volume, replica)
     }
 }
 
-/// What becomes of every replica on `empty` nodes, and of those that `failures` has due for a rebuild.
-/// `volumes`: those with such a replica.
+/// Plans the evacuation of every replica on the `evacuated` nodes, and of every replica that `failures` has
+/// due for a rebuild. `volumes` are the volumes that have such a replica.
 pub fn steps(
-    empty: &[Empty],
+    evacuated: &[EvacuatedNode],
     failures: &Failures,
     volumes: &[Volume],
-    classes: &BTreeMap<String, ClassWish>,
+    classes: &BTreeMap<String, StoredClassSpec>,
     mut nodes: Vec<placement::Node>,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
-    let causes = Causes { empty, failures };
+    let causes = Causes { evacuated, failures };
     for node in &mut nodes {
-        if empty.iter().any(|empty| empty.node == node.name) {
-            node.barred
-                .get_or_insert_with(|| "the node is away for too long".to_owned());
+        if evacuated.iter().any(|evacuated| evacuated.node == node.name) {
+            node.excluded
+                .get_or_insert_with(|| "the node has been offline for too long".to_owned());
         }
     }
     for volume in volumes {
-        // The next one is placed as if those before were there.
+        // Each placement takes the earlier ones of this volume into account.
         let mut planned = volume.clone();
         for (replica, member) in &volume.row.replicas {
             if !causes.evacuates(volume, *replica) {
                 continue;
             }
-            let fate = fate(&planned, *replica, causes, classes, &mut nodes);
-            if let Fate::Replace(action, ..) = &fate
+            let next_action = choose_action(&planned, *replica, causes, classes, &mut nodes);
+            if let EvacuationAction::Replace(action, ..) = &next_action
                 && let Action::PlaceReplica { placement, .. } = &**action
             {
-                placement::stand_in(&mut planned, placement, Some(*replica));
+                placement::add_planned_replica(&mut planned, placement, Some(*replica));
             }
             steps.push(Step {
                 volume: volume.name.clone(),
                 replica: *replica,
                 node: member.node.clone(),
-                fate,
+                action: next_action,
             });
         }
     }
     steps
 }
 
-fn fate(
+fn choose_action(
     volume: &Volume,
     replica: ReplicaId,
     causes: Causes<'_>,
-    classes: &BTreeMap<String, ClassWish>,
+    classes: &BTreeMap<String, StoredClassSpec>,
     nodes: &mut [placement::Node],
-) -> Fate {
+) -> EvacuationAction {
     let node_of = |id: &ReplicaId| {
         volume
             .row
@@ -172,103 +178,117 @@ fn fate(
             .get(id)
             .map_or("?", |member| member.node.as_str())
     };
-    let is = |id: &ReplicaId, what: fn(&Member) -> bool| volume.row.replicas.get(id).is_some_and(what);
-    if is(&replica, |member| member.leaving) {
-        return Fate::Leaving;
+    let member_is = |id: &ReplicaId, predicate: fn(&ReplicaEntry) -> bool| {
+        volume.row.replicas.get(id).is_some_and(predicate)
+    };
+    if member_is(&replica, |member| member.pending_removal) {
+        return EvacuationAction::PendingRemoval;
     }
-    let successor = volume
-        .places
+    let replacement = volume
+        .locations
         .iter()
-        .find(|(_, place)| place.replaces == Some(replica));
-    if let Some((id, _)) = successor {
+        .find(|(_, location)| location.replaces == Some(replica));
+    if let Some((id, _)) = replacement {
         let node = node_of(id);
-        return if is(id, |member| member.state == MemberState::InSync) {
-            Fate::Kept(format!(
-                "the one on {node} has taken its place, and it stays until all others are in sync"
+        return if member_is(id, |member| member.state == SyncState::InSync) {
+            EvacuationAction::Kept(format!(
+                "its replacement on {node} is in sync; it is kept until all other replicas are in sync"
             ))
         } else {
-            Fate::UnderWay(format!(
-                "the replica on {node} takes its place when it is in sync"
+            EvacuationAction::InProgress(format!(
+                "the replica on {node} will replace it once it is in sync"
             ))
         };
     }
     let lost = causes.is_lost(volume, replica);
-    let unmade = volume
-        .places
+    let creating = volume
+        .locations
         .get(&replica)
-        .is_some_and(|place| place.phase == ReplicaPhase::Creating);
-    let awaited = unmade && is(&replica, |member| member.state == MemberState::InSync);
-    if lost && awaited && volume.phase == VolumePhase::Creating && !volume.goes_back && !volume.doubt {
-        return Fate::Stuck(
-            "the volume waits for this replica to be made, and was never used: delete it and create it anew"
+        .is_some_and(|location| location.phase == ReplicaPhase::Creating);
+    let awaited = creating && member_is(&replica, |member| member.state == SyncState::InSync);
+    if lost && awaited && volume.phase == VolumePhase::Creating && !volume.rolling_back && !volume.unverified
+    {
+        return EvacuationAction::Blocked(
+            "the volume is waiting for this replica to be created and was never used: delete the volume \
+             and create it again"
                 .into(),
         );
     }
-    if volume.phase != VolumePhase::Available || volume.doubt {
-        return Fate::Stuck("the volume is being made, deleted, or locked".into());
+    if volume.phase != VolumePhase::Available || volume.unverified {
+        return EvacuationAction::Blocked(
+            "the volume is being created, is being deleted, or is locked".into(),
+        );
     }
-    let class = volume.wish.class.as_ref().and_then(|class| classes.get(class));
-    // The other one is replaced as soon as this one is not in its way any more, where there is a place for that.
-    let replaces = volume.places.get(&replica).and_then(|place| place.replaces);
+    let class = volume.spec.class.as_ref().and_then(|class| classes.get(class));
+    // An unfinished replacement blocks a new replacement of the original. Remove it if another location
+    // exists.
+    let replaces = volume
+        .locations
+        .get(&replica)
+        .and_then(|location| location.replaces);
     let mut without = volume.clone();
     without.row.replicas.remove(&replica);
-    without.places.remove(&replica);
-    if replaces.is_some_and(|old| causes.evacuates(volume, old)) && is(&replica, Member::is_new) {
-        let asked = Asked {
+    without.locations.remove(&replica);
+    if replaces.is_some_and(|old| causes.evacuates(volume, old)) && member_is(&replica, ReplicaEntry::is_new)
+    {
+        let constraints = ReplicaConstraints {
             replaces,
-            ..Asked::default()
+            ..ReplicaConstraints::default()
         };
-        if placement::further(&without, class, &asked, nodes).is_ok() {
+        if placement::place_additional(&without, class, &constraints, nodes).is_ok() {
             let volume = volume.row.volume;
-            return Fate::GiveUp(Box::new(Action::LeaveReplica { volume, replica }));
+            return EvacuationAction::Abandon(Box::new(Action::RemoveReplica { volume, replica }));
         }
     }
     let source = volume.row.in_sync().any(|id| !causes.is_lost(volume, id));
     if lost && !source {
-        return Fate::Stuck("no other replica has all writes".into());
+        return EvacuationAction::Blocked("no other replica is in sync".into());
     }
-    // A pool that has only just failed may be back in a moment, and its replica may be the right one (C2).
-    let given_up = causes.node(volume, replica).is_some_and(|empty| empty.lost)
+    // A pool that has only just failed may recover soon, and its replica may hold the correct data (C2).
+    let abandoned = causes
+        .node(volume, replica)
+        .is_some_and(|evacuated| evacuated.lost)
         || causes.failures.is_due(volume, replica);
-    if !given_up
-        && let Some(differ) = volume.differing()
-        && is(&replica, |member| member.state == MemberState::InSync)
+    if !abandoned
+        && let Some(differ) = volume.describe_mismatches()
+        && member_is(&replica, |member| member.state == SyncState::InSync)
     {
-        return Fate::Stuck(format!("its copies {differ}"));
+        return EvacuationAction::Blocked(format!("its replicas {differ}"));
     }
     if volume.row.replicas.len() >= MAX_REPLICAS {
-        return Fate::Stuck(format!(
-            "it would be one replica more than {MAX_REPLICAS} until that is in sync"
+        return EvacuationAction::Blocked(format!(
+            "a replacement would temporarily exceed the limit of {MAX_REPLICAS} replicas"
         ));
     }
-    let asked = Asked {
+    let constraints = ReplicaConstraints {
         replaces: Some(replica),
-        ..Asked::default()
+        ..ReplicaConstraints::default()
     };
-    // A lost replica does not occupy its node: another pool there, or its own on a new disk, may take the new one.
+    // A lost replica does not occupy its node. The replacement may use another pool there, or the same pool
+    // on a new disk.
     let occupied = if lost { &without } else { volume };
-    match placement::further(occupied, class, &asked, nodes) {
-        Err(refusal) => {
-            let each: Vec<String> = refusal
-                .verdicts
+    match placement::place_additional(occupied, class, &constraints, nodes) {
+        Err(rejection) => {
+            let each: Vec<String> = rejection
+                .decisions
                 .iter()
-                .map(|verdict| format!("{}: {}", verdict.node, verdict.reason))
+                .map(|decision| format!("{}: {}", decision.node, decision.reason))
                 .collect();
-            Fate::Stuck(each.join("; "))
+            EvacuationAction::Blocked(each.join("; "))
         }
         Ok(placement) => {
-            let Some(placement) = placement::placed(placement) else {
-                return Fate::Stuck("no place".into());
+            let Some(placement) = placement::single_placement(placement) else {
+                return EvacuationAction::Blocked("no node can hold a replacement".into());
             };
             let size = volume.row.size.max(volume.grow_to.unwrap_or(0));
-            placement::take(nodes, &placement.node, &placement.pool, size);
+            placement::reserve(nodes, &placement.node, &placement.pool, size);
             let (node, pool) = (placement.node.clone(), placement.pool.clone());
             let action = Action::PlaceReplica {
                 volume: volume.row.volume,
                 placement,
                 replaces: Some(replica),
             };
-            Fate::Replace(Box::new(action), node, pool)
+            EvacuationAction::Replace(Box::new(action), node, pool)
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_catalogue::command::{Leaving, NodeKind};
+use stor_catalogue::command::{EvacuationMode, NodeKind};
 use stor_catalogue::load::pool_failure::{LostReplica, PoolCondition};
 use stor_catalogue::row::{Node, Volume};
 use stor_proto::satellite::{PoolStatus, ReplicaState};
@@ -21,32 +21,36 @@ pub fn has_failed(report: &PoolStatus) -> bool {
     !report.error.is_empty() && (report.storage_failed || report.capacity_bytes == 0)
 }
 
-/// The report of a pool that its connected node says has failed.
-pub fn failure<'a>(seen: &'a Observations, node: &str, pool: &str) -> Option<&'a PoolStatus> {
-    seen.node(node)?
+/// The report for a pool, if its node is connected and reports the pool as failed.
+pub fn failure<'a>(observed: &'a Observations, node: &str, pool: &str) -> Option<&'a PoolStatus> {
+    observed
+        .node(node)?
         .pools
         .get(pool)
         .filter(|report| has_failed(report))
 }
 
 /// Whether a replica's node is connected and reports that the replica or its pool is unusable.
-pub fn is_unusable(volume: &Volume, replica: ReplicaId, seen: &Observations) -> bool {
-    let (Some(member), Some(place)) = (volume.row.replicas.get(&replica), volume.places.get(&replica)) else {
+pub fn is_unusable(volume: &Volume, replica: ReplicaId, observed: &Observations) -> bool {
+    let (Some(member), Some(replica_location)) =
+        (volume.row.replicas.get(&replica), volume.locations.get(&replica))
+    else {
         return false;
     };
-    failure(seen, &member.node, &place.pool).is_some()
-        || is_broken(seen, &member.node, volume.row.volume, replica)
+    failure(observed, &member.node, &replica_location.pool).is_some()
+        || is_broken(observed, &member.node, volume.row.volume, replica)
 }
 
-fn is_broken(seen: &Observations, node: &str, volume: VolumeId, replica: ReplicaId) -> bool {
-    seen.replica(node, volume, replica)
+fn is_broken(observed: &Observations, node: &str, volume: VolumeId, replica: ReplicaId) -> bool {
+    observed
+        .replica(node, volume, replica)
         .is_some_and(|report| matches!(report.state(), ReplicaState::Failed | ReplicaState::Missing))
 }
 
 /// Storage that is unusable although its node is connected.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Failures {
-    /// Failed pools, as node and pool.
+    /// Failed pools, as pairs of node and pool name.
     pub failed: BTreeSet<(String, String)>,
     /// The failed pools whose replicas are rebuilt now.
     pub due: BTreeSet<(String, String)>,
@@ -56,14 +60,14 @@ pub struct Failures {
 
 impl Failures {
     /// Finds the failures. No pool is due yet: see [`Failures::schedule`].
-    pub fn find(pools: &[PoolCondition], lost: Vec<LostReplica>, seen: &Observations) -> Self {
+    pub fn find(pools: &[PoolCondition], lost: Vec<LostReplica>, observed: &Observations) -> Self {
         let failed = pools
             .iter()
-            .filter(|pool| failure(seen, &pool.node, &pool.name).is_some());
-        // A replica that its node serves after all needs no rebuild: the old disk was put back.
+            .filter(|pool| failure(observed, &pool.node, &pool.name).is_some());
+        // A replica that its node serves again needs no rebuild: the old disk was reinstalled.
         let lost = lost
             .into_iter()
-            .filter(|one| is_broken(seen, &one.node, one.volume, one.replica));
+            .filter(|one| is_broken(observed, &one.node, one.volume, one.replica));
         Self {
             failed: failed
                 .map(|pool| (pool.node.clone(), pool.name.clone()))
@@ -73,23 +77,23 @@ impl Failures {
         }
     }
 
-    /// Marks the pools as due that have failed for longer than the policy allows. `occupied` holds the pools with
-    /// replicas: a failed pool that is already empty says nothing about a wider outage.
+    /// Marks as due the pools that have been failed for longer than the policy allows. `occupied` holds the
+    /// pools with replicas: a failed pool that is already empty is no evidence of a wider outage.
     pub fn schedule(
         &mut self,
         pools: &[PoolCondition],
         occupied: &BTreeSet<(String, String)>,
         nodes: &[Node],
-        seen: &Observations,
+        observed: &Observations,
         policy: Policy,
         now: jiff::Timestamp,
     ) {
         let failing: BTreeSet<&String> = self.failed.intersection(occupied).map(|(node, _)| node).collect();
         let counted = || {
             let storage = nodes.iter().filter(|node| node.kind == NodeKind::Storage);
-            storage.filter(|node| node.leaving != Some(Leaving::Lost))
+            storage.filter(|node| node.evacuation != Some(EvacuationMode::Lost))
         };
-        let affected = counted().filter(|node| !seen.online(&node.name) || failing.contains(&node.name));
+        let affected = counted().filter(|node| !observed.online(&node.name) || failing.contains(&node.name));
         if !policy.may_replace(affected.count(), counted().count()) {
             return;
         }
@@ -118,9 +122,14 @@ impl Failures {
     }
 
     fn is_lost_or_in(&self, pools: &BTreeSet<(String, String)>, volume: &Volume, replica: ReplicaId) -> bool {
-        let location = volume.row.replicas.get(&replica).zip(volume.places.get(&replica));
+        let location = volume
+            .row
+            .replicas
+            .get(&replica)
+            .zip(volume.locations.get(&replica));
         self.lost.contains_key(&(volume.row.volume, replica))
-            || location
-                .is_some_and(|(member, place)| pools.contains(&(member.node.clone(), place.pool.clone())))
+            || location.is_some_and(|(member, replica_location)| {
+                pools.contains(&(member.node.clone(), replica_location.pool.clone()))
+            })
     }
 }

@@ -1,119 +1,127 @@
-//! Where a volume begins that is made of a snapshot: replicas share blocks with the copies in their pools. Where its rules want it
-//! elsewhere, it begins at a copy all the same, and another replica takes the place of that one when it has everything.
+//! Placement of a volume that is created from a snapshot. A new replica shares blocks with the snapshot
+//! replica in its pool. If the rules require another pool, the volume still starts next to a snapshot
+//! replica, and a replica in the required pool replaces that temporary replica once it is in sync.
 
 use std::collections::BTreeSet;
 
-use stor_catalogue::snapshot::Copy;
+use stor_catalogue::snapshot::SnapshotReplica;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::MAX_REPLICAS;
 
-use super::{Node, Place, Refusal, Verdict, Wish, clone_spread, place};
+use super::{Decision, Location, Node, PlacementSpec, Rejection, clone_spread, place};
 
-/// The n-th of its first replicas.
+/// One of the initial replicas of the volume. Its index in the placement is its replica id.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Begin {
-    /// Where it is.
-    pub place: Place,
-    /// Whose copy it begins as; `None`: it gets everything from the others.
-    pub of: Option<ReplicaId>,
-    /// The one of them whose place it takes when it is in sync.
+pub struct InitialReplica {
+    /// The node and pool of the replica.
+    pub location: Location,
+    /// The snapshot replica that provides its data. `None` if it is resynced from the other replicas.
+    pub source: Option<ReplicaId>,
+    /// The temporary replica that it replaces once it is in sync.
     pub replaces: Option<ReplicaId>,
 }
 
-/// Places the first replicas of a volume: one at least is made of a copy.
-pub fn begin(wish: &Wish, copies: &[(ReplicaId, &Copy)], nodes: &[Node]) -> Result<Vec<Begin>, Refusal> {
-    let mut verdicts = Vec::new();
+/// Places the initial replicas of a volume. At least one is created from a snapshot replica.
+pub fn place_from_snapshot(
+    spec: &PlacementSpec,
+    copies: &[(ReplicaId, &SnapshotReplica)],
+    nodes: &[Node],
+) -> Result<Vec<InitialReplica>, Rejection> {
+    let mut decisions = Vec::new();
     let mut usable = Vec::new();
-    for (of, copy) in copies {
-        match beside(wish, copy, nodes) {
-            Ok(places) => usable.extend(places.into_iter().map(|place| (*of, place))),
-            Err(refusal) => verdicts.extend(refusal.verdicts),
+    for (source, copy) in copies {
+        match place_in_snapshot_pool(spec, copy, nodes) {
+            Ok(locations) => usable.extend(locations.into_iter().map(|location| (*source, location))),
+            Err(rejection) => decisions.extend(rejection.decisions),
         }
     }
-    let at = |(_, place): &(ReplicaId, Place)| (place.node.clone(), place.pool.clone());
-    let wish = Wish {
+    let at = |(_, location): &(ReplicaId, Location)| (location.node.clone(), location.pool.clone());
+    let spec = PlacementSpec {
         copies: usable.iter().map(at).collect(),
-        ..wish.clone()
+        ..spec.clone()
     };
-    let places = clone_spread::place(&wish, nodes)?.places;
-    let held: BTreeSet<String> = places.iter().map(|place| place.node.clone()).collect();
-    let first = |place: Place| Begin {
-        of: usable
+    let locations = clone_spread::place(&spec, nodes)?.locations;
+    let used_nodes: BTreeSet<String> = locations.iter().map(|location| location.node.clone()).collect();
+    let first = |location: Location| InitialReplica {
+        source: usable
             .iter()
-            .find(|(_, copy)| (&copy.node, &copy.pool) == (&place.node, &place.pool))
-            .map(|(of, _)| *of),
-        place,
+            .find(|(_, copy)| (&copy.node, &copy.pool) == (&location.node, &location.pool))
+            .map(|(source, _)| *source),
+        location,
         replaces: None,
     };
-    let mut begun: Vec<Begin> = places.into_iter().map(first).collect();
+    let mut replicas: Vec<InitialReplica> = locations.into_iter().map(first).collect();
 
-    let mut others: Vec<Begin> = Vec::new();
-    for one in begun.iter_mut().filter(|one| one.of.is_none()) {
-        let count = wish.replicas + others.len();
-        // One replica per node, except on the way from one of its pools to another.
-        let own = |place: &Place| place.node == one.place.node;
-        let is_free = |place: &Place| {
-            own(place)
-                || !held.contains(&place.node) && others.iter().all(|other| other.place.node != place.node)
+    let mut temporary: Vec<InitialReplica> = Vec::new();
+    for replica in replicas.iter_mut().filter(|replica| replica.source.is_none()) {
+        let count = spec.replicas + temporary.len();
+        // A node holds only one replica, except during a move between two of its pools.
+        let same_node = |location: &Location| location.node == replica.location.node;
+        let is_free = |location: &Location| {
+            same_node(location)
+                || !used_nodes.contains(&location.node)
+                    && temporary.iter().all(|other| other.location.node != location.node)
         };
-        let free = usable.iter().filter(|(_, place)| is_free(place));
-        let Some((of, place)) = free.min_by_key(|(_, place)| !own(place)) else {
+        let free = usable.iter().filter(|(_, location)| is_free(location));
+        let Some((source, location)) = free.min_by_key(|(_, location)| !same_node(location)) else {
             continue;
         };
         if count >= MAX_REPLICAS {
-            verdicts.push(Verdict {
-                node: place.node.clone(),
-                pool: place.pool.clone(),
+            decisions.push(Decision {
+                node: location.node.clone(),
+                pool: location.pool.clone(),
                 chosen: false,
-                reason: format!(
-                    "it would be one replica more than {MAX_REPLICAS} until the others are in sync"
-                ),
+                reason: format!("a temporary replica would exceed the limit of {MAX_REPLICAS} replicas"),
             });
             break;
         }
-        one.replaces = u32::try_from(count).ok().map(ReplicaId);
-        others.push(Begin {
-            place: place.clone(),
-            of: Some(*of),
+        replica.replaces = u32::try_from(count).ok().map(ReplicaId);
+        temporary.push(InitialReplica {
+            location: location.clone(),
+            source: Some(*source),
             replaces: None,
         });
     }
-    begun.extend(others);
-    if begun.iter().all(|one| one.of.is_none()) {
-        return Err(Refusal {
-            wanted: wish.replicas,
+    replicas.extend(temporary);
+    if replicas.iter().all(|replica| replica.source.is_none()) {
+        return Err(Rejection {
+            wanted: spec.replicas,
             possible: 0,
-            verdicts,
+            decisions,
         });
     }
-    Ok(begun)
+    Ok(replicas)
 }
 
-/// Places the first replicas of a volume when no pool that has the snapshot can take one. The snapshot is copied to
-/// their pools first.
-pub fn begin_by_transfer(wish: &Wish, nodes: &[Node]) -> Result<Vec<Begin>, Refusal> {
-    let places = clone_spread::place(wish, nodes)?.places;
-    let first = |place| Begin {
-        place,
-        of: None,
+/// Places the initial replicas of a volume when no pool that holds the snapshot can take one. The snapshot is
+/// copied to their pools first.
+pub fn place_by_transfer(spec: &PlacementSpec, nodes: &[Node]) -> Result<Vec<InitialReplica>, Rejection> {
+    let locations = clone_spread::place(spec, nodes)?.locations;
+    let first = |location| InitialReplica {
+        location,
+        source: None,
         replaces: None,
     };
-    Ok(places.into_iter().map(first).collect())
+    Ok(locations.into_iter().map(first).collect())
 }
 
-/// A replica beside a copy, in its pool, whatever the rules say.
-fn beside(wish: &Wish, copy: &Copy, nodes: &[Node]) -> Result<Vec<Place>, Refusal> {
+/// Places one replica in the pool of a snapshot replica, ignoring the volume's pool, tag and affinity rules.
+fn place_in_snapshot_pool(
+    spec: &PlacementSpec,
+    copy: &SnapshotReplica,
+    nodes: &[Node],
+) -> Result<Vec<Location>, Rejection> {
     let here: Vec<Node> = nodes
         .iter()
         .filter(|node| node.name == copy.node)
         .cloned()
         .collect();
-    let wish = Wish {
-        size: wish.size,
+    let spec = PlacementSpec {
+        size: spec.size,
         replicas: 1,
         pool: Some(copy.pool.clone()),
-        tenant: wish.tenant.clone(),
-        ..Wish::default()
+        tenant: spec.tenant.clone(),
+        ..PlacementSpec::default()
     };
-    Ok(place(&wish, &here)?.places)
+    Ok(place(&spec, &here)?.locations)
 }

@@ -1,38 +1,43 @@
-//! What the planner goes by, out of the catalogue's rows and what nodes report.
+//! The inputs of the placement, built from catalogue rows and node reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_catalogue::command::{ClassWish, Leaving, NodeKind, VolumeWish};
+use stor_catalogue::command::{EvacuationMode, NodeKind, StoredClassSpec, StoredVolumeSpec};
 use stor_catalogue::row;
 use stor_catalogue::tenant::Tenant;
 
-use super::shared_filesystem::together;
-use super::{Node, Pool, Report, Wish};
+use super::shared_filesystem::with_shared_totals;
+use super::{Node, PlacementSpec, Pool, Report};
 use crate::observed::Observations;
 
-/// Replicas of a volume that does not say how many.
+/// Default number of replicas of a volume.
 pub const DEFAULT_REPLICAS: u8 = 2;
 
-/// The cluster's own nodes as the planner sees them: nothing is ever placed on a tenant's.
-pub fn nodes(nodes: &[row::Node], pools: &[row::Pool], tenants: &[Tenant], seen: &Observations) -> Vec<Node> {
-    let pools = together(pools.to_vec(), seen);
+/// The nodes that are available for placement. Tenant nodes are left out, because they never hold replicas.
+pub fn nodes(
+    nodes: &[row::Node],
+    pools: &[row::Pool],
+    tenants: &[Tenant],
+    observed: &Observations,
+) -> Vec<Node> {
+    let pools = with_shared_totals(pools.to_vec(), observed);
     let one = |node: &row::Node| Node {
         name: node.name.clone(),
         diskless: node.kind == NodeKind::Diskless,
-        online: seen.online(&node.name),
-        unreachable: seen.overdue.unreachable.contains(&node.name),
-        barred: node.leaving.map(|leaving| {
+        online: observed.online(&node.name),
+        unreachable: observed.overdue.unreachable.contains(&node.name),
+        excluded: node.evacuation.map(|leaving| {
             match leaving {
-                Leaving::Drain => "the node is being drained",
-                Leaving::Lost => "the node was declared lost",
+                EvacuationMode::Drain => "the node is being drained",
+                EvacuationMode::Lost => "the node was declared lost",
             }
             .to_owned()
         }),
         properties: node.properties.clone(),
         pools: pools
             .iter()
-            .filter(|pool| pool.wish.node == node.name)
-            .map(|row| pool(row, tenants, seen))
+            .filter(|pool| pool.spec.node == node.name)
+            .map(|row| pool(row, tenants, observed))
             .collect(),
     };
     nodes
@@ -42,25 +47,27 @@ pub fn nodes(nodes: &[row::Node], pools: &[row::Pool], tenants: &[Tenant], seen:
         .collect()
 }
 
-fn pool(row: &row::Pool, tenants: &[Tenant], seen: &Observations) -> Pool {
+fn pool(row: &row::Pool, tenants: &[Tenant], observed: &Observations) -> Pool {
     let closed =
-        |tenant: &&Tenant| !tenant.wish.pools.is_empty() && !tenant.wish.pools.contains(&row.wish.name);
-    let heard = seen.node(&row.wish.node);
-    let report = heard.and_then(|heard| heard.pool(row));
+        |tenant: &&Tenant| !tenant.spec.pools.is_empty() && !tenant.spec.pools.contains(&row.spec.name);
+    let node_report = observed.node(&row.spec.node);
+    let report = node_report.and_then(|node_report| node_report.pool(row));
     // The limit still holds while the node is offline.
-    let last = seen.last(&row.wish.node).and_then(|heard| heard.pool(row));
+    let last = observed
+        .last(&row.spec.node)
+        .and_then(|node_report| node_report.pool(row));
     Pool {
-        name: row.wish.name.clone(),
+        name: row.spec.name.clone(),
         revision: row.revision,
-        tags: row.wish.tags.clone(),
+        tags: row.spec.tags.clone(),
         closed_to: tenants
             .iter()
             .filter(closed)
-            .map(|tenant| tenant.wish.name.clone())
+            .map(|tenant| tenant.spec.name.clone())
             .collect(),
-        promised: row.promised,
+        provisioned: row.provisioned,
         replicas: row.replicas,
-        overprovision_milli: row.wish.overprovision_milli,
+        overprovision_milli: row.spec.overprovision_milli,
         max_volume: last.map(|report| report.max_volume_bytes).filter(|max| *max > 0),
         report: match report {
             None => Report::None,
@@ -73,27 +80,27 @@ fn pool(row: &row::Pool, tenants: &[Tenant], seen: &Observations) -> Pool {
     }
 }
 
-/// What is to be placed for a volume, with what its class fills in.
-pub fn wish(wish: &VolumeWish, class: Option<&ClassWish>) -> Wish {
-    let replicas = wish
+/// Builds the placement spec of a volume. Its class supplies the settings that the volume leaves unset.
+pub fn placement_spec(spec: &StoredVolumeSpec, class: Option<&StoredClassSpec>) -> PlacementSpec {
+    let replicas = spec
         .replicas
         .or(class.map(|class| class.replicas))
         .unwrap_or(DEFAULT_REPLICAS);
-    let from_class = |own: &Option<String>, of: fn(&ClassWish) -> &Option<String>| {
+    let from_class = |own: &Option<String>, of: fn(&StoredClassSpec) -> &Option<String>| {
         own.clone().or_else(|| class.and_then(|class| of(class).clone()))
     };
-    Wish {
-        size: wish.size,
+    PlacementSpec {
+        size: spec.size,
         replicas: usize::from(replicas),
-        pool: from_class(&wish.pool, |class| &class.pool),
-        tenant: wish.tenant.clone(),
-        tags: if wish.tags.is_empty() {
+        pool: from_class(&spec.pool, |class| &class.pool),
+        tenant: spec.tenant.clone(),
+        tags: if spec.tags.is_empty() {
             class.map(|class| class.tags.clone()).unwrap_or_default()
         } else {
-            wish.tags.clone()
+            spec.tags.clone()
         },
-        spread: from_class(&wish.spread, |class| &class.spread),
-        together: from_class(&wish.together, |class| &class.together),
+        spread: from_class(&spec.anti_affinity, |class| &class.anti_affinity),
+        together: from_class(&spec.affinity, |class| &class.affinity),
         near: BTreeMap::new(),
         copies: BTreeSet::new(),
         clones: BTreeMap::new(),

@@ -1,8 +1,8 @@
-//! Decides where the replicas of a volume go.
+//! Replica placement: chooses the nodes and pools for the replicas of a volume.
 //!
-//! [`place`] is a pure function: the wish and what is known of every node in, the placement or the refusal
-//! out, and in both cases a verdict on every node. It reserves nothing; the command that creates the volume
-//! carries what was presumed and is refused when that no longer holds.
+//! [`place`] is a pure function. It takes a spec and the node inventory, and returns a placement or a
+//! rejection, both with a decision for every node. It reserves nothing: the command that creates the volume
+//! carries the assumptions of the placement, and is rejected if they no longer hold.
 
 mod add_replica;
 mod class_change;
@@ -18,98 +18,99 @@ mod shared_filesystem;
 #[cfg(test)]
 mod tests;
 
-pub use add_replica::{Asked, further, placed, take};
-pub use class_change::{Step, follow, stand_in};
-pub use from_snapshot::{Begin, begin, begin_by_transfer};
-pub use inventory::{DEFAULT_REPLICAS, nodes, wish};
+pub use add_replica::{ReplicaConstraints, place_additional, reserve, single_placement};
+pub use class_change::{Step, add_planned_replica, plan_class_change};
+pub use from_snapshot::{InitialReplica, place_by_transfer, place_from_snapshot};
+pub use inventory::{DEFAULT_REPLICAS, nodes, placement_spec};
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::size::format as bytes;
 use stor_catalogue::command;
 
-use ranking::{Candidate, choose, why_not};
+use ranking::{Candidate, choose, reason_not_chosen};
 
 /// No new replica goes to a pool fuller than this, in percent of its capacity.
 pub const FULL_PERCENT: u64 = 95;
 
-/// From this fill level on, in percent, clones and rebalancing prefer other pools. The first health warning is here.
+/// From this fill level, in percent, clones and rebalancing prefer other pools. It is also the threshold of
+/// the first health warning.
 const HIGH_PERCENT: u64 = 80;
 
-/// Pools whose use differs by less than such a step of their capacity, in percent, count as equally full: what is in them
-/// changes all the time, and replicas are to be spread.
+/// Fill levels are compared in steps of this many percent of the capacity. Usage changes all the time, and
+/// small differences must not prevent replicas from being spread.
 const STEP_PERCENT: u64 = 5;
 
-/// What is to be placed.
+/// The requirements for a placement.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Wish {
-    /// Bytes of each replica.
+pub struct PlacementSpec {
+    /// Size of each replica, in bytes.
     pub size: u64,
-    /// How many replicas.
+    /// Number of replicas.
     pub replicas: usize,
-    /// Only this pool.
+    /// If set, only pools with this name are considered.
     pub pool: Option<String>,
-    /// Whose it is.
+    /// The tenant that owns the volume.
     pub tenant: Option<String>,
-    /// Tags the pool must carry, all of them.
+    /// Tags that a pool must have. All are required.
     pub tags: Vec<String>,
-    /// Node property whose values must all differ.
+    /// Anti-affinity: a node property whose value must differ for every replica.
     pub spread: Option<String>,
-    /// Node property whose value must be the same everywhere.
+    /// Affinity: a node property whose value must be the same for all replicas.
     pub together: Option<String>,
-    /// Values that are preferred for that.
+    /// Preferred values for the `together` property.
     pub near: BTreeMap<String, String>,
-    /// Nodes and pools that have its data already, and are preferred.
+    /// Nodes and pools that already hold the data, and are therefore preferred.
     pub copies: BTreeSet<(String, String)>,
-    /// By node and pool, the replicas of earlier clones of the same image.
+    /// Number of replicas of earlier clones of the same image, by node and pool.
     pub clones: BTreeMap<(String, String), u64>,
     /// Nodes and pools that are chosen last.
     pub avoid: BTreeSet<(String, String)>,
 }
 
-/// Why a pool is not for a volume whose tenant it is closed to.
+/// The rejection reason for a pool that the volume's tenant may not use.
 pub const CLOSED: &str = "the volume's tenant may not use the pool";
 
 /// A node as the planner sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// Name.
+    /// The node name.
     pub name: String,
-    /// Has no pools by its kind.
+    /// Whether the node is diskless and therefore has no pools.
     pub diskless: bool,
-    /// Its satellite is connected.
+    /// Whether the node's satellite is connected.
     pub online: bool,
     /// An engine has been unable to reach its data port. Other nodes are preferred; it is not excluded, because the
     /// fault may be on the engine's side.
     pub unreachable: bool,
-    /// Why nothing is placed there, whatever its pools are like.
-    pub barred: Option<String>,
-    /// For `spread` and `together`.
+    /// If set, the reason why the node is excluded from placement, regardless of its pools.
+    pub excluded: Option<String>,
+    /// Node properties, for `spread` and `together`.
     pub properties: BTreeMap<String, String>,
-    /// Its pools.
+    /// The node's pools.
     pub pools: Vec<Pool>,
 }
 
 /// A pool on one node as the planner sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pool {
-    /// Name.
+    /// The pool name.
     pub name: String,
     /// Catalogue revision.
     pub revision: u64,
-    /// Tags it carries.
+    /// The pool's tags.
     pub tags: Vec<String>,
-    /// Tenants who may not use it.
+    /// Tenants that may not use the pool.
     pub closed_to: Vec<String>,
-    /// Bytes promised to replicas.
-    pub promised: u64,
-    /// Replicas there.
+    /// Bytes provisioned to replicas.
+    pub provisioned: u64,
+    /// Number of replicas in the pool.
     pub replicas: u64,
-    /// Limit of promised over capacity, in thousandths.
+    /// Maximum ratio of provisioned bytes to capacity, in thousandths.
     pub overprovision_milli: u64,
-    /// The largest replica that it can hold, if its node has reported a limit.
+    /// The largest replica that the pool can hold, if its node has reported a limit.
     pub max_volume: Option<u64>,
-    /// What its node reports.
+    /// The pool state that its node reports.
     pub report: Report,
 }
 
@@ -117,7 +118,7 @@ impl Pool {
     /// Why the pool cannot hold a replica of this size, however empty it is.
     pub fn too_large(&self, size: u64) -> Option<String> {
         let max = self.max_volume.filter(|max| size > *max)?;
-        // In bytes too: on ext4 the limit is 4 KiB less than 16 TiB.
+        // Also give the limit in bytes: on ext4 it is 4 KiB less than 16 TiB.
         Some(format!(
             "the pool's file system limits a volume to {} ({max} bytes)",
             bytes(max)
@@ -125,135 +126,136 @@ impl Pool {
     }
 }
 
-/// What a node reports of a pool.
+/// The state of a pool as reported by its node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Report {
-    /// Nothing yet.
+    /// The node has not reported the pool yet.
     None,
-    /// It can't be used.
+    /// The pool is unusable. Holds the error.
     Failed(String),
-    /// It can.
+    /// The pool is usable.
     Space {
-        /// Bytes of the file system.
+        /// Size of the file system, in bytes.
         capacity: u64,
-        /// Bytes free in it.
+        /// Free space, in bytes.
         free: u64,
     },
 }
 
-/// A replica's place.
+/// The location chosen for a replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Place {
-    /// Node.
+pub struct Location {
+    /// The node name.
     pub node: String,
-    /// Pool.
+    /// The pool name.
     pub pool: String,
-    /// Revision of the pool that was looked at.
+    /// The pool revision that the placement is based on.
     pub pool_revision: u64,
-    /// The most that may be promised there, this replica included.
-    pub promise_limit: u64,
+    /// Maximum bytes that may be provisioned in the pool, including this replica.
+    pub provision_limit: u64,
 }
 
-impl From<Place> for command::Placement {
-    /// As a command carries it.
-    fn from(place: Place) -> Self {
+impl From<Location> for command::Placement {
+    /// Converts a location to the form that a command carries.
+    fn from(location: Location) -> Self {
         Self {
-            node: place.node,
-            pool: place.pool,
-            pool_revision: place.pool_revision,
-            promise_limit: place.promise_limit,
+            node: location.node,
+            pool: location.pool,
+            pool_revision: location.pool_revision,
+            provision_limit: location.provision_limit,
         }
     }
 }
 
-/// A node's (or, where it has several that were considered, a pool's) fate.
+/// The placement decision for a node, or for one of its pools if several were considered.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Verdict {
-    /// Node.
+pub struct Decision {
+    /// The node name.
     pub node: String,
-    /// Pool considered; empty when the node has none to consider.
+    /// The pool that was considered. Empty if the node has no pool to consider.
     pub pool: String,
-    /// Got a replica.
+    /// Whether the pool was chosen for a replica.
     pub chosen: bool,
-    /// The first rule that ruled it out; empty when chosen.
+    /// The first rule that excluded the pool. Empty if it was chosen.
     pub reason: String,
 }
 
-/// Where the replicas go.
+/// A successful placement.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placement {
-    /// One each, in order of preference.
-    pub places: Vec<Place>,
-    /// Of every node, by name.
-    pub verdicts: Vec<Verdict>,
+    /// One location for each replica, in order of preference.
+    pub locations: Vec<Location>,
+    /// The decision for every node, sorted by name.
+    pub decisions: Vec<Decision>,
 }
 
-/// Why they can't be placed.
+/// A failed placement.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Refusal {
-    /// Replicas asked for.
+pub struct Rejection {
+    /// Number of replicas requested.
     pub wanted: usize,
-    /// The most that could be placed.
+    /// Number of replicas that could be placed.
     pub possible: usize,
-    /// Of every node, by name.
-    pub verdicts: Vec<Verdict>,
+    /// The decision for every node, sorted by name.
+    pub decisions: Vec<Decision>,
 }
 
-/// Places the replicas of `wish`.
-pub fn place(wish: &Wish, nodes: &[Node]) -> Result<Placement, Refusal> {
-    let mut verdicts = Vec::new();
+/// Places the replicas of `spec`.
+pub fn place(spec: &PlacementSpec, nodes: &[Node]) -> Result<Placement, Rejection> {
+    let mut decisions = Vec::new();
     let mut admitted = Vec::new();
     for node in nodes {
-        admit_node(wish, node, &mut admitted, &mut verdicts);
+        admit_node(spec, node, &mut admitted, &mut decisions);
     }
-    // Those that have the data; then the emptiest, so that none fills up while others have room; then that with the fewest
-    // replicas; then by name, so that equal clusters plan equally.
+    // Prefer pools that already hold the data. Then prefer the emptiest, so that no pool fills up while
+    // others have free space, and then the pool with the fewest replicas. Ties are broken by name, so that
+    // the result is deterministic.
     admitted
         .sort_by(|a, b| (a.load(), &a.node.name, &a.pool.name).cmp(&(b.load(), &b.node.name, &b.pool.name)));
-    let choice = choose(wish, &admitted);
-    let enough = choice.len() == wish.replicas;
+    let choice = choose(spec, &admitted);
+    let enough = choice.len() == spec.replicas;
     for candidate in &admitted {
         let chosen = enough && choice.iter().any(|c| std::ptr::eq(*c, candidate));
         let reason = if chosen {
             String::new()
         } else {
-            why_not(wish, candidate, &choice, enough)
+            reason_not_chosen(spec, candidate, &choice, enough)
         };
-        verdicts.push(Verdict {
+        decisions.push(Decision {
             node: candidate.node.name.clone(),
             pool: candidate.pool.name.clone(),
             chosen,
             reason,
         });
     }
-    verdicts.sort_by(|a, b| (&a.node, &a.pool).cmp(&(&b.node, &b.pool)));
+    decisions.sort_by(|a, b| (&a.node, &a.pool).cmp(&(&b.node, &b.pool)));
     if !enough {
-        return Err(Refusal {
-            wanted: wish.replicas,
+        return Err(Rejection {
+            wanted: spec.replicas,
             possible: choice.len(),
-            verdicts,
+            decisions,
         });
     }
-    let places = choice
+    let locations = choice
         .iter()
-        .map(|candidate| Place {
+        .map(|candidate| Location {
             node: candidate.node.name.clone(),
             pool: candidate.pool.name.clone(),
             pool_revision: candidate.pool.revision,
-            promise_limit: candidate.limit,
+            provision_limit: candidate.limit,
         })
         .collect();
-    Ok(Placement { places, verdicts })
+    Ok(Placement { locations, decisions })
 }
 
 fn admit_node<'a>(
-    wish: &Wish,
+    spec: &PlacementSpec,
     node: &'a Node,
     admitted: &mut Vec<Candidate<'a>>,
-    verdicts: &mut Vec<Verdict>,
+    decisions: &mut Vec<Decision>,
 ) {
-    let mut refuse = |pool: &str, reason: String| {
-        verdicts.push(Verdict {
+    let mut reject = |pool: &str, reason: String| {
+        decisions.push(Decision {
             node: node.name.clone(),
             pool: pool.into(),
             chosen: false,
@@ -261,65 +263,65 @@ fn admit_node<'a>(
         });
     };
     if node.diskless {
-        return refuse("", "the node is diskless".into());
+        return reject("", "the node is diskless".into());
     }
-    if let Some(why) = &node.barred {
-        return refuse("", why.clone());
+    if let Some(exclusion) = &node.excluded {
+        return reject("", exclusion.clone());
     }
     let considered: Vec<&Pool> = node
         .pools
         .iter()
-        .filter(|pool| wish.pool.as_ref().is_none_or(|name| *name == pool.name))
+        .filter(|pool| spec.pool.as_ref().is_none_or(|name| *name == pool.name))
         .collect();
     if considered.is_empty() {
-        return refuse(
+        return reject(
             "",
-            match &wish.pool {
+            match &spec.pool {
                 Some(name) => format!("the node has no pool {name}"),
                 None => "the node has no pool".into(),
             },
         );
     }
     for pool in considered {
-        match admit_pool(wish, node, pool) {
+        match admit_pool(spec, node, pool) {
             Ok((limit, percent)) => admitted.push(Candidate {
                 node,
                 pool,
-                copied: wish.copies.contains(&(node.name.clone(), pool.name.clone())),
-                avoided: wish.avoid.contains(&(node.name.clone(), pool.name.clone())),
+                has_data: spec.copies.contains(&(node.name.clone(), pool.name.clone())),
+                avoided: spec.avoid.contains(&(node.name.clone(), pool.name.clone())),
                 limit,
                 fill: percent / STEP_PERCENT,
             }),
-            Err(reason) => refuse(&pool.name, reason),
+            Err(reason) => reject(&pool.name, reason),
         }
     }
 }
 
-/// The most that may be promised in a pool of `capacity` bytes.
-pub fn promise_limit(capacity: u64, overprovision_milli: u64) -> u64 {
+/// Maximum bytes that may be provisioned in a pool of `capacity` bytes.
+pub fn provision_limit(capacity: u64, overprovision_milli: u64) -> u64 {
     let limit = u128::from(capacity) * u128::from(overprovision_milli) / 1000;
     u64::try_from(limit).unwrap_or(u64::MAX)
 }
 
-/// The rules of one pool, in the order in which they are told. Answers the most that may be promised, and how
-/// full it is, in percent.
-fn admit_pool(wish: &Wish, node: &Node, pool: &Pool) -> Result<(u64, u64), String> {
-    if wish
+/// Checks the rules for one pool, in the order in which violations are reported. Returns the pool's
+/// provisioning limit and its fill level in percent.
+fn admit_pool(spec: &PlacementSpec, node: &Node, pool: &Pool) -> Result<(u64, u64), String> {
+    if spec
         .tenant
         .as_ref()
         .is_some_and(|tenant| pool.closed_to.contains(tenant))
     {
         return Err(CLOSED.into());
     }
-    if let Some(tag) = wish.tags.iter().find(|tag| !pool.tags.contains(tag)) {
-        return Err(format!("the pool does not carry the tag {tag}"));
+    if let Some(tag) = spec.tags.iter().find(|tag| !pool.tags.contains(tag)) {
+        return Err(format!("the pool does not have the tag {tag}"));
     }
-    for key in [&wish.spread, &wish.together].into_iter().flatten() {
+    for key in [&spec.spread, &spec.together].into_iter().flatten() {
         if node.properties.get(key).is_none_or(String::is_empty) {
             return Err(format!("the node has no property {key}"));
         }
     }
-    if let Some(reason) = pool.too_large(wish.size) {
+    if let Some(reason) = pool.too_large(spec.size) {
         return Err(reason);
     }
     if !node.online {
@@ -327,7 +329,7 @@ fn admit_pool(wish: &Wish, node: &Node, pool: &Pool) -> Result<(u64, u64), Strin
     }
     let (capacity, free) = match &pool.report {
         Report::None => return Err("the node has not reported the pool yet".into()),
-        Report::Failed(error) => return Err(format!("the pool can't be used: {error}")),
+        Report::Failed(error) => return Err(format!("the pool is unusable: {error}")),
         Report::Space { capacity, free } => (*capacity, *free),
     };
     let used = u128::from(capacity.saturating_sub(free)) * 100;
@@ -335,15 +337,15 @@ fn admit_pool(wish: &Wish, node: &Node, pool: &Pool) -> Result<(u64, u64), Strin
     let percent = u64::try_from(percent).unwrap_or(100);
     if percent >= FULL_PERCENT {
         return Err(format!(
-            "the pool is {percent} % full (admission stops at {FULL_PERCENT} %)"
+            "the pool is {percent} % full (placement stops at {FULL_PERCENT} %)"
         ));
     }
-    let limit = promise_limit(capacity, pool.overprovision_milli);
-    if pool.promised.saturating_add(wish.size) > limit {
+    let limit = provision_limit(capacity, pool.overprovision_milli);
+    if pool.provisioned.saturating_add(spec.size) > limit {
         return Err(format!(
-            "{} are promised already and {} more would pass the over-provisioning limit of {}",
-            bytes(pool.promised),
-            bytes(wish.size),
+            "{} are already provisioned and another {} would exceed the over-provisioning limit of {}",
+            bytes(pool.provisioned),
+            bytes(spec.size),
             bytes(limit)
         ));
     }

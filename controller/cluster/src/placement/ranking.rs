@@ -1,30 +1,30 @@
-//! Which of the pools that may hold a replica do.
+//! Ranking and selection among the pools that are eligible for a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Node, Pool, Wish};
+use super::{Node, PlacementSpec, Pool};
 
-/// A pool that passed every rule of its own.
+/// A pool that passed all per-pool rules.
 pub(super) struct Candidate<'a> {
     pub(super) node: &'a Node,
     pub(super) pool: &'a Pool,
-    /// It has the data already.
-    pub(super) copied: bool,
-    /// It is chosen last.
+    /// Whether the pool already holds the data.
+    pub(super) has_data: bool,
+    /// Whether the pool is chosen last.
     pub(super) avoided: bool,
-    /// The most that may be promised there.
+    /// Maximum bytes that may be provisioned in the pool.
     pub(super) limit: u64,
-    /// How full it is, in steps.
+    /// Fill level, in steps of `STEP_PERCENT`.
     pub(super) fill: u64,
 }
 
 impl Candidate<'_> {
-    /// What speaks for others, the most important first.
+    /// The sort key, most significant criterion first. Lower is better.
     pub(super) fn load(&self) -> (bool, bool, bool, u64, u64) {
         (
             self.node.unreachable,
             self.avoided,
-            !self.copied,
+            !self.has_data,
             self.fill,
             self.pool.replicas,
         )
@@ -36,29 +36,30 @@ impl Candidate<'_> {
     }
 }
 
-/// The best set; a smaller one when there is none of the wanted size. With `together`, the group that can hold all replicas and
-/// is near, or else has the data, or whose pools are the emptiest, or have the fewest now.
-pub(super) fn choose<'c, 'a>(wish: &Wish, admitted: &'c [Candidate<'a>]) -> Vec<&'c Candidate<'a>> {
+/// Chooses the best set of pools, or a smaller set if none has the requested size. With `together`, it
+/// prefers the group that can hold all replicas. Ties go to the group named in `near`, then to groups with
+/// reachable nodes, with the data, with the emptiest pools, and with the fewest replicas.
+pub(super) fn choose<'c, 'a>(spec: &PlacementSpec, admitted: &'c [Candidate<'a>]) -> Vec<&'c Candidate<'a>> {
     let mut groups: BTreeMap<&str, Vec<&Candidate<'a>>> = BTreeMap::new();
     for candidate in admitted {
         groups
-            .entry(candidate.property(wish.together.as_ref()))
+            .entry(candidate.property(spec.together.as_ref()))
             .or_default()
             .push(candidate);
     }
-    let near = wish.together.as_ref().and_then(|key| wish.near.get(key));
+    let near = spec.together.as_ref().and_then(|key| spec.near.get(key));
     let mut best: Vec<&Candidate<'a>> = Vec::new();
     for group in groups.values() {
-        let choice = pick(wish, group);
+        let choice = pick(spec, group);
         let load = |set: &[&Candidate<'_>]| {
             let sum = |of: fn(&Candidate<'_>) -> u64| set.iter().map(|one| of(one)).sum::<u64>();
-            let place = set.first().map(|one| one.property(wish.together.as_ref()));
-            let elsewhere = near.is_some() && place != near.map(String::as_str);
-            let away = sum(|one| u64::from(!one.copied));
+            let group_value = set.first().map(|one| one.property(spec.together.as_ref()));
+            let elsewhere = near.is_some() && group_value != near.map(String::as_str);
+            let without_data = sum(|one| u64::from(!one.has_data));
             (
                 elsewhere,
                 sum(|one| u64::from(one.node.unreachable)),
-                away,
+                without_data,
                 sum(|one| one.fill),
                 sum(|one| one.pool.replicas),
             )
@@ -71,19 +72,19 @@ pub(super) fn choose<'c, 'a>(wish: &Wish, admitted: &'c [Candidate<'a>]) -> Vec<
     best
 }
 
-/// In order: one replica per node and, with `spread`, one per value. Taking the first of each is best, since
-/// nodes and values only ever exclude their own kind.
-fn pick<'c, 'a>(wish: &Wish, group: &[&'c Candidate<'a>]) -> Vec<&'c Candidate<'a>> {
+/// Picks candidates in order: one per node and, with `spread`, one per property value. The greedy choice is
+/// optimal, because a candidate only excludes others with the same node or value.
+fn pick<'c, 'a>(spec: &PlacementSpec, group: &[&'c Candidate<'a>]) -> Vec<&'c Candidate<'a>> {
     let (mut nodes, mut values) = (BTreeSet::new(), BTreeSet::new());
     let mut choice = Vec::new();
     for candidate in group {
-        if choice.len() == wish.replicas {
+        if choice.len() == spec.replicas {
             break;
         }
         if nodes.contains(&candidate.node.name.as_str()) {
             continue;
         }
-        if wish.spread.is_some() && !values.insert(candidate.property(wish.spread.as_ref())) {
+        if spec.spread.is_some() && !values.insert(candidate.property(spec.spread.as_ref())) {
             continue;
         }
         nodes.insert(candidate.node.name.as_str());
@@ -92,41 +93,38 @@ fn pick<'c, 'a>(wish: &Wish, group: &[&'c Candidate<'a>]) -> Vec<&'c Candidate<'
     choice
 }
 
-pub(super) fn why_not(
-    wish: &Wish,
+pub(super) fn reason_not_chosen(
+    spec: &PlacementSpec,
     candidate: &Candidate<'_>,
     choice: &[&Candidate<'_>],
     enough: bool,
 ) -> String {
     if choice.iter().any(|c| std::ptr::eq(*c, candidate)) {
-        return "it could hold one, but not enough others can".into();
+        return "eligible, but there are not enough other eligible nodes".into();
     }
     if choice.iter().any(|c| c.node.name == candidate.node.name) {
         return "another pool of the node holds one of the replicas".into();
     }
-    if let Some(key) = &wish.together
+    if let Some(key) = &spec.together
         && let Some(first) = choice.first()
         && first.property(Some(key)) != candidate.property(Some(key))
     {
-        return format!(
-            "the replicas stay together in {key}={}",
-            first.property(Some(key))
-        );
+        return format!("all replicas must be in {key}={}", first.property(Some(key)));
     }
-    if let Some(key) = &wish.spread
+    if let Some(key) = &spec.spread
         && let Some(holder) = choice
             .iter()
             .find(|c| c.property(Some(key)) == candidate.property(Some(key)))
     {
         return format!(
-            "{key}={} is taken by node {}",
+            "{key}={} is already used by node {}",
             candidate.property(Some(key)),
             holder.node.name
         );
     }
     debug_assert!(
         enough,
-        "an admitted pool is left out only by a rule or because there are enough"
+        "an eligible pool is skipped only because of a rule or because enough pools were chosen"
     );
-    "not needed: others come first".into()
+    "not needed: other pools rank higher".into()
 }

@@ -1,8 +1,8 @@
-//! Pools that share a file system (satellites on one machine, two pools of one node) share its space: each of them is
-//! held to the over-provisioning limit with what is promised in all of them.
+//! Provisioning accounting for pools that share a file system, such as two pools of one node, or satellites
+//! on one machine. The over-provisioning limit of each pool applies to the bytes provisioned in all of them.
 //!
-//! What a create carries as the most that may be promised in a pool counts that pool alone: volumes placed at one moment
-//! in two pools of one file system may pass the limit by as much as was placed.
+//! The limit that a create command carries is checked against its own pool only. Volumes that are placed
+//! concurrently in two pools of one file system can therefore exceed the limit by their size.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +10,23 @@ use stor_catalogue::row;
 
 use crate::observed::Observations;
 
-/// The pools, with what is promised on their file systems for what is promised in them.
-pub(super) fn together(mut pools: Vec<row::Pool>, seen: &Observations) -> Vec<row::Pool> {
+/// Replaces the provisioned bytes of each pool with the total for its file system.
+pub(super) fn with_shared_totals(mut pools: Vec<row::Pool>, observed: &Observations) -> Vec<row::Pool> {
     let filesystem = |pool: &row::Pool| {
-        let heard = seen.last(&pool.wish.node)?;
-        let report = heard.pool(pool)?;
+        let node_report = observed.last(&pool.spec.node)?;
+        let report = node_report.pool(pool)?;
         (!report.filesystem.is_empty()).then_some(report.filesystem.as_str())
     };
-    let mut promised: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut provisioned: BTreeMap<&str, u64> = BTreeMap::new();
     for pool in &pools {
         if let Some(filesystem) = filesystem(pool) {
-            let sum = promised.entry(filesystem).or_default();
-            *sum = sum.saturating_add(pool.promised);
+            let sum = provisioned.entry(filesystem).or_default();
+            *sum = sum.saturating_add(pool.provisioned);
         }
     }
     for pool in &mut pools {
-        let sum = filesystem(pool).and_then(|filesystem| promised.get(filesystem));
-        pool.promised = sum.copied().unwrap_or(pool.promised);
+        let sum = filesystem(pool).and_then(|filesystem| provisioned.get(filesystem));
+        pool.provisioned = sum.copied().unwrap_or(pool.provisioned);
     }
     pools
 }
@@ -39,13 +39,13 @@ mod tests {
     use stor_proto::satellite::{PoolStatus, Status};
 
     use super::*;
-    use crate::observed::Heard;
-    use stor_catalogue::command::{PoolKind, PoolWish};
+    use crate::observed::NodeReport;
+    use stor_catalogue::command::{PoolKind, StoredPoolSpec};
 
     #[test]
-    fn what_is_promised_on_a_file_system_counts_in_each_pool_on_it() {
-        let pool = |node: &str, promised| row::Pool {
-            wish: PoolWish {
+    fn provisioned_bytes_count_in_every_pool_of_file_system() {
+        let pool = |node: &str, provisioned| row::Pool {
+            spec: StoredPoolSpec {
                 name: "sp01".into(),
                 node: node.into(),
                 kind: PoolKind::File,
@@ -55,13 +55,13 @@ mod tests {
                 tags: Vec::new(),
                 overprovision_milli: 1_000,
             },
-            promised,
+            provisioned,
             replicas: 1,
             ready: true,
             revision: 2,
         };
         let now = Instant::now();
-        let heard = |filesystem: &str| {
+        let node_report = |filesystem: &str| {
             let status = Status {
                 pools: vec![PoolStatus {
                     name: "sp01".into(),
@@ -70,7 +70,7 @@ mod tests {
                 }],
                 ..Status::default()
             };
-            Arc::new(Heard::new(status, now, String::new()))
+            Arc::new(NodeReport::new(status, now, String::new()))
         };
         let nodes = [
             ("s1", "m1/fd"),
@@ -79,15 +79,18 @@ mod tests {
             ("s4", ""),
             ("s5", ""),
         ];
-        let nodes = nodes.map(|(node, filesystem)| (node.to_owned(), heard(filesystem)));
-        let seen = Observations::new(BTreeMap::from(nodes), now);
+        let nodes = nodes.map(|(node, filesystem)| (node.to_owned(), node_report(filesystem)));
+        let observed = Observations::new(BTreeMap::from(nodes), now);
         let pools = [("s1", 1), ("s2", 2), ("s3", 4), ("s4", 8), ("s5", 16), ("s6", 32)];
-        let pools = pools.map(|(node, promised)| pool(node, promised)).to_vec();
-        let counted: Vec<u64> = together(pools, &seen).iter().map(|pool| pool.promised).collect();
+        let pools = pools.map(|(node, provisioned)| pool(node, provisioned)).to_vec();
+        let counted: Vec<u64> = with_shared_totals(pools, &observed)
+            .iter()
+            .map(|pool| pool.provisioned)
+            .collect();
         assert_eq!(
             counted,
             [3, 3, 4, 8, 16, 32],
-            "unknown file systems are each their own"
+            "pools with an unknown file system are counted separately"
         );
     }
 }

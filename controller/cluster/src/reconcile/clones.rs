@@ -1,19 +1,21 @@
-//! Volumes made of what another one holds: when the snapshot made for one is ready, the volume is made of it; when that
-//! needs it no more, it goes. What can't be made is undone, and the reason stays to be seen for a while.
+//! Reconciliation of clones. When the temporary snapshot of a clone is ready, the new volume is created from
+//! it. The snapshot is deleted once the volume no longer needs it. A clone that fails is undone, and its
+//! failure reason stays visible for a while.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use stor_catalogue::command::CloneWish;
-use stor_catalogue::snapshot::{self, Snapshot, SnapshotPhase, Which};
-use stor_catalogue::{Action, Refused};
+use stor_catalogue::command::CloneSpec;
+use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase};
+use stor_catalogue::{Action, Rejected};
 use stor_replication::ids::SnapshotId;
 
-use crate::cluster::{Cluster, Trouble};
+use crate::cluster::{Cluster, ClusterError};
 use crate::operations::{OperationError, restore};
 use crate::policy::Timeouts;
 
-/// What the leader remembers between passes: since when it knows of those that failed. A new leader waits anew.
+/// State kept between passes: when this leader first saw each failed clone. A new leader restarts the
+/// retention time.
 #[derive(Debug, Default)]
 pub(super) struct Clones {
     failed: BTreeMap<SnapshotId, Instant>,
@@ -26,20 +28,23 @@ impl Clones {
         now.duration_since(since) >= timeouts.failed_clone_retention
     }
 
-    /// Goes on with each as far as it can.
-    pub(super) async fn tend(&mut self, cluster: &Cluster) -> Result<(), Trouble> {
-        let mut look = cluster.look_local().await?;
-        let all = snapshot::snapshots(look.rows(), Which::Clones).await?;
-        drop(look);
-        self.failed.retain(|id, _| all.iter().any(|one| one.id == *id));
-        for one in all {
-            match (&one.clone, one.phase) {
-                (Some(wish), SnapshotPhase::Ready) if !one.clone_made => make(cluster, &one, wish).await?,
-                // Refused while a replica is still being made of it.
-                (_, SnapshotPhase::Ready) => remove(cluster, &one).await?,
+    /// Advances each clone as far as possible.
+    pub(super) async fn reconcile(&mut self, cluster: &Cluster) -> Result<(), ClusterError> {
+        let mut view = cluster.local_read_view().await?;
+        let all = snapshot::snapshots(view.rows(), SnapshotFilter::Clones).await?;
+        drop(view);
+        self.failed
+            .retain(|id, _| all.iter().any(|source| source.id == *id));
+        for source in all {
+            match (&source.clone, source.phase) {
+                (Some(spec), SnapshotPhase::Ready) if !source.clone_created => {
+                    create_volume(cluster, &source, spec).await?
+                }
+                // The deletion is rejected while a replica is still being created from the snapshot.
+                (_, SnapshotPhase::Ready) => remove(cluster, &source).await?,
                 _ => {
-                    if self.is_expired(one.id, cluster.policy.timeouts, Instant::now()) {
-                        remove(cluster, &one).await?;
+                    if self.is_expired(source.id, cluster.policy.timeouts, Instant::now()) {
+                        remove(cluster, &source).await?;
                     }
                 }
             }
@@ -48,38 +53,41 @@ impl Clones {
     }
 }
 
-async fn make(cluster: &Cluster, one: &Snapshot, wish: &CloneWish) -> Result<(), Trouble> {
-    let mut look = cluster.look_local().await?;
-    let drafted = restore::draft_clone(&mut look, one, wish).await;
-    let more_may_come = look.end().awaits();
-    let why = match drafted {
-        Err(OperationError::Cluster(trouble)) => return Err(trouble),
-        // The next pass asks again, with more nodes.
-        Err(_) if more_may_come => return Ok(()),
+async fn create_volume(cluster: &Cluster, source: &Snapshot, spec: &CloneSpec) -> Result<(), ClusterError> {
+    let mut view = cluster.local_read_view().await?;
+    let drafted = restore::draft_clone(&mut view, source, spec).await;
+    let awaits_nodes = view.end().awaits_nodes();
+    let reason = match drafted {
+        Err(OperationError::Cluster(cluster_error)) => return Err(cluster_error),
+        // The next pass retries, when more nodes may have connected.
+        Err(_) if awaits_nodes => return Ok(()),
         Err(error) => error.to_string(),
         Ok(restore) => match cluster.propose(Action::RestoreSnapshot(restore)).await? {
-            // Placed with what was true a moment ago: the next pass does it again.
-            Ok(_) | Err(Refused::PlacementStale { .. }) => return Ok(()),
+            // If the placement was stale, the next pass retries.
+            Ok(_) | Err(Rejected::PlacementStale { .. }) => return Ok(()),
             Err(refused) => refused.to_string(),
         },
     };
-    let snapshot = one.id;
-    told(one, cluster.propose(Action::FailClone { snapshot, why }).await?);
+    let snapshot = source.id;
+    log_rejection(
+        source,
+        cluster.propose(Action::FailClone { snapshot, reason }).await?,
+    );
     Ok(())
 }
 
-async fn remove(cluster: &Cluster, one: &Snapshot) -> Result<(), Trouble> {
+async fn remove(cluster: &Cluster, source: &Snapshot) -> Result<(), ClusterError> {
     let action = Action::DeleteSnapshot {
-        snapshot: one.id,
+        snapshot: source.id,
         expect: None,
     };
-    told(one, cluster.propose(action).await?);
+    log_rejection(source, cluster.propose(action).await?);
     Ok(())
 }
 
-fn told(one: &Snapshot, reply: Result<stor_catalogue::Outcome, Refused>) {
+fn log_rejection(source: &Snapshot, reply: Result<stor_catalogue::Outcome, Rejected>) {
     if let Err(refused) = reply {
-        tracing::debug!(snapshot = %one.id, %refused, "a clone is gone on with later");
+        tracing::debug!(snapshot = %source.id, %refused, "clone step was rejected and will be retried");
     }
 }
 
@@ -90,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_clone_is_shown_for_a_minute() {
+    fn failed_clone_is_retained_for_one_minute() {
         let (mut clones, start) = (Clones::default(), Instant::now());
         let id = SnapshotId(uuid::Uuid::from_u128(1));
         let expired = [0, 59, 60]

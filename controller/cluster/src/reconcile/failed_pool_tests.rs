@@ -1,4 +1,4 @@
-//! When the replicas of a failed pool are rebuilt, and where.
+//! Tests for when and where the replicas of a failed pool are rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use stor_catalogue::load::pool_failure::PoolCondition;
 use stor_catalogue::row::Volume;
 use stor_proto::satellite::{PoolStatus, ReplicaState, ReplicaStatus, Status};
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::MemberState;
+use stor_replication::volume_row::SyncState;
 
 use super::drain_and_rebuild::record_failures;
 use super::drain_and_rebuild_tests::inventory;
-use super::offline_resync::Healing;
+use super::offline_resync::OfflineResync;
 use super::tests::{node_row, volume};
-use crate::observed::{Heard, Observations};
-use crate::placement::evacuation::{Empty, Fate, steps};
+use crate::observed::{NodeReport, Observations};
+use crate::placement::evacuation::{EvacuatedNode, EvacuationAction, steps};
 use crate::placement::failed_pools::{Failures, has_failed};
 use crate::placement::{self, Report};
 use crate::policy::Policy;
@@ -24,7 +24,7 @@ use crate::policy::Policy;
 const NODES: [&str; 3] = ["s1", "s2", "s3"];
 
 /// Each node has pool sp01 and one replica of [`volume`]; on the `failed` nodes both are unusable.
-fn seen(failed: &[&str]) -> Observations {
+fn observations(failed: &[&str]) -> Observations {
     let now = Instant::now();
     let report = |(replica, node): (u32, &str)| {
         let failed = failed.contains(&node);
@@ -50,7 +50,10 @@ fn seen(failed: &[&str]) -> Observations {
             }],
             ..Status::default()
         };
-        (node.to_owned(), Arc::new(Heard::new(status, now, String::new())))
+        (
+            node.to_owned(),
+            Arc::new(NodeReport::new(status, now, String::new())),
+        )
     };
     Observations::new((0..).zip(NODES).map(report).collect(), now)
 }
@@ -71,14 +74,14 @@ fn pools(nodes: &[&str]) -> BTreeSet<(String, String)> {
 
 /// The failures at 02:00, when the pools of `occupied` hold replicas.
 fn failures(failed: &[&str], since: &str, occupied: &[&str]) -> Failures {
-    let (conditions, seen) = (conditions(failed, since), seen(failed));
-    let mut failures = Failures::find(&conditions, Vec::new(), &seen);
+    let (conditions, observed) = (conditions(failed, since), observations(failed));
+    let mut failures = Failures::find(&conditions, Vec::new(), &observed);
     let (nodes, now) = (NODES.map(node_row), "2026-01-01T02:00:00Z".parse().unwrap());
     failures.schedule(
         &conditions,
         &pools(occupied),
         &nodes,
-        &seen,
+        &observed,
         Policy::default(),
         now,
     );
@@ -90,22 +93,27 @@ const RECENTLY: &str = "2026-01-01T01:00:01Z";
 
 fn both_in_sync() -> Volume {
     let mut volume = volume();
-    volume.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = MemberState::InSync;
+    volume.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::InSync;
     volume
 }
 
-fn fates(empty: &[Empty], failures: &Failures, volume: Volume, mut nodes: Vec<placement::Node>) -> Vec<Fate> {
+fn planned_actions(
+    evacuated: &[EvacuatedNode],
+    failures: &Failures,
+    volume: Volume,
+    mut nodes: Vec<placement::Node>,
+) -> Vec<EvacuationAction> {
     for node in &mut nodes {
         if failures.failed.contains(&(node.name.clone(), "sp01".into())) {
             node.pools[0].report = Report::Failed("I/O error".into());
         }
     }
-    let steps = steps(empty, failures, &[volume], &BTreeMap::new(), nodes);
-    steps.into_iter().map(|step| step.fate).collect()
+    let steps = steps(evacuated, failures, &[volume], &BTreeMap::new(), nodes);
+    steps.into_iter().map(|step| step.action).collect()
 }
 
 #[test]
-fn a_full_pool_has_not_failed() {
+fn full_pool_is_not_treated_as_failed() {
     let report = |storage_failed, capacity_bytes| PoolStatus {
         error: "unusable".into(),
         storage_failed,
@@ -126,88 +134,95 @@ fn failures_and_recoveries_are_recorded_once() {
     };
     let recorded = conditions(&["s1", "s2"], LONG_AGO);
     assert_eq!(
-        record_failures(&recorded, &seen(&["s2", "s3"])),
+        record_failures(&recorded, &observations(&["s2", "s3"])),
         [change("s1", false), change("s3", true)]
     );
 }
 
 #[test]
-fn a_pool_is_rebuilt_after_the_delay_unless_the_outage_is_wide() {
+fn pool_is_rebuilt_after_delay_unless_outage_is_wide() {
     assert_eq!(failures(&["s1"], RECENTLY, &NODES).due, pools(&[]));
     assert_eq!(failures(&["s1"], LONG_AGO, &NODES).due, pools(&["s1"]));
     assert_eq!(failures(&["s1", "s3"], LONG_AGO, &NODES).due, pools(&[]));
     assert_eq!(
         failures(&["s1", "s3"], LONG_AGO, &["s1", "s2"]).due,
         pools(&["s1"]),
-        "the pool of s3 was emptied earlier"
+        "the pool of s3 was evacuated earlier"
     );
 }
 
 #[test]
-fn the_last_good_copy_is_never_replaced() {
+fn last_good_replica_is_never_replaced() {
     let due = failures(&["s1"], LONG_AGO, &NODES);
-    let planned = fates(&[], &due, both_in_sync(), inventory());
+    let planned = planned_actions(&[], &due, both_in_sync(), inventory());
     assert!(
-        matches!(&planned[..], [Fate::Replace(_, node, _)] if node == "s3"),
+        matches!(&planned[..], [EvacuationAction::Replace(_, node, _)] if node == "s3"),
         "{planned:?}"
     );
-    let planned = fates(&[], &due, volume(), inventory());
+    let planned = planned_actions(&[], &due, volume(), inventory());
     assert!(
-        matches!(planned[..], [Fate::Stuck(_)]),
+        matches!(planned[..], [EvacuationAction::Blocked(_)]),
         "s2 is stale: {planned:?}"
     );
 
-    let drained = [Empty {
+    let drained = [EvacuatedNode {
         node: "s1".into(),
         lost: false,
     }];
     let both = failures(&["s1", "s2"], RECENTLY, &NODES);
-    let planned = fates(&drained, &both, both_in_sync(), inventory());
+    let planned = planned_actions(&drained, &both, both_in_sync(), inventory());
     assert!(
-        matches!(planned[..], [Fate::Stuck(_)]),
+        matches!(planned[..], [EvacuationAction::Blocked(_)]),
         "s2 has failed too: {planned:?}"
     );
 }
 
 #[test]
-fn without_a_spare_node_the_replica_is_rebuilt_on_its_own_node() {
+fn replica_is_rebuilt_on_own_node_without_spare_node() {
     let mut nodes = inventory();
     nodes.pop();
     let mut replaced = Failures::default();
     replaced
         .lost
         .insert((volume().row.volume, ReplicaId(0)), "s1".into());
-    let planned = fates(&[], &replaced, both_in_sync(), nodes.clone());
+    let planned = planned_actions(&[], &replaced, both_in_sync(), nodes.clone());
     assert!(
-        matches!(&planned[..], [Fate::Replace(_, node, pool)] if node == "s1" && pool == "sp01"),
+        matches!(&planned[..], [EvacuationAction::Replace(_, node, pool)] if node == "s1" && pool == "sp01"),
         "{planned:?}"
     );
 
     let mut second = nodes[0].pools[0].clone();
     second.name = "sp02".into();
     nodes[0].pools.push(second);
-    let planned = fates(&[], &failures(&["s1"], LONG_AGO, &NODES), both_in_sync(), nodes);
+    let planned = planned_actions(&[], &failures(&["s1"], LONG_AGO, &NODES), both_in_sync(), nodes);
     assert!(
-        matches!(&planned[..], [Fate::Replace(_, node, pool)] if node == "s1" && pool == "sp02"),
+        matches!(&planned[..], [EvacuationAction::Replace(_, node, pool)] if node == "s1" && pool == "sp02"),
         "{planned:?}"
     );
 }
 
 #[test]
-fn an_offline_resync_waits_for_an_unusable_replica_only_until_it_is_replaced() {
+fn offline_resync_waits_for_unusable_replica_until_it_is_replaced() {
     let engine_node = |replaces: Option<ReplicaId>| {
         let mut volume = both_in_sync();
         let placement = stor_catalogue::command::Placement {
             node: "s3".into(),
             pool: "sp01".into(),
             pool_revision: 1,
-            promise_limit: 0,
+            provision_limit: 0,
         };
-        placement::stand_in(&mut volume, &placement, replaces);
-        let (mut healing, start, volumes) = (Healing::default(), Instant::now(), [volume]);
-        let led = Duration::from_mins(10);
-        healing.decide(&volumes, &[], &seen(&["s1"]), led, start);
-        match &healing.decide(&volumes, &[], &seen(&["s1"]), led, start + led)[..] {
+        placement::add_planned_replica(&mut volume, &placement, replaces);
+        let (mut resync, start, volumes) = (OfflineResync::default(), Instant::now(), [volume]);
+        let leader_uptime = Duration::from_mins(10);
+        resync.decide(&volumes, &[], &observations(&["s1"]), leader_uptime, start);
+        match &resync.decide(
+            &volumes,
+            &[],
+            &observations(&["s1"]),
+            leader_uptime,
+            start + leader_uptime,
+        )[..]
+        {
             [Action::Attach(attach)] => Some(attach.node.clone()),
             _ => None,
         }

@@ -1,9 +1,10 @@
-//! The leader's loop that turns what satellites report into commands: replicas that are there or gone, nodes that
-//! came or went, engines whose node is lost, detached volumes that have something to heal.
+//! The leader's reconciliation loop. It turns satellite reports into commands: for replicas that were created
+//! or deleted, nodes that connected or disconnected, engines on lost nodes, and detached volumes that need a
+//! resync.
 //!
-//! Decisions are pure functions over rows and observations ([`decide`], [`healing`]); each becomes a command
-//! with its own preconditions, so that a leader that does not know it was replaced does no harm. Nothing
-//! here is remembered that a new leader could not find out again.
+//! Decisions are pure functions of rows and observations (see [`node_reports`] and [`offline_resync`]). Each
+//! becomes a command with its own preconditions, so a deposed leader does no harm. The loop keeps no state
+//! that a new leader cannot rebuild.
 
 mod clones;
 mod drain_and_rebuild;
@@ -33,35 +34,38 @@ use futures_util::future::join_all;
 use stor_catalogue::Action;
 use stor_catalogue::ca;
 use stor_catalogue::feature_version::FAULT_RECOVERY;
-use stor_catalogue::load::{self, Which};
+use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row::Node;
 use stor_catalogue::snapshot;
 use stor_raft::Leadership;
 use tokio::sync::watch;
 
-use crate::cluster::{Cluster, Look, Trouble};
+use crate::cluster::{Cluster, ClusterError, ReadView};
 use crate::observed::Observations;
 use crate::placement::evacuation;
 use crate::policy::Policy;
 use clones::Clones;
-pub use drain_and_rebuild::{failures, plan_emptying};
-use offline_resync::Healing;
+pub use drain_and_rebuild::{failures, plan_evacuation};
+use offline_resync::OfflineResync;
 pub use rebalance::plan_rebalance;
-use repair_events::Mended;
-use snapshots::Batches;
+use repair_events::RepairEvents;
+use snapshots::SnapshotGroups;
 
-/// Even when nothing moves, time does: nodes go offline by silence.
-const TICK: Duration = Duration::from_secs(1);
-/// Reports that arrive together are one pass. Short, because creating a volume waits for it.
-const GATHER: Duration = Duration::from_millis(2);
-/// After a pass in which all was refused: the entries of what was refused wake this loop, too.
-const FUTILE: Duration = Duration::from_millis(100);
-/// Proposals of one pass; the rest comes with the next.
-const BATCH: usize = 256;
-/// Between looks at which snapshots lack copies, and at the rebalance: each goes through all there are.
-const EVEN_OUT: Duration = Duration::from_secs(1);
+/// Maximum time between passes. A pass is needed even without events, because a node goes offline by not
+/// reporting.
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay that combines reports arriving together into one pass. It is short because volume creation waits for
+/// it.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(2);
+/// Delay after a pass in which every proposal was rejected. The log entries of rejected proposals also wake
+/// this loop.
+const REJECTION_BACKOFF: Duration = Duration::from_millis(100);
+/// Maximum number of proposals in one pass. The rest follow in the next pass.
+const MAX_PROPOSALS_PER_PASS: usize = 256;
+/// Interval of the scan for missing snapshot replicas and of rebalance planning. Both are full scans.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs as long as the Raft node does; works while it leads.
+/// Runs until the Raft node stops. Does work only while this controller is the leader.
 pub async fn run(cluster: Arc<Cluster>) {
     let mut leadership = cluster.raft.leadership();
     loop {
@@ -75,45 +79,45 @@ pub async fn run(cluster: Arc<Cluster>) {
 
 async fn lead(cluster: &Cluster, leadership: &mut watch::Receiver<Leadership>) {
     let (mut applied, mut reports) = (cluster.raft.applied(), cluster.observed.changes());
-    let (mut healing, mut batches, mut look_at) = (
-        Healing::new(cluster.policy.timeouts),
-        Batches::default(),
-        scrubs::Pace::default(),
+    let (mut resync, mut groups, mut scrub_timer) = (
+        OfflineResync::new(cluster.policy.timeouts),
+        SnapshotGroups::default(),
+        scrubs::ScanTimer::default(),
     );
-    let mut mended = Mended::default();
-    let mut evened: Option<Instant> = None;
+    let mut repair_events = RepairEvents::default();
+    let mut last_full_scan: Option<Instant> = None;
     let mut clones = Clones::default();
     let mut waits = waits::Scanner::default();
-    let mut tick = tokio::time::interval(TICK);
+    let mut tick = tokio::time::interval(PASS_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         applied.borrow_and_update();
         reports.borrow_and_update();
-        let settled = cluster.settled();
-        let mut pause = GATHER;
-        match actions(cluster, settled, &mut healing, &mut batches, &mut look_at).await {
+        let settled = cluster.grace_period_over();
+        let mut pause = DEBOUNCE_DELAY;
+        match actions(cluster, settled, &mut resync, &mut groups, &mut scrub_timer).await {
             Ok(mut actions) => {
-                actions.extend(mended.decide(&cluster.observed.look()));
+                actions.extend(repair_events.decide(&cluster.observed.snapshot()));
                 if !actions.is_empty() && !propose(cluster, actions).await {
-                    pause = FUTILE;
+                    pause = REJECTION_BACKOFF;
                 }
             }
-            Err(error) => tracing::error!(error = %error, "looking for work failed"),
+            Err(error) => tracing::error!(error = %error, "reconciliation pass failed"),
         }
-        match clones.tend(cluster).await {
-            Ok(()) | Err(Trouble::NotLeader) => {}
-            Err(error) => tracing::error!(error = %error, "looking for clones failed"),
+        match clones.reconcile(cluster).await {
+            Ok(()) | Err(ClusterError::NotLeader) => {}
+            Err(error) => tracing::error!(error = %error, "cannot reconcile clones"),
         }
-        if let Err(error) = waits.tend(cluster).await {
+        if let Err(error) = waits.scan_if_due(cluster).await {
             tracing::error!(error = %error, "the scan for overdue operations failed");
         }
-        if evened.is_none_or(|at| at.elapsed() >= EVEN_OUT) {
-            evened = Some(Instant::now());
-            match even_out(cluster).await {
+        if last_full_scan.is_none_or(|at| at.elapsed() >= FULL_SCAN_INTERVAL) {
+            last_full_scan = Some(Instant::now());
+            match reconcile_snapshot_replicas(cluster).await {
                 Ok(actions) => drop(propose(cluster, actions).await),
-                Err(error) => tracing::error!(error = %error, "looking for copies of snapshots failed"),
+                Err(error) => tracing::error!(error = %error, "cannot reconcile snapshot replicas"),
             }
-            match rebalance::tend(cluster).await {
+            match rebalance::reconcile(cluster).await {
                 Ok(actions) => drop(propose(cluster, actions).await),
                 Err(error) => tracing::error!(error = %error, "planning the rebalance failed"),
             }
@@ -131,158 +135,181 @@ async fn lead(cluster: &Cluster, leadership: &mut watch::Receiver<Leadership>) {
     }
 }
 
-/// All there is to do now.
+/// Returns the commands for one pass.
 async fn actions(
     cluster: &Cluster,
     settled: bool,
-    healing: &mut Healing,
-    batches: &mut Batches,
-    look_at: &mut scrubs::Pace,
-) -> Result<Vec<Action>, Trouble> {
-    let mut look = cluster.look_local().await?;
-    let moving = load::moving(look.rows()).await?;
-    let unready = load::pools_unready(look.rows()).await?;
-    let nodes = load::nodes(look.rows()).await?;
-    let mut detaching = load::volumes_which(look.rows(), Which::Detaching).await?;
-    let leaving = load::volumes_which(look.rows(), Which::Leaving).await?;
-    let replaced = load::volumes_which(look.rows(), Which::Replaced).await?;
-    let growing = load::volumes_which(look.rows(), Which::Growing).await?;
-    let bereft = load::volumes_which(look.rows(), Which::Bereft).await?;
-    let mut unhealed = load::volumes_which(look.rows(), Which::Unhealed).await?;
-    let moved = snapshot::snapshots(look.rows(), snapshot::Which::Moving).await?;
-    for volume in load::volumes_which(look.rows(), Which::Snapping).await? {
-        if !unhealed.iter().any(|known| known.row.volume == volume.row.volume) {
-            unhealed.push(volume);
+    resync: &mut OfflineResync,
+    groups: &mut SnapshotGroups,
+    scrub_timer: &mut scrubs::ScanTimer,
+) -> Result<Vec<Action>, ClusterError> {
+    let mut view = cluster.local_read_view().await?;
+    let moving = load::pending_replicas(view.rows()).await?;
+    let unready = load::pools_unready(view.rows()).await?;
+    let nodes = load::nodes(view.rows()).await?;
+    let mut detaching = load::volumes_matching(view.rows(), VolumeFilter::Detaching).await?;
+    let leaving = load::volumes_matching(view.rows(), VolumeFilter::RemovalPending).await?;
+    let replaced = load::volumes_matching(view.rows(), VolumeFilter::Replaced).await?;
+    let growing = load::volumes_matching(view.rows(), VolumeFilter::Growing).await?;
+    let deletable = load::volumes_matching(view.rows(), VolumeFilter::ReadyForDeletion).await?;
+    let mut needing_engine = load::volumes_matching(view.rows(), VolumeFilter::NeedsResync).await?;
+    let pending_snapshots = snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Pending).await?;
+    for volume in load::volumes_matching(view.rows(), VolumeFilter::SnapshotPending).await? {
+        if !needing_engine
+            .iter()
+            .any(|known| known.row.volume == volume.row.volume)
+        {
+            needing_engine.push(volume);
         }
     }
-    for volume in load::volumes_which(look.rows(), Which::Scrubbing).await? {
-        if !unhealed.iter().any(|known| known.row.volume == volume.row.volume) {
-            unhealed.push(volume);
+    for volume in load::volumes_matching(view.rows(), VolumeFilter::Scrubbing).await? {
+        if !needing_engine
+            .iter()
+            .any(|known| known.row.volume == volume.row.volume)
+        {
+            needing_engine.push(volume);
         }
     }
-    let rolled_back = waits::rolled_back(&mut look).await?;
-    healing.rolled_back = rolled_back.iter().map(|volume| volume.row.volume).collect();
-    unhealed.retain(|volume| !healing.rolled_back.contains(&volume.row.volume));
-    unhealed.extend(rolled_back);
-    let attached = load::volumes_which(look.rows(), Which::Attached).await?;
-    let mut being_healed = load::volumes_which(look.rows(), Which::Healing).await?;
-    // By a row in doubt nothing is decided.
-    detaching.retain(|volume| !volume.doubt);
-    being_healed.retain(|volume| !volume.doubt);
-    let seen = look.seen.clone();
-    let mut actions = node_reports::replicas(&moving, &seen);
-    actions.extend(node_reports::pools(&unready, &seen));
-    actions.extend(restores::retry(&mut look, &moving).await?);
-    actions.extend(node_reports::connections(&nodes, &seen, settled));
-    let led = cluster.led_for();
-    actions.extend(node_reports::lost_owners(&detaching, &seen, led));
-    let shared = load::volumes_which(look.rows(), Which::Shared).await?;
-    actions.extend(multi_attach::decide(&shared, &seen, led));
-    let empty = evacuation::nodes(&nodes, &seen, cluster.policy, settled, jiff::Timestamp::now());
-    let gone = empty
+    let rolled_back = waits::rolled_back(&mut view).await?;
+    resync.rolled_back = rolled_back.iter().map(|volume| volume.row.volume).collect();
+    needing_engine.retain(|volume| !resync.rolled_back.contains(&volume.row.volume));
+    needing_engine.extend(rolled_back);
+    let attached = load::volumes_matching(view.rows(), VolumeFilter::Attached).await?;
+    let mut resyncing = load::volumes_matching(view.rows(), VolumeFilter::Maintenance).await?;
+    // No decision may be based on an unverified row.
+    detaching.retain(|volume| !volume.unverified);
+    resyncing.retain(|volume| !volume.unverified);
+    let observed = view.observations.clone();
+    let mut actions = node_reports::replicas(&moving, &observed);
+    actions.extend(node_reports::pools(&unready, &observed));
+    actions.extend(restores::retry(&mut view, &moving).await?);
+    actions.extend(node_reports::connections(&nodes, &observed, settled));
+    let leader_uptime = cluster.time_as_leader();
+    actions.extend(node_reports::lost_owners(&detaching, &observed, leader_uptime));
+    let shared = load::volumes_matching(view.rows(), VolumeFilter::Shared).await?;
+    actions.extend(multi_attach::decide(&shared, &observed, leader_uptime));
+    let evacuated = evacuation::nodes(&nodes, &observed, cluster.policy, settled, jiff::Timestamp::now());
+    let lost = evacuated
         .iter()
-        .filter(|empty| empty.lost)
-        .map(|empty| empty.node.clone());
-    healing.gone = gone.collect();
-    actions.extend(batches.decide(&moved, &attached, &seen, Instant::now()));
-    let missing = snapshot::Which::Listed(&seen.missing_copies());
-    let mut missing = snapshot::snapshots(look.rows(), missing).await?;
+        .filter(|evacuated| evacuated.lost)
+        .map(|evacuated| evacuated.node.clone());
+    resync.lost_nodes = lost.collect();
+    actions.extend(groups.decide(&pending_snapshots, &attached, &observed, Instant::now()));
+    let missing = snapshot::SnapshotFilter::Listed(&observed.missing_snapshot_replicas());
+    let mut missing = snapshot::snapshots(view.rows(), missing).await?;
     missing.extend(
-        moved
+        pending_snapshots
             .iter()
             .filter(|one| !missing.contains(one))
             .cloned()
             .collect::<Vec<_>>(),
     );
-    actions.extend(snapshots::lost(&missing, &seen, led));
-    healing.wait_for(snapshots::wanted(&moved));
-    actions.extend(healing.decide(&unhealed, &being_healed, &seen, led, Instant::now()));
-    actions.extend(pending_changes::leaving(&leaving, &seen));
-    actions.extend(pending_changes::replaced(&replaced, &seen));
-    actions.extend(pending_changes::growing(&growing, &seen));
-    actions.extend(pending_changes::bereft(&bereft));
-    if load::level(look.rows()).await? >= FAULT_RECOVERY {
-        let conditions = load::pool_failure::conditions(look.rows()).await?;
-        actions.extend(drain_and_rebuild::record_failures(&conditions, &seen));
-    }
-    let failures = failures(cluster, &mut look).await?;
-    actions.extend(drain_and_rebuild::actions(
-        plan_emptying(&mut look, &empty, &failures).await?,
+    actions.extend(snapshots::lost(&missing, &observed, leader_uptime));
+    resync.set_snapshotting(snapshots::pending_volumes(&pending_snapshots));
+    actions.extend(resync.decide(
+        &needing_engine,
+        &resyncing,
+        &observed,
+        leader_uptime,
+        Instant::now(),
     ));
-    if settled && look_at.is_time(Instant::now()) {
-        actions.extend(due_scrubs(&mut look, cluster.policy).await?);
+    actions.extend(pending_changes::pending_removals(&leaving, &observed));
+    actions.extend(pending_changes::replaced(&replaced, &observed));
+    actions.extend(pending_changes::growing(&growing, &observed));
+    actions.extend(pending_changes::deferred_deletions(&deletable));
+    if load::feature_version(view.rows()).await? >= FAULT_RECOVERY {
+        let conditions = load::pool_failure::conditions(view.rows()).await?;
+        actions.extend(drain_and_rebuild::record_failures(&conditions, &observed));
     }
-    actions.truncate(BATCH);
-    actions.extend(doubts(&mut look, &nodes, &seen).await?);
+    let failures = failures(cluster, &mut view).await?;
+    actions.extend(drain_and_rebuild::actions(
+        plan_evacuation(&mut view, &evacuated, &failures).await?,
+    ));
+    if settled && scrub_timer.is_due(Instant::now()) {
+        actions.extend(due_scrubs(&mut view, cluster.policy).await?);
+    }
+    actions.truncate(MAX_PROPOSALS_PER_PASS);
+    actions.extend(recovery_actions(&mut view, &nodes, &observed).await?);
     Ok(actions)
 }
 
-/// Copies of snapshots that are to be made anew, or to go.
-async fn even_out(cluster: &Cluster) -> Result<Vec<Action>, Trouble> {
-    let mut look = cluster.look_local().await?;
-    let uneven = snapshot::snapshots(look.rows(), snapshot::Which::Uneven).await?;
+/// Returns the commands that rebuild missing snapshot replicas and delete surplus ones.
+async fn reconcile_snapshot_replicas(cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
+    let mut view = cluster.local_read_view().await?;
+    let uneven = snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Misplaced).await?;
     let ids: BTreeSet<String> = uneven.iter().map(|one| one.volume.to_string()).collect();
     if ids.is_empty() {
         return Ok(Vec::new());
     }
-    let volumes = load::volumes(look.rows(), &ids.into_iter().collect::<Vec<_>>()).await?;
+    let volumes = load::volumes(view.rows(), &ids.into_iter().collect::<Vec<_>>()).await?;
     let mut actions = Vec::new();
-    for action in snapshots::even_out(&uneven, &volumes, &look.seen) {
-        // A restore may still need the copy.
-        if let Action::DropCopy { snapshot, .. } = &action
-            && snapshot::users_of(look.rows(), *snapshot).await? > 0
+    for action in snapshots::reconcile_replicas(&uneven, &volumes, &view.observations) {
+        // A restore may still need the snapshot replica.
+        if let Action::DropSnapshotReplica { snapshot, .. } = &action
+            && snapshot::count_dependents(view.rows(), *snapshot).await? > 0
         {
             continue;
         }
         actions.push(action);
     }
-    actions.truncate(BATCH);
+    actions.truncate(MAX_PROPOSALS_PER_PASS);
     Ok(actions)
 }
 
-/// Scrubs to begin and to give up.
-async fn due_scrubs(look: &mut Look, policy: Policy) -> Result<Vec<Action>, Trouble> {
-    let volumes = load::volumes_which(look.rows(), Which::All).await?;
+/// Returns the commands that start due scrubs and abort overdue ones.
+async fn due_scrubs(view: &mut ReadView, policy: Policy) -> Result<Vec<Action>, ClusterError> {
+    let volumes = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
     let mut classes = BTreeMap::new();
-    for class in load::classes_page(look.rows(), "", u64::from(u32::MAX)).await? {
-        classes.insert(class.wish.name.clone(), class);
+    for class in load::classes_page(view.rows(), "", u64::from(u32::MAX)).await? {
+        classes.insert(class.spec.name.clone(), class);
     }
     let now = jiff::Timestamp::now();
-    Ok(scrubs::decide(&volumes, &classes, &look.seen, policy, now))
+    Ok(scrubs::decide(
+        &volumes,
+        &classes,
+        &view.observations,
+        policy,
+        now,
+    ))
 }
 
-/// Looked at only while something is in doubt: that goes through all that every node reports.
-async fn doubts(look: &mut Look, nodes: &[Node], seen: &Observations) -> Result<Vec<Action>, Trouble> {
-    if !load::keeps(look.rows()).await? {
+/// Returns the commands for the recovery after a catalogue restore. Does nothing outside a recovery, because
+/// it scans all reports of all nodes.
+async fn recovery_actions(
+    view: &mut ReadView,
+    nodes: &[Node],
+    observed: &Observations,
+) -> Result<Vec<Action>, ClusterError> {
+    if !load::must_retain(view.rows()).await? {
         return Ok(Vec::new());
     }
-    let Some(history) = load::history(look.rows()).await? else {
+    let Some(timeline) = load::timeline(view.rows()).await? else {
         return Ok(Vec::new());
     };
-    let doubted = load::volumes_which(look.rows(), Which::Doubted).await?;
-    let known = load::volume_ids(look.rows()).await?;
-    if history.unsettled {
-        let revoked = ca::revoked(look.rows()).await?;
-        // Before it is settled: then nobody is asked any more.
-        if let Some(action) = recovery::revoked(&revoked, seen) {
+    let unverified = load::volumes_matching(view.rows(), VolumeFilter::Unverified).await?;
+    let known = load::volume_ids(view.rows()).await?;
+    if timeline.in_recovery {
+        let revoked = ca::revoked(view.rows()).await?;
+        // Recover revocations first: nodes stop reporting them when the recovery is complete.
+        if let Some(action) = recovery::revoked(&revoked, observed) {
             return Ok(vec![action]);
         }
     }
-    Ok(recovery::decide(&doubted, &known, nodes, &history, seen))
+    Ok(recovery::decide(&unverified, &known, nodes, &timeline, observed))
 }
 
-/// Proposes all at once, so that they share a round of Raft. Whether anything was done.
+/// Proposes all actions concurrently, so that they share a Raft round. Returns `false` if all were rejected.
 async fn propose(cluster: &Cluster, actions: Vec<Action>) -> bool {
     let proposals = actions.into_iter().map(|action| async move {
-        let told = format!("{action:?}");
+        let description = format!("{action:?}");
         match cluster.propose(action).await {
-            // The row moved on since it was read; the next pass sees it as it is.
+            // The row has changed since it was read. The next pass sees the current row.
             Ok(Err(refused)) => {
-                tracing::debug!(action = told, %refused, "work is out of date");
+                tracing::debug!(action = description, %refused, "reconciliation command is out of date");
                 return false;
             }
-            Ok(Ok(_)) | Err(Trouble::NotLeader) => {}
-            Err(trouble) => tracing::warn!(action = told, error = %trouble, "work has no outcome yet"),
+            Ok(Ok(_)) | Err(ClusterError::NotLeader) => {}
+            Err(error) => tracing::warn!(action = description, error = %error, "outcome of a reconciliation command is unknown"),
         }
         true
     });

@@ -1,69 +1,79 @@
-//! Volumes on several nodes: who serves one when its owner has gone, guests whose nodes are lost, and when those that were cut off
-//! can't write any more.
+//! Reconciliation of volumes attached on several nodes. It promotes a secondary when the primary is gone,
+//! detaches secondaries on lost nodes, and forgets fenced nodes once they can no longer write.
 
 use std::time::Duration;
 
 use stor_catalogue::Action;
-use stor_catalogue::command::GuestChange;
+use stor_catalogue::command::SecondaryChange;
 use stor_catalogue::row::{Attachment, Volume, VolumePhase};
 
-use crate::mutations::Defect;
+use crate::mutations::Mutation;
 use crate::observed::Observations;
 
-/// What is to be done for volumes with guests.
-pub(super) fn decide(volumes: &[Volume], seen: &Observations, led: Duration) -> Vec<Action> {
-    let known = volumes
+/// Returns the commands for volumes with secondary attachments.
+pub(super) fn decide(volumes: &[Volume], observed: &Observations, leader_uptime: Duration) -> Vec<Action> {
+    let verified = volumes
         .iter()
-        .filter(|volume| !volume.doubt && volume.phase == VolumePhase::Available);
+        .filter(|volume| !volume.unverified && volume.phase == VolumePhase::Available);
     let mut actions = Vec::new();
-    for volume in known {
-        let change = |node: &str, is: &Attachment, change| Action::ChangeGuest {
+    for volume in verified {
+        let change = |node: &str, attachment: &Attachment, change| Action::ChangeSecondary {
             volume: volume.row.volume,
             node: node.to_owned(),
-            number: is.number,
+            number: attachment.number,
             change,
         };
-        // Nobody can ask them any more.
+        // A lost node cannot confirm its detach.
         let lost = volume
-            .guests
+            .secondaries
             .iter()
-            .filter(|(node, is)| is.detaching && seen.lost(node, led));
-        actions.extend(lost.map(|(node, is)| change(node, is, GuestChange::Detach { force: true })));
-        let served = served_for(volume, seen);
-        let over = volume.cut_off.iter().filter(|(_, cut)| cut.since <= served);
-        actions.extend(over.map(|(node, cut)| change(node, &cut.was, GuestChange::Forget)));
+            .filter(|(node, attachment)| attachment.detaching && observed.is_lost(node, leader_uptime));
+        actions.extend(
+            lost.map(|(node, attachment)| change(node, attachment, SecondaryChange::Detach { force: true })),
+        );
+        let fenced_revision = confirmed_fence_revision(volume, observed);
+        let expired = volume
+            .fenced
+            .iter()
+            .filter(|(_, fenced)| fenced.since <= fenced_revision);
+        actions
+            .extend(expired.map(|(node, fenced)| change(node, &fenced.attachment, SecondaryChange::Forget)));
         if volume.row.owner.is_none()
-            && let Some((node, is)) = next(volume, seen)
+            && let Some((node, attachment)) = next_primary(volume, observed)
         {
             let expect = volume.row.view.epoch;
-            actions.push(change(node, is, GuestChange::Succeed { expect }));
+            actions.push(change(node, attachment, SecondaryChange::Promote { expect }));
         }
     }
     actions
 }
 
-/// Up to which revision it is sure that nobody's I/O is done but that of those who have the volume.
+/// The revision up to which fencing is confirmed: no request of a node fenced at or before it can still be
+/// executed.
 //= docs/replication.md#H7
-fn served_for(volume: &Volume, seen: &Observations) -> u64 {
+fn confirmed_fence_revision(volume: &Volume, observed: &Observations) -> u64 {
     let row = &volume.row;
     match &row.owner {
-        Some(owner) => seen
+        Some(owner) => observed
             .engine(owner, row.volume, row.view.epoch.0)
-            .map_or(0, |engine| engine.guests_of),
-        // The last engine ended in order: there is none.
-        None if row.clean || Defect::CutOffForgotten.is_on() => u64::MAX,
-        // It may go on until another one has begun.
+            .map_or(0, |engine| engine.secondaries_revision),
+        // The last engine shut down cleanly, so no engine is running.
+        None if row.clean || Mutation::CutOffForgotten.is_on() => u64::MAX,
+        // The last engine may keep running until another engine has started.
         None => 0,
     }
 }
 
-/// The guest that takes the owner's place: one that stays before one that is about to go, who writes before who only reads,
-/// the oldest. One that is not connected could not begin, and the others would wait for it: so the first that is.
-fn next<'a>(volume: &'a Volume, seen: &Observations) -> Option<(&'a str, &'a Attachment)> {
-    let there = volume.guests.iter().filter(|(node, _)| seen.online(node));
-    there
-        .min_by_key(|(_, is)| (is.detaching, is.read_only, is.number))
-        .map(|(node, is)| (node.as_str(), is))
+/// Chooses the secondary to promote. Prefers one that is not detaching, then a writable one, then the oldest.
+/// Offline nodes are skipped, because they cannot start an engine and the others would wait for them.
+fn next_primary<'a>(volume: &'a Volume, observed: &Observations) -> Option<(&'a str, &'a Attachment)> {
+    let online = volume
+        .secondaries
+        .iter()
+        .filter(|(node, _)| observed.online(node));
+    online
+        .min_by_key(|(_, attachment)| (attachment.detaching, attachment.read_only, attachment.number))
+        .map(|(node, attachment)| (node.as_str(), attachment))
 }
 
 #[cfg(test)]
@@ -74,12 +84,12 @@ mod tests {
     use stor_proto::satellite::EngineStatus;
     use stor_replication::ids::Epoch;
 
-    use super::super::tests::{seen, volume, without};
+    use super::super::tests::{observations, volume, without};
     use super::*;
     use stor_catalogue::command::Purpose;
-    use stor_catalogue::row::CutOff;
+    use stor_catalogue::row::FencedAttachment;
 
-    fn guest(number: u64, read_only: bool) -> Attachment {
+    fn secondary(number: u64, read_only: bool) -> Attachment {
         Attachment {
             transport: "socket".into(),
             read_only,
@@ -90,13 +100,15 @@ mod tests {
         }
     }
 
-    /// Who has it next.
-    fn next(volume: &Volume, seen: &Observations) -> Option<String> {
+    /// The node that is promoted, if any.
+    fn promoted(volume: &Volume, observed: &Observations) -> Option<String> {
         let expect = Epoch(3);
-        decide(std::slice::from_ref(volume), seen, Duration::ZERO)
+        decide(std::slice::from_ref(volume), observed, Duration::ZERO)
             .into_iter()
             .find_map(|action| match action {
-                Action::ChangeGuest { node, change, .. } if change == GuestChange::Succeed { expect } => {
+                Action::ChangeSecondary { node, change, .. }
+                    if change == SecondaryChange::Promote { expect } =>
+                {
                     Some(node)
                 }
                 _ => None,
@@ -104,95 +116,122 @@ mod tests {
     }
 
     #[test]
-    fn the_next_is_there_and_writes_and_stays() {
+    fn promotion_prefers_online_writable_secondary_that_stays_attached() {
         let now = Instant::now();
-        let all = seen(now, Vec::new());
+        let all = observations(now, Vec::new());
         let mut volume = volume();
-        assert_eq!(next(&volume, &all), None);
-        volume.guests = [("s1".into(), guest(7, false)), ("s2".into(), guest(5, false))].into();
-        assert_eq!(next(&volume, &all).as_deref(), Some("s2"), "the oldest");
-        assert_eq!(next(&volume, &without(now, "s2")).as_deref(), Some("s1"));
-        volume.guests.insert("s2".into(), guest(5, true));
+        assert_eq!(promoted(&volume, &all), None);
+        volume.secondaries = [
+            ("s1".into(), secondary(7, false)),
+            ("s2".into(), secondary(5, false)),
+        ]
+        .into();
         assert_eq!(
-            next(&volume, &all).as_deref(),
-            Some("s1"),
-            "who only reads comes later"
+            promoted(&volume, &all).as_deref(),
+            Some("s2"),
+            "the oldest secondary is promoted"
         );
-        volume.guests.get_mut("s1").unwrap().detaching = true;
-        assert_eq!(next(&volume, &all).as_deref(), Some("s2"));
-        volume.guests.remove("s2");
+        assert_eq!(promoted(&volume, &without(now, "s2")).as_deref(), Some("s1"));
+        volume.secondaries.insert("s2".into(), secondary(5, true));
         assert_eq!(
-            next(&volume, &all).as_deref(),
+            promoted(&volume, &all).as_deref(),
             Some("s1"),
-            "what it has not written yet needs an engine"
+            "a read-only secondary ranks lower"
         );
-        assert_eq!(next(&volume, &without(now, "s1")), None, "it could not begin");
+        volume.secondaries.get_mut("s1").unwrap().detaching = true;
+        assert_eq!(promoted(&volume, &all).as_deref(), Some("s2"));
+        volume.secondaries.remove("s2");
+        assert_eq!(
+            promoted(&volume, &all).as_deref(),
+            Some("s1"),
+            "its pending writes need an engine"
+        );
+        assert_eq!(
+            promoted(&volume, &without(now, "s1")),
+            None,
+            "an offline node cannot start an engine"
+        );
         volume.row.owner = Some("s2".into());
-        assert_eq!(next(&volume, &all), None);
+        assert_eq!(promoted(&volume, &all), None);
         volume.row.owner = None;
-        volume.doubt = true;
-        assert_eq!(next(&volume, &all), None);
+        volume.unverified = true;
+        assert_eq!(promoted(&volume, &all), None);
     }
 
     #[test]
-    fn who_was_cut_off_is_forgotten_when_whoever_serves_knows() {
-        let engine = |epoch, guests_of| EngineStatus {
+    fn fenced_node_is_forgotten_once_primary_confirms() {
+        let engine = |epoch, confirmed_revision| EngineStatus {
             volume_id: volume().row.volume.to_string(),
             epoch,
-            guests_of,
+            secondaries_revision: confirmed_revision,
             ..EngineStatus::default()
         };
         let forgotten = |volume: &Volume, engines| {
-            let seen = seen(Instant::now(), engines);
-            let actions = decide(std::slice::from_ref(volume), &seen, Duration::ZERO);
+            let observed = observations(Instant::now(), engines);
+            let actions = decide(std::slice::from_ref(volume), &observed, Duration::ZERO);
             let forgets = |action: &Action| match action {
-                Action::ChangeGuest { node, change, .. } => node == "k1" && *change == GuestChange::Forget,
+                Action::ChangeSecondary { node, change, .. } => {
+                    node == "k1" && *change == SecondaryChange::Forget
+                }
                 _ => false,
             };
             actions.iter().any(forgets)
         };
         let mut volume = volume();
-        let was = guest(7, false);
-        volume.cut_off = [("k1".into(), CutOff { was, since: 50 })].into();
+        let was = secondary(7, false);
+        volume.fenced = [(
+            "k1".into(),
+            FencedAttachment {
+                attachment: was,
+                since: 50,
+            },
+        )]
+        .into();
         volume.row.owner = Some("s1".into());
         let epoch = volume.row.view.epoch.0;
-        assert!(!forgotten(&volume, vec![]), "nobody knows");
-        assert!(!forgotten(&volume, vec![engine(epoch, 49)]), "it has not heard");
+        assert!(!forgotten(&volume, vec![]), "no engine has reported");
+        assert!(
+            !forgotten(&volume, vec![engine(epoch, 49)]),
+            "the engine has not seen the fence"
+        );
         assert!(
             !forgotten(&volume, vec![engine(epoch - 1, 50)]),
-            "the engine before"
+            "the report is from the previous engine"
         );
         assert!(forgotten(&volume, vec![engine(epoch, 50)]));
         volume.row.owner = None;
         volume.row.clean = false;
-        volume.guests = [("s2".into(), guest(8, false))].into();
-        assert!(!forgotten(&volume, vec![]), "the engine before may go on");
-        volume.guests.clear();
+        volume.secondaries = [("s2".into(), secondary(8, false))].into();
         assert!(
             !forgotten(&volume, vec![]),
-            "nor is it fenced when nobody wants the volume"
+            "the previous engine may still be running"
+        );
+        volume.secondaries.clear();
+        assert!(
+            !forgotten(&volume, vec![]),
+            "the previous engine is also unfenced when no node uses the volume"
         );
         volume.row.clean = true;
-        assert!(forgotten(&volume, vec![]), "it ended in order");
+        assert!(forgotten(&volume, vec![]), "the engine shut down cleanly");
     }
 
     #[test]
-    fn without_the_rule_a_test_fails() {
-        assert!(Defect::CutOffForgotten.fails(who_was_cut_off_is_forgotten_when_whoever_serves_knows));
+    fn mutation_of_fence_rule_is_detected() {
+        assert!(Mutation::CutOffForgotten.fails(fenced_node_is_forgotten_once_primary_confirms));
     }
 
     #[test]
-    fn one_that_can_not_be_asked_is_taken_for_gone() {
+    fn detaching_secondary_on_lost_node_is_force_detached() {
         let mut volume = volume();
         volume.row.owner = Some("s1".into());
-        volume.guests = [("k1".into(), guest(7, false))].into();
-        let decide = |volume: &Volume, led| {
-            let seen = seen(Instant::now(), Vec::new());
-            decide(std::slice::from_ref(volume), &seen, led).len()
+        volume.secondaries = [("k1".into(), secondary(7, false))].into();
+        let decide = |volume: &Volume, leader_uptime| {
+            let observed = observations(Instant::now(), Vec::new());
+            decide(std::slice::from_ref(volume), &observed, leader_uptime).len()
         };
         let long = Duration::from_mins(10);
-        assert_eq!(decide(&volume, long), 0, "nobody wants it detached");
-        volume.guests.get_mut("k1").unwrap().detaching = true;
+        assert_eq!(decide(&volume, long), 0, "no detach was requested");
+        volume.secondaries.get_mut("k1").unwrap().detaching = true;
         assert_eq!((decide(&volume, Duration::ZERO), decide(&volume, long)), (0, 1));
     }
 }

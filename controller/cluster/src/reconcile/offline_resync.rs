@@ -1,11 +1,14 @@
-//! Detached volumes heal too: an engine without a device is started on a storage node that holds an in-sync
-//! replica, brings the others up to date, makes the members equal after an unclean end, and is stopped.
+//! Offline resync of detached volumes. An engine without a device starts on a storage node that holds an
+//! in-sync replica. It resyncs the other replicas, repairs divergent regions after an unclean shutdown, and
+//! is then stopped.
 //!
-//! It is an attachment of its own purpose that gives way to a user's at once. It starts only when every in-sync
-//! replica is there, so that healing never takes a member out of the set that was merely away. It does not wait for
-//! a lost node, nor, during a rebuild, for a replica that its node reports as unusable.
+//! The engine runs as a maintenance attachment, which a user's attachment preempts immediately. It starts
+//! only when every in-sync replica is online, so that it never ejects a replica that is only temporarily
+//! offline. It does not wait for a lost node, nor, during a rebuild, for a replica that its node reports as
+//! unusable.
 //!
-//! Such an engine also fences the one of a node that was cut off, as a user's would: at once, and with the replicas that are there.
+//! Such an engine also fences the engine of a force-detached node, as a user's engine would. In that case it
+//! starts immediately, with the replicas that are online.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,65 +17,66 @@ use stor_catalogue::Action;
 use stor_catalogue::command::{Attach, Purpose};
 use stor_catalogue::row::{Volume, VolumePhase};
 use stor_catalogue::scrub::Scrub;
-use stor_catalogue::snapshot::MOST_AT_ONCE;
-use stor_proto::FULL_BELOW;
+use stor_catalogue::snapshot::MAX_GROUP_SIZE;
+use stor_proto::MIN_POOL_FREE_BYTES;
 use stor_proto::satellite::{EngineState, ReplicaState};
 use stor_replication::ids::{ReplicaId, VolumeId};
-use stor_replication::volume_row::{Member, MemberState};
+use stor_replication::volume_row::{ReplicaEntry, SyncState};
 
-use super::pending_changes::are_there;
+use super::pending_changes::remaining_are_ready;
 use crate::observed::Observations;
 use crate::placement::failed_pools::is_unusable;
 use crate::policy::Timeouts;
 
-/// A need must last this long: a user who detaches here and attaches there comes first.
-const DELAY: Duration = Duration::from_secs(2);
-/// The longest pause.
-const LONGEST_PAUSE: Duration = Duration::from_mins(10);
-/// An engine that has served this long and copies nothing has nothing to copy.
-const QUIET: Duration = Duration::from_secs(3);
-/// Engines that heal at the same time on one node.
-const PER_NODE: usize = 4;
+/// Delay before a resync starts, so that a user who moves a volume to another node can attach it first.
+const START_DELAY: Duration = Duration::from_secs(2);
+/// Upper limit of the backoff between attempts.
+const MAX_BACKOFF: Duration = Duration::from_mins(10);
+/// A serving engine that copies nothing for this long has finished.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of resync engines on one node.
+const MAX_ENGINES_PER_NODE: usize = 4;
 
-/// What the leader remembers between passes. Losing it costs some seconds.
+/// The offline resync state that the leader keeps between passes. Losing it only causes a delay of a few
+/// seconds.
 #[derive(Debug, Default)]
-pub(super) struct Healing {
+pub(super) struct OfflineResync {
     timeouts: Timeouts,
-    needs: BTreeMap<VolumeId, Need>,
-    quiet: BTreeMap<VolumeId, Quiet>,
-    /// Nodes taken for lost: their replicas are not waited for.
-    pub(super) gone: BTreeSet<String>,
+    pending: BTreeMap<VolumeId, PendingResync>,
+    idle: BTreeMap<VolumeId, IdleEngine>,
+    /// Nodes that are treated as lost. A resync does not wait for their replicas.
+    pub(super) lost_nodes: BTreeSet<String>,
     /// Volumes with a rolled-back replica, which only an engine can remove from the in-sync set.
     pub(super) rolled_back: BTreeSet<VolumeId>,
-    /// Of these a snapshot is to be made, which needs an engine.
-    snapping: BTreeSet<VolumeId>,
+    /// Volumes with a pending snapshot, which needs an engine.
+    snapshotting: BTreeSet<VolumeId>,
 }
 
 #[derive(Debug)]
-struct Need {
-    /// Not before then.
+struct PendingResync {
+    /// Earliest time of the next attempt.
     start: Instant,
-    /// After the next attempt.
-    pause: Duration,
+    /// Backoff to apply after the next attempt.
+    backoff: Duration,
     attempted: bool,
 }
 
-/// Engines of a node, but for those that fence.
+/// The number of maintenance engines on a node, without those that fence.
 #[derive(Debug, Default)]
 struct Load {
     copying: usize,
-    snapping: usize,
+    snapshotting: usize,
 }
 
 /// An engine that reports no progress.
 #[derive(Debug, PartialEq, Eq)]
-struct Quiet {
+struct IdleEngine {
     since: Instant,
-    /// What it had copied by then.
+    /// The resynced bytes, repaired bytes and membership version at `since`.
     copied: (u64, u64, u64),
 }
 
-impl Healing {
+impl OfflineResync {
     pub(super) fn new(timeouts: Timeouts) -> Self {
         Self {
             timeouts,
@@ -80,98 +84,100 @@ impl Healing {
         }
     }
 
-    /// Volumes of which a snapshot is to be made: a detached one gets an engine for it at once, which stays until it
-    /// is made.
-    pub(super) fn wait_for(&mut self, snapping: BTreeSet<VolumeId>) {
-        self.snapping = snapping;
+    /// Sets the volumes with a pending snapshot. A detached one gets an engine immediately and keeps it until
+    /// the snapshot is taken.
+    pub(super) fn set_snapshotting(&mut self, snapshotting: BTreeSet<VolumeId>) {
+        self.snapshotting = snapshotting;
     }
 
-    /// Whether a volume needs an engine though nothing is to be healed.
-    fn is_asked_for(&self, volume: &Volume) -> bool {
-        self.snapping.contains(&volume.row.volume) || volume.scrub.as_ref().is_some_and(Scrub::is_running)
+    /// Whether a snapshot or a scrub needs an engine for the volume, even if no resync is needed.
+    fn is_engine_requested(&self, volume: &Volume) -> bool {
+        self.snapshotting.contains(&volume.row.volume) || volume.scrub.as_ref().is_some_and(Scrub::is_running)
     }
 
-    /// Counts a volume's engine among those of its node; whether there is a place for it. Those for snapshots have places of their
-    /// own: they are over in seconds, and all of one moment are needed at once.
+    /// Counts a volume's engine against its node, and returns whether it is within the limit. Snapshot
+    /// engines have a separate limit, because they finish in seconds and all engines of a snapshot group must
+    /// run at the same time.
     fn fits(&self, volume: &Volume, node: &str, loads: &mut BTreeMap<String, Load>) -> bool {
         let load = loads.entry(node.to_owned()).or_default();
-        let (count, most) = if self.snapping.contains(&volume.row.volume) {
-            (&mut load.snapping, MOST_AT_ONCE)
+        let (count, max) = if self.snapshotting.contains(&volume.row.volume) {
+            (&mut load.snapshotting, MAX_GROUP_SIZE)
         } else {
-            (&mut load.copying, PER_NODE)
+            (&mut load.copying, MAX_ENGINES_PER_NODE)
         };
         *count += 1;
-        *count <= most
+        *count <= max
     }
 
-    /// Which engines to start and which to stop.
+    /// Returns the commands that start and stop engines.
     pub(super) fn decide(
         &mut self,
-        unhealed: &[Volume],
-        being_healed: &[Volume],
-        seen: &Observations,
-        led: Duration,
+        needing_engine: &[Volume],
+        resyncing: &[Volume],
+        observed: &Observations,
+        leader_uptime: Duration,
         now: Instant,
     ) -> Vec<Action> {
-        let mut actions = self.stops(being_healed, seen, led, now);
-        actions.extend(self.starts(unhealed, being_healed, seen, now));
+        let mut actions = self.stops(resyncing, observed, leader_uptime, now);
+        actions.extend(self.starts(needing_engine, resyncing, observed, now));
         actions
     }
 
     fn starts(
         &mut self,
-        unhealed: &[Volume],
-        being_healed: &[Volume],
-        seen: &Observations,
+        needing_engine: &[Volume],
+        resyncing: &[Volume],
+        observed: &Observations,
         now: Instant,
     ) -> Vec<Action> {
-        self.needs.retain(|id, _| {
-            unhealed
+        self.pending.retain(|id, _| {
+            needing_engine
                 .iter()
-                .chain(being_healed)
+                .chain(resyncing)
                 .any(|volume| volume.row.volume == *id)
         });
         let mut loads = BTreeMap::new();
-        for volume in being_healed.iter().filter(|volume| volume.cut_off.is_empty()) {
+        for volume in resyncing.iter().filter(|volume| volume.fenced.is_empty()) {
             if let Some(owner) = &volume.row.owner {
                 self.fits(volume, owner, &mut loads);
             }
         }
         let mut actions = Vec::new();
-        for volume in unhealed {
-            let asked = self.is_asked_for(volume);
-            let fences = fences(volume);
+        for volume in needing_engine {
+            let requested = self.is_engine_requested(volume);
+            let fences = needs_fencing(volume);
             let node = if fences {
-                fencer(volume, seen)
+                fencing_node(volume, observed)
             } else {
-                let needed = asked || self.rolled_back.contains(&volume.row.volume);
-                healer(volume, seen, &self.gone, needed)
+                let needed = requested || self.rolled_back.contains(&volume.row.volume);
+                resync_node(volume, observed, &self.lost_nodes, needed)
             };
             let Some(node) = node else {
-                // Engines that were there meanwhile have failed at nothing: it is healed as soon as there is room.
+                // An attempt that stopped at a full pool is not a failure. Reset the backoff, so that the
+                // resync starts as soon as there is free space.
                 let mut replicas = volume.row.replicas.iter();
-                if replicas.any(|(id, member)| lacks_room(volume, *id, member, seen)) {
-                    self.needs.remove(&volume.row.volume);
+                if replicas.any(|(id, member)| lacks_space(volume, *id, member, observed)) {
+                    self.pending.remove(&volume.row.volume);
                 }
                 continue;
             };
-            let need = self.needs.entry(volume.row.volume).or_insert(Need {
-                start: if fences { now } else { now + DELAY },
-                pause: self.timeouts.resync_backoff,
+            let pending = self.pending.entry(volume.row.volume).or_insert(PendingResync {
+                start: if fences { now } else { now + START_DELAY },
+                backoff: self.timeouts.resync_backoff,
                 attempted: false,
             });
-            if need.attempted {
-                // An attempt ended and left it unhealed.
-                need.attempted = false;
-                need.start = now + need.pause;
+            if pending.attempted {
+                // The last attempt ended without completing the resync.
+                pending.attempted = false;
+                pending.start = now + pending.backoff;
                 if !fences {
-                    need.pause = (need.pause * 2).min(LONGEST_PAUSE);
+                    pending.backoff = (pending.backoff * 2).min(MAX_BACKOFF);
                 }
             }
-            if now < need.start && !asked {
+            if now < pending.start && !requested {
                 continue;
             }
-            // Somebody waits for the fence; who heals may take hours.
+            // Fencing ignores the limit: a detach waits for it, and a resync may take hours.
             if !fences && !self.fits(volume, &node, &mut loads) {
                 continue;
             }
@@ -182,9 +188,9 @@ impl Healing {
                 force: false,
                 transport: "none".into(),
                 read_only: false,
-                purpose: Purpose::Healing,
+                purpose: Purpose::Maintenance,
                 formats: false,
-                most_volumes: None,
+                max_volumes: None,
                 shared: false,
             }));
         }
@@ -193,25 +199,26 @@ impl Healing {
 
     fn stops(
         &mut self,
-        being_healed: &[Volume],
-        seen: &Observations,
-        led: Duration,
+        resyncing: &[Volume],
+        observed: &Observations,
+        leader_uptime: Duration,
         now: Instant,
     ) -> Vec<Action> {
-        self.quiet
-            .retain(|id, _| being_healed.iter().any(|volume| volume.row.volume == *id));
+        self.idle
+            .retain(|id, _| resyncing.iter().any(|volume| volume.row.volume == *id));
         let mut actions = Vec::new();
         let mut loads = BTreeMap::new();
-        // Where there are too many, those go that have made their snapshot and have nothing else to do.
-        let mut busy_first: Vec<_> = being_healed.iter().collect();
-        busy_first.sort_by_key(|volume| is_healed(volume, seen) && !self.is_asked_for(volume));
+        // Over the limit, stop the engines first that have taken their snapshot and have no other work.
+        let mut busy_first: Vec<_> = resyncing.iter().collect();
+        busy_first
+            .sort_by_key(|volume| is_fully_synced(volume, observed) && !self.is_engine_requested(volume));
         for volume in busy_first {
             let id = volume.row.volume;
-            if let Some(need) = self.needs.get_mut(&id) {
-                need.attempted = true;
-                // What there is to heal later is another thing.
-                if is_healed(volume, seen) {
-                    need.pause = self.timeouts.resync_backoff;
+            if let Some(pending) = self.pending.get_mut(&id) {
+                pending.attempted = true;
+                // The resync has succeeded, so a later one starts with the initial backoff.
+                if is_fully_synced(volume, observed) {
+                    pending.backoff = self.timeouts.resync_backoff;
                 }
             }
             let Some(owner) = &volume.row.owner else { continue };
@@ -220,27 +227,29 @@ impl Healing {
                 expect: volume.row.view.epoch,
                 force,
             };
-            let fences = !volume.cut_off.is_empty();
-            if !seen.online(owner) {
-                if seen.lost(owner, led) || fences && fencer(volume, seen).is_some() {
+            let fences = !volume.fenced.is_empty();
+            if !observed.online(owner) {
+                if observed.is_lost(owner, leader_uptime)
+                    || fences && fencing_node(volume, observed).is_some()
+                {
                     actions.push(detach(true));
                 }
                 continue;
             }
-            // One that has fenced goes on as one that heals, where there is a place for it.
+            // After fencing, the engine continues as a resync engine if the node's limit allows.
             let too_many = !fences && !self.fits(volume, owner, &mut loads);
             let detaching = volume.attachment.as_ref().is_some_and(|a| a.detaching);
-            if !detaching && (self.is_done(volume, owner, seen, now) || too_many) {
+            if !detaching && (self.is_done(volume, owner, observed, now) || too_many) {
                 actions.push(detach(false));
             }
         }
         actions
     }
 
-    /// The engine has failed, or serves and has had nothing to copy for a while.
-    fn is_done(&mut self, volume: &Volume, owner: &str, seen: &Observations, now: Instant) -> bool {
+    /// Whether the engine has failed, or is serving and has had nothing to copy for a while.
+    fn is_done(&mut self, volume: &Volume, owner: &str, observed: &Observations, now: Instant) -> bool {
         let id = volume.row.volume;
-        let Some(engine) = seen.engine(owner, id, volume.row.view.epoch.0) else {
+        let Some(engine) = observed.engine(owner, id, volume.row.view.epoch.0) else {
             return false;
         };
         match engine.state() {
@@ -250,13 +259,15 @@ impl Healing {
             | EngineState::Starting
             | EngineState::Suspended
             | EngineState::Stopping => {
-                self.quiet.remove(&id);
+                self.idle.remove(&id);
                 return false;
             }
         }
-        let copies = !engine.syncing.is_empty() || waiting(volume, seen) || lets_go(volume, seen);
-        if copies || self.is_asked_for(volume) {
-            self.quiet.remove(&id);
+        let copies = !engine.syncing.is_empty()
+            || has_resync_target(volume, observed)
+            || has_removable_replica(volume, observed);
+        if copies || self.is_engine_requested(volume) {
+            self.idle.remove(&id);
             return false;
         }
         let counters = engine.counters.unwrap_or_default();
@@ -265,96 +276,108 @@ impl Healing {
             counters.repaired_bytes,
             volume.row.view.config.0,
         );
-        let quiet = self.quiet.entry(id).or_insert(Quiet { since: now, copied });
-        if quiet.copied != copied {
-            *quiet = Quiet { since: now, copied };
+        let idle = self.idle.entry(id).or_insert(IdleEngine { since: now, copied });
+        if idle.copied != copied {
+            *idle = IdleEngine { since: now, copied };
         }
-        now.saturating_duration_since(quiet.since) >= QUIET
+        now.saturating_duration_since(idle.since) >= IDLE_TIMEOUT
     }
 }
 
-/// Its engine serves, and every replica is in sync.
-fn is_healed(volume: &Volume, seen: &Observations) -> bool {
-    let engine = |owner: &String| seen.engine(owner, volume.row.volume, volume.row.view.epoch.0);
+/// Whether the volume's engine is serving and every replica is in sync.
+fn is_fully_synced(volume: &Volume, observed: &Observations) -> bool {
+    let engine = |owner: &String| observed.engine(owner, volume.row.volume, volume.row.view.epoch.0);
     let engine = volume.row.owner.as_ref().and_then(engine);
     engine.is_some_and(|engine| engine.state() == EngineState::Serving)
         && volume.row.in_sync().count() == volume.row.replicas.len()
 }
 
-/// A replica that is there and not in sync, and could be brought up to date.
-fn waiting(volume: &Volume, seen: &Observations) -> bool {
+/// Whether an out-of-sync replica is online and can be resynced.
+fn has_resync_target(volume: &Volume, observed: &Observations) -> bool {
     volume.row.replicas.iter().any(|(id, member)| {
-        member.state != MemberState::InSync
-            && !lacks_room(volume, *id, member, seen)
-            && seen
+        member.state != SyncState::InSync
+            && !lacks_space(volume, *id, member, observed)
+            && observed
                 .replica(&member.node, volume.row.volume, *id)
                 .is_some_and(|report| report.state() == ReplicaState::Ready)
     })
 }
 
-/// It is not in sync, and its pool is full: an engine would only wait for room, in a place that others need.
-fn lacks_room(volume: &Volume, id: ReplicaId, member: &Member, seen: &Observations) -> bool {
-    let pool = || seen.node(&member.node)?.pools.get(&volume.places.get(&id)?.pool);
-    member.state != MemberState::InSync
-        && pool().is_some_and(|pool| pool.capacity_bytes > 0 && pool.free_bytes < FULL_BELOW)
+/// Whether the replica is out of sync and its pool is full. An engine would only wait for free space, and
+/// occupy a slot that other volumes need.
+fn lacks_space(volume: &Volume, id: ReplicaId, member: &ReplicaEntry, observed: &Observations) -> bool {
+    let pool = || {
+        observed
+            .node(&member.node)?
+            .pools
+            .get(&volume.locations.get(&id)?.pool)
+    };
+    member.state != SyncState::InSync
+        && pool().is_some_and(|pool| pool.capacity_bytes > 0 && pool.free_bytes < MIN_POOL_FREE_BYTES)
 }
 
-/// A replica is to go, and those that stay are there.
-fn lets_go(volume: &Volume, seen: &Observations) -> bool {
+/// Whether an in-sync replica is pending removal and the remaining replicas are online.
+fn has_removable_replica(volume: &Volume, observed: &Observations) -> bool {
     let mut members = volume.row.in_sync().filter_map(|id| volume.row.replicas.get(&id));
-    members.any(|member| member.leaving) && are_there(volume, &BTreeSet::new(), seen)
+    members.any(|member| member.pending_removal) && remaining_are_ready(volume, &BTreeSet::new(), observed)
 }
 
-/// Whether an engine may be decided on: the volume is there, and its row not older than its data.
-fn is_sure(volume: &Volume, seen: &Observations) -> bool {
-    volume.phase == VolumePhase::Available && !volume.doubt && seen.ahead_of(&volume.row).is_none()
+/// Whether an engine may be started: the volume is available, and its row is not older than its data.
+fn is_row_current(volume: &Volume, observed: &Observations) -> bool {
+    volume.phase == VolumePhase::Available && !volume.unverified && observed.ahead_of(&volume.row).is_none()
 }
 
-/// Whether nothing else will end the engine of a node that was cut off.
-fn fences(volume: &Volume) -> bool {
-    let nobody = volume.row.owner.is_none() && volume.guests.is_empty();
-    nobody && !volume.row.clean && !volume.cut_off.is_empty()
+/// Whether only a maintenance engine can fence the engine of a force-detached node.
+fn needs_fencing(volume: &Volume) -> bool {
+    let detached = volume.row.owner.is_none() && volume.secondaries.is_empty();
+    detached && !volume.row.clean && !volume.fenced.is_empty()
 }
 
-/// The node that should fence the engine there was: another one than that was on, if there is one.
+/// Chooses the node that fences the previous engine. Prefers a node that is not itself fenced.
 //= docs/replication.md#H7
-fn fencer(volume: &Volume, seen: &Observations) -> Option<String> {
-    if !is_sure(volume, seen) {
+fn fencing_node(volume: &Volume, observed: &Observations) -> Option<String> {
+    if !is_row_current(volume, observed) {
         return None;
     }
     let members = volume.row.in_sync().filter_map(|id| {
         let node = &volume.row.replicas.get(&id)?.node;
-        let report = seen.replica(node, volume.row.volume, id)?;
+        let report = observed.replica(node, volume.row.volume, id)?;
         (report.state() == ReplicaState::Ready).then_some(node)
     });
     members
-        .min_by_key(|node| volume.cut_off.contains_key(*node))
+        .min_by_key(|node| volume.fenced.contains_key(*node))
         .cloned()
 }
 
-/// The node that should heal a volume, when there is something to heal and it can be done.
-fn healer(volume: &Volume, seen: &Observations, gone: &BTreeSet<String>, asked: bool) -> Option<String> {
-    let alone = volume.row.replicas.len() < 2 && !asked;
-    // One of its guests is about to have it.
-    let taken = volume.row.owner.is_some() || !volume.guests.is_empty();
-    if taken || alone || !is_sure(volume, seen) {
+/// Chooses the node for the resync engine. Returns `None` if no engine is needed or none can start.
+fn resync_node(
+    volume: &Volume,
+    observed: &Observations,
+    lost_nodes: &BTreeSet<String>,
+    requested: bool,
+) -> Option<String> {
+    let single_replica = volume.row.replicas.len() < 2 && !requested;
+    // If the volume has secondary attachments, one of them is about to be promoted.
+    let in_use = volume.row.owner.is_some() || !volume.secondaries.is_empty();
+    if in_use || single_replica || !is_row_current(volume, observed) {
         return None;
     }
-    let unequal = !volume.row.clean && volume.row.in_sync().count() > 1;
-    if !unequal && !asked && !waiting(volume, seen) {
+    let divergent = !volume.row.clean && volume.row.in_sync().count() > 1;
+    if !divergent && !requested && !has_resync_target(volume, observed) {
         return None;
     }
-    let rebuilding = volume
-        .places
-        .values()
-        .any(|place| place.replaces.is_some_and(|old| is_unusable(volume, old, seen)));
+    let rebuilding = volume.locations.values().any(|location| {
+        location
+            .replaces
+            .is_some_and(|old| is_unusable(volume, old, observed))
+    });
     let mut first = None;
     for id in volume.row.in_sync() {
         let member = volume.row.replicas.get(&id)?;
-        if gone.contains(&member.node) || rebuilding && is_unusable(volume, id, seen) {
+        if lost_nodes.contains(&member.node) || rebuilding && is_unusable(volume, id, observed) {
             continue;
         }
-        let report = seen.replica(&member.node, volume.row.volume, id)?;
+        let report = observed.replica(&member.node, volume.row.volume, id)?;
         if report.state() != ReplicaState::Ready {
             return None;
         }

@@ -1,5 +1,5 @@
-//! Changes that wait for something: detached volumes let replicas go, volumes grow when their replicas have, those that were
-//! deleted before their snapshots go after the last one.
+//! Completion of pending changes: removes replicas of detached volumes, grows volumes once their replicas
+//! have grown, and finishes deferred deletions after the last snapshot is gone.
 
 use std::collections::BTreeSet;
 
@@ -7,19 +7,20 @@ use stor_catalogue::Action;
 use stor_catalogue::row::{ReplicaPhase, Volume, VolumePhase};
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::{Change, EjectReason, MemberState, decide};
+use stor_replication::volume_row::{Change, EjectReason, SyncState, decide};
 
 use crate::observed::Observations;
 use crate::status::is_rolled_back;
 
-/// Replicas that were to go when their engine ended before it could let them. Of a volume that ended in order they go
-/// when those that stay are there; of any other, healing starts an engine.
-pub(super) fn leaving(volumes: &[Volume], seen: &Observations) -> Vec<Action> {
-    let ready = |volume: &Volume| volume.row.owner.is_none() && volume.row.clean && !volume.doubt;
-    let one = |volume: &Volume| {
+/// Removes replicas whose removal was still pending when their engine stopped. After a clean shutdown they
+/// are removed once the remaining replicas are online. Otherwise the offline resync starts an engine for
+/// that.
+pub(super) fn pending_removals(volumes: &[Volume], observed: &Observations) -> Vec<Action> {
+    let ready = |volume: &Volume| volume.row.owner.is_none() && volume.row.clean && !volume.unverified;
+    let action_for = |volume: &Volume| {
         let replicas = volume.row.replicas.iter();
-        let mut leaving = replicas.filter(|(id, member)| member.leaving && may_leave(volume, **id));
-        Some(Action::LeaveReplica {
+        let mut leaving = replicas.filter(|(id, member)| member.pending_removal && may_remove(volume, **id));
+        Some(Action::RemoveReplica {
             volume: volume.row.volume,
             replica: *leaving.next()?.0,
         })
@@ -27,109 +28,123 @@ pub(super) fn leaving(volumes: &[Volume], seen: &Observations) -> Vec<Action> {
     let none = BTreeSet::new();
     let due = volumes
         .iter()
-        .filter(|volume| ready(volume) && are_there(volume, &none, seen));
-    due.filter_map(one).collect()
+        .filter(|volume| ready(volume) && remaining_are_ready(volume, &none, observed));
+    due.filter_map(action_for).collect()
 }
 
-/// Whether the catalogue would let it go: the minimum may want one more than there are without it.
-fn may_leave(volume: &Volume, replica: ReplicaId) -> bool {
-    volume.phase == VolumePhase::Available && decide(&volume.row, &Change::Leave { replica }).is_ok()
+/// Whether the catalogue would accept the removal. It rejects one that violates the minimum of in-sync
+/// replicas.
+fn may_remove(volume: &Volume, replica: ReplicaId) -> bool {
+    volume.phase == VolumePhase::Available && decide(&volume.row, &Change::RequestRemoval { replica }).is_ok()
 }
 
-/// Whether members stay when these are gone, too, and all of them are there and current.
-pub(super) fn are_there(volume: &Volume, gone: &BTreeSet<ReplicaId>, seen: &Observations) -> bool {
+/// Whether in-sync replicas remain without the `excluded` ones, and all of them are online and not rolled
+/// back.
+pub(super) fn remaining_are_ready(
+    volume: &Volume,
+    excluded: &BTreeSet<ReplicaId>,
+    observed: &Observations,
+) -> bool {
     let replicas = volume.row.replicas.iter();
-    let mut stay = replicas
-        .filter(|(id, member)| member.state == MemberState::InSync && !member.leaving && !gone.contains(id))
+    let mut remaining = replicas
+        .filter(|(id, member)| {
+            member.state == SyncState::InSync && !member.pending_removal && !excluded.contains(id)
+        })
         .peekable();
-    stay.peek().is_some()
-        && stay.all(|(id, member)| {
-            let report = seen.replica(&member.node, volume.row.volume, *id);
+    remaining.peek().is_some()
+        && remaining.all(|(id, member)| {
+            let report = observed.replica(&member.node, volume.row.volume, *id);
             report.is_some_and(|report| report.state() == ReplicaState::Ready)
-                && !is_rolled_back(volume, *id, seen)
+                && !is_rolled_back(volume, *id, observed)
         })
 }
 
-/// Replicas whose place was taken while another one was behind, which is not any more. Before an engine lets a member go it asks those that
-/// stay; one that is behind goes at once.
-pub(super) fn replaced(volumes: &[Volume], seen: &Observations) -> Vec<Action> {
+/// Removes replaced replicas that were kept while another replica was out of sync. An engine verifies the
+/// remaining replicas before it removes an in-sync replica. In all other cases the removal is immediate, so
+/// they are checked here.
+pub(super) fn replaced(volumes: &[Volume], observed: &Observations) -> Vec<Action> {
     let due = |volume: &Volume| {
         let id = volume.row.volume;
         let mut old = volume.replaced(&volume.row);
         old.extend(replaced_and_full(volume));
-        let there = are_there(volume, &old, seen);
-        let asks = |replica: &ReplicaId| {
+        let remaining_ready = remaining_are_ready(volume, &old, observed);
+        let engine_verifies = |replica: &ReplicaId| {
             volume.row.owner.is_some() && volume.row.in_sync().any(|member| member == *replica)
         };
-        let may = old
+        let removable = old
             .iter()
-            .filter(|replica| (there || asks(replica)) && may_leave(volume, **replica));
-        let leave = |replica: &ReplicaId| Action::LeaveReplica {
+            .filter(|replica| (remaining_ready || engine_verifies(replica)) && may_remove(volume, **replica));
+        let leave = |replica: &ReplicaId| Action::RemoveReplica {
             volume: id,
             replica: *replica,
         };
-        may.map(leave).collect::<Vec<_>>()
+        removable.map(leave).collect::<Vec<_>>()
     };
-    let sure = volumes.iter().filter(|volume| !volume.doubt);
-    sure.flat_map(due).collect()
+    let verified = volumes.iter().filter(|volume| !volume.unverified);
+    verified.flat_map(due).collect()
 }
 
-/// Replaced replicas that left the in-sync set for lack of space. They do not wait for the others to catch up: they get no
-/// more writes, and the move was meant to free their pool.
+/// Replaced replicas that left the in-sync set for lack of space. Their removal does not wait for the other
+/// replicas to resync: they receive no more writes, and the move was meant to free their pool.
 fn replaced_and_full(volume: &Volume) -> impl Iterator<Item = ReplicaId> + '_ {
     let member = |id: &ReplicaId| volume.row.replicas.get(id);
-    let ready =
-        move |id: &ReplicaId| member(id).is_some_and(|new| new.state == MemberState::InSync && !new.leaving);
+    let ready = move |id: &ReplicaId| {
+        member(id).is_some_and(|new| new.state == SyncState::InSync && !new.pending_removal)
+    };
     let full = move |id: &ReplicaId| {
         member(id).is_some_and(|old| {
             matches!(
                 old.state,
-                MemberState::Stale {
+                SyncState::Stale {
                     reason: EjectReason::NoSpace,
                     ..
                 }
             )
         })
     };
-    let moved = volume.places.iter().filter(move |(new, _)| ready(new));
-    moved.filter_map(|(_, place)| place.replaces).filter(full)
+    let moved = volume.locations.iter().filter(move |(new, _)| ready(new));
+    moved.filter_map(|(_, location)| location.replaces).filter(full)
 }
 
-/// Volumes whose replicas are all as large as they are to be. One that is behind and away need not be: it grows when
-/// it is back, before it is brought up to date.
+/// Grows the volumes whose replicas have all reached the new size. An offline replica that is out of sync is
+/// exempt: it grows when it reconnects, before its resync.
 //= docs/replication.md#G3
-pub(super) fn growing(volumes: &[Volume], seen: &Observations) -> Vec<Action> {
+pub(super) fn growing(volumes: &[Volume], observed: &Observations) -> Vec<Action> {
     let grown = |volume: &Volume, size: u64| {
         volume.row.replicas.iter().all(|(id, member)| {
-            let report = seen.replica(&member.node, volume.row.volume, *id);
-            let place = volume.places.get(id);
-            let made = place.is_some_and(|place| place.phase == ReplicaPhase::Ready);
-            match report.filter(|report| report.state() == ReplicaState::Ready && made) {
+            let report = observed.replica(&member.node, volume.row.volume, *id);
+            let location = volume.locations.get(id);
+            let created = location.is_some_and(|location| location.phase == ReplicaPhase::Ready);
+            match report.filter(|report| report.state() == ReplicaState::Ready && created) {
                 Some(report) => report.size_bytes >= size,
-                None => member.state != MemberState::InSync,
+                None => member.state != SyncState::InSync,
             }
         })
     };
-    let one = |volume: &Volume| {
+    let action_for = |volume: &Volume| {
         let size = volume
             .grow_to
-            .filter(|size| !volume.doubt && grown(volume, *size))?;
+            .filter(|size| !volume.unverified && grown(volume, *size))?;
         Some(Action::GrowVolume {
             volume: volume.row.volume,
             size,
             expect: Some(volume.row.view),
         })
     };
-    volumes.iter().filter_map(one).collect()
+    volumes.iter().filter_map(action_for).collect()
 }
 
-/// Volumes that were deleted before their snapshots, of which none is left.
-pub(super) fn bereft(volumes: &[Volume]) -> Vec<Action> {
-    let one = |volume: &Volume| Action::DeleteVolume {
+/// Finishes the deferred deletion of volumes whose last snapshot is gone.
+pub(super) fn deferred_deletions(volumes: &[Volume]) -> Vec<Action> {
+    let action_for = |volume: &Volume| Action::DeleteVolume {
         name: volume.name.clone(),
         expect: Some(volume.row.revision),
-        gone: false,
+        absent: false,
         force: None,
     };
-    volumes.iter().filter(|volume| !volume.doubt).map(one).collect()
+    volumes
+        .iter()
+        .filter(|volume| !volume.unverified)
+        .map(action_for)
+        .collect()
 }

@@ -3,41 +3,44 @@
 use std::collections::BTreeSet;
 
 use stor_catalogue::Action;
-use stor_catalogue::load::{self, Which};
+use stor_catalogue::load::{self, VolumeFilter};
 
-use crate::cluster::{Cluster, Look, Trouble};
+use crate::cluster::{Cluster, ClusterError, ReadView};
 use crate::placement;
 use crate::placement::rebalance::{self, Plan};
 
 /// Plans at most `limit` moves for the cluster as it is now.
-pub async fn plan_rebalance(look: &mut Look, limit: usize) -> Result<Plan, Trouble> {
-    let volumes = load::volumes_which(look.rows(), Which::All).await?;
-    let classes = load::classes_page(look.rows(), "", u64::from(u32::MAX)).await?;
+pub async fn plan_rebalance(view: &mut ReadView, limit: usize) -> Result<Plan, ClusterError> {
+    let volumes = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
+    let classes = load::classes_page(view.rows(), "", u64::from(u32::MAX)).await?;
     let classes = classes
         .into_iter()
-        .map(|class| (class.wish.name.clone(), class.wish));
-    let nodes = load::nodes(look.rows()).await?;
-    let pools = load::pools(look.rows()).await?;
-    let tenants = stor_catalogue::tenant::all(look.rows()).await?;
-    let nodes = placement::nodes(&nodes, &pools, &tenants, &look.seen);
+        .map(|class| (class.spec.name.clone(), class.spec));
+    let nodes = load::nodes(view.rows()).await?;
+    let pools = load::pools(view.rows()).await?;
+    let tenants = stor_catalogue::tenant::all(view.rows()).await?;
+    let nodes = placement::nodes(&nodes, &pools, &tenants, &view.observations);
     Ok(rebalance::plan(
         &volumes,
         &classes.collect(),
         nodes,
-        &look.seen,
+        &view.observations,
         limit,
     ))
 }
 
 /// The next commands of the rebalance, if one runs.
-pub(super) async fn tend(cluster: &Cluster) -> Result<Vec<Action>, Trouble> {
-    let mut look = cluster.look_local().await?;
+pub(super) async fn reconcile(cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
+    let mut view = cluster.local_read_view().await?;
     // Until the nodes have reported to a new leader, every plan is empty.
-    let Some(max_moves) = load::rebalance(look.rows()).await?.filter(|_| cluster.settled()) else {
+    let Some(max_moves) = load::rebalance(view.rows())
+        .await?
+        .filter(|_| cluster.grace_period_over())
+    else {
         return Ok(Vec::new());
     };
     let max_moves = usize::try_from(max_moves).unwrap_or(usize::MAX);
-    Ok(decide(plan_rebalance(&mut look, max_moves).await?, max_moves))
+    Ok(decide(plan_rebalance(&mut view, max_moves).await?, max_moves))
 }
 
 fn decide(plan: Plan, max_moves: usize) -> Vec<Action> {
@@ -78,7 +81,7 @@ mod tests {
             node: "s3".into(),
             pool: "sp01".into(),
             pool_revision: 1,
-            promise_limit: 0,
+            provision_limit: 0,
         };
         Plan {
             moving: moving.iter().map(one).collect(),
@@ -87,14 +90,14 @@ mod tests {
     }
 
     #[test]
-    fn moves_are_limited_in_total_and_to_one_for_each_volume() {
+    fn moves_are_limited_in_total_and_per_volume() {
         assert_eq!(decide(plan(&[1], &[2, 3, 4]), 3).len(), 2);
         assert_eq!(decide(plan(&[1, 2], &[3]), 1), []);
         assert_eq!(decide(plan(&[], &[1, 1, 2]), 3).len(), 2);
     }
 
     #[test]
-    fn it_ends_after_the_last_move() {
+    fn rebalance_ends_after_the_last_move() {
         assert_eq!(decide(plan(&[1], &[]), 3), []);
         assert_eq!(
             decide(plan(&[], &[]), 3),

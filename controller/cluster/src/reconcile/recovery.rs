@@ -1,70 +1,77 @@
-//! Rows in doubt after a restore: trusted once everything that could know more was heard, locked for good when
-//! something does.
+//! Verification of rows after a catalogue restore. A row is unlocked once every node that could hold newer
+//! data has reported. It stays locked if any node does hold newer data.
 
 use std::collections::BTreeSet;
 
 use stor_catalogue::Action;
 use stor_catalogue::command::NodeKind;
-use stor_catalogue::row::{History, Node, Volume, VolumePhase};
-use stor_pki::Revoked;
+use stor_catalogue::row::{Node, Timeline, Volume, VolumePhase};
+use stor_pki::RevokedKeys;
 
 use crate::observed::Observations;
-use crate::recovery::{Findings, Standing, standing};
+use crate::recovery::{Findings, RecoveryStatus, recovery_status};
 
-/// Rows of one command.
-const BATCH: usize = 256;
+/// Maximum number of rows in one command.
+const MAX_ROWS_PER_COMMAND: usize = 256;
 
-/// Keys that nodes know to be worth nothing, and this history does not.
-pub(super) fn revoked(known: &Revoked, seen: &Observations) -> Option<Action> {
-    let heard = seen.nodes().flat_map(|(_, heard)| heard.revoked.keys());
-    let new: BTreeSet<String> = heard
+/// Recovers the revoked keys that nodes report and the restored catalogue lacks.
+pub(super) fn revoked(known: &RevokedKeys, observed: &Observations) -> Option<Action> {
+    let node_report = observed
+        .nodes()
+        .flat_map(|(_, node_report)| node_report.revoked.keys());
+    let new: BTreeSet<String> = node_report
         .filter(|key| !known.contains(key))
         .map(|key| key.0)
         .collect();
-    (!new.is_empty()).then(|| Action::RecallRevoked {
+    (!new.is_empty()).then(|| Action::RecoverRevokedKeys {
         keys: new.into_iter().collect(),
     })
 }
 
-/// What to do about `doubted` rows, which are all there are; `known` are all volumes of the catalogue.
+/// Returns the next recovery command. `unverified` holds all unverified rows, and `known` the ids of all
+/// volumes in the catalogue.
 pub(super) fn decide(
-    doubted: &[Volume],
+    unverified: &[Volume],
     known: &BTreeSet<stor_replication::ids::VolumeId>,
     nodes: &[Node],
-    history: &History,
-    seen: &Observations,
+    timeline: &Timeline,
+    observed: &Observations,
 ) -> Vec<Action> {
-    let id = history.id.to_string();
-    let findings = Findings::of(nodes, seen, &id);
-    let right: Vec<_> = doubted
+    let id = timeline.id.to_string();
+    let findings = Findings::of(nodes, observed, &id);
+    let verified: Vec<_> = unverified
         .iter()
         .filter(|volume| volume.phase != VolumePhase::Deleting)
-        .filter(|volume| standing(volume, &findings) == Standing::Right)
+        .filter(|volume| recovery_status(volume, &findings) == RecoveryStatus::Verified)
         .map(|volume| (volume.row.volume, volume.row.view))
-        .take(BATCH)
+        .take(MAX_ROWS_PER_COMMAND)
         .collect();
-    if !right.is_empty() {
-        return vec![Action::TrustVolumes { volumes: right }];
+    if !verified.is_empty() {
+        return vec![Action::MarkVerified { volumes: verified }];
     }
-    let all_heard = nodes
+    let all_reported = nodes.iter().all(|node| {
+        observed
+            .node(&node.name)
+            .is_some_and(|node_report| node_report.timeline == id)
+    });
+    let has_stray_engines = nodes
         .iter()
-        .all(|node| seen.node(&node.name).is_some_and(|heard| heard.history == id));
-    let strays = nodes
-        .iter()
-        .filter_map(|node| seen.node(&node.name))
-        .any(|heard| {
-            let mut engines = heard.engines.keys();
+        .filter_map(|node| observed.node(&node.name))
+        .any(|node_report| {
+            let mut engines = node_report.engines.keys();
             engines.any(|volume| !known.contains(volume))
         });
-    let settled = history.unsettled
-        && doubted.is_empty()
-        && findings.unheard.is_empty()
+    let complete = timeline.in_recovery
+        && unverified.is_empty()
+        && findings.unreported.is_empty()
         && findings.unknown(known).is_empty()
-        && all_heard
-        && !strays
+        && all_reported
+        && !has_stray_engines
         && nodes.iter().any(|node| node.kind == NodeKind::Storage);
-    if settled {
-        return vec![Action::SettleHistory { history: history.id }];
+    if complete {
+        return vec![Action::CompleteRecovery {
+            timeline: timeline.id,
+        }];
     }
     Vec::new()
 }

@@ -1,4 +1,4 @@
-//! What nodes found damaged in the metadata of replicas and did without, and what they mended in pools: told once, as an event.
+//! Events for repairs that nodes have made to replica metadata and to pools. Each repair is recorded once.
 
 use std::collections::BTreeSet;
 
@@ -7,60 +7,66 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 
 use crate::observed::Observations;
 
-/// Findings remembered as told. With more, the catalogue is asked again, which knows what was said.
-const MOST: usize = 4096;
-/// Findings told in one pass.
-const BATCH: usize = 32;
+/// Maximum number of recorded repairs to remember. Beyond that, repairs are proposed again and the catalogue
+/// drops the duplicates.
+const MAX_REMEMBERED: usize = 4096;
+/// Maximum number of repairs recorded in one pass.
+const MAX_EVENTS_PER_PASS: usize = 32;
 
-/// What this leader has told.
+/// The repairs that this leader has already recorded.
 #[derive(Debug, Default)]
-pub(super) struct Mended {
-    told: BTreeSet<(VolumeId, ReplicaId, u64)>,
+pub(super) struct RepairEvents {
+    replicas: BTreeSet<(VolumeId, ReplicaId, u64)>,
     pools: BTreeSet<(String, String, u64)>,
 }
 
-impl Mended {
-    /// What is to be told now. Told again by the next leader, and refused there for being known.
-    pub(super) fn decide(&mut self, seen: &Observations) -> Vec<Action> {
+impl RepairEvents {
+    /// Returns the commands for new repairs. The next leader proposes them again, and the catalogue rejects
+    /// the duplicates.
+    pub(super) fn decide(&mut self, observed: &Observations) -> Vec<Action> {
         let mut actions = Vec::new();
-        for (node, heard) in seen.nodes() {
-            for report in heard.mended_pools.iter().filter_map(|name| heard.pools.get(name)) {
-                if actions.len() >= BATCH {
+        for (node, node_report) in observed.nodes() {
+            for report in node_report
+                .repaired_pools
+                .iter()
+                .filter_map(|name| node_report.pools.get(name))
+            {
+                if actions.len() >= MAX_EVENTS_PER_PASS {
                     return actions;
                 }
-                if self.pools.len() >= MOST {
+                if self.pools.len() >= MAX_REMEMBERED {
                     self.pools.clear();
                 }
-                let finding = (node.to_owned(), report.name.clone(), report.mended_at);
+                let finding = (node.to_owned(), report.name.clone(), report.repaired_at);
                 if !self.pools.insert(finding) {
                     continue;
                 }
-                actions.push(Action::PoolMended {
+                actions.push(Action::PoolRepaired {
                     node: node.to_owned(),
                     pool: report.name.clone(),
-                    what: report.mended.clone(),
-                    found: time(report.mended_at),
+                    description: report.repaired.clone(),
+                    found: time(report.repaired_at),
                 });
             }
-            for key @ (volume, replica) in &heard.mended {
-                let Some(report) = heard.replicas.get(key) else {
+            for key @ (volume, replica) in &node_report.repaired {
+                let Some(report) = node_report.replicas.get(key) else {
                     continue;
                 };
-                if actions.len() >= BATCH {
+                if actions.len() >= MAX_EVENTS_PER_PASS {
                     return actions;
                 }
-                if self.told.len() >= MOST {
-                    self.told.clear();
+                if self.replicas.len() >= MAX_REMEMBERED {
+                    self.replicas.clear();
                 }
-                if !self.told.insert((*volume, *replica, report.mended_at)) {
+                if !self.replicas.insert((*volume, *replica, report.repaired_at)) {
                     continue;
                 }
-                actions.push(Action::ReplicaMended {
+                actions.push(Action::ReplicaRepaired {
                     node: node.to_owned(),
                     volume: *volume,
                     replica: *replica,
-                    what: report.mended.clone(),
-                    found: time(report.mended_at),
+                    description: report.repaired.clone(),
+                    found: time(report.repaired_at),
                 });
             }
         }
@@ -68,7 +74,7 @@ impl Mended {
     }
 }
 
-/// A node's clock may say anything.
+/// Formats a timestamp from a node's clock, which may be out of range.
 fn time(seconds: u64) -> String {
     let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
     jiff::Timestamp::from_second(seconds)
@@ -85,71 +91,71 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::observed::Heard;
+    use crate::observed::NodeReport;
 
-    fn seen(mended: &str, mended_at: u64) -> Observations {
+    fn replica_report(repair: &str, repaired_at: u64) -> Observations {
         let report = Status {
             replicas: vec![ReplicaStatus {
                 volume_id: Uuid::from_u128(1).to_string(),
                 replica: 3,
-                mended: mended.into(),
-                mended_at,
+                repaired: repair.into(),
+                repaired_at,
                 ..ReplicaStatus::default()
             }],
             ..Status::default()
         };
-        let heard = Arc::new(Heard::new(report, Instant::now(), "then".into()));
-        Observations::new(BTreeMap::from([("s1".to_owned(), heard)]), Instant::now())
+        let node_report = Arc::new(NodeReport::new(report, Instant::now(), "then".into()));
+        Observations::new(BTreeMap::from([("s1".to_owned(), node_report)]), Instant::now())
     }
 
     #[test]
-    fn what_was_mended_in_a_pool_is_told_once() {
-        let mut mended = Mended::default();
-        let seen = |mended_at| {
-            let pool = |name: &str, mended: &str| PoolStatus {
+    fn pool_repair_is_recorded_once() {
+        let mut repairs = RepairEvents::default();
+        let observed = |repaired_at| {
+            let pool = |name: &str, repairs: &str| PoolStatus {
                 name: name.into(),
-                mended: mended.into(),
-                mended_at,
+                repaired: repairs.into(),
+                repaired_at,
                 ..PoolStatus::default()
             };
             let report = Status {
-                pools: vec![pool("sp01", "it goes on"), pool("sp02", "")],
+                pools: vec![pool("sp01", "repaired"), pool("sp02", "")],
                 ..Status::default()
             };
-            let heard = Arc::new(Heard::new(report, Instant::now(), "then".into()));
-            Observations::new(BTreeMap::from([("s1".to_owned(), heard)]), Instant::now())
+            let node_report = Arc::new(NodeReport::new(report, Instant::now(), "then".into()));
+            Observations::new(BTreeMap::from([("s1".to_owned(), node_report)]), Instant::now())
         };
-        let expected = Action::PoolMended {
+        let expected = Action::PoolRepaired {
             node: "s1".into(),
             pool: "sp01".into(),
-            what: "it goes on".into(),
+            description: "repaired".into(),
             found: "1970-01-01T00:01:00Z".into(),
         };
-        assert_eq!(mended.decide(&seen(60)), [expected]);
-        assert_eq!(mended.decide(&seen(60)), []);
-        assert_eq!(mended.decide(&seen(61)).len(), 1);
+        assert_eq!(repairs.decide(&observed(60)), [expected]);
+        assert_eq!(repairs.decide(&observed(60)), []);
+        assert_eq!(repairs.decide(&observed(61)).len(), 1);
     }
 
     #[test]
-    fn each_finding_is_told_once() {
-        let mut mended = Mended::default();
-        assert_eq!(mended.decide(&seen("", 0)), []);
-        let told = mended.decide(&seen("copy A was damaged", 60));
-        let expected = Action::ReplicaMended {
+    fn replica_repair_is_recorded_once() {
+        let mut repairs = RepairEvents::default();
+        assert_eq!(repairs.decide(&replica_report("", 0)), []);
+        let actions = repairs.decide(&replica_report("copy A was damaged", 60));
+        let expected = Action::ReplicaRepaired {
             node: "s1".into(),
             volume: VolumeId(Uuid::from_u128(1)),
             replica: ReplicaId(3),
-            what: "copy A was damaged".into(),
+            description: "copy A was damaged".into(),
             found: "1970-01-01T00:01:00Z".into(),
         };
-        assert_eq!(told, [expected]);
-        assert_eq!(mended.decide(&seen("copy A was damaged", 60)), []);
-        // Found when it was opened again.
-        assert_eq!(mended.decide(&seen("copy A was damaged", 61)).len(), 1);
+        assert_eq!(actions, [expected]);
+        assert_eq!(repairs.decide(&replica_report("copy A was damaged", 60)), []);
+        // The same damage was found again when the replica was reopened.
+        assert_eq!(repairs.decide(&replica_report("copy A was damaged", 61)).len(), 1);
         assert_eq!(
-            mended.decide(&seen("x", u64::MAX)).len(),
+            repairs.decide(&replica_report("x", u64::MAX)).len(),
             1,
-            "whatever its clock says"
+            "an out-of-range timestamp is accepted"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Restores that were placed in a pool that then filled up or failed are placed again.
+//! Retry of restores whose pool filled up or failed after the placement.
 //!
 //! A pool's report is up to five seconds old, so a placement cannot rule this out.
 
@@ -6,20 +6,23 @@ use std::collections::BTreeSet;
 
 use stor_catalogue::Action;
 use stor_catalogue::feature_version::FAULT_RECOVERY;
-use stor_catalogue::load::{self, Moving};
+use stor_catalogue::load::{self, PendingReplica};
 use stor_catalogue::row::{ReplicaPhase, Volume};
 use stor_catalogue::snapshot;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::SnapshotId;
 
-use crate::cluster::{Look, Trouble};
+use crate::cluster::{ClusterError, ReadView};
 use crate::observed::Observations;
 use crate::operations::{OperationError, restore};
 
-/// New placements for the restores that are stuck. `moving`: the replicas that are being created or deleted.
-pub(super) async fn retry(look: &mut Look, moving: &[Moving]) -> Result<Vec<Action>, Trouble> {
-    let has_failed = |one: &&Moving| {
-        let report = look.seen.replica(&one.node, one.volume, one.replica);
+/// Returns new placements for stuck restores. `moving` holds the replicas that are being created or deleted.
+pub(super) async fn retry(
+    view: &mut ReadView,
+    moving: &[PendingReplica],
+) -> Result<Vec<Action>, ClusterError> {
+    let has_failed = |one: &&PendingReplica| {
+        let report = view.observations.replica(&one.node, one.volume, one.replica);
         one.phase == ReplicaPhase::Creating
             && report.is_some_and(|report| report.state() == ReplicaState::Failed)
     };
@@ -29,39 +32,45 @@ pub(super) async fn retry(look: &mut Look, moving: &[Moving]) -> Result<Vec<Acti
         .map(|one| one.volume.to_string())
         .collect();
     let mut actions = Vec::new();
-    if ids.is_empty() || load::level(look.rows()).await? < FAULT_RECOVERY {
+    if ids.is_empty() || load::feature_version(view.rows()).await? < FAULT_RECOVERY {
         return Ok(actions);
     }
-    for volume in load::volumes(look.rows(), &Vec::from_iter(ids)).await? {
-        if !volume.is_unused() || !waits_for_unusable_pool(&volume, &look.seen) {
+    for volume in load::volumes(view.rows(), &Vec::from_iter(ids)).await? {
+        if !volume.is_unused() || !waits_for_unusable_pool(&volume, &view.observations) {
             continue;
         }
-        let source = snapshot::source_of(look.rows(), volume.row.volume).await?;
+        let source = snapshot::source_of(view.rows(), volume.row.volume).await?;
         let Some(source) = source.and_then(|id| id.parse().ok()) else {
             continue;
         };
-        let Some(source) = snapshot::snapshot(look.rows(), SnapshotId(source)).await? else {
+        let Some(source) = snapshot::snapshot(view.rows(), SnapshotId(source)).await? else {
             continue;
         };
-        match restore::draft_again(look, &source, &volume).await {
+        match restore::draft_retry(view, &source, &volume).await {
             Ok(restore) => actions.push(Action::RetryRestore {
                 restore,
                 expect: volume.row.revision,
             }),
-            Err(OperationError::Cluster(trouble)) => return Err(trouble),
-            // The volume keeps waiting for its pool, and its status says so.
-            Err(error) => tracing::debug!(volume = volume.name, %error, "a restore has no other placement"),
+            Err(OperationError::Cluster(cluster_error)) => return Err(cluster_error),
+            // The volume keeps waiting for its pool, and its status reports that.
+            Err(error) => {
+                tracing::debug!(volume = volume.name, %error, "no other placement is possible for a stuck restore")
+            }
         }
     }
     Ok(actions)
 }
 
-/// A placement never chooses a pool that reports an error, so a retry cannot repeat itself.
-fn waits_for_unusable_pool(volume: &Volume, seen: &Observations) -> bool {
+/// Whether a new replica waits for a pool that reports an error. A placement never chooses such a pool, so
+/// retries cannot loop.
+fn waits_for_unusable_pool(volume: &Volume, observed: &Observations) -> bool {
     volume.row.in_sync().any(|id| {
-        let location = volume.row.replicas.get(&id).zip(volume.places.get(&id));
-        let waiting = location.filter(|(_, place)| place.phase == ReplicaPhase::Creating);
-        let pool = waiting.and_then(|(member, place)| seen.node(&member.node)?.pools.get(&place.pool));
+        let location = volume.row.replicas.get(&id).zip(volume.locations.get(&id));
+        let waiting =
+            location.filter(|(_, replica_location)| replica_location.phase == ReplicaPhase::Creating);
+        let pool = waiting.and_then(|(member, replica_location)| {
+            observed.node(&member.node)?.pools.get(&replica_location.pool)
+        });
         pool.is_some_and(|pool| !pool.error.is_empty())
     })
 }

@@ -1,7 +1,8 @@
-//! Scrubs that are due, and those that don't come to their end.
+//! Scrub scheduling: starts scrubs that are due and aborts those that take too long.
 //!
-//! One at a time on each node: a volume's turn comes when none of its replicas' nodes is at another. Who waits longest
-//! comes first. One that waits for a replica keeps nobody else waiting. A scrub somebody asked for begins at once and is counted.
+//! Each node takes part in one scheduled scrub at a time, so a scrub starts only when all nodes of its volume
+//! are free. The volume that has waited longest goes first. A scrub that waits for a replica does not block
+//! others. A scrub requested by a user starts immediately and counts towards the limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,57 +11,57 @@ use jiff::Timestamp;
 use stor_catalogue::Action;
 use stor_catalogue::row::{Class, Volume, VolumePhase};
 use stor_catalogue::scrub::Scrub;
-use stor_replication::volume_row::MemberState;
+use stor_replication::volume_row::SyncState;
 
 use crate::observed::Observations;
 use crate::policy::Policy;
 
-/// One that has not ended by then is given up; the next begins when it is due.
-const OVERDUE: Duration = Duration::from_hours(14 * 24);
-/// Begun in one pass.
-const AT_ONCE: usize = 16;
+/// A scrub that runs longer than this is aborted. The next one starts when it is due.
+const MAX_SCRUB_DURATION: Duration = Duration::from_hours(14 * 24);
+/// Maximum number of scrubs started in one pass.
+const MAX_SCRUBS_PER_PASS: usize = 16;
 
-/// Between looks: each goes through all volumes, and nothing of it is urgent.
-const EVERY: Duration = Duration::from_mins(1);
+/// Interval between scans. Each scan reads all volumes, and scrubs are not urgent.
+const SCAN_INTERVAL: Duration = Duration::from_mins(1);
 
-/// When the leader looks next.
+/// Timer for the leader's next scan.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct ScanTimer {
     next: Option<Instant>,
 }
 
-impl Pace {
-    pub(super) fn is_time(&mut self, now: Instant) -> bool {
+impl ScanTimer {
+    pub(super) fn is_due(&mut self, now: Instant) -> bool {
         if self.next.is_some_and(|next| now < next) {
             return false;
         }
-        self.next = Some(now + EVERY);
+        self.next = Some(now + SCAN_INTERVAL);
         true
     }
 }
 
-/// Which to begin and which to give up.
+/// Returns the commands that start and abort scrubs.
 pub(super) fn decide(
     volumes: &[Volume],
     classes: &BTreeMap<String, Class>,
-    seen: &Observations,
+    observed: &Observations,
     policy: Policy,
     now: Timestamp,
 ) -> Vec<Action> {
     let mut actions: Vec<Action> = volumes.iter().filter_map(|volume| overdue(volume, now)).collect();
-    // One that has to wait, for a replica that is away or behind, keeps no node from the others.
+    // A scrub that waits for an offline or out-of-sync replica does not occupy its nodes.
     let running = volumes
         .iter()
-        .filter(|volume| is_running(volume) && may_begin(volume, seen));
+        .filter(|volume| is_running(volume) && can_scrub(volume, observed));
     let mut busy: BTreeSet<&str> = running.flat_map(nodes).collect();
     let mut due: Vec<(Timestamp, &Volume)> = volumes
         .iter()
-        .filter(|volume| !is_running(volume) && may_begin(volume, seen))
-        .filter_map(|volume| Some((is_due(volume, classes, policy, now)?, volume)))
+        .filter(|volume| !is_running(volume) && can_scrub(volume, observed))
+        .filter_map(|volume| Some((due_since(volume, classes, policy, now)?, volume)))
         .collect();
     due.sort_by_key(|(since, volume)| (*since, volume.name.as_str()));
     for (_, volume) in due {
-        if actions.len() >= AT_ONCE {
+        if actions.len() >= MAX_SCRUBS_PER_PASS {
             break;
         }
         if nodes(volume).any(|node| busy.contains(node)) {
@@ -70,7 +71,7 @@ pub(super) fn decide(
         actions.push(Action::StartScrub {
             volume: volume.name.clone(),
             scheduled: true,
-            mend: true,
+            repair: true,
             prefer: None,
             rate: policy.scrub_rate,
         });
@@ -88,7 +89,7 @@ fn nodes(volume: &Volume) -> impl Iterator<Item = &str> {
 
 fn overdue(volume: &Volume, now: Timestamp) -> Option<Action> {
     let scrub = volume.scrub.as_ref().filter(|scrub| scrub.is_running())?;
-    (since(&scrub.begun, now)? >= OVERDUE).then(|| Action::EndScrub {
+    (since(&scrub.started, now)? >= MAX_SCRUB_DURATION).then(|| Action::EndScrub {
         volume: volume.name.clone(),
         run: Some(scrub.run),
         overdue: true,
@@ -100,30 +101,30 @@ fn since(time: &str, now: Timestamp) -> Option<Duration> {
     Duration::try_from(now.duration_since(time)).ok()
 }
 
-/// It has copies to compare, and all of them are there.
-fn may_begin(volume: &Volume, seen: &Observations) -> bool {
-    let there = |node: &str| seen.node(node).is_some();
+/// Whether the volume has several replicas, all of them online and in sync.
+fn can_scrub(volume: &Volume, observed: &Observations) -> bool {
+    let is_online = |node: &str| observed.node(node).is_some();
     let in_sync = volume
         .row
         .replicas
         .values()
-        .all(|member| member.state == MemberState::InSync && there(&member.node));
-    volume.phase == VolumePhase::Available && !volume.doubt && volume.row.replicas.len() > 1 && in_sync
+        .all(|member| member.state == SyncState::InSync && is_online(&member.node));
+    volume.phase == VolumePhase::Available && !volume.unverified && volume.row.replicas.len() > 1 && in_sync
 }
 
-/// When it was last compared, or made, if that is too long ago.
-fn is_due(
+/// If a scrub is due, returns when the last one started, or else when the volume was created.
+fn due_since(
     volume: &Volume,
     classes: &BTreeMap<String, Class>,
     policy: Policy,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    let class = volume.wish.class.as_ref().and_then(|class| classes.get(class));
-    let days = class.and_then(|class| class.wish.scrub_days);
+    let class = volume.spec.class.as_ref().and_then(|class| classes.get(class));
+    let days = class.and_then(|class| class.spec.scrub_days);
     let days = days.unwrap_or(policy.scrub_days);
     let scrub = volume.scrub.as_ref();
-    // One that was ended or given up had its turn.
-    let last = [Some(&volume.created), scrub.map(|scrub| &scrub.begun)];
+    // A cancelled or aborted scrub also restarts the interval.
+    let last = [Some(&volume.created), scrub.map(|scrub| &scrub.started)];
     let last: Timestamp = last
         .into_iter()
         .flatten()

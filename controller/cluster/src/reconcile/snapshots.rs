@@ -1,209 +1,261 @@
-//! Snapshots on their way: several at once go on when all their engines hold writes, one that takes too long is given
-//! up, copies that are gone are struck off. Those that are ready: copies are made anew where replicas have none, and go
-//! where there is no replica any more.
+//! Reconciliation of snapshots. It commits a snapshot group when all its engines have quiesced writes, fails
+//! snapshots that take too long, and records deleted snapshot replicas. For ready snapshots, it rebuilds
+//! missing snapshot replicas and deletes those whose volume replica is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use stor_catalogue::Action;
 use stor_catalogue::row::{ReplicaPhase, Volume};
-use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot, SnapshotPhase};
-use stor_proto::satellite::SnapshotCopyState;
+use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
+use stor_proto::satellite::SnapshotReplicaState;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use crate::observed::Observations;
 
-/// How long one may take: members have to be there and equal, and a repair after an unclean end comes first.
-const PATIENCE: Duration = Duration::from_mins(1);
+/// Time limit for taking a snapshot. The in-sync replicas must be online and consistent, and a repair after
+/// an unclean shutdown must finish first.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// What the leader remembers between passes: since when it knows of each batch. A new leader waits anew.
+/// State kept between passes: when this leader first saw each snapshot group. A new leader restarts the
+/// timeout.
 #[derive(Debug, Default)]
-pub(super) struct Batches {
+pub(super) struct SnapshotGroups {
     since: BTreeMap<Uuid, Instant>,
 }
 
-/// Volumes of which a snapshot is to be made.
-pub(super) fn wanted(moved: &[Snapshot]) -> BTreeSet<VolumeId> {
-    let making = |one: &&Snapshot| one.phase == SnapshotPhase::Creating;
-    moved.iter().filter(making).map(|one| one.volume).collect()
+/// The volumes with a snapshot that has not been taken yet.
+pub(super) fn pending_volumes(pending: &[Snapshot]) -> BTreeSet<VolumeId> {
+    let creating = |snapshot: &&Snapshot| snapshot.phase == SnapshotPhase::Creating;
+    pending
+        .iter()
+        .filter(creating)
+        .map(|snapshot| snapshot.volume)
+        .collect()
 }
 
-impl Batches {
+impl SnapshotGroups {
     pub(super) fn decide(
         &mut self,
-        moved: &[Snapshot],
+        pending: &[Snapshot],
         attached: &[Volume],
-        seen: &Observations,
+        observed: &Observations,
         now: Instant,
     ) -> Vec<Action> {
-        let mut batches: BTreeMap<Uuid, Vec<&Snapshot>> = BTreeMap::new();
-        let under_way = |one: &&Snapshot| one.is_live() && one.phase != SnapshotPhase::Ready;
-        for one in moved.iter().filter(under_way) {
-            batches.entry(one.batch).or_default().push(one);
+        let mut groups: BTreeMap<Uuid, Vec<&Snapshot>> = BTreeMap::new();
+        let in_progress = |snapshot: &&Snapshot| snapshot.is_live() && snapshot.phase != SnapshotPhase::Ready;
+        for snapshot in pending.iter().filter(in_progress) {
+            groups.entry(snapshot.group).or_default().push(snapshot);
         }
-        self.since.retain(|batch, _| batches.contains_key(batch));
-        let mut actions = observed(moved, seen);
-        for (batch, all) in batches {
-            // What is left to do takes as long as it takes to copy a volume, and holds nobody up.
-            if all.iter().all(|one| one.phase == SnapshotPhase::Taken) {
+        self.since.retain(|group, _| groups.contains_key(group));
+        let mut actions = finished_copies(pending, observed);
+        for (group, all) in groups {
+            // The snapshots are taken. The background copy may take as long as a full volume copy, and it
+            // blocks no I/O.
+            if all.iter().all(|snapshot| snapshot.phase == SnapshotPhase::Taken) {
                 continue;
             }
-            let since = *self.since.entry(batch).or_insert(now);
-            if now.saturating_duration_since(since) >= PATIENCE {
-                let why = why(&all, attached, seen);
-                actions.push(Action::FailSnapshots { batch, why });
-            } else if all.iter().all(|one| one.holds() && held(one, attached, seen)) {
-                actions.push(Action::GoSnapshots { batch });
+            let since = *self.since.entry(group).or_insert(now);
+            if now.saturating_duration_since(since) >= SNAPSHOT_TIMEOUT {
+                let reason = timeout_reason(&all, attached, observed);
+                actions.push(Action::FailSnapshots { group, reason });
+            } else if all
+                .iter()
+                .all(|snapshot| snapshot.awaits_commit() && is_quiesced(snapshot, attached, observed))
+            {
+                actions.push(Action::CommitSnapshots { group });
             }
         }
         actions
     }
 }
 
-/// How far the engine of a snapshot's volume says it is with it.
-fn stage<'a>(one: &Snapshot, attached: &[Volume], seen: &'a Observations) -> Option<&'a str> {
-    let volume = attached.iter().find(|volume| volume.row.volume == one.volume)?;
+/// The stage of a snapshot, as reported by its volume's engine.
+fn stage<'a>(snapshot: &Snapshot, attached: &[Volume], observed: &'a Observations) -> Option<&'a str> {
+    let volume = attached
+        .iter()
+        .find(|volume| volume.row.volume == snapshot.volume)?;
     let owner = volume.row.owner.as_ref()?;
-    let engine = seen.engine(owner, one.volume, volume.row.view.epoch.0)?;
-    (engine.snapshot_id == one.id.to_string()).then_some(engine.snapshot_stage.as_str())
+    let engine = observed.engine(owner, snapshot.volume, volume.row.view.epoch.0)?;
+    (engine.snapshot_id == snapshot.id.to_string()).then_some(engine.snapshot_stage.as_str())
 }
 
-fn held(one: &Snapshot, attached: &[Volume], seen: &Observations) -> bool {
-    stage(one, attached, seen) == Some("held")
+fn is_quiesced(snapshot: &Snapshot, attached: &[Volume], observed: &Observations) -> bool {
+    stage(snapshot, attached, observed) == Some("held")
 }
 
-/// What it waits for, in words.
-fn why(all: &[&Snapshot], attached: &[Volume], seen: &Observations) -> String {
-    let waits = all.iter().find(|one| one.phase == SnapshotPhase::Creating);
-    let Some(one) = waits else {
-        return "it took too long".to_owned();
+/// A human-readable reason why the group timed out.
+fn timeout_reason(all: &[&Snapshot], attached: &[Volume], observed: &Observations) -> String {
+    let waits = all
+        .iter()
+        .find(|snapshot| snapshot.phase == SnapshotPhase::Creating);
+    let Some(snapshot) = waits else {
+        return "timed out".to_owned();
     };
-    let volume = &one.volume_name;
-    match stage(one, attached, seen) {
-        None => format!("no engine of volume {volume} took it up; are all its replicas in sync there?"),
-        Some("waiting") => format!("the replicas of volume {volume} in sync are not all there and equal"),
-        Some(_) => format!("the engine of volume {volume} did not finish it"),
+    let volume = &snapshot.volume_name;
+    match stage(snapshot, attached, observed) {
+        None => format!(
+            "no engine of volume {volume} started the snapshot; check that all its in-sync replicas are \
+             online"
+        ),
+        Some("waiting") => format!("not all in-sync replicas of volume {volume} are online and consistent"),
+        Some(_) => format!("the engine of volume {volume} did not finish the snapshot"),
     }
 }
 
-/// Copies that were to be removed and are gone, or were to be made anew and are there; one command per node.
-fn observed(moved: &[Snapshot], seen: &Observations) -> Vec<Action> {
+/// Records snapshot replicas whose deletion or creation has finished, with one command per node.
+fn finished_copies(pending: &[Snapshot], observed: &Observations) -> Vec<Action> {
     type Copies = Vec<(SnapshotId, ReplicaId)>;
     let mut by_node: BTreeMap<&str, (Copies, Copies)> = BTreeMap::new();
-    for one in moved {
-        for (replica, copy) in &one.copies {
-            let (gone, made) = by_node.entry(&copy.node).or_default();
-            match (copy.phase, told(one, *replica, copy, seen)) {
-                (CopyPhase::Deleting, Some(SnapshotCopyState::Deleted)) => gone.push((one.id, *replica)),
-                // Until it was taken, that is for its engine to say.
-                (CopyPhase::Creating, Some(SnapshotCopyState::There))
-                    if matches!(one.phase, SnapshotPhase::Taken | SnapshotPhase::Ready) =>
+    for snapshot in pending {
+        for (replica, copy) in &snapshot.replicas {
+            let (deleted, created) = by_node.entry(&copy.node).or_default();
+            match (copy.phase, reported_state(snapshot, *replica, copy, observed)) {
+                (SnapshotReplicaPhase::Deleting, Some(SnapshotReplicaState::Deleted)) => {
+                    deleted.push((snapshot.id, *replica))
+                }
+                // Until the snapshot is taken, only its engine reports completion.
+                (SnapshotReplicaPhase::Creating, Some(SnapshotReplicaState::Present))
+                    if matches!(snapshot.phase, SnapshotPhase::Taken | SnapshotPhase::Ready) =>
                 {
-                    made.push((one.id, *replica));
+                    created.push((snapshot.id, *replica));
                 }
                 _ => {}
             }
         }
     }
-    by_node.retain(|_, (gone, made)| !gone.is_empty() || !made.is_empty());
-    let observed = |(node, (gone, made)): (&str, (Copies, Copies))| Action::CopiesObserved {
+    by_node.retain(|_, (deleted, created)| !deleted.is_empty() || !created.is_empty());
+    let command = |(node, (deleted, created)): (&str, (Copies, Copies))| Action::SnapshotReplicasObserved {
         node: node.to_owned(),
-        gone,
-        made,
+        deleted,
+        created,
         lost: Vec::new(),
     };
-    by_node.into_iter().map(observed).collect()
+    by_node.into_iter().map(command).collect()
 }
 
-/// Copies that count and that their nodes do not find any more, and those that were being filled and came to nothing; one command per node. `led`: for how long this leader has listened.
-pub(super) fn lost(all: &[Snapshot], seen: &Observations, led: Duration) -> Vec<Action> {
+/// Records lost snapshot replicas, with one command per node: ready ones that their node can no longer find,
+/// and those whose background copy has failed. `leader_uptime` is how long this controller has been the
+/// leader.
+pub(super) fn lost(all: &[Snapshot], observed: &Observations, leader_uptime: Duration) -> Vec<Action> {
     let mut by_node: BTreeMap<&str, Vec<(SnapshotId, ReplicaId)>> = BTreeMap::new();
-    for one in all {
-        for (replica, copy) in &one.copies {
-            let missing = || told(one, *replica, copy, seen) == Some(SnapshotCopyState::Missing);
-            let is_lost = match (one.phase, copy.phase) {
-                (SnapshotPhase::Ready, CopyPhase::Ready) => missing(),
-                // What a process had of it is void when that has ended. A node that is silent may fill it all the same: without
-                // another one that is whole, the snapshot would be lost by it.
-                (SnapshotPhase::Taken, CopyPhase::Creating) => {
-                    let failed = || told(one, *replica, copy, seen) == Some(SnapshotCopyState::Failed);
-                    let another = || one.copies.values().any(|copy| copy.phase == CopyPhase::Ready);
-                    missing() || failed() || seen.lost(&copy.node, led) && another()
+    for snapshot in all {
+        for (replica, copy) in &snapshot.replicas {
+            let missing =
+                || reported_state(snapshot, *replica, copy, observed) == Some(SnapshotReplicaState::Missing);
+            let is_lost = match (snapshot.phase, copy.phase) {
+                (SnapshotPhase::Ready, SnapshotReplicaPhase::Ready) => missing(),
+                // An unfinished snapshot replica does not survive the exit of its satellite. But a silent
+                // node may still be copying, so its snapshot replica is abandoned only if another one is
+                // complete. Otherwise that would lose the snapshot.
+                (SnapshotPhase::Taken, SnapshotReplicaPhase::Creating) => {
+                    let failed = || {
+                        reported_state(snapshot, *replica, copy, observed)
+                            == Some(SnapshotReplicaState::Failed)
+                    };
+                    let another = || {
+                        snapshot
+                            .replicas
+                            .values()
+                            .any(|copy| copy.phase == SnapshotReplicaPhase::Ready)
+                    };
+                    missing() || failed() || observed.is_lost(&copy.node, leader_uptime) && another()
                 }
                 _ => false,
             };
             if is_lost {
-                by_node.entry(&copy.node).or_default().push((one.id, *replica));
+                by_node
+                    .entry(&copy.node)
+                    .or_default()
+                    .push((snapshot.id, *replica));
             }
         }
     }
-    let lost = |(node, lost): (&str, Vec<_>)| Action::CopiesObserved {
+    let lost = |(node, lost): (&str, Vec<_>)| Action::SnapshotReplicasObserved {
         node: node.to_owned(),
-        gone: Vec::new(),
-        made: Vec::new(),
+        deleted: Vec::new(),
+        created: Vec::new(),
         lost,
     };
     by_node.into_iter().map(lost).collect()
 }
 
-/// What the node of a copy says of it now.
-fn told(one: &Snapshot, replica: ReplicaId, copy: &Copy, seen: &Observations) -> Option<SnapshotCopyState> {
-    let report = seen.copy(&copy.node, one.id, replica)?;
+/// The state of a snapshot replica, as currently reported by its node.
+fn reported_state(
+    snapshot: &Snapshot,
+    replica: ReplicaId,
+    copy: &SnapshotReplica,
+    observed: &Observations,
+) -> Option<SnapshotReplicaState> {
+    let report = observed.snapshot_replica(&copy.node, snapshot.id, replica)?;
     Some(report.state())
 }
 
-/// Every replica that stays has a copy, and its node finds it there now: only then may another one go.
+/// Whether every remaining replica has a snapshot replica that its node currently reports as present. Only
+/// then may a surplus snapshot replica be deleted.
 //= docs/replication.md#S7
-fn others_are_there(one: &Snapshot, volume: &Volume, seen: &Observations) -> bool {
-    let staying = volume.row.replicas.iter().filter(|(_, member)| !member.leaving);
-    let places = staying.filter_map(|(replica, member)| Some((member, volume.places.get(replica)?)));
-    let mut alive = places.filter(|(_, place)| place.phase != ReplicaPhase::Deleting);
-    alive.all(|(member, place)| {
-        one.copies.iter().any(|(replica, copy)| {
-            copy.is_at(&member.node, &place.pool)
-                && told(one, *replica, copy, seen) == Some(SnapshotCopyState::There)
+fn remaining_are_present(snapshot: &Snapshot, volume: &Volume, observed: &Observations) -> bool {
+    let staying = volume
+        .row
+        .replicas
+        .iter()
+        .filter(|(_, member)| !member.pending_removal);
+    let locations = staying.filter_map(|(replica, member)| Some((member, volume.locations.get(replica)?)));
+    let mut alive = locations.filter(|(_, location)| location.phase != ReplicaPhase::Deleting);
+    alive.all(|(member, location)| {
+        snapshot.replicas.iter().any(|(replica, copy)| {
+            copy.is_at(&member.node, &location.pool)
+                && reported_state(snapshot, *replica, copy, observed) == Some(SnapshotReplicaState::Present)
         })
     })
 }
 
-/// What is to be done so that every replica of a volume has its copy of each snapshot, and nobody else: of each
-/// volume one in a pool at a time, the oldest first. `uneven`: ready, in the order in which they were asked for.
+/// Returns the commands that give every replica of a volume its snapshot replicas, and that delete surplus
+/// ones. For each volume and pool, one snapshot is rebuilt at a time, oldest first. `uneven` holds ready
+/// snapshots in creation order.
 //= docs/replication.md#S6
-pub(super) fn even_out(uneven: &[Snapshot], volumes: &[Volume], seen: &Observations) -> Vec<Action> {
+pub(super) fn reconcile_replicas(
+    uneven: &[Snapshot],
+    volumes: &[Volume],
+    observed: &Observations,
+) -> Vec<Action> {
     let mut actions = Vec::new();
     let mut busy: BTreeSet<(VolumeId, &str, &str)> = uneven
         .iter()
-        .flat_map(|one| one.copies.iter().map(move |(replica, copy)| (one, *replica, copy)))
-        .filter(|(_, _, copy)| copy.phase == CopyPhase::Creating)
-        // One that can't be made, as when the only other copy can't be read, is tried again and keeps nobody waiting.
-        .filter(|(one, replica, copy)| told(one, *replica, copy, seen) != Some(SnapshotCopyState::Failed))
-        .map(|(one, _, copy)| (one.volume, copy.node.as_str(), copy.pool.as_str()))
+        .flat_map(|snapshot| snapshot.replicas.iter().map(move |(replica, copy)| (snapshot, *replica, copy)))
+        .filter(|(_, _, copy)| copy.phase == SnapshotReplicaPhase::Creating)
+        // A failing rebuild, for example from an unreadable source, is retried and does not block the others.
+        .filter(|(snapshot, replica, copy)| reported_state(snapshot, *replica, copy, observed) != Some(SnapshotReplicaState::Failed))
+        .map(|(snapshot, _, copy)| (snapshot.volume, copy.node.as_str(), copy.pool.as_str()))
         .collect();
-    for one in uneven {
-        let Some(volume) = volumes.iter().find(|volume| volume.row.volume == one.volume) else {
+    for snapshot in uneven {
+        let Some(volume) = volumes.iter().find(|volume| volume.row.volume == snapshot.volume) else {
             continue;
         };
         for (replica, member) in &volume.row.replicas {
-            let pool = volume.places.get(replica).map_or("", |place| place.pool.as_str());
-            if seen.online(&member.node)
-                && one.lacks(volume, *replica)
-                && busy.insert((one.volume, member.node.as_str(), pool))
+            let pool = volume
+                .locations
+                .get(replica)
+                .map_or("", |location| location.pool.as_str());
+            if observed.online(&member.node)
+                && snapshot.needs_rebuild(volume, *replica)
+                && busy.insert((snapshot.volume, member.node.as_str(), pool))
             {
-                actions.push(Action::RecopySnapshot {
-                    snapshot: one.id,
+                actions.push(Action::RebuildSnapshotReplica {
+                    snapshot: snapshot.id,
                     replica: *replica,
                 });
             }
         }
-        let safe = others_are_there(one, volume, seen);
-        let left_over = one.copies.iter().filter(|(_, copy)| match copy.phase {
-            CopyPhase::Deleting => false,
-            CopyPhase::Creating => one.is_left_over(volume, copy),
-            CopyPhase::Ready => safe && one.is_left_over(volume, copy),
+        let safe = remaining_are_present(snapshot, volume, observed);
+        let surplus = snapshot.replicas.iter().filter(|(_, copy)| match copy.phase {
+            SnapshotReplicaPhase::Deleting => false,
+            SnapshotReplicaPhase::Creating => snapshot.is_surplus(volume, copy),
+            SnapshotReplicaPhase::Ready => safe && snapshot.is_surplus(volume, copy),
         });
-        actions.extend(left_over.map(|(replica, _)| Action::DropCopy {
-            snapshot: one.id,
+        actions.extend(surplus.map(|(replica, _)| Action::DropSnapshotReplica {
+            snapshot: snapshot.id,
             replica: *replica,
         }));
     }

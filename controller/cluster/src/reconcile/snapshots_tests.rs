@@ -1,25 +1,25 @@
 use std::sync::Arc;
 
 use stor_catalogue::command::Purpose;
-use stor_catalogue::row::{Attachment, Place};
-use stor_catalogue::snapshot::Copy;
-use stor_proto::satellite::{EngineStatus, SnapshotCopyStatus, Status};
+use stor_catalogue::row::{Attachment, ReplicaLocation};
+use stor_catalogue::snapshot::SnapshotReplica;
+use stor_proto::satellite::{EngineStatus, SnapshotReplicaStatus, Status};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View};
-use stor_replication::volume_row::{Member, MemberState, VolumeRow};
+use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
 
 use super::*;
-use crate::observed::Heard;
+use crate::observed::NodeReport;
 
 fn id(n: u128) -> Uuid {
     Uuid::from_u128(n)
 }
 
-/// Snapshot n of volume n, of a batch of two.
+/// Snapshot n of volume n, in a group of two.
 fn snapshot(n: u128, phase: SnapshotPhase) -> Snapshot {
-    let copy = Copy {
+    let copy = SnapshotReplica {
         node: "s1".into(),
         pool: "sp01".into(),
-        phase: CopyPhase::Creating,
+        phase: SnapshotReplicaPhase::Creating,
     };
     Snapshot {
         id: SnapshotId(id(100 + n)),
@@ -29,15 +29,15 @@ fn snapshot(n: u128, phase: SnapshotPhase) -> Snapshot {
         size: 4096,
         phase,
         reason: String::new(),
-        batch: id(7),
-        batch_size: 2,
-        go: false,
+        group: id(7),
+        group_size: 2,
+        committed: false,
         queued: 5,
         created: String::new(),
         revision: 5,
         clone: None,
-        clone_made: false,
-        copies: BTreeMap::from([(ReplicaId(0), copy)]),
+        clone_created: false,
+        replicas: BTreeMap::from([(ReplicaId(0), copy)]),
         tenant: None,
     }
 }
@@ -72,8 +72,8 @@ fn volume(n: u128) -> Volume {
     }
 }
 
-/// k1 reports how far each engine is, s1 copies that are gone.
-fn seen(now: Instant, stages: [&str; 2], gone: &[u128]) -> Observations {
+/// k1 reports the stage of each engine, and s1 reports deleted snapshot replicas.
+fn observations(now: Instant, stages: [&str; 2], deleted: &[u128]) -> Observations {
     let engines = (1..).zip(stages).map(|(n, stage)| EngineStatus {
         volume_id: id(n).to_string(),
         epoch: 1,
@@ -81,24 +81,24 @@ fn seen(now: Instant, stages: [&str; 2], gone: &[u128]) -> Observations {
         snapshot_stage: stage.into(),
         ..EngineStatus::default()
     });
-    let copies = gone.iter().map(|n| SnapshotCopyStatus {
+    let copies = deleted.iter().map(|n| SnapshotReplicaStatus {
         volume_id: id(*n).to_string(),
         snapshot_id: id(100 + n).to_string(),
-        state: SnapshotCopyState::Deleted.into(),
-        ..SnapshotCopyStatus::default()
+        state: SnapshotReplicaState::Deleted.into(),
+        ..SnapshotReplicaStatus::default()
     });
-    let heard = |status| Arc::new(Heard::new(status, now, String::new()));
+    let node_report = |status| Arc::new(NodeReport::new(status, now, String::new()));
     let nodes = [
         (
             "k1".to_owned(),
-            heard(Status {
+            node_report(Status {
                 engines: engines.collect(),
                 ..Status::default()
             }),
         ),
         (
             "s1".to_owned(),
-            heard(Status {
+            node_report(Status {
                 snapshots: copies.collect(),
                 ..Status::default()
             }),
@@ -108,183 +108,205 @@ fn seen(now: Instant, stages: [&str; 2], gone: &[u128]) -> Observations {
 }
 
 #[test]
-fn a_batch_goes_on_when_every_engine_holds_its_writes() {
+fn group_commits_when_every_engine_has_quiesced() {
     let now = Instant::now();
     let both = [1, 2].map(|n| snapshot(n, SnapshotPhase::Creating));
     let attached = [volume(1), volume(2)];
-    let decide = |stages| Batches::default().decide(&both, &attached, &seen(now, stages, &[]), now);
+    let decide =
+        |stages| SnapshotGroups::default().decide(&both, &attached, &observations(now, stages, &[]), now);
     assert_eq!(decide(["held", "holding"]), []);
-    assert_eq!(decide(["held", "held"]), [Action::GoSnapshots { batch: id(7) }]);
+    assert_eq!(
+        decide(["held", "held"]),
+        [Action::CommitSnapshots { group: id(7) }]
+    );
     let mut other_epoch = attached.clone();
     other_epoch[1].row.view.epoch = Epoch(2);
-    let seen = seen(now, ["held", "held"], &[]);
-    let actions = Batches::default().decide(&both, &other_epoch, &seen, now);
-    assert_eq!(actions, [], "an older engine holds nothing any more");
+    let observed = observations(now, ["held", "held"], &[]);
+    let actions = SnapshotGroups::default().decide(&both, &other_epoch, &observed, now);
+    assert_eq!(
+        actions,
+        [],
+        "an engine of an older epoch no longer quiesces writes"
+    );
 }
 
 #[test]
-fn one_that_takes_a_minute_is_given_up_and_says_what_it_waited_for() {
-    let (mut batches, start) = (Batches::default(), Instant::now());
+fn snapshot_fails_with_reason_after_one_minute() {
+    let (mut groups, start) = (SnapshotGroups::default(), Instant::now());
     let both = [1, 2].map(|n| snapshot(n, SnapshotPhase::Creating));
     let attached = [volume(1), volume(2)];
     let mut at = |seconds| {
         let now = start + Duration::from_secs(seconds);
-        batches.decide(&both, &attached, &seen(now, ["waiting", "held"], &[]), now)
+        groups.decide(
+            &both,
+            &attached,
+            &observations(now, ["waiting", "held"], &[]),
+            now,
+        )
     };
     assert_eq!(at(0), []);
     assert_eq!(at(59), []);
-    let why = "the replicas of volume v1 in sync are not all there and equal".to_owned();
-    assert_eq!(at(60), [Action::FailSnapshots { batch: id(7), why }]);
+    let reason = "not all in-sync replicas of volume v1 are online and consistent".to_owned();
+    assert_eq!(at(60), [Action::FailSnapshots { group: id(7), reason }]);
 }
 
 #[test]
-fn copies_that_are_gone_are_struck_off() {
+fn deleted_snapshot_replicas_are_recorded() {
     let now = Instant::now();
     let mut one = snapshot(1, SnapshotPhase::Failed);
     let decide = |one: &Snapshot| {
-        let seen = seen(now, ["", ""], &[1]);
-        Batches::default().decide(std::slice::from_ref(one), &[], &seen, now)
+        let observed = observations(now, ["", ""], &[1]);
+        SnapshotGroups::default().decide(std::slice::from_ref(one), &[], &observed, now)
     };
-    assert_eq!(decide(&one), [], "it is not to be removed");
-    for copy in one.copies.values_mut() {
-        copy.phase = CopyPhase::Deleting;
+    assert_eq!(
+        decide(&one),
+        [],
+        "the snapshot replica is not marked for deletion"
+    );
+    for copy in one.replicas.values_mut() {
+        copy.phase = SnapshotReplicaPhase::Deleting;
     }
-    let gone = Action::CopiesObserved {
+    let expected = Action::SnapshotReplicasObserved {
         node: "s1".into(),
-        gone: vec![(one.id, ReplicaId(0))],
-        made: Vec::new(),
+        deleted: vec![(one.id, ReplicaId(0))],
+        created: Vec::new(),
         lost: Vec::new(),
     };
-    assert_eq!(decide(&one), [gone]);
+    assert_eq!(decide(&one), [expected]);
 }
 
-/// Two snapshots of volume 1, ready, of replica 0 on s1 and replica 1 on s2; what s2 says of its copy of the first.
-fn of_two(told: SnapshotCopyState) -> (Vec<Snapshot>, Volume, Observations) {
+/// Two ready snapshots of volume 1, which has replica 0 on s1 and replica 1 on s2. `reported` is the state
+/// that s2 reports for the first snapshot.
+fn two_snapshots(reported: SnapshotReplicaState) -> (Vec<Snapshot>, Volume, Observations) {
     let mut volume = volume(1);
     for (replica, node) in [(0, "s1"), (1, "s2")] {
-        let member = Member {
+        let member = ReplicaEntry {
             node: node.into(),
             joined: Some(ConfigSeq(0)),
-            state: MemberState::InSync,
-            leaving: false,
+            state: SyncState::InSync,
+            pending_removal: false,
             milestone: Milestone(0),
         };
-        let place = Place {
+        let location = ReplicaLocation {
             pool: "sp01".into(),
             phase: ReplicaPhase::Ready,
             replaces: None,
         };
         volume.row.replicas.insert(ReplicaId(replica), member);
-        volume.places.insert(ReplicaId(replica), place);
+        volume.locations.insert(ReplicaId(replica), location);
     }
     let ready = |n: u128| {
         let mut one = snapshot(1, SnapshotPhase::Ready);
         one.id = SnapshotId(id(100 + n));
-        for copy in one.copies.values_mut() {
-            copy.phase = CopyPhase::Ready;
+        for copy in one.replicas.values_mut() {
+            copy.phase = SnapshotReplicaPhase::Ready;
         }
         one
     };
     let mut all = vec![ready(1), ready(2)];
-    let making = Copy {
+    let creating = SnapshotReplica {
         node: "s2".into(),
         pool: "sp01".into(),
-        phase: CopyPhase::Creating,
+        phase: SnapshotReplicaPhase::Creating,
     };
-    all[0].copies.insert(ReplicaId(1), making);
-    let report = |n: u128, replica, state: SnapshotCopyState| SnapshotCopyStatus {
+    all[0].replicas.insert(ReplicaId(1), creating);
+    let report = |n: u128, replica, state: SnapshotReplicaState| SnapshotReplicaStatus {
         volume_id: id(1).to_string(),
         snapshot_id: id(100 + n).to_string(),
         replica,
         state: state.into(),
-        ..SnapshotCopyStatus::default()
+        ..SnapshotReplicaStatus::default()
     };
-    let there = SnapshotCopyState::There;
+    let present = SnapshotReplicaState::Present;
     let now = Instant::now();
-    let heard = |snapshots| {
+    let node_report = |snapshots| {
         let status = Status {
             snapshots,
             ..Status::default()
         };
-        Arc::new(Heard::new(status, now, String::new()))
+        Arc::new(NodeReport::new(status, now, String::new()))
     };
     let nodes = [
         (
             "s1".to_owned(),
-            heard(vec![report(1, 0, there), report(2, 0, there)]),
+            node_report(vec![report(1, 0, present), report(2, 0, present)]),
         ),
-        ("s2".to_owned(), heard(vec![report(1, 1, told)])),
+        ("s2".to_owned(), node_report(vec![report(1, 1, reported)])),
     ];
     (all, volume, Observations::new(BTreeMap::from(nodes), now))
 }
 
 #[test]
-fn a_copy_that_can_not_be_made_keeps_no_other_waiting() {
-    let decide = |told| {
-        let (all, volume, seen) = of_two(told);
-        even_out(&all, &[volume], &seen)
+fn failing_snapshot_rebuild_does_not_block_others() {
+    let decide = |reported| {
+        let (all, volume, observed) = two_snapshots(reported);
+        reconcile_replicas(&all, &[volume], &observed)
     };
-    assert_eq!(decide(SnapshotCopyState::Copying), [], "one at a time");
-    let next = Action::RecopySnapshot {
+    assert_eq!(
+        decide(SnapshotReplicaState::Copying),
+        [],
+        "one rebuild runs at a time"
+    );
+    let next = Action::RebuildSnapshotReplica {
         snapshot: SnapshotId(id(102)),
         replica: ReplicaId(1),
     };
-    assert_eq!(decide(SnapshotCopyState::Failed), [next]);
+    assert_eq!(decide(SnapshotReplicaState::Failed), [next]);
 }
 
 #[test]
-fn a_copy_goes_with_its_replica_only_when_the_others_were_seen() {
-    let decide = |told| {
-        let (mut all, mut volume, seen) = of_two(told);
+fn surplus_snapshot_replica_is_deleted_only_when_others_are_present() {
+    let decide = |reported| {
+        let (mut all, mut volume, observed) = two_snapshots(reported);
         all.truncate(1);
-        for copy in all[0].copies.values_mut() {
-            copy.phase = CopyPhase::Ready;
+        for copy in all[0].replicas.values_mut() {
+            copy.phase = SnapshotReplicaPhase::Ready;
         }
         volume.row.replicas.remove(&ReplicaId(0));
-        let lost = lost(&all, &seen, Duration::ZERO);
-        (even_out(&all, &[volume], &seen), lost)
+        let lost = lost(&all, &observed, Duration::ZERO);
+        (reconcile_replicas(&all, &[volume], &observed), lost)
     };
-    let drop = Action::DropCopy {
+    let drop = Action::DropSnapshotReplica {
         snapshot: SnapshotId(id(101)),
         replica: ReplicaId(0),
     };
-    assert_eq!(decide(SnapshotCopyState::There), (vec![drop], Vec::new()));
-    assert_eq!(decide(SnapshotCopyState::Failed), (Vec::new(), Vec::new()));
-    let lost = Action::CopiesObserved {
+    assert_eq!(decide(SnapshotReplicaState::Present), (vec![drop], Vec::new()));
+    assert_eq!(decide(SnapshotReplicaState::Failed), (Vec::new(), Vec::new()));
+    let lost = Action::SnapshotReplicasObserved {
         node: "s2".into(),
-        gone: Vec::new(),
-        made: Vec::new(),
+        deleted: Vec::new(),
+        created: Vec::new(),
         lost: vec![(SnapshotId(id(101)), ReplicaId(1))],
     };
-    assert_eq!(decide(SnapshotCopyState::Missing), (Vec::new(), vec![lost]));
+    assert_eq!(decide(SnapshotReplicaState::Missing), (Vec::new(), vec![lost]));
 }
 
 #[test]
-fn a_copy_that_is_being_filled_is_lost_by_silence_only_where_another_is_whole() {
-    let lost_of = |told, whole: bool, silent: bool| {
-        let (mut all, _, mut seen) = of_two(told);
+fn silent_snapshot_replica_is_lost_only_if_another_is_complete() {
+    let lost_of = |reported, complete: bool, silent: bool| {
+        let (mut all, _, mut observed) = two_snapshots(reported);
         all.truncate(1);
         all[0].phase = SnapshotPhase::Taken;
-        if !whole {
-            for copy in all[0].copies.values_mut() {
-                copy.phase = CopyPhase::Creating;
+        if !complete {
+            for copy in all[0].replicas.values_mut() {
+                copy.phase = SnapshotReplicaPhase::Creating;
             }
         }
         if silent {
-            seen = Observations::new(BTreeMap::new(), Instant::now());
+            observed = Observations::new(BTreeMap::new(), Instant::now());
         }
-        let actions = lost(&all, &seen, Duration::from_hours(1));
+        let actions = lost(&all, &observed, Duration::from_hours(1));
         let nodes = actions.into_iter().map(|action| match action {
-            Action::CopiesObserved { node, lost, .. } if lost.len() == 1 => node,
+            Action::SnapshotReplicasObserved { node, lost, .. } if lost.len() == 1 => node,
             other => panic!("{other:?}"),
         });
         nodes.collect::<Vec<_>>()
     };
-    let nobody = Vec::<String>::new();
-    assert_eq!(lost_of(SnapshotCopyState::Copying, false, true), nobody);
-    assert_eq!(lost_of(SnapshotCopyState::Copying, true, true), ["s2"]);
-    assert_eq!(lost_of(SnapshotCopyState::Copying, true, false), nobody);
-    for over in [SnapshotCopyState::Failed, SnapshotCopyState::Missing] {
-        assert_eq!(lost_of(over, false, false), ["s2"]);
+    let no_nodes = Vec::<String>::new();
+    assert_eq!(lost_of(SnapshotReplicaState::Copying, false, true), no_nodes);
+    assert_eq!(lost_of(SnapshotReplicaState::Copying, true, true), ["s2"]);
+    assert_eq!(lost_of(SnapshotReplicaState::Copying, true, false), no_nodes);
+    for final_state in [SnapshotReplicaState::Failed, SnapshotReplicaState::Missing] {
+        assert_eq!(lost_of(final_state, false, false), ["s2"]);
     }
 }

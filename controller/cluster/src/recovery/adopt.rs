@@ -1,15 +1,17 @@
-//! The row that the replicas of a volume speak for.
+//! Adoption: reconstructs a volume's catalogue row from the metadata of its replicas.
 //!
-//! The highest view that a member of its own in-sync set has stored decides: no write was acknowledged that not
-//! every member of that set has (a set shrinks for good only once a remaining member has stored it, and one that
-//! grows is written to before it counts). So the question is only whether a higher one can be somewhere that
-//! was not heard.
+//! The highest view stored by a member of its own in-sync set decides. Every member of that set has every
+//! acknowledged write: a set shrinks permanently only after a remaining member has stored the change, and a
+//! new member receives writes before it counts. The only remaining risk is a higher view on a node that has
+//! not reported.
 //!
-//! A replica that is about to join stores that it is a member before the catalogue is asked to add it. If it dies then, the others
-//! go on without it, under the same config. So of those with one config, the smallest set decides: what they all agree on.
+//! A joining replica stores its membership before the catalogue is asked to add it. If it crashes in between,
+//! the others continue without it under the same membership version. Among replicas with the same membership
+//! version, the smallest set therefore decides, because all of them agree on it.
 //!
-//! A member of that set may still be an old copy of its disk. It counts as in sync only if it is not behind the newest
-//! member in epoch or milestone. A member that was only about to catch up is then copied in vain, which loses nothing.
+//! A member of that set may still have a rolled-back disk. It counts as in sync only if neither its epoch nor
+//! its milestone is behind the newest member. A member that was only about to catch up then gets an
+//! unnecessary resync, which loses no data.
 
 mod explain;
 
@@ -23,53 +25,53 @@ use stor_replication::ids::{ConfigSeq, Epoch, Lineage, ReplicaId, View, VolumeId
 use stor_replication::volume_row::MAX_REPLICAS;
 
 use self::explain::{risks, steps};
-use super::stale_catalogue::{Findings, Found};
+use super::stale_catalogue::{Findings, FoundReplica};
 
-/// What an adoption would do.
+/// The plan for an adoption.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Adopting {
-    /// The command.
+pub struct AdoptionPlan {
+    /// The command to propose.
     pub adoption: Adoption,
-    /// What was found and what becomes of it, a line each.
+    /// The findings and the planned changes, one line each.
     pub steps: Vec<String>,
-    /// What was not heard and may be lost by it, a line each. Empty: nothing can be.
+    /// The reasons why the adoption may lose data, one line each. Empty if it is safe.
     pub risks: Vec<String>,
 }
 
-/// Why a volume can't be adopted.
+/// The reason why a volume cannot be adopted.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Cannot {
-    /// No replica that was heard is a member of its own in-sync set.
-    #[error("no replica of it that can be read is in sync")]
-    NoMember,
-    /// Two nodes hold a replica of the same number.
-    #[error("replica {replica} is on node {one} and on node {other}")]
-    Twice {
-        /// Number.
+pub enum AdoptError {
+    /// No reported replica is a member of its own in-sync set.
+    #[error("none of its readable replicas is in sync")]
+    NoInSyncReplica,
+    /// Two nodes hold a replica with the same id.
+    #[error("replica {replica} exists on both node {one} and node {other}")]
+    DuplicateReplica {
+        /// The replica id.
         replica: ReplicaId,
-        /// Node.
+        /// The first node.
         one: String,
-        /// Node.
+        /// The second node.
         other: String,
     },
-    /// More than a volume may have.
+    /// More replicas were found than a volume may have.
     #[error("it has {0} replicas, more than a volume can have")]
-    TooMany(usize),
+    TooManyReplicas(usize),
 }
 
-/// A replica as it says of itself.
-struct Told<'a> {
-    found: Found<'a>,
+/// A readable replica with the metadata that it has stored.
+struct Candidate<'a> {
+    found: FoundReplica<'a>,
     stored: &'a Stored,
     lineage: Lineage,
 }
 
-impl Told<'_> {
+impl Candidate<'_> {
     fn is_member(&self) -> bool {
         self.stored.in_sync.contains(&self.found.replica.0)
     }
 
-    /// As it was stored by an engine, without a fence that only promised.
+    /// The view that an engine has stored, ignoring an epoch that was only promised.
     fn view(&self) -> View {
         View {
             epoch: Epoch(self.found.report.stored_epoch),
@@ -81,42 +83,43 @@ impl Told<'_> {
         self.lineage
     }
 
-    /// Whether it may lack writes that `newest` has. Every member promises an epoch before anything is written in it.
+    /// Whether this replica may lack writes that `newest` has. Every member promises an epoch before the
+    /// first write in that epoch.
     fn is_behind(&self, newest: &Self) -> bool {
         let milestones = (self.found.report.found_milestone).zip(newest.found.report.found_milestone);
         self.found.view().epoch < newest.view().epoch || milestones.is_some_and(|(own, other)| own < other)
     }
 }
 
-/// Plans to adopt the volume `id` under `name`; `row` is what the catalogue has of it.
+/// Plans the adoption of the volume `id` under `name`. `row` is its catalogue row, if it has one.
 pub fn adoption(
     id: VolumeId,
     name: &str,
     row: Option<&Volume>,
     findings: &Findings<'_>,
-) -> Result<Adopting, Cannot> {
-    let told: Vec<Told<'_>> = findings
+) -> Result<AdoptionPlan, AdoptError> {
+    let candidates: Vec<Candidate<'_>> = findings
         .replicas(id)
         .iter()
-        .filter(|found| found.is_there())
+        .filter(|found| found.is_present())
         .filter_map(|found| {
             let stored = found.report.stored.as_ref()?;
-            // Without a lineage that can be read it is no replica that anything could be decided by.
+            // No decision can be based on a replica without a valid lineage.
             let lineage = stored.lineage.parse().map(Lineage).inspect_err(|error| {
-                tracing::warn!(volume = %id, node = found.node, %error, "a replica of no lineage");
+                tracing::warn!(volume = %id, node = found.node, %error, "ignoring a replica with an invalid lineage");
             });
-            Some(Told {
+            Some(Candidate {
                 found: *found,
                 stored,
                 lineage: lineage.ok()?,
             })
         })
         .collect();
-    check_numbers(&told)?;
-    let best = deciding(&told).ok_or(Cannot::NoMember)?;
+    check_unique_ids(&candidates)?;
+    let best = authoritative(&candidates).ok_or(AdoptError::NoInSyncReplica)?;
     let set: BTreeSet<ReplicaId> = best.stored.in_sync.iter().map(|id| ReplicaId(*id)).collect();
-    let view = above_all(id, row, findings);
-    let gone = findings
+    let view = next_view(id, row, findings);
+    let missing = findings
         .replicas(id)
         .iter()
         .filter(|found| {
@@ -127,16 +130,16 @@ pub fn adoption(
         })
         .map(|found| (found.replica, found.node))
         .collect();
-    let current = current(&told, best, &set);
-    let replicas = members(&told, best, (&set, &current), row, &gone);
+    let current = current(&candidates, best, &set);
+    let replicas = members(&candidates, best, (&set, &current), row, &missing);
     if replicas.len() > MAX_REPLICAS {
-        return Err(Cannot::TooMany(replicas.len()));
+        return Err(AdoptError::TooManyReplicas(replicas.len()));
     }
     let adoption = Adoption {
         volume: id,
         name: name.to_owned(),
         expect: row.map(|row| row.row.revision),
-        size: size(&told, &current, row),
+        size: size(&candidates, &current, row),
         lineage: best.lineage(),
         view,
         min_in_sync: row.map_or(if replicas.len() < 3 { 1 } else { 2 }, |row| row.row.min_in_sync),
@@ -144,32 +147,37 @@ pub fn adoption(
         replicas,
         tenant: None,
     };
-    Ok(Adopting {
-        steps: steps(&told, best, &adoption, row),
-        risks: risks(&told, best, &set, row, findings),
+    Ok(AdoptionPlan {
+        steps: steps(&candidates, best, &adoption, row),
+        risks: risks(&candidates, best, &set, row, findings),
         adoption,
     })
 }
 
-/// The member that knows the in-sync set: see the head of this file.
-fn deciding<'a, 'b>(told: &'b [Told<'a>]) -> Option<&'b Told<'a>> {
-    let speak = || told.iter().filter(|told| told.is_member());
-    let newest = speak().max_by_key(|told| told.view())?;
-    let same_set = speak()
-        .filter(|told| told.view().config == newest.view().config && told.lineage() == newest.lineage());
-    same_set.max_by_key(|told| {
+/// Chooses the replica whose in-sync set is authoritative, by the rules in the module documentation.
+fn authoritative<'a, 'b>(candidates: &'b [Candidate<'a>]) -> Option<&'b Candidate<'a>> {
+    let in_sync_candidates = || candidates.iter().filter(|candidates| candidates.is_member());
+    let newest = in_sync_candidates().max_by_key(|candidates| candidates.view())?;
+    let same_set = in_sync_candidates().filter(|candidates| {
+        candidates.view().config == newest.view().config && candidates.lineage() == newest.lineage()
+    });
+    same_set.max_by_key(|candidates| {
         (
-            Reverse(told.stored.in_sync.len()),
-            told.view(),
-            told.found.replica,
+            Reverse(candidates.stored.in_sync.len()),
+            candidates.view(),
+            candidates.found.replica,
         )
     })
 }
 
 /// The members of `set` that were found and have every acknowledged write.
-fn current(told: &[Told<'_>], best: &Told<'_>, set: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
+fn current(
+    candidates: &[Candidate<'_>],
+    best: &Candidate<'_>,
+    set: &BTreeSet<ReplicaId>,
+) -> BTreeSet<ReplicaId> {
     let members = || {
-        told.iter().filter(|one| {
+        candidates.iter().filter(|one| {
             set.contains(&one.found.replica) && one.is_member() && one.lineage() == best.lineage()
         })
     };
@@ -180,31 +188,31 @@ fn current(told: &[Told<'_>], best: &Told<'_>, set: &BTreeSet<ReplicaId>) -> BTr
         .collect()
 }
 
-fn check_numbers(told: &[Told<'_>]) -> Result<(), Cannot> {
+fn check_unique_ids(candidates: &[Candidate<'_>]) -> Result<(), AdoptError> {
     let mut nodes: BTreeMap<ReplicaId, &str> = BTreeMap::new();
-    for told in told {
-        if let Some(one) = nodes.insert(told.found.replica, told.found.node) {
-            return Err(Cannot::Twice {
-                replica: told.found.replica,
+    for candidates in candidates {
+        if let Some(one) = nodes.insert(candidates.found.replica, candidates.found.node) {
+            return Err(AdoptError::DuplicateReplica {
+                replica: candidates.found.replica,
                 one: one.to_owned(),
-                other: told.found.node.to_owned(),
+                other: candidates.found.node.to_owned(),
             });
         }
     }
     Ok(())
 }
 
-/// Above every epoch and config that anybody has.
-fn above_all(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> View {
-    let replicas = findings.replicas(id).iter().map(Found::view);
+/// A view that is higher than every epoch and membership version in the row and in the reports.
+fn next_view(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> View {
+    let replicas = findings.replicas(id).iter().map(FoundReplica::view);
     let engines = findings.engines(id).iter().map(|(_, engine)| View {
         epoch: Epoch(engine.epoch),
         config: ConfigSeq(0),
     });
     let mut view = row.map(|row| row.row.view).unwrap_or_default();
-    for seen in replicas.chain(engines) {
-        view.epoch = view.epoch.max(seen.epoch);
-        view.config = view.config.max(seen.config);
+    for stored_view in replicas.chain(engines) {
+        view.epoch = view.epoch.max(stored_view.epoch);
+        view.config = view.config.max(stored_view.config);
     }
     View {
         epoch: view.epoch.next(),
@@ -212,38 +220,40 @@ fn above_all(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> Vie
     }
 }
 
-/// Every replica that is there, and those of the row that were not heard; not what its node says is gone.
+/// The replicas of the adopted volume: all that were found, plus those of the row that were not reported.
+/// Replicas that their node reports as missing or deleted are left out.
 fn members(
-    told: &[Told<'_>],
-    best: &Told<'_>,
+    candidates: &[Candidate<'_>],
+    best: &Candidate<'_>,
     (set, current): (&BTreeSet<ReplicaId>, &BTreeSet<ReplicaId>),
     row: Option<&Volume>,
-    gone: &BTreeSet<(ReplicaId, &str)>,
+    missing: &BTreeSet<(ReplicaId, &str)>,
 ) -> Vec<AdoptedReplica> {
     let mut replicas: BTreeMap<ReplicaId, AdoptedReplica> = BTreeMap::new();
-    for one in told {
-        let right = current.contains(&one.found.replica);
+    for one in candidates {
+        let in_sync = current.contains(&one.found.replica);
         let replica = AdoptedReplica {
             replica: one.found.replica,
             node: one.found.node.to_owned(),
             pool: one.stored.pool.clone(),
-            joined: right.then(|| one.view().config.min(best.view().config)),
+            joined: in_sync.then(|| one.view().config.min(best.view().config)),
         };
         replicas.insert(one.found.replica, replica);
     }
     for (id, member) in row.into_iter().flat_map(|row| &row.row.replicas) {
-        let Some(place) = row.and_then(|row| row.places.get(id)) else {
+        let Some(location) = row.and_then(|row| row.locations.get(id)) else {
             continue;
         };
-        let is_gone = gone.contains(&(*id, member.node.as_str()));
-        if replicas.contains_key(id) || is_gone {
+        let is_missing = missing.contains(&(*id, member.node.as_str()));
+        if replicas.contains_key(id) || is_missing {
             continue;
         }
         let replica = AdoptedReplica {
             replica: *id,
             node: member.node.clone(),
-            pool: place.pool.clone(),
-            // Whoever comes back must have stored about as much as the best one.
+            pool: location.pool.clone(),
+            // When this replica returns, it must have stored the membership version of the authoritative
+            // replica.
             joined: set.contains(id).then_some(best.view().config),
         };
         replicas.insert(*id, replica);
@@ -251,18 +261,19 @@ fn members(
     replicas.into_values().collect()
 }
 
-/// What every member can hold, never less than the row says.
-fn size(told: &[Told<'_>], current: &BTreeSet<ReplicaId>, row: Option<&Volume>) -> u64 {
-    let held = told
+/// The size that every up-to-date replica can hold, but at least the size in the row.
+fn size(candidates: &[Candidate<'_>], current: &BTreeSet<ReplicaId>, row: Option<&Volume>) -> u64 {
+    let held = candidates
         .iter()
-        .filter(|told| current.contains(&told.found.replica))
-        .map(|told| told.stored.size_bytes)
+        .filter(|candidates| current.contains(&candidates.found.replica))
+        .map(|candidates| candidates.stored.size_bytes)
         .min()
         .unwrap_or(0);
     held.max(row.map_or(0, |row| row.row.size))
 }
 
-/// The engine that goes on: that of the highest epoch, if it runs somewhere.
+/// The attachment to keep: that of the running engine with the highest epoch, unless a replica has seen a
+/// higher epoch.
 fn owner(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> Option<AdoptedOwner> {
     let newest = findings
         .replicas(id)
@@ -285,7 +296,7 @@ fn owner(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> Option<
         node: (*node).to_owned(),
         read_only: engine.read_only,
         purpose: if transport == "none" {
-            Purpose::Healing
+            Purpose::Maintenance
         } else {
             Purpose::User
         },

@@ -3,5 +3,5 @@
 mod adopt;
 mod stale_catalogue;
 
-pub use adopt::{Adopting, Cannot, adoption};
-pub use stale_catalogue::{Findings, Found, Standing, in_short, standing};
+pub use adopt::{AdoptError, AdoptionPlan, adoption};
+pub use stale_catalogue::{Findings, FoundReplica, RecoveryStatus, recovery_status, stale_reason};

@@ -1,12 +1,13 @@
-//! A catalogue that is older than the data: what shows it, and the operator's way out.
+//! Detection of a stale catalogue, which is older than the data on the nodes.
 //!
-//! After a restore from a backup every row is in doubt. [`Findings`] gather what the nodes say of volumes, whether
-//! the catalogue knows them or not; [`standing`] tells what that means for a row, [`super::adoption`] what the row
-//! would have to be. Pure: rows and observations in, verdicts out.
+//! After a restore from a backup, every row is unverified. [`Findings`] collects the node reports for all
+//! volumes, including those unknown to the catalogue. [`recovery_status`] compares a row with these findings,
+//! and [`super::adoption`] computes the corrected row. All are pure functions of rows and observations.
 //!
-//! Promises: a row is held for right only when every storage node was heard in this history and looked through all
-//! of its pools, and nothing of the volume is above the row or unknown to it. Does not do: guessing. What was not
-//! heard counts as possibly later.
+//! Guarantees: a row is verified only when every storage node has reported in the current timeline and has
+//! scanned all its pools, and no replica or engine of the volume is newer than the row or unknown to it.
+//!
+//! Non-goals: guessing. Anything that has not been reported counts as possibly newer.
 
 #[cfg(test)]
 mod tests;
@@ -14,7 +15,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_catalogue::command::NodeKind;
-use stor_catalogue::is_above;
+use stor_catalogue::is_newer_view;
 use stor_catalogue::row::{Node, ReplicaPhase, Volume};
 use stor_proto::satellite::{EngineStatus, ReplicaState, ReplicaStatus};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
@@ -23,17 +24,17 @@ use crate::observed::Observations;
 
 /// A replica that a node reports.
 #[derive(Clone, Copy, Debug)]
-pub struct Found<'a> {
-    /// Where.
+pub struct FoundReplica<'a> {
+    /// The node that reports the replica.
     pub node: &'a str,
-    /// Which.
+    /// The replica id.
     pub replica: ReplicaId,
-    /// What its node says.
+    /// The node's report for the replica.
     pub report: &'a ReplicaStatus,
 }
 
-impl Found<'_> {
-    /// The highest epoch and config it has stored.
+impl FoundReplica<'_> {
+    /// The highest epoch and membership version that the replica has stored.
     pub fn view(&self) -> View {
         let fence = self.report.stored.as_ref().map_or(0, |stored| stored.fence_epoch);
         View {
@@ -42,68 +43,69 @@ impl Found<'_> {
         }
     }
 
-    /// Whether its files are there and could be read.
-    pub fn is_there(&self) -> bool {
+    /// Whether the replica's files exist and are readable.
+    pub fn is_present(&self) -> bool {
         matches!(self.report.state(), ReplicaState::Ready | ReplicaState::Found)
     }
 }
 
-/// All that nodes say, by volume.
+/// The replicas and engines that all nodes report, by volume.
 #[derive(Debug, Default)]
 pub struct Findings<'a> {
-    replicas: BTreeMap<VolumeId, Vec<Found<'a>>>,
+    replicas: BTreeMap<VolumeId, Vec<FoundReplica<'a>>>,
     engines: BTreeMap<VolumeId, Vec<(&'a str, &'a EngineStatus)>>,
-    /// Why something may be that was not heard, a line for each node.
-    pub unheard: Vec<String>,
+    /// The reasons why the reports may be incomplete, one line for each node.
+    pub unreported: Vec<String>,
 }
 
 impl<'a> Findings<'a> {
-    /// What `seen` holds, for the history of that id.
-    pub fn of(nodes: &'a [Node], seen: &'a Observations, history: &str) -> Self {
+    /// Collects the findings from `observed`. `timeline` is the id of the catalogue's current timeline.
+    pub fn of(nodes: &'a [Node], observed: &'a Observations, timeline: &str) -> Self {
         let mut findings = Self::default();
         for node in nodes {
             let name = node.name.as_str();
-            let Some(heard) = seen.node(name) else {
+            let Some(node_report) = observed.node(name) else {
                 if node.kind == NodeKind::Storage {
-                    findings.unheard.push(format!("node {name} is not connected"));
+                    findings.unreported.push(format!("node {name} is not connected"));
                 }
                 continue;
             };
-            if node.kind == NodeKind::Storage && heard.history != history {
+            if node.kind == NodeKind::Storage && node_report.timeline != timeline {
                 findings
-                    .unheard
-                    .push(format!("node {name} has not taken the restored catalogue yet"));
-            } else if node.kind == NodeKind::Storage && !heard.searched {
-                let failed: Vec<&str> = heard
+                    .unreported
+                    .push(format!("node {name} has not applied the restored catalogue yet"));
+            } else if node.kind == NodeKind::Storage && !node_report.pools_scanned {
+                let failed: Vec<&str> = node_report
                     .pools
                     .values()
                     .filter(|pool| !pool.error.is_empty())
                     .map(|pool| pool.name.as_str())
                     .collect();
-                let which = if failed.is_empty() {
+                let failed_pools = if failed.is_empty() {
                     String::new()
                 } else {
                     format!(" ({} failed)", failed.join(", "))
                 };
-                findings.unheard.push(format!(
-                    "node {name} has not looked through all of its pools{which}"
+                findings.unreported.push(format!(
+                    "node {name} has not scanned all of its pools{failed_pools}"
                 ));
             }
-            for ((volume, replica), report) in &heard.replicas {
-                let found = Found {
+            for ((volume, replica), report) in &node_report.replicas {
+                let found = FoundReplica {
                     node: name,
                     replica: *replica,
                     report,
                 };
                 findings.replicas.entry(*volume).or_default().push(found);
             }
-            for (volume, engine) in &heard.engines {
+            for (volume, engine) in &node_report.engines {
                 findings.engines.entry(*volume).or_default().push((name, engine));
             }
         }
-        for stranger in seen.strangers() {
-            findings.unheard.push(format!(
-                "node {stranger} dials in and is not registered: storctl node create {stranger} ADDRESS"
+        for unregistered in observed.unregistered() {
+            findings.unreported.push(format!(
+                "node {unregistered} is trying to connect but is not registered: storctl node create \
+                 {unregistered} ADDRESS"
             ));
         }
         for found in findings.replicas.values_mut() {
@@ -112,72 +114,72 @@ impl<'a> Findings<'a> {
         findings
     }
 
-    /// Replicas of a volume, by number.
-    pub fn replicas(&self, volume: VolumeId) -> &[Found<'a>] {
+    /// The reported replicas of a volume, sorted by id.
+    pub fn replicas(&self, volume: VolumeId) -> &[FoundReplica<'a>] {
         self.replicas.get(&volume).map_or(&[], Vec::as_slice)
     }
 
-    /// Engines of a volume.
+    /// The reported engines of a volume, with their nodes.
     pub fn engines(&self, volume: VolumeId) -> &[(&'a str, &'a EngineStatus)] {
         self.engines.get(&volume).map_or(&[], Vec::as_slice)
     }
 
-    /// Volumes of which replicas are there that no row in `known` speaks of.
-    pub fn unknown(&self, known: &BTreeSet<VolumeId>) -> Vec<(VolumeId, Vec<Found<'a>>)> {
+    /// The volumes that have readable replicas but are not in `known`.
+    pub fn unknown(&self, known: &BTreeSet<VolumeId>) -> Vec<(VolumeId, Vec<FoundReplica<'a>>)> {
         self.replicas
             .iter()
             .filter(|(volume, _)| !known.contains(volume))
             .map(|(volume, found)| {
-                let there = found.iter().filter(|found| found.is_there()).copied().collect();
-                (*volume, there)
+                let present = found.iter().filter(|found| found.is_present()).copied().collect();
+                (*volume, present)
             })
             .filter(|(_, found): &(_, Vec<_>)| !found.is_empty())
             .collect()
     }
 }
 
-/// What the findings mean for a row.
+/// The result of comparing a row with the findings.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Standing {
-    /// Everything was heard and nothing is later.
-    Right,
-    /// Something is later than the row, or unknown to it; in words.
-    Behind(String),
-    /// Every node was heard, and nothing of the volume is left.
-    Gone,
-    /// Not everything was heard; in words, a line each.
-    Waits(Vec<String>),
+pub enum RecoveryStatus {
+    /// All nodes have reported, and nothing is newer than the row.
+    Verified,
+    /// A replica or engine is newer than the row or does not match it. Holds the reason.
+    Stale(String),
+    /// All nodes have reported, and no replica of the volume exists.
+    Deleted,
+    /// Reports are still missing. Holds one line for each.
+    Pending(Vec<String>),
 }
 
-/// Compares a row with what was found.
-pub fn standing(volume: &Volume, findings: &Findings<'_>) -> Standing {
+/// Compares a row with the findings.
+pub fn recovery_status(volume: &Volume, findings: &Findings<'_>) -> RecoveryStatus {
     let row = &volume.row;
     let found = findings.replicas(row.volume);
-    for one in found.iter().filter(|found| found.is_there()) {
+    for one in found.iter().filter(|found| found.is_present()) {
         let view = one.view();
-        if is_above(view, row.view) {
-            return Standing::Behind(format!(
-                "the replica on node {} is at view {view}, the catalogue at {}",
+        if is_newer_view(view, row.view) {
+            return RecoveryStatus::Stale(format!(
+                "the replica on node {} is at view {view}, but the catalogue is at {}",
                 one.node, row.view
             ));
         }
         let member = row.replicas.get(&one.replica);
         if member.is_none_or(|member| member.node != one.node) {
-            return Standing::Behind(format!(
-                "the catalogue does not know replica {} on node {}",
+            return RecoveryStatus::Stale(format!(
+                "replica {} on node {} is not in the catalogue",
                 one.replica, one.node
             ));
         }
     }
     for (node, engine) in findings.engines(row.volume) {
         if engine.epoch > row.view.epoch.0 {
-            return Standing::Behind(format!(
-                "an engine of epoch {} runs on node {node}, the catalogue knows {}",
+            return RecoveryStatus::Stale(format!(
+                "an engine of epoch {} runs on node {node}, but the catalogue is at epoch {}",
                 engine.epoch, row.view.epoch
             ));
         }
     }
-    let mut waits = findings.unheard.clone();
+    let mut pending = findings.unreported.clone();
     let mut missing = Vec::new();
     for (id, member) in &row.replicas {
         let report = found.iter().find(|f| f.replica == *id && f.node == member.node);
@@ -185,54 +187,55 @@ pub fn standing(volume: &Volume, findings: &Findings<'_>) -> Standing {
             Some(ReplicaState::Ready | ReplicaState::Found) => {}
             Some(ReplicaState::Missing | ReplicaState::Deleted) => missing.push(member.node.as_str()),
             Some(ReplicaState::Failed | ReplicaState::Unspecified) => {
-                waits.push(format!("the replica on node {} can't be read", member.node));
+                pending.push(format!("the replica on node {} cannot be read", member.node));
             }
             None if is_removal(volume, *id) => {}
-            None => waits.push(format!("node {} has not reported its replica", member.node)),
+            None => pending.push(format!("node {} has not reported its replica", member.node)),
         }
     }
-    if !waits.is_empty() {
-        Standing::Waits(waits)
+    if !pending.is_empty() {
+        RecoveryStatus::Pending(pending)
     } else if missing.is_empty() {
-        Standing::Right
-    } else if found.iter().any(Found::is_there) {
-        Standing::Behind(format!("the replica on {} is gone", missing.join(", ")))
+        RecoveryStatus::Verified
+    } else if found.iter().any(FoundReplica::is_present) {
+        RecoveryStatus::Stale(format!("the replica on {} is missing", missing.join(", ")))
     } else {
-        Standing::Gone
+        RecoveryStatus::Deleted
     }
 }
 
 fn is_removal(volume: &Volume, id: ReplicaId) -> bool {
     volume
-        .places
+        .locations
         .get(&id)
-        .is_some_and(|place| place.phase == ReplicaPhase::Deleting)
+        .is_some_and(|location| location.phase == ReplicaPhase::Deleting)
 }
 
-/// The same in short for lists, from what is at hand; `None` when nothing speaks against the row.
-pub fn in_short(volume: &Volume, seen: &Observations) -> Option<String> {
+/// A cheap variant of [`recovery_status`] for lists, which needs no [`Findings`]. Returns the reason why the
+/// row may be stale, or `None` if it appears current.
+pub fn stale_reason(volume: &Volume, observed: &Observations) -> Option<String> {
     let row = &volume.row;
-    if let Some((node, stored)) = seen.ahead_of(row) {
+    if let Some((node, stored)) = observed.ahead_of(row) {
         return Some(format!(
-            "the replica on node {node} is at view {stored}, the catalogue at {}",
+            "the replica on node {node} is at view {stored}, but the catalogue is at {}",
             row.view
         ));
     }
-    if !volume.doubt {
+    if !volume.unverified {
         return None;
     }
-    let gone: Vec<&str> = row
+    let missing: Vec<&str> = row
         .replicas
         .iter()
         .filter(|(id, member)| {
-            let report = seen.replica(&member.node, row.volume, **id);
+            let report = observed.replica(&member.node, row.volume, **id);
             report.is_some_and(|report| report.state() == ReplicaState::Missing)
         })
         .map(|(_, member)| member.node.as_str())
         .collect();
-    Some(if gone.is_empty() {
-        "the catalogue was restored, and not all that may know more of the volume was heard".to_owned()
+    Some(if missing.is_empty() {
+        "the catalogue was restored, and some nodes that may hold newer data have not reported".to_owned()
     } else {
-        format!("the replica on {} is gone", gone.join(", "))
+        format!("the replica on {} is missing", missing.join(", "))
     })
 }

@@ -1,135 +1,143 @@
-//! One authority takes the place of another, while everything goes on.
+//! CA rotation: replaces the cluster's CA without downtime.
 //!
 //! ```text
-//! begin:  the leader makes the new one
-//!         PrepareAuthority: it is the next                                         controllers keep its key, and no other's
-//!         the leader gives the key to every other controller                       nothing has changed yet
-//!         SucceedAuthority: it issues from now on, the old one is believed, too    each controller follows its catalogue,
-//!                                                                                  each node is told and asks for a new certificate
-//! finish: DropAuthority, when nobody is left who needs the old one                 each believes the new one alone
+//! begin:  1. The leader generates the new CA.
+//!         2. PrepareAuthority records it as the next CA. Controllers accept only this CA's key.
+//!         3. The leader sends the key to every other controller. No certificate has changed yet.
+//!         4. SucceedAuthority makes it the issuing CA, and the old CA stays trusted. Each controller
+//!            applies its catalogue. Each node gets the trust bundle and requests a new certificate.
+//! finish: 5. DropAuthority, once nothing needs the old CA. Only the new CA is trusted.
 //! ```
 //!
-//! Of several that are begun at once the catalogue takes one: a controller keeps a key only while its catalogue names the
-//! authority. Every program compares what it has with what it is told, so that whoever was killed or away goes on where he was. Who has
-//! not heard of the new authority yet believes it all the same, by the bridge that is shown with its certificates. The leader
-//! keeps in memory how far the others are, and asks again when it has just begun to lead.
+//! If several rotations start at once, the catalogue accepts one, and a controller keeps a key only while its
+//! catalogue names that CA. Every process compares its own state with the trust bundle that it receives, so
+//! it resumes after a crash or an outage. A peer that does not know the new CA yet still trusts it, through
+//! the cross-signed certificate that is presented with each new certificate. The leader keeps the progress of
+//! the other controllers in memory, and a new leader polls them again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use stor_catalogue::ca::{self, Succession};
-use stor_catalogue::{Action, Refused, load};
+use stor_catalogue::ca::{self, CaRotation};
+use stor_catalogue::{Action, Rejected, load};
 use stor_host::log_limit::SharedLogLimiter;
-use stor_pki::{Authority, AuthorityError, Believed, Pin, fingerprint};
+use stor_pki::{CaError, CertificateAuthority, Pin, TrustBundle, fingerprint};
 use stor_proto::trust::members_client::MembersClient;
-use stor_proto::trust::{Succeeded, Successor};
+use stor_proto::trust::{RotationReply, Successor};
 use stor_raft::MemberInfo;
 use thiserror::Error;
 use tonic::Status;
 
-use crate::cluster::{Cluster, Context, Look, Trouble};
+use crate::cluster::{Cluster, ClusterError, Context, ReadView};
 use crate::credentials::{IdentityError, Issuing};
 
-/// Between looks while the others are asked how far they are.
-const ASK: Duration = Duration::from_secs(1);
-/// Between looks however much changes: each reads two small tables.
-const PAUSE: Duration = Duration::from_millis(100);
-/// A controller that does not answer in this time is taken for away.
-const ANSWER: Duration = Duration::from_secs(2);
-/// The same for whoever begins with another authority and needs all of them.
-const KEPT: Duration = Duration::from_secs(8);
-/// For this controller's catalogue to name an authority whose key it was sent: it is a heartbeat behind the leader's.
-const NAMED: Duration = Duration::from_secs(5);
+/// Interval at which the other controllers are polled for their progress.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between passes, however often the catalogue changes. Each pass reads two small tables.
+const MIN_PASS_INTERVAL: Duration = Duration::from_millis(100);
+/// A controller that does not respond in this time is treated as offline.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The response timeout while a rotation starts. It is longer, because every controller must respond.
+const KEY_DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long to wait for the local catalogue to name a CA whose key was received. A follower's catalogue is
+/// one heartbeat behind the leader's.
+const CATALOGUE_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// No other authority was begun with.
+/// The reason why a CA rotation could not start.
 #[derive(Debug, Error)]
 pub enum BeginError {
-    /// It could not be made.
+    /// The new CA could not be generated.
     #[error(transparent)]
-    Authority(#[from] AuthorityError),
-    /// Nor be kept.
+    Authority(#[from] CaError),
+    /// The key of the new CA could not be stored.
     #[error(transparent)]
-    Keep(#[from] FollowError),
-    /// A controller would be without its key.
+    Store(#[from] CaSyncError),
+    /// A controller did not receive the key of the new CA.
     #[error(
-        "controller {name} does not answer ({why}): each has to have the key of the new authority before it counts"
+        "controller {name} does not respond ({reason}): every controller must have the new CA key before the \
+         rotation can start"
     )]
-    Away {
-        /// Which.
+    Unreachable {
+        /// The controller name.
         name: String,
-        /// What it says, or what is said of it.
-        why: String,
+        /// The error from the controller or from the connection.
+        reason: String,
     },
-    /// Somebody else began with one, too.
-    #[error("somebody else has just begun with another authority, which takes the place of this one")]
-    Overtaken,
-    /// The catalogue does not take it.
+    /// A concurrent rotation superseded this rotation.
+    #[error("this CA rotation was superseded by another rotation that started at the same time")]
+    Superseded,
+    /// The catalogue rejected the command.
     #[error("{0}")]
-    Refused(#[from] Refused),
-    /// See [`Trouble`].
+    Refused(#[from] Rejected),
+    /// The cluster could not read the catalogue or commit the command.
     #[error(transparent)]
-    Trouble(#[from] Trouble),
+    Cluster(#[from] ClusterError),
 }
 
-/// Makes another authority, which issues certificates from now on. Leader only. Repeated after a crash it makes another one,
-/// which takes the place of the one that was prepared.
+/// Generates a new CA and makes it the issuing CA. Leader only. A retry after a crash generates another CA,
+/// which replaces the prepared one.
 pub fn begin(ctx: &Context) -> BoxFuture<'_, Result<(), BeginError>> {
     Box::pin(async move {
         let cluster = ctx.cluster();
-        let away = |member: &MemberInfo, status: &Status| BeginError::Away {
+        let to_unreachable = |member: &MemberInfo, status: &Status| BeginError::Unreachable {
             name: member.peer.name.clone(),
-            why: status.message().to_owned(),
+            reason: status.message().to_owned(),
         };
-        // Nothing is left of what could not even begin.
-        for member in others(cluster) {
-            answers(cluster, &member)
+        // Check that all controllers respond first, so that a rotation that cannot start leaves no state
+        // behind.
+        for member in other_controllers(cluster) {
+            probe(cluster, &member)
                 .await
-                .map_err(|status| away(&member, &status))?;
+                .map_err(|status| to_unreachable(&member, &status))?;
         }
-        let old = cluster.papers.authority();
-        let new = Authority::generate()?;
-        let of = Succession {
+        let old = cluster.credentials.authority();
+        let new = CertificateAuthority::generate()?;
+        let rotation = CaRotation {
             new: new.certificate_pem(),
             old: old.certificate_pem(),
-            bridge: stor_pki::certificate_pem(&new.bridge(&old)?),
+            cross_signed: stor_pki::certificate_pem(&new.cross_sign(&old)?),
         };
-        ctx.propose(Action::PrepareAuthority(of.clone())).await??;
-        if !keep(cluster, new.to_pem()).await? {
-            return Err(BeginError::Overtaken);
+        ctx.propose(Action::PrepareCa(rotation.clone())).await??;
+        if !store_key(cluster, new.to_pem()).await? {
+            return Err(BeginError::Superseded);
         }
-        for member in others(cluster) {
-            let answer = tell(cluster, &member, &new, KEPT).await;
-            let answer = answer.map_err(|status| away(&member, &status))?;
-            if !answer.there {
-                let next = next(&mut cluster.look_local().await?).await?;
+        for member in other_controllers(cluster) {
+            let response = send_key(cluster, &member, &new, KEY_DISTRIBUTION_TIMEOUT).await;
+            let response = response.map_err(|status| to_unreachable(&member, &status))?;
+            if !response.has_successor {
+                let next = next_ca(&mut cluster.local_read_view().await?).await?;
                 return Err(if next == Some(new.pin()) {
-                    away(&member, &Status::internal("it did not keep the key"))
+                    to_unreachable(&member, &Status::internal("it did not store the key"))
                 } else {
-                    BeginError::Overtaken
+                    BeginError::Superseded
                 });
             }
         }
-        ctx.propose(Action::SucceedAuthority(of)).await??;
+        ctx.propose(Action::RotateCa(rotation)).await??;
         Ok(())
     })
 }
 
-/// Keeps the key of an authority that the catalogue names as the next one, or as the one that issues; whether it does.
-async fn keep(cluster: &Arc<Cluster>, pem: &str) -> Result<bool, FollowError> {
-    let authority = Authority::from_pem(pem).map_err(IdentityError::Sent)?;
+/// Stores a CA key if the catalogue names that CA as the next or the issuing CA. Returns whether it was
+/// stored.
+async fn store_key(cluster: &Arc<Cluster>, pem: &str) -> Result<bool, CaSyncError> {
+    let authority = CertificateAuthority::from_pem(pem).map_err(IdentityError::InvalidNextCa)?;
     let mut applied = cluster.raft.applied();
-    let until = tokio::time::Instant::now() + NAMED;
+    let until = tokio::time::Instant::now() + CATALOGUE_WAIT_TIMEOUT;
     loop {
         applied.borrow_and_update();
-        // What is looked up and what is done about it: nobody else changes the files meanwhile.
-        let files = cluster.papers.files.lock().await;
-        let mut look = cluster.look_local().await?;
-        let names = [Some(present(cluster, &mut look).await?), next(&mut look).await?];
-        drop(look);
+        // Hold the lock from the lookup to the write, so that no other task changes the files in between.
+        let files = cluster.credentials.files.lock().await;
+        let mut view = cluster.local_read_view().await?;
+        let names = [
+            Some(issuing_ca(cluster, &mut view).await?),
+            next_ca(&mut view).await?,
+        ];
+        drop(view);
         if names.contains(&Some(authority.pin())) {
-            let papers = Arc::clone(&cluster.papers);
-            blocking(move || papers.keep_successor(&authority)).await?;
+            let credentials = Arc::clone(&cluster.credentials);
+            blocking(move || credentials.store_next_ca(&authority)).await?;
             return Ok(true);
         }
         drop(files);
@@ -142,196 +150,215 @@ async fn keep(cluster: &Arc<Cluster>, pem: &str) -> Result<bool, FollowError> {
     }
 }
 
-async fn next(look: &mut Look) -> Result<Option<Pin>, Trouble> {
-    let next = ca::next(look.rows()).await?;
+async fn next_ca(view: &mut ReadView) -> Result<Option<Pin>, ClusterError> {
+    let next = ca::next(view.rows()).await?;
     let next = next.and_then(|next| stor_pki::certificate_from_pem(&next));
     Ok(next.map(|next| fingerprint(&next)))
 }
 
-/// Disks may hang, and others need the runtime's threads.
+/// Runs file I/O outside the runtime's worker threads, because a disk may hang.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, IdentityError> + Send + 'static,
 ) -> Result<T, IdentityError> {
     let done = tokio::task::spawn_blocking(work).await;
-    // It did not panic; the runtime ends.
-    done.unwrap_or(Err(IdentityError::Lacking))
+    // A join error means that the runtime is shutting down. The work itself does not panic.
+    done.unwrap_or(Err(IdentityError::CaKeyMissing))
 }
 
-fn others(cluster: &Cluster) -> Vec<MemberInfo> {
+fn other_controllers(cluster: &Cluster) -> Vec<MemberInfo> {
     let (mut members, me) = (cluster.raft.members(), cluster.raft.me().id);
     members.retain(|member| member.peer.id != me);
     members
 }
 
-/// Answers another controller: keeps the authority if its key is sent along, and the catalogue names it.
-pub async fn succeed(cluster: &Arc<Cluster>, successor: Successor) -> Result<Succeeded, FollowError> {
-    let there = if successor.pem.is_empty() {
-        let papers = Arc::clone(&cluster.papers);
-        blocking(move || papers.has_authority(&successor.fingerprint)).await?
+/// Handles a CA key request from another controller. Stores the key if the request carries one and the
+/// catalogue names its CA.
+pub async fn receive_key(cluster: &Arc<Cluster>, successor: Successor) -> Result<RotationReply, CaSyncError> {
+    let has_key = if successor.pem.is_empty() {
+        let credentials = Arc::clone(&cluster.credentials);
+        blocking(move || credentials.has_authority(&successor.fingerprint)).await?
     } else {
-        keep(cluster, &successor.pem).await?
+        store_key(cluster, &successor.pem).await?
     };
-    let believed = cluster.papers.issuing().believed.digest();
-    Ok(Succeeded { there, believed })
+    let trust_digest = cluster.credentials.issuing().trust_bundle.digest();
+    Ok(RotationReply {
+        has_successor: has_key,
+        trust_digest,
+    })
 }
 
-/// Sees to it that a controller has the key of an authority.
-async fn tell(
+/// Ensures that a controller has the key of a CA.
+async fn send_key(
     cluster: &Arc<Cluster>,
     member: &MemberInfo,
-    authority: &Authority,
+    authority: &CertificateAuthority,
     limit: Duration,
-) -> Result<Succeeded, Status> {
-    let asking = async {
-        let mut client = MembersClient::new(cluster.dial(member, ANSWER).await?);
+) -> Result<RotationReply, Status> {
+    let request = async {
+        let mut client = MembersClient::new(cluster.dial(member, RESPONSE_TIMEOUT).await?);
         let mut successor = Successor {
             fingerprint: authority.pin().to_string(),
             pem: String::new(),
         };
-        // The key is sent only where it is missing.
-        let answer = client.succeed(successor.clone()).await?.into_inner();
-        if answer.there {
-            return Ok(answer);
+        // The key is sent only to a controller that lacks it.
+        let response = client.succeed(successor.clone()).await?.into_inner();
+        if response.has_successor {
+            return Ok(response);
         }
         authority.to_pem().clone_into(&mut successor.pem);
         Ok(client.succeed(successor).await?.into_inner())
     };
-    in_time(limit, asking).await
+    with_timeout(limit, request).await
 }
 
-/// Whether a controller is there and would take a key.
-async fn answers(cluster: &Cluster, member: &MemberInfo) -> Result<(), Status> {
-    let asking = async {
-        let present = Successor {
-            fingerprint: cluster.papers.authority().pin().to_string(),
+/// Checks that a controller is reachable and can accept a key.
+async fn probe(cluster: &Cluster, member: &MemberInfo) -> Result<(), Status> {
+    let request = async {
+        let current = Successor {
+            fingerprint: cluster.credentials.authority().pin().to_string(),
             pem: String::new(),
         };
-        let mut client = MembersClient::new(cluster.dial(member, ANSWER).await?);
-        client.succeed(present).await.map(drop)
+        let mut client = MembersClient::new(cluster.dial(member, RESPONSE_TIMEOUT).await?);
+        client.succeed(current).await.map(drop)
     };
-    in_time(KEPT, asking).await
+    with_timeout(KEY_DISTRIBUTION_TIMEOUT, request).await
 }
 
-async fn in_time<T>(limit: Duration, asking: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Err(Status::deadline_exceeded("no answer in time"));
-    tokio::time::timeout(limit, asking).await.unwrap_or_else(late)
+async fn with_timeout<T>(
+    limit: Duration,
+    request: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let timed_out = |_| Err(Status::deadline_exceeded("request timed out"));
+    tokio::time::timeout(limit, request)
+        .await
+        .unwrap_or_else(timed_out)
 }
 
-/// Has this controller show and believe what the catalogue says, for as long as it runs, and helps others to.
+/// Keeps this controller's certificate and trust bundle in line with the catalogue, and sends the CA key to
+/// controllers that lack it. Runs until the Raft node stops.
 pub async fn run(cluster: Arc<Cluster>) {
-    let (mut applied, mut changes) = (cluster.raft.applied(), cluster.papers.changes());
-    let said = SharedLogLimiter::default();
+    let (mut applied, mut changes) = (cluster.raft.applied(), cluster.credentials.changes());
+    let log_limiter = SharedLogLimiter::default();
     loop {
         applied.borrow_and_update();
         changes.borrow_and_update();
-        // A catalogue that is behind may not name the authority whose key is here, and that may be all there is of it.
+        // A lagging catalogue may not name the CA whose key is stored here. Applying it could delete the only
+        // copy of that key.
         let current = cluster.raft.is_current();
-        let followed = if current {
-            follow(&cluster).await
+        let updated = if current {
+            apply_catalogue(&cluster).await
         } else {
             renew(&cluster).await
         };
-        match followed {
+        match updated {
             Ok(()) => {}
             Err(error) => {
-                if let Some(times) = said.admit(&error.to_string()) {
-                    tracing::warn!(%error, times, "the controller's certificate is not what it should be yet");
+                if let Some(times) = log_limiter.admit(&error.to_string()) {
+                    tracing::warn!(%error, times, "cannot update the controller's certificate yet");
                 }
             }
         }
-        let asks = help(&cluster).await;
-        let pause = if asks || !current {
-            ASK
+        let retry_soon = sync_peers(&cluster).await;
+        let pause = if retry_soon || !current {
+            POLL_INTERVAL
         } else {
-            cluster.papers.trust.credentials().next_look()
+            cluster.credentials.trust.credentials().next_renewal_check()
         };
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
             _ = changes.changed() => {}
             () = tokio::time::sleep(pause) => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(MIN_PASS_INTERVAL).await;
     }
 }
 
-/// This controller does not have what the catalogue says.
+/// The reason why this controller could not apply the CA state of the catalogue.
 #[derive(Debug, Error)]
-pub enum FollowError {
-    /// Its files.
+pub enum CaSyncError {
+    /// The controller's credential files could not be read or updated.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The catalogue.
+    /// The catalogue could not be read.
     #[error(transparent)]
-    Trouble(#[from] Trouble),
+    Cluster(#[from] ClusterError),
 }
 
-/// Whom everybody is to believe. What this controller itself believes follows the catalogue, and is later: nobody else is to be
-/// told that.
-async fn to_believe(cluster: &Cluster, look: &mut Look) -> Result<Believed, Trouble> {
-    let in_file = cluster.papers.authority().certificate_pem();
-    Ok(ca::believed(look.rows(), &in_file).await?)
+/// The cluster's trust bundle according to the catalogue. This controller's own bundle is updated from the
+/// catalogue later, so it must not be sent to other members.
+async fn load_trust_bundle(cluster: &Cluster, view: &mut ReadView) -> Result<TrustBundle, ClusterError> {
+    let in_file = cluster.credentials.authority().certificate_pem();
+    Ok(ca::trust_bundle(view.rows(), &in_file).await?)
 }
 
-/// The same, behind all that was agreed on: what others are told.
-pub async fn agreed(cluster: &Cluster) -> Result<Believed, Trouble> {
-    to_believe(cluster, &mut cluster.look_local().await?).await
+/// The trust bundle to send to other members. The local catalogue must already have applied all committed
+/// entries.
+pub async fn committed_trust_bundle(cluster: &Cluster) -> Result<TrustBundle, ClusterError> {
+    load_trust_bundle(cluster, &mut cluster.local_read_view().await?).await
 }
 
-/// Fingerprint of the authority that certificates are to be of.
-pub fn present<'a>(cluster: &'a Cluster, look: &'a mut Look) -> BoxFuture<'a, Result<Pin, Trouble>> {
+/// The fingerprint of the CA that must issue certificates now.
+pub fn issuing_ca<'a>(
+    cluster: &'a Cluster,
+    view: &'a mut ReadView,
+) -> BoxFuture<'a, Result<Pin, ClusterError>> {
     Box::pin(async move {
-        let believed = to_believe(cluster, look).await?;
-        let first = believed.authorities.first().map(fingerprint);
-        Ok(first.unwrap_or_else(|| cluster.papers.authority().pin()))
+        let trust_bundle = load_trust_bundle(cluster, view).await?;
+        let first = trust_bundle.ca_certificates.first().map(fingerprint);
+        Ok(first.unwrap_or_else(|| cluster.credentials.authority().pin()))
     })
 }
 
-async fn follow(cluster: &Arc<Cluster>) -> Result<(), FollowError> {
-    let _files = cluster.papers.files.lock().await;
-    let mut look = cluster.look_local().await?;
-    let believed = to_believe(cluster, &mut look).await?;
-    let next = next(&mut look).await?;
-    drop(look);
-    let papers = Arc::clone(&cluster.papers);
-    blocking(move || papers.follow(believed, next)).await?;
+async fn apply_catalogue(cluster: &Arc<Cluster>) -> Result<(), CaSyncError> {
+    let _files = cluster.credentials.files.lock().await;
+    let mut view = cluster.local_read_view().await?;
+    let trust_bundle = load_trust_bundle(cluster, &mut view).await?;
+    let next = next_ca(&mut view).await?;
+    drop(view);
+    let credentials = Arc::clone(&cluster.credentials);
+    blocking(move || credentials.apply_trust_bundle(trust_bundle, next)).await?;
     Ok(())
 }
 
-/// What a controller that is cut off can do by itself.
-async fn renew(cluster: &Arc<Cluster>) -> Result<(), FollowError> {
-    let _files = cluster.papers.files.lock().await;
-    let papers = Arc::clone(&cluster.papers);
-    blocking(move || papers.renew()).await?;
+/// Renews the controller's own certificate, which needs no contact with the cluster.
+async fn renew(cluster: &Arc<Cluster>) -> Result<(), CaSyncError> {
+    let _files = cluster.credentials.files.lock().await;
+    let credentials = Arc::clone(&cluster.credentials);
+    blocking(move || credentials.renew()).await?;
     Ok(())
 }
 
-/// Brings the others what they lack; whether there is reason to ask again soon. The leader asks all of them, the others ask the
-/// leader until he has it: he may have joined too late to be given the key.
-async fn help(cluster: &Arc<Cluster>) -> bool {
-    let Issuing { authority, believed } = cluster.papers.issuing();
-    let digest = believed.digest();
-    let behind = |member: &MemberInfo| {
+/// Sends the CA key to controllers that lack it, and returns whether to poll again soon. The leader polls all
+/// other controllers. A follower polls the leader until it is up to date, because the leader may have joined
+/// too late to receive the key.
+async fn sync_peers(cluster: &Arc<Cluster>) -> bool {
+    let Issuing {
+        authority,
+        trust_bundle,
+    } = cluster.credentials.issuing();
+    let digest = trust_bundle.digest();
+    let is_pending = |member: &MemberInfo| {
         let known = cluster.followers.get(member);
         known.is_some_and(|known| known != digest)
     };
-    let mut members = others(cluster);
+    let mut members = other_controllers(cluster);
     cluster
         .followers
         .lock()
         .retain(|id, _| members.iter().any(|member| member.peer.id == *id));
-    if believed.authorities.len() < 2 && !members.iter().any(behind) {
+    if trust_bundle.ca_certificates.len() < 2 && !members.iter().any(is_pending) {
         return false;
     }
-    if !cluster.leads() {
+    if !cluster.is_leader() {
         members.retain(|member| member.leader && cluster.followers.get(member).as_ref() != Some(&digest));
     }
     for member in &members {
-        let answer = tell(cluster, member, &authority, ANSWER).await;
+        let response = send_key(cluster, member, &authority, RESPONSE_TIMEOUT).await;
         let mut known = cluster.followers.lock();
-        match answer {
-            Ok(answer) => drop(known.insert(member.peer.id, answer.believed)),
+        match response {
+            Ok(response) => drop(known.insert(member.peer.id, response.trust_digest)),
             Err(status) => {
-                tracing::debug!(controller = %member.peer.name, reason = status.message(), "it does not say whom it believes");
+                tracing::debug!(controller = %member.peer.name, reason = status.message(), "cannot query the controller's trust bundle");
                 known.remove(&member.peer.id);
             }
         }
@@ -339,75 +366,86 @@ async fn help(cluster: &Arc<Cluster>) -> bool {
     !members.is_empty()
 }
 
-/// Somebody who does not show and believe yet what the catalogue says.
+/// A node or controller that has not applied the current trust bundle yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Behind {
-    /// `node/s1`, `controller/c1`.
+pub struct PendingMember {
+    /// The member, for example `node/s1` or `controller/c1`.
     pub object: String,
-    /// In words.
-    pub why: String,
+    /// A human-readable reason.
+    pub reason: String,
 }
 
-/// How far the cluster is with another authority.
+/// The progress of a CA rotation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Progress {
-    /// Fingerprint of the authority that issues.
+    /// Fingerprint of the issuing CA.
     pub issuing: String,
-    /// Of the one before, while it is believed.
-    pub former: Option<String>,
-    /// Who is not there yet.
-    pub behind: Vec<Behind>,
-    /// Tokens of the API that know the controllers by the former one.
+    /// Fingerprint of the previous CA, while it is still trusted.
+    pub previous: Option<String>,
+    /// The members that have not applied the current trust bundle.
+    pub pending: Vec<PendingMember>,
+    /// API tokens that pin the previous CA.
     pub tokens: Vec<String>,
-    /// Tenants whose nodes join with such a token.
+    /// Tenants whose join token pins the previous CA.
     pub tenants: Vec<String>,
 }
 
-/// What the leader sees of it.
-pub fn progress<'a>(cluster: &'a Cluster, look: &'a mut Look) -> BoxFuture<'a, Result<Progress, Trouble>> {
+/// The progress of the CA rotation, as seen by the leader.
+pub fn progress<'a>(
+    cluster: &'a Cluster,
+    view: &'a mut ReadView,
+) -> BoxFuture<'a, Result<Progress, ClusterError>> {
     Box::pin(async move {
-        let issuing = present(cluster, look).await?.to_string();
-        let believed = to_believe(cluster, look).await?;
-        let former = believed.authorities.get(1);
-        let former = former.map(|former| fingerprint(former).to_string());
-        let (tokens, tenants) = if former.is_some() {
-            ca::tokens_of_others(look.rows(), &issuing, &crate::cluster::now()).await?
+        let issuing = issuing_ca(cluster, view).await?.to_string();
+        let trust_bundle = load_trust_bundle(cluster, view).await?;
+        let previous = trust_bundle.ca_certificates.get(1);
+        let previous = previous.map(|previous| fingerprint(previous).to_string());
+        let (tokens, tenants) = if previous.is_some() {
+            ca::tokens_pinning_other_ca(view.rows(), &issuing, &crate::cluster::now()).await?
         } else {
             (Vec::new(), Vec::new())
         };
-        let digest = believed.digest();
-        let told = |known: Option<String>, object: String| {
-            let why = match known {
+        let digest = trust_bundle.digest();
+        let pending_entry = |known: Option<String>, object: String| {
+            let reason = match known {
                 Some(known) if known == digest => return None,
-                Some(_) => "has not taken it over yet",
+                Some(_) => "has not applied the new trust bundle yet",
                 None => "is not connected",
             };
-            let why = why.to_owned();
-            Some(Behind { object, why })
+            let reason = reason.to_owned();
+            Some(PendingMember { object, reason })
         };
-        let (me, mine) = (&cluster.raft.me().name, cluster.papers.issuing().believed);
-        let mut behind: Vec<Behind> = told(Some(mine.digest()), format!("controller/{me}"))
-            .into_iter()
-            .collect();
-        for member in others(cluster) {
+        let (me, own_bundle) = (
+            &cluster.raft.me().name,
+            cluster.credentials.issuing().trust_bundle,
+        );
+        let mut pending: Vec<PendingMember> =
+            pending_entry(Some(own_bundle.digest()), format!("controller/{me}"))
+                .into_iter()
+                .collect();
+        for member in other_controllers(cluster) {
             let known = cluster.followers.get(&member);
-            // Nobody was asked while there was nothing to ask for.
-            if known.is_some() || former.is_some() {
-                behind.extend(told(known, format!("controller/{}", member.peer.name)));
+            // Controllers are polled only during a rotation, so an unknown state means nothing outside of
+            // one.
+            if known.is_some() || previous.is_some() {
+                pending.extend(pending_entry(known, format!("controller/{}", member.peer.name)));
             }
         }
-        let nodes = load::nodes(look.rows()).await?;
-        // Of one that never joined nobody needs to know.
-        let joined = ca::joined(look.rows()).await?;
+        let nodes = load::nodes(view.rows()).await?;
+        // A node that never joined has no certificate to update.
+        let joined = ca::joined(view.rows()).await?;
         let nodes = nodes.iter().filter(|node| joined.contains(&node.name));
-        behind.extend(nodes.filter_map(|node| {
-            let known = look.seen.node(&node.name).map(|heard| heard.believed.clone());
-            told(known, format!("node/{}", node.name))
+        pending.extend(nodes.filter_map(|node| {
+            let known = view
+                .observations
+                .node(&node.name)
+                .map(|node_report| node_report.trust_digest.clone());
+            pending_entry(known, format!("node/{}", node.name))
         }));
         Ok(Progress {
             issuing,
-            former,
-            behind,
+            previous,
+            pending,
             tokens,
             tenants,
         })

@@ -1,48 +1,49 @@
-//! Takes programs into the cluster: whoever comes with a token gets a certificate for the name it was made for.
+//! Enrollment of nodes and controllers. A caller with a valid join token gets a certificate for the name in
+//! that token.
 
 use std::sync::Arc;
 
 use stor_catalogue::command::By;
 use stor_catalogue::{Action, load};
 use stor_host::log_limit::SharedLogLimiter;
-use stor_pki::{Authority, Believed, Caller, Identity, KeyId, PublicKey, Role, Secret};
+use stor_pki::{Caller, CertificateAuthority, Identity, KeyId, PublicKey, Role, Secret, TrustBundle};
 use stor_proto::trust as proto;
 use stor_proto::trust::members_server::{Members, MembersServer};
 use tonic::{Request, Response, Status};
 
 use crate::cluster::{Cluster, Context};
-use crate::cluster::{not_leader, trouble};
+use crate::cluster::{error_status, not_leader};
 use crate::credentials::IdentityError;
 use crate::security::ca_rotation;
 
-/// The gRPC service.
+/// The gRPC enrollment service.
 #[derive(Debug)]
 pub struct Service {
     cluster: Arc<Cluster>,
-    /// Why somebody was not taken in.
-    refused: SharedLogLimiter,
+    /// Rate limiter for log messages about rejected joins.
+    rejection_log: SharedLogLimiter,
 }
 
 impl Service {
-    /// The service for a server of tonic.
+    /// Creates the service for a tonic server.
     pub fn new(cluster: Arc<Cluster>) -> MembersServer<Self> {
         MembersServer::new(Self {
             cluster,
-            refused: SharedLogLimiter::default(),
+            rejection_log: SharedLogLimiter::default(),
         })
     }
 
-    /// The authority that the catalogue names, and whom else to believe. Only behind a look that has heard all that was agreed
-    /// on: a new leader's papers are of before.
-    async fn issuing(&self) -> Result<(Arc<Authority>, Believed), Status> {
-        let believed = ca_rotation::agreed(&self.cluster).await;
-        let believed = believed.map_err(|t| trouble(&self.cluster, &t))?;
-        let authority = self.cluster.papers.authority();
-        if believed.authorities.first() == Some(authority.certificate()) {
-            Ok((authority, believed))
+    /// The issuing CA that the catalogue names, and the trust bundle. Call this only after a linearizable
+    /// read, because the credentials of a new leader may be out of date.
+    async fn issuing(&self) -> Result<(Arc<CertificateAuthority>, TrustBundle), Status> {
+        let trust_bundle = ca_rotation::committed_trust_bundle(&self.cluster).await;
+        let trust_bundle = trust_bundle.map_err(|t| error_status(&self.cluster, &t))?;
+        let authority = self.cluster.credentials.authority();
+        if trust_bundle.ca_certificates.first() == Some(authority.certificate()) {
+            Ok((authority, trust_bundle))
         } else {
-            // Whoever asks does so again.
-            Err(Status::unavailable(IdentityError::Lacking.to_string()))
+            // The client retries.
+            Err(Status::unavailable(IdentityError::CaKeyMissing.to_string()))
         }
     }
 
@@ -52,25 +53,30 @@ impl Service {
         key: &PublicKey,
         hosts: &[String],
     ) -> Result<Response<proto::Membership>, Status> {
-        let (authority, believed) = self.issuing().await?;
+        let (authority, trust_bundle) = self.issuing().await?;
         let certificate = authority
             .issue(who, key, hosts)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(proto::Membership {
             certificate: certificate.to_vec(),
-            authorities: believed.authorities.iter().map(|one| one.to_vec()).collect(),
-            bridge: believed
-                .bridge
+            authorities: trust_bundle
+                .ca_certificates
+                .iter()
+                .map(|one| one.to_vec())
+                .collect(),
+            cross_certificate: trust_bundle
+                .cross_signed
                 .as_ref()
                 .map(|one| one.to_vec())
                 .unwrap_or_default(),
-            revoked: believed.revoked.to_bytes(),
+            revoked: trust_bundle.revoked.to_bytes(),
         }))
     }
 }
 
 fn key(bytes: &[u8]) -> Result<PublicKey, Status> {
-    PublicKey::from_bytes(bytes).ok_or_else(|| Status::invalid_argument("the key is no point of P-256"))
+    PublicKey::from_bytes(bytes)
+        .ok_or_else(|| Status::invalid_argument("the key is not a valid P-256 public key"))
 }
 
 #[tonic::async_trait]
@@ -79,16 +85,15 @@ impl Members for Service {
         &self,
         request: Request<proto::JoinRequest>,
     ) -> Result<Response<proto::Membership>, Status> {
-        if !self.cluster.leads() {
+        if !self.cluster.is_leader() {
             return Err(not_leader(&self.cluster));
         }
         let from = request.extensions().get::<Caller>().and_then(Caller::address);
         let request = request.into_inner();
-        let role =
-            Role::from_word(&request.role).ok_or_else(|| Status::invalid_argument("nobody is that"))?;
+        let role = Role::from_name(&request.role).ok_or_else(|| Status::invalid_argument("unknown role"))?;
         let key = key(&request.key)?;
-        let secret =
-            Secret::from_bytes(&request.secret).ok_or_else(|| Status::invalid_argument("no secret"))?;
+        let secret = Secret::from_bytes(&request.secret)
+            .ok_or_else(|| Status::invalid_argument("the join token secret is missing or malformed"))?;
         let who = Identity {
             role,
             name: request.name,
@@ -100,7 +105,7 @@ impl Members for Service {
         stor_api::name::check(kind, &who.name)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let by = By {
-            who: who.to_string(),
+            actor: who.to_string(),
             origin: from.map_or_else(|| "unknown".to_owned(), |from| from.ip().to_string()),
             request: format!("join token {}", request.token),
             tenant: None,
@@ -108,33 +113,34 @@ impl Members for Service {
         let action = Action::Join {
             token: request.token,
             secret: secret.hash(),
-            role: who.role.word().to_owned(),
+            role: who.role.as_str().to_owned(),
             name: who.name.clone(),
             key: key.id().0,
         };
-        // First without the log: whoever has no token costs no entry of it.
-        let mut look = self
+        // Check the command before proposing it, so that a caller without a valid token cannot create log
+        // entries.
+        let mut view = self
             .cluster
-            .look()
+            .read_view()
             .await
-            .map_err(|t| trouble(&self.cluster, &t))?;
-        let checked = look.check(&action).await;
-        drop(look);
-        let done = match checked.map_err(|error| trouble(&self.cluster, &error.into()))? {
+            .map_err(|t| error_status(&self.cluster, &t))?;
+        let checked = view.check(&action).await;
+        drop(view);
+        let done = match checked.map_err(|error| error_status(&self.cluster, &error.into()))? {
             Ok(_) => Context::new(Arc::clone(&self.cluster), by)
                 .propose(action)
                 .await
-                .map_err(|t| trouble(&self.cluster, &t))?,
+                .map_err(|t| error_status(&self.cluster, &t))?,
             refused => refused,
         };
         if let Err(refused) = done {
-            if let Some(times) = self.refused.admit(&refused.to_string()) {
-                tracing::warn!(%who, ?from, %refused, times, "somebody was not taken into the cluster");
+            if let Some(times) = self.rejection_log.admit(&refused.to_string()) {
+                tracing::warn!(%who, ?from, %refused, times, "join request rejected");
             }
             return Err(Status::permission_denied(refused.to_string()));
         }
         tracing::info!(%who, ?from, "joined the cluster");
-        // Whoever had the name before is somebody else now.
+        // The name now belongs to the new key, so close the session of its previous holder.
         if who.role == Role::Node {
             self.cluster.sessions.close(&who.name);
             self.cluster.observed.duplicates.enroll(&who.name);
@@ -146,12 +152,12 @@ impl Members for Service {
         &self,
         request: Request<proto::AuthorityRequest>,
     ) -> Result<Response<proto::AuthorityReply>, Status> {
-        if !self.cluster.leads() {
+        if !self.cluster.is_leader() {
             return Err(not_leader(&self.cluster));
         }
         let who = Caller::require(&request, Role::Controller)?.clone();
         check_key(&self.cluster, &who, &Caller::key_of(&request)).await?;
-        tracing::info!(%who, "the cluster's authority was given to a controller");
+        tracing::info!(%who, "sent the cluster's CA key to a controller");
         let pem = self.issuing().await?.0.to_pem().to_owned();
         Ok(Response::new(proto::AuthorityReply { pem }))
     }
@@ -159,9 +165,9 @@ impl Members for Service {
     async fn succeed(
         &self,
         request: Request<proto::Successor>,
-    ) -> Result<Response<proto::Succeeded>, Status> {
+    ) -> Result<Response<proto::RotationReply>, Status> {
         Caller::require(&request, Role::Controller)?;
-        let done = ca_rotation::succeed(&self.cluster, request.into_inner()).await;
+        let done = ca_rotation::receive_key(&self.cluster, request.into_inner()).await;
         done.map(Response::new)
             .map_err(|error| Status::internal(error.to_string()))
     }
@@ -189,7 +195,7 @@ impl Members for Service {
         &self,
         request: Request<proto::RenewRequest>,
     ) -> Result<Response<proto::Membership>, Status> {
-        if !self.cluster.leads() {
+        if !self.cluster.is_leader() {
             return Err(not_leader(&self.cluster));
         }
         let who = Caller::require(&request, Role::Node)?.clone();
@@ -200,33 +206,38 @@ impl Members for Service {
     }
 }
 
-/// Refuses whoever has another key than the one that joined under the name last.
+/// Rejects a caller whose key is not the one that last joined under its name.
 pub(crate) async fn check_key(cluster: &Cluster, who: &Identity, key: &KeyId) -> Result<(), Status> {
-    let mut look = cluster.look().await.map_err(|t| trouble(cluster, &t))?;
-    let known = load::identity_key(look.rows(), who.role.word(), &who.name).await;
-    let history = load::history(look.rows()).await;
-    drop(look);
-    let known = known.map_err(|error| trouble(cluster, &error.into()))?;
-    let history = history.map_err(|error| trouble(cluster, &error.into()))?;
+    let mut view = cluster.read_view().await.map_err(|t| error_status(cluster, &t))?;
+    let known = load::identity_key(view.rows(), who.role.as_str(), &who.name).await;
+    let timeline = load::timeline(view.rows()).await;
+    drop(view);
+    let known = known.map_err(|error| error_status(cluster, &error.into()))?;
+    let timeline = timeline.map_err(|error| error_status(cluster, &error.into()))?;
     if known.as_ref() == Some(&key.0) {
         return Ok(());
     }
-    if known.is_none() && history.is_some_and(|history| history.unsettled) {
-        // It joined after the backup of which this catalogue was restored: the authority vouches for it.
-        let action = Action::RecallMember {
-            role: who.role.word().to_owned(),
+    if known.is_none() && timeline.is_some_and(|timeline| timeline.in_recovery) {
+        // The member joined after the backup from which this catalogue was restored. Its certificate from the
+        // cluster's CA is sufficient proof.
+        let action = Action::RecoverEnrollment {
+            role: who.role.as_str().to_owned(),
             name: who.name.clone(),
             key: key.0.clone(),
         };
-        return match cluster.propose(action).await.map_err(|t| trouble(cluster, &t))? {
+        return match cluster
+            .propose(action)
+            .await
+            .map_err(|t| error_status(cluster, &t))?
+        {
             Ok(_) => Ok(()),
             Err(refused) => Err(Status::permission_denied(refused.to_string())),
         };
     }
     Err(Status::permission_denied(format!(
-        "the certificate shown for {who} is not the one it joined with last; let it join again with a new token: storctl \
-         {} token {}",
-        who.role.word(),
+        "the certificate presented for {who} is not the one from its latest join; join again with a new \
+         token: storctl {} token {}",
+        who.role.as_str(),
         who.name
     )))
 }

@@ -1,8 +1,11 @@
-//! This controller's key for rights to attach: `signing-key.p8` in its directory (PKCS#8, mode 0600), made when it
-//! is not there. It never leaves the directory: the others and the satellites get the public half.
+//! This controller's signing key for attach tokens. It is stored as `signing-key.p8` in the controller's
+//! directory (PKCS#8, mode 0600) and generated if missing. The private key never leaves the directory. Other
+//! controllers and satellites get the public key.
 //!
-//! It may be lost: the next start makes another one, the leader retires the one before, and attached volumes get new
-//! rights. What is not done: guarding it against who can read this directory, which holds the catalogue too.
+//! Losing the key is harmless: the next start generates a new one, the leader retires the old one, and
+//! attached volumes get new tokens.
+//!
+//! Non-goals: protecting the key from users who can read the directory, which also holds the catalogue.
 
 use std::fs;
 use std::io;
@@ -14,54 +17,59 @@ use thiserror::Error;
 
 const FILE: &str = "signing-key.p8";
 
-/// There is no key to sign with.
+/// The reason why no signing key is available.
 #[derive(Debug, Error)]
 pub enum SigningKeyError {
-    /// A file can't be read or written.
-    #[error("cannot {doing} {}: {source}", path.display())]
+    /// A file operation failed.
+    #[error("cannot {operation} {}: {source}", path.display())]
     Io {
-        /// What we were doing.
-        doing: &'static str,
-        /// The file.
+        /// The operation that failed.
+        operation: &'static str,
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It can't be kept.
+    /// The key could not be written.
     #[error(transparent)]
     Write(#[from] SecretFileError),
-    /// No key could be made.
-    #[error("no signing key could be made: {0}")]
-    Make(#[source] KeyError),
+    /// The key could not be generated.
+    #[error("cannot generate a signing key: {0}")]
+    Generate(#[source] KeyError),
 }
 
-/// Reads the key of a controller, or makes it. A damaged one is put aside: nothing depends on its being the same.
+/// Reads the controller's key, or generates one. A corrupt key file is renamed and replaced, because nothing
+/// depends on the key staying the same.
 pub fn open(dir: &Path) -> Result<Signer, SigningKeyError> {
     let path = dir.join(FILE);
     match fs::read(&path) {
         Ok(secret) => match Signer::from_pkcs8(&secret) {
             Ok(signer) => return Ok(signer),
             Err(reason) => {
-                let aside = dir.join(format!("{FILE}.damaged"));
-                fs::rename(&path, &aside).map_err(failed("put aside", &path))?;
+                let moved_to = dir.join(format!("{FILE}.damaged"));
+                fs::rename(&path, &moved_to).map_err(failed("rename", &path))?;
                 tracing::warn!(
-                    path = %path.display(), aside = %aside.display(), %reason,
-                    "the signing key is damaged; another one is made"
+                    path = %path.display(), moved_to = %moved_to.display(), %reason,
+                    "the signing key is corrupt; generating a new one"
                 );
             }
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed("read", &path)(error)),
     }
-    let (signer, secret) = Signer::generate().map_err(SigningKeyError::Make)?;
+    let (signer, secret) = Signer::generate().map_err(SigningKeyError::Generate)?;
     stor_pki::write_secret(&path, &secret)?;
-    tracing::info!(key = %signer.public().id(), "a key to sign rights with was made");
+    tracing::info!(key = %signer.public().id(), "generated a signing key for attach tokens");
     Ok(signer)
 }
 
-fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SigningKeyError {
+fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SigningKeyError {
     let path = path.to_owned();
-    move |source| SigningKeyError::Io { doing, path, source }
+    move |source| SigningKeyError::Io {
+        operation,
+        path,
+        source,
+    }
 }
 
 #[cfg(test)]
@@ -71,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_made_once_and_only_its_owner_can_read_it() {
+    fn key_is_generated_once_and_readable_only_by_owner() {
         let dir = tempfile::tempdir().unwrap();
         let first = open(dir.path()).unwrap();
         assert_eq!(open(dir.path()).unwrap().public(), first.public());
@@ -80,10 +88,10 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_key_is_replaced() {
+    fn corrupt_key_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let first = open(dir.path()).unwrap();
-        // What a crash in mid-write may have left.
+        // Leftovers of a crash during a write.
         fs::write(dir.path().join("signing-key.p8.new"), b"half").unwrap();
         fs::write(dir.path().join(FILE), b"nonsense").unwrap();
         let second = open(dir.path()).unwrap();

@@ -1,15 +1,15 @@
-//! Keeps the list of the keys that satellites trust: the leader asks every controller for the public half of its
-//! key, once it knows of it and now and then, and has it written to the catalogue; the keys of controllers that were
-//! removed are retired.
+//! Synchronization of the token signing keys that satellites trust. The leader fetches the public key of
+//! every controller, when it first sees the controller and then periodically, and records it in the
+//! catalogue. The keys of removed controllers are retired.
 //!
-//! A controller has its key in the list before it can come to lead, as a rule; if not, that is the first thing it
-//! does, before satellites have found it.
+//! A controller's key is normally recorded before it can become the leader. Otherwise it records the key as
+//! its first action, before satellites have connected to it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_attach_token::PublicKey;
-use stor_catalogue::row::Signer;
+use stor_catalogue::row::TokenSigningKey;
 use stor_catalogue::{Action, load};
 use stor_pki::{Caller, Role};
 use stor_proto::peer::keys_client::KeysClient;
@@ -18,23 +18,24 @@ use stor_proto::peer::{KeyReply, KeyRequest};
 use stor_raft::MemberInfo;
 use tonic::{Request, Response, Status};
 
-use crate::cluster::{Cluster, Trouble};
+use crate::cluster::{Cluster, ClusterError};
 
-/// Between looks at the list and at who is a member.
-const LOOK: Duration = Duration::from_secs(1);
-/// A controller whose key is known is asked again after this: it may have lost it and made another.
-const ASK_AGAIN: Duration = Duration::from_secs(30);
-/// A controller that does not answer in this time is asked at the next look.
-const ANSWER: Duration = Duration::from_secs(2);
+/// Interval at which the key list is compared with the Raft membership.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// A known key is fetched again after this time, because the controller may have lost it and generated a new
+/// one.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// A controller that does not respond in this time is retried in the next pass.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Tells this controller's public key.
+/// The gRPC service that returns this controller's public key.
 #[derive(Debug)]
 pub struct Service {
     cluster: Arc<Cluster>,
 }
 
 impl Service {
-    /// The service for a server of tonic.
+    /// Creates the service for a tonic server.
     pub fn new(cluster: Arc<Cluster>) -> KeysServer<Self> {
         KeysServer::new(Self { cluster })
     }
@@ -45,11 +46,11 @@ impl Keys for Service {
     async fn public_key(&self, request: Request<KeyRequest>) -> Result<Response<KeyReply>, Status> {
         Caller::require(&request, Role::Controller)?;
         let me = self.cluster.raft.me().id;
-        let meant = request.into_inner().controller;
+        let requested = request.into_inner().controller;
         // An address can be taken over by another controller.
-        if meant != me {
+        if requested != me {
             return Err(Status::not_found(format!(
-                "this is the controller {me}, not {meant}"
+                "this is controller {me}, not controller {requested}"
             )));
         }
         let public = self.cluster.signer.public().0.to_vec();
@@ -57,55 +58,59 @@ impl Keys for Service {
     }
 }
 
-/// Runs as long as the Raft node does; works while it leads.
+/// Runs until the Raft node stops. Does work only while this controller is the leader.
 pub async fn run(cluster: Arc<Cluster>) {
     let mut leadership = cluster.raft.leadership();
     loop {
         if leadership.wait_for(|view| view.is_self).await.is_err() {
             return;
         }
-        let mut asked = Asked::default();
-        while cluster.leads() {
-            match tend(&cluster, &mut asked).await {
-                Ok(()) | Err(Trouble::NotLeader) => {}
-                Err(error) => tracing::warn!(%error, "the list of signing keys could not be looked after"),
+        let mut last_fetched = LastFetched::default();
+        while cluster.is_leader() {
+            match sync_keys(&cluster, &mut last_fetched).await {
+                Ok(()) | Err(ClusterError::NotLeader) => {}
+                Err(error) => tracing::warn!(%error, "cannot update the list of signing keys"),
             }
-            // Sooner when the leadership is over.
+            // Wake up early if the leadership is lost.
             let lost = leadership.wait_for(|view| !view.is_self);
-            if let Ok(Err(_)) = tokio::time::timeout(LOOK, lost).await {
+            if let Ok(Err(_)) = tokio::time::timeout(SYNC_INTERVAL, lost).await {
                 return;
             }
         }
     }
 }
 
-/// Which controllers answered, and when. At most as many as there are members.
-type Asked = std::collections::BTreeMap<u64, Instant>;
+/// When each controller last returned its key. Holds at most one entry per Raft member.
+type LastFetched = std::collections::BTreeMap<u64, Instant>;
 
-async fn tend(cluster: &Arc<Cluster>, asked: &mut Asked) -> Result<(), Trouble> {
-    let mut look = cluster.look_local().await?;
-    let known = load::signers(look.rows()).await?;
-    drop(look);
+async fn sync_keys(cluster: &Arc<Cluster>, last_fetched: &mut LastFetched) -> Result<(), ClusterError> {
+    let mut view = cluster.local_read_view().await?;
+    let known = load::signing_keys(view.rows()).await?;
+    drop(view);
     let (members, me) = (cluster.raft.members(), cluster.raft.me().id);
-    asked.retain(|id, _| members.iter().any(|member| member.peer.id == *id));
+    last_fetched.retain(|id, _| members.iter().any(|member| member.peer.id == *id));
     for member in &members {
         let id = member.peer.id;
-        let listed = listed(&known, id);
+        let listed = active_key(&known, id);
         let key = if id == me {
             Some(cluster.signer.public())
-        } else if listed.is_none() || asked.get(&id).is_none_or(|at| at.elapsed() >= ASK_AGAIN) {
-            let answer = ask(cluster, member).await;
-            if answer.is_some() {
-                asked.insert(id, Instant::now());
+        } else if listed.is_none()
+            || last_fetched
+                .get(&id)
+                .is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL)
+        {
+            let fetched = fetch_key(cluster, member).await;
+            if fetched.is_some() {
+                last_fetched.insert(id, Instant::now());
             }
-            answer
+            fetched
         } else {
             None
         };
         if let Some(key) = key.filter(|key| listed != Some(*key)) {
             propose(
                 cluster,
-                Action::AddSigner {
+                Action::AddSigningKey {
                     controller: id,
                     name: member.peer.name.clone(),
                     key,
@@ -115,38 +120,38 @@ async fn tend(cluster: &Arc<Cluster>, asked: &mut Asked) -> Result<(), Trouble> 
         }
     }
     let is_member = |id: u64| members.iter().any(|member| member.peer.id == id);
-    let gone: std::collections::BTreeSet<u64> = known
+    let active: std::collections::BTreeSet<u64> = known
         .iter()
         .filter(|one| !one.retired)
         .map(|one| one.controller)
         .collect();
-    for controller in gone
+    for controller in active
         .into_iter()
         .filter(|id| !members.is_empty() && !is_member(*id))
     {
-        propose(cluster, Action::RetireSigners { controller }).await?;
+        propose(cluster, Action::RetireSigningKeys { controller }).await?;
     }
     Ok(())
 }
 
-fn listed(known: &[Signer], controller: u64) -> Option<PublicKey> {
-    let mut of = known
+fn active_key(known: &[TokenSigningKey], controller: u64) -> Option<PublicKey> {
+    let mut keys = known
         .iter()
         .filter(|one| one.controller == controller && !one.retired);
-    of.next().map(|one| one.key)
+    keys.next().map(|one| one.key)
 }
 
-async fn propose(cluster: &Cluster, action: Action) -> Result<(), Trouble> {
+async fn propose(cluster: &Cluster, action: Action) -> Result<(), ClusterError> {
     if let Err(refused) = cluster.propose(action).await? {
-        tracing::warn!(%refused, "the catalogue does not take a signing key");
+        tracing::warn!(%refused, "the catalogue rejected a signing key change");
     }
     Ok(())
 }
 
-/// The public key of a member, if it answers.
-async fn ask(cluster: &Cluster, member: &MemberInfo) -> Option<PublicKey> {
-    let asking = async {
-        let channel = cluster.dial(member, ANSWER).await?;
+/// Fetches the public key of a controller. Returns `None` if it does not respond with a valid key.
+async fn fetch_key(cluster: &Cluster, member: &MemberInfo) -> Option<PublicKey> {
+    let call = async {
+        let channel = cluster.dial(member, RESPONSE_TIMEOUT).await?;
         let request = KeyRequest {
             controller: member.peer.id,
         };
@@ -154,12 +159,12 @@ async fn ask(cluster: &Cluster, member: &MemberInfo) -> Option<PublicKey> {
         let public = <[u8; 32]>::try_from(reply.into_inner().public.as_slice());
         public
             .map(PublicKey)
-            .map_err(|_| Status::internal("its key has not 32 bytes"))
+            .map_err(|_| Status::internal("its key is not 32 bytes long"))
     };
-    match tokio::time::timeout(ANSWER, asking).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
         Ok(Ok(key)) => Some(key),
         Ok(Err(status)) => {
-            tracing::debug!(controller = %member.peer.name, reason = status.message(), "its signing key is not known yet");
+            tracing::debug!(controller = %member.peer.name, reason = status.message(), "cannot fetch the controller's signing key");
             None
         }
         Err(_) => None,

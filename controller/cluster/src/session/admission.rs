@@ -1,31 +1,32 @@
-//! Admission of a satellite's session: at most one machine is a node at any time.
+//! Admission of a satellite's session: at most one machine acts as a node at any time.
 //!
-//! A cloned machine has the certificate of its original, and a memory snapshot even has its boot id and process id.
-//! So the decision rests on liveness: a session whose satellite answers is never replaced, and the satellite that
-//! dialled meanwhile is a duplicate. A duplicate records that verdict and repeats it in each hello, so that it is also
-//! refused by the next leader and while the original is away. A machine that was never seen together with the original
-//! cannot be told from a reboot; it is admitted after [`takeover_delay`].
+//! A cloned machine has the certificate of its original, and a memory snapshot even has its boot id and
+//! process id. The decision is therefore based on liveness: a session whose satellite responds is never
+//! replaced, and a satellite that dials in the meantime is a duplicate. The duplicate stores that decision
+//! and repeats it in each hello, so it is also rejected by the next leader and while the original is offline.
+//! A machine that was never seen at the same time as the original cannot be distinguished from a reboot. It
+//! is admitted after [`takeover_delay`].
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use stor_catalogue::command::Seen;
-use stor_catalogue::{Action, Kind, Object, Refused, load, row};
+use stor_catalogue::command::ReportedNodeInfo;
+use stor_catalogue::{Action, Kind, Object, Rejected, load, row};
 use stor_pki::{Identity, KeyId};
 use stor_proto::satellite::Hello;
 use tonic::Status;
 
 use super::wire;
-use crate::cluster::{Claim, Cluster, Outgoing, Probed, trouble};
+use crate::cluster::{Claim, Cluster, Outgoing, ProbeResult, error_status};
 use crate::observed::LOST_AFTER;
 use crate::observed::duplicates::Machine;
 use crate::security::enrollment;
 
 /// A session that has missed three heartbeats may be replaced.
 const SESSION_SILENCE_LIMIT: Duration = Duration::from_secs(3);
-/// The wait for the answer to a probe. The dialling satellite gives up after two seconds.
+/// How long to wait for the response to a probe. The dialling satellite times out after two seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Characters of a process id that are kept.
+/// Maximum stored length of a process id, in characters.
 const MAX_PROCESS_ID: usize = 64;
 
 /// The authenticated other end of a session.
@@ -35,7 +36,8 @@ pub(super) struct Peer {
     pub(super) source: Option<IpAddr>,
 }
 
-/// Checks that the node is registered and that this machine may be it, then records what it says of itself.
+/// Checks that the node is registered and that this machine may act as it, then records its registration
+/// data.
 pub(super) async fn admit<'a>(
     cluster: &'a Cluster,
     hello: &'a Hello,
@@ -45,17 +47,17 @@ pub(super) async fn admit<'a>(
     let node = hello.node.as_str();
     let mut record_of_node = registered(cluster, node).await?;
     enrollment::check_key(cluster, &peer.who, &peer.key).await?;
-    let seen = wire::seen(hello);
+    let registration = wire::registration_data(hello);
     let machine = Machine {
         source: peer.source,
-        data_address: seen.data_address.clone(),
-        boot_id: seen.boot_id.clone(),
+        data_address: registration.data_address.clone(),
+        boot_id: registration.boot_id.clone(),
         process: hello.process.chars().take(MAX_PROCESS_ID).collect(),
     };
     let duplicates = &cluster.observed.duplicates;
-    // A satellite of release 0.1.0 does not record the verdict, so the leader has to recognise it.
+    // A satellite of release 0.1.0 does not store the decision, so the leader has to recognise it.
     if hello.duplicate || hello.process.is_empty() && duplicates.is_known(node, &machine, Instant::now()) {
-        return Err(refuse_duplicate(cluster, node, &machine));
+        return Err(reject_duplicate(cluster, node, &machine));
     }
     let busy = || {
         Status::unavailable(format!(
@@ -66,57 +68,59 @@ pub(super) async fn admit<'a>(
     if let Some(previous) = &previous {
         let left = SESSION_SILENCE_LIMIT.saturating_sub(previous.silence());
         match previous.probe(left.min(PROBE_TIMEOUT)).await {
-            Probed::Alive => return Err(refuse_duplicate(cluster, node, &machine)),
-            Probed::NoAnswer if previous.silence() < SESSION_SILENCE_LIMIT => return Err(busy()),
+            ProbeResult::Alive => return Err(reject_duplicate(cluster, node, &machine)),
+            ProbeResult::TimedOut if previous.silence() < SESSION_SILENCE_LIMIT => return Err(busy()),
             // That session may have changed the row.
-            Probed::NoAnswer | Probed::Ended => record_of_node = registered(cluster, node).await?,
+            ProbeResult::TimedOut | ProbeResult::Ended => record_of_node = registered(cluster, node).await?,
         }
     }
     let (row, silence) = record_of_node;
-    let delay = takeover_delay(&row, &seen);
+    let delay = takeover_delay(&row, &registration);
     if silence < delay && !duplicates.is_newly_enrolled(node) {
         return Err(Status::unavailable(format!(
-            "node {node} last ran with another boot id or data address; this machine is admitted when that one has \
-             been silent for {} s",
+            "node {node} last ran with a different boot id or data address; this machine is admitted after \
+             the previous one has been silent for {} s",
             delay.as_secs()
         )));
     }
     let claim = cluster.sessions.claim(node, out, previous.as_ref());
     let claim = claim.ok_or_else(busy)?;
-    record(cluster, &row, seen).await?;
+    record(cluster, &row, registration).await?;
     duplicates.admit(node, machine);
     Ok((row, claim))
 }
 
 /// The node's row, and how long the node has been silent.
 async fn registered(cluster: &Cluster, node: &str) -> Result<(row::Node, Duration), Status> {
-    let mut look = cluster.look().await.map_err(|t| trouble(cluster, &t))?;
-    let row = load::node(look.rows(), node).await;
-    let row = row.map_err(|e| trouble(cluster, &e.into()))?.ok_or_else(|| {
-        cluster.observed.stranger(node);
-        unregistered(node)
-    })?;
-    Ok((row, look.seen.silence(node)))
+    let mut view = cluster.read_view().await.map_err(|t| error_status(cluster, &t))?;
+    let row = load::node(view.rows(), node).await;
+    let row = row
+        .map_err(|e| error_status(cluster, &e.into()))?
+        .ok_or_else(|| {
+            cluster.observed.record_unregistered(node);
+            unregistered(node)
+        })?;
+    Ok((row, view.observations.silence(node)))
 }
 
 fn unregistered(node: &str) -> Status {
     Status::not_found(format!(
-        "there is no node {node}; register it first: storctl node create {node} ADDRESS"
+        "node {node} not found; register it first: storctl node create {node} ADDRESS"
     ))
 }
 
-/// `ALREADY_EXISTS` is the verdict that the satellite records.
-fn refuse_duplicate(cluster: &Cluster, node: &str, machine: &Machine) -> Status {
-    cluster.observed.duplicates.refuse(node, machine, Instant::now());
+/// Rejects a duplicate. The satellite stores the decision when it receives `ALREADY_EXISTS`.
+fn reject_duplicate(cluster: &Cluster, node: &str, machine: &Machine) -> Status {
+    cluster.observed.duplicates.reject(node, machine, Instant::now());
     Status::already_exists(format!(
         "another machine runs as node {node}, with the same key; stop this satellite, or make this machine the node \
          with a new join token: storctl node token {node}"
     ))
 }
 
-/// How long the recorded machine must have been silent before this one takes its place. It gives the recorded machine
-/// the time to dial a new leader or to come back from a short outage.
-fn takeover_delay(row: &row::Node, seen: &Seen) -> Duration {
+/// How long the recorded machine must have been silent before a new machine replaces it. The delay gives the
+/// recorded machine time to dial a new leader or to recover from a short outage.
+fn takeover_delay(row: &row::Node, registration: &ReportedNodeInfo) -> Duration {
     let Some(boot_id) = &row.boot_id else {
         return Duration::ZERO;
     };
@@ -126,36 +130,47 @@ fn takeover_delay(row: &row::Node, seen: &Seen) -> Duration {
             .map_or(address.as_str(), |(host, _)| host);
         host.trim_matches(['[', ']']) == row.address.trim_matches(['[', ']'])
     };
-    match (*boot_id == seen.boot_id, row.data_address == seen.data_address) {
+    match (
+        *boot_id == registration.boot_id,
+        row.data_address == registration.data_address,
+    ) {
         (true, true) => Duration::ZERO,
-        (false, false) if !seen.data_address.as_ref().is_some_and(is_registered_host) => LOST_AFTER,
+        (false, false) if !registration.data_address.as_ref().is_some_and(is_registered_host) => LOST_AFTER,
         _ => SESSION_SILENCE_LIMIT,
     }
 }
 
-/// Writes what the satellite says of itself to the catalogue, if it has changed.
-async fn record(cluster: &Cluster, row: &row::Node, seen: Seen) -> Result<(), Status> {
-    let same = row.data_address == seen.data_address
-        && row.version.as_ref() == Some(&seen.version)
-        && row.boot_id.as_ref() == Some(&seen.boot_id)
-        && row.transports == seen.transports;
+/// Writes the satellite's registration data to the catalogue if it has changed.
+async fn record(cluster: &Cluster, row: &row::Node, registration: ReportedNodeInfo) -> Result<(), Status> {
+    let same = row.data_address == registration.data_address
+        && row.version.as_ref() == Some(&registration.version)
+        && row.boot_id.as_ref() == Some(&registration.boot_id)
+        && row.transports == registration.transports;
     if same {
         return Ok(());
     }
-    if !cluster.sessions.news.take(&row.name, Instant::now()) {
+    if !cluster
+        .sessions
+        .registration_limiter
+        .try_acquire(&row.name, Instant::now())
+    {
         return Err(Status::resource_exhausted(format!(
-            "node {} says something else of itself each time it connects (its version, boot, address or transports): once a \
-             minute is enough; do several machines run under its name?",
+            "node {} changes its registration data (version, boot id, address or transports) too often; \
+             the limit is once per minute; check whether several machines run under this name",
             row.name
         )));
     }
-    let action = Action::NodeSeen {
+    let action = Action::NodeReported {
         name: row.name.clone(),
-        seen,
+        info: registration,
     };
-    match cluster.propose(action).await.map_err(|t| trouble(cluster, &t))? {
+    match cluster
+        .propose(action)
+        .await
+        .map_err(|t| error_status(cluster, &t))?
+    {
         Ok(_) => Ok(()),
-        Err(Refused::NoSuch {
+        Err(Rejected::NotFound {
             object: Object { kind: Kind::Node, .. },
         }) => Err(unregistered(&row.name)),
         Err(refused) => Err(Status::failed_precondition(refused.to_string())),

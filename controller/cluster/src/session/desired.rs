@@ -1,18 +1,21 @@
-//! What a node should hold, from the catalogue.
+//! The desired state of a node, built from the catalogue.
 
 use sqlx::SqliteConnection;
-use stor_catalogue::load::{self, Which};
-use stor_catalogue::row::{Attachment, PoolOn, ReplicaPhase, Signer, Tombstone, Volume};
+use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::row::{Attachment, NodePool, ReplicaPhase, TokenSigningKey, Tombstone, Volume};
 use stor_catalogue::scrub::Scrub;
-use stor_catalogue::snapshot::{self, Copy, CopyPhase, Snapshot, SnapshotPhase, Source};
+use stor_catalogue::snapshot::{
+    self, Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase, Source,
+};
 use stor_proto::satellite as proto;
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::{MemberState, VolumeRow};
+use stor_replication::volume_row::{SyncState, VolumeRow};
 
 use super::wire::{self, Addresses};
 use crate::security::attach_tokens::Issuer;
 
-/// Loads the desired state of a node, with its rights; `None` when the node is not registered.
+/// Loads the desired state of a node, including its attach tokens. Returns `None` if the node is not
+/// registered.
 pub async fn load(
     conn: &mut SqliteConnection,
     node: &str,
@@ -22,29 +25,31 @@ pub async fn load(
         return Ok(None);
     };
     let pools = load::pools_on(conn, node).await?;
-    let volumes = load::volumes_which(conn, Which::On(node)).await?;
+    let volumes = load::volumes_matching(conn, VolumeFilter::Node(node)).await?;
     let tombstones = load::tombstones(conn, Some(node)).await?;
     let addresses = addresses(conn).await?;
     let mut desired = desired(node, row.desired, pools, &volumes, &addresses);
     desired.replicas.extend(tombstones.iter().map(removal));
-    let snapshots = snapshot::snapshots(conn, snapshot::Which::On(node)).await?;
+    let snapshots = snapshot::snapshots(conn, snapshot::SnapshotFilter::Node(node)).await?;
     let sources = snapshot::sources_on(conn, node).await?;
     add_snapshots(&mut desired, node, &snapshots, &sources);
-    add_recopies(&mut desired, &snapshots, (node, &addresses), issuer);
-    desired.keys = load::signers(conn).await?.iter().map(key).collect();
+    add_snapshot_rebuilds(&mut desired, &snapshots, (node, &addresses), issuer);
+    desired.keys = load::signing_keys(conn).await?.iter().map(key).collect();
     for volume in &volumes {
         let id = volume.row.volume.to_string();
         let mut engines = desired
             .engines
             .iter_mut()
             .filter_map(|engine| engine.volume.as_mut());
-        if let Some(told) = engines.find(|told| told.volume_id == id) {
-            told.right = right(volume, &volume.row, issuer);
+        if let Some(entry) = engines.find(|entry| entry.volume_id == id) {
+            entry.attach_token = attach_token(volume, &volume.row, issuer);
         }
     }
-    let history = load::history(conn).await?;
-    desired.history = history.map(|history| history.id.to_string()).unwrap_or_default();
-    desired.keep = load::keeps(conn).await?;
+    let timeline = load::timeline(conn).await?;
+    desired.timeline = timeline
+        .map(|timeline| timeline.id.to_string())
+        .unwrap_or_default();
+    desired.keep = load::must_retain(conn).await?;
     desired.cluster = load::cluster_id(conn)
         .await?
         .map(|id| id.to_string())
@@ -52,43 +57,45 @@ pub async fn load(
     Ok(Some(desired))
 }
 
-/// Copies of snapshots on the node, the snapshot each of its engines is to make, and what new replicas begin as.
+/// Adds the node's snapshot replicas, the next snapshot for each of its engines, and the source snapshots of
+/// new replicas.
 fn add_snapshots(desired: &mut proto::Desired, node: &str, snapshots: &[Snapshot], sources: &[Source]) {
     for one in snapshots {
-        let making = one.phase == SnapshotPhase::Creating;
-        for (replica, copy) in one.copies.iter().filter(|(_, copy)| copy.node == node) {
-            desired.snapshots.push(proto::SnapshotCopy {
+        let creating = one.phase == SnapshotPhase::Creating;
+        for (replica, copy) in one.replicas.iter().filter(|(_, copy)| copy.node == node) {
+            desired.snapshots.push(proto::SnapshotReplica {
                 volume_id: one.volume.to_string(),
                 snapshot_id: one.id.to_string(),
                 replica: replica.0,
                 pool: copy.pool.clone(),
-                may_make: making && copy.phase == CopyPhase::Creating,
-                delete: copy.phase == CopyPhase::Deleting,
-                recopy: None,
+                may_create: creating && copy.phase == SnapshotReplicaPhase::Creating,
+                delete: copy.phase == SnapshotReplicaPhase::Deleting,
+                rebuild: None,
                 size_bytes: one.size,
             });
         }
         let id = one.volume.to_string();
-        let of = |engine: &&mut proto::Engine| {
+        let is_match = |engine: &&mut proto::Engine| {
             engine
                 .volume
                 .as_ref()
                 .is_some_and(|volume| volume.volume_id == id)
         };
-        // They come in the order in which they were asked for: the first is made first.
-        if let Some(engine) = desired.engines.iter_mut().find(of)
+        // Snapshots are sorted by request time, so the oldest is taken first.
+        if let Some(engine) = desired.engines.iter_mut().find(is_match)
             && !engine.forwards
-            && making
+            && creating
             && engine.snapshot_id.is_empty()
         {
             engine.snapshot_id = one.id.to_string();
-            engine.snapshot_hold = one.holds();
+            engine.snapshot_hold = one.awaits_commit();
         }
     }
     for source in sources {
-        let (volume, number) = (source.of.0.to_string(), source.of.1.0);
-        let of = |replica: &&mut proto::Replica| replica.volume_id == volume && replica.replica == number;
-        if let Some(replica) = desired.replicas.iter_mut().find(of) {
+        let (volume, number) = (source.target.0.to_string(), source.target.1.0);
+        let is_match =
+            |replica: &&mut proto::Replica| replica.volume_id == volume && replica.replica == number;
+        if let Some(replica) = desired.replicas.iter_mut().find(is_match) {
             replica.source = Some(proto::SnapshotSource {
                 volume_id: source.volume.to_string(),
                 snapshot_id: source.snapshot.to_string(),
@@ -98,8 +105,8 @@ fn add_snapshots(desired: &mut proto::Desired, node: &str, snapshots: &[Snapshot
     }
 }
 
-/// Of what, and with what right, copies on the node are made anew.
-fn add_recopies(
+/// Adds the sources and the token for each snapshot replica that the node must rebuild.
+fn add_snapshot_rebuilds(
     desired: &mut proto::Desired,
     snapshots: &[Snapshot],
     (node, addresses): (&str, &Addresses),
@@ -107,52 +114,55 @@ fn add_recopies(
 ) {
     for one in snapshots.iter().filter(|one| one.phase == SnapshotPhase::Ready) {
         let id = one.id.to_string();
-        let new = |(_, copy): &(&ReplicaId, &Copy)| copy.node == node && copy.phase == CopyPhase::Creating;
-        for (replica, _) in one.copies.iter().filter(new) {
-            let kept = one
-                .copies
+        let new = |(_, copy): &(&ReplicaId, &SnapshotReplica)| {
+            copy.node == node && copy.phase == SnapshotReplicaPhase::Creating
+        };
+        for (replica, _) in one.replicas.iter().filter(new) {
+            let ready = one
+                .replicas
                 .iter()
-                .filter(|(_, copy)| copy.phase == CopyPhase::Ready);
-            let sources = kept.filter_map(|(replica, copy)| {
-                Some(proto::CopySource {
+                .filter(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready);
+            let sources = ready.filter_map(|(replica, copy)| {
+                Some(proto::RebuildSource {
                     replica: replica.0,
                     address: addresses.get(&copy.node)?.clone(),
                     node: copy.node.clone(),
                 })
             });
-            let recopy = proto::Recopy {
+            let rebuild = proto::SnapshotRebuild {
                 size_bytes: one.size,
                 sources: sources.collect(),
-                right: issuer.copy_right(one.id).bytes().to_vec(),
+                attach_token: issuer.snapshot_token(one.id).bytes().to_vec(),
             };
-            let mut told = desired.snapshots.iter_mut();
-            if let Some(told) = told.find(|told| told.snapshot_id == id && told.replica == replica.0) {
-                told.recopy = Some(recopy);
+            let mut entry = desired.snapshots.iter_mut();
+            if let Some(entry) = entry.find(|entry| entry.snapshot_id == id && entry.replica == replica.0) {
+                entry.rebuild = Some(rebuild);
             }
         }
     }
 }
 
-/// The right to the epoch of a row of `volume`, as it is told, or that of a guest; empty for whoever has neither.
-pub(super) fn right(volume: &Volume, row: &VolumeRow, issuer: Issuer<'_>) -> Vec<u8> {
+/// The encoded attach token for the epoch of `row`, or the token of a secondary. Empty if the node is neither
+/// the primary nor a secondary.
+pub(super) fn attach_token(volume: &Volume, row: &VolumeRow, issuer: Issuer<'_>) -> Vec<u8> {
     let read_only = volume
         .attachment
         .as_ref()
         .is_some_and(|attachment| attachment.read_only);
-    let right = issuer
-        .right(row, read_only)
-        .or_else(|| issuer.guest_right(volume));
-    right.unwrap_or_default().bytes().to_vec()
+    let token = issuer
+        .attach_token(row, read_only)
+        .or_else(|| issuer.secondary_token(volume));
+    token.unwrap_or_default().bytes().to_vec()
 }
 
-fn key(signer: &Signer) -> proto::SigningKey {
+fn key(signer: &TokenSigningKey) -> proto::SigningKey {
     proto::SigningKey {
         public: signer.key.0.to_vec(),
         retired: signer.retired,
     }
 }
 
-/// Where the nodes' replica servers are.
+/// Loads the address of each node's replica server.
 pub async fn addresses(conn: &mut SqliteConnection) -> Result<Addresses, sqlx::Error> {
     let nodes = load::nodes(conn).await?;
     Ok(nodes
@@ -161,11 +171,11 @@ pub async fn addresses(conn: &mut SqliteConnection) -> Result<Addresses, sqlx::E
         .collect())
 }
 
-/// The desired state of `node` from its rows.
+/// Builds the desired state of `node` from its rows.
 pub fn desired(
     node: &str,
     revision: u64,
-    pools: Vec<PoolOn>,
+    pools: Vec<NodePool>,
     volumes: &[Volume],
     addresses: &Addresses,
 ) -> proto::Desired {
@@ -177,12 +187,12 @@ pub fn desired(
             .iter()
             .filter_map(|volume| engine(node, volume, addresses))
             .collect(),
-        // The keys come with the rights, by whoever gives them.
+        // `load` adds the signing keys together with the attach tokens.
         ..proto::Desired::default()
     }
 }
 
-fn pool(row: PoolOn) -> proto::Pool {
+fn pool(row: NodePool) -> proto::Pool {
     let devices = row.devices.into_iter().map(|device| proto::PoolDevice {
         path: device.path,
         size_bytes: device.size,
@@ -193,9 +203,9 @@ fn pool(row: PoolOn) -> proto::Pool {
             boot_id: identity.boot_id,
             number: identity.number,
         }),
-        consent: device.consent.map(|consent| proto::Consent {
-            shown: consent.shown,
-            content: consent.content,
+        wipe_confirmation: device.wipe_confirmation.map(|consent| proto::WipeConfirmation {
+            confirmed_reason: consent.in_use_reason,
+            fingerprint: consent.fingerprint,
         }),
     });
     proto::Pool {
@@ -203,7 +213,7 @@ fn pool(row: PoolOn) -> proto::Pool {
         kind: row.kind.word().to_owned(),
         path: row.dir,
         devices: devices.collect(),
-        make: !row.ready,
+        create: !row.ready,
         adopt: row.adopt,
         revision: if row.ready { 0 } else { row.revision },
         replaces: row.replaced && !row.ready,
@@ -217,27 +227,29 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
         .iter()
         .filter(move |(_, member)| member.node == node)
         .filter_map(|(id, member)| {
-            let place = volume.places.get(id)?;
+            let location = volume.locations.get(id)?;
             Some(proto::Replica {
                 volume_id: volume.row.volume.to_string(),
                 volume_name: volume.name.clone(),
                 replica: id.0,
-                pool: place.pool.clone(),
-                // They grow before the volume does.
+                pool: location.pool.clone(),
+                // Replicas grow before the volume does.
                 size_bytes: volume.row.size.max(volume.grow_to.unwrap_or(0)),
                 lineage: volume.row.lineage.to_string(),
-                // What was to be made before a restore may have been made, used and deleted since.
-                create: place.phase == ReplicaPhase::Creating && !volume.doubt,
-                in_sync: place.phase == ReplicaPhase::Creating
-                    && !volume.doubt
-                    && member.state == MemberState::InSync,
-                delete: place.phase == ReplicaPhase::Deleting,
+                // After a catalogue restore, a replica recorded as being created may since have been created,
+                // used and deleted.
+                create: location.phase == ReplicaPhase::Creating && !volume.unverified,
+                in_sync: location.phase == ReplicaPhase::Creating
+                    && !volume.unverified
+                    && member.state == SyncState::InSync,
+                delete: location.phase == ReplicaPhase::Deleting,
                 source: None,
             })
         })
 }
 
-/// What is left of a deleted volume is to be removed like any replica; what a volume may need again is served as before.
+/// The desired state for a tombstone. The replica is deleted, unless it is held because its volume may need
+/// it again. A held replica is served as before.
 fn removal(tombstone: &Tombstone) -> proto::Replica {
     proto::Replica {
         volume_id: tombstone.volume.to_string(),
@@ -258,45 +270,45 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
     let attachment = if owns {
         volume.attachment.as_ref()?
     } else {
-        volume.guests.get(node)?
+        volume.secondaries.get(node)?
     };
-    let guest = |(node, is): (&String, &Attachment)| proto::Guest {
+    let secondary = |(node, attached): (&String, &Attachment)| proto::Secondary {
         node: node.clone(),
-        attachment: is.number,
-        read_only: is.read_only,
+        attachment: attached.number,
+        read_only: attached.read_only,
     };
     Some(proto::Engine {
         attachment: attachment.number,
         forwards: !owns,
-        guests: if owns {
-            volume.guests.iter().map(guest).collect()
+        secondaries: if owns {
+            volume.secondaries.iter().map(secondary).collect()
         } else {
             Vec::new()
         },
         transport: attachment.transport.clone(),
         read_only: attachment.read_only,
-        stop: attachment.detaching && !volume.doubt,
+        stop: attachment.detaching && !volume.unverified,
         snapshot_id: String::new(),
         snapshot_hold: false,
         scrub: volume
             .scrub
             .as_ref()
             .filter(|_| owns)
-            .and_then(Scrub::ask)
-            .map(|ask| proto::Scrub {
-                run: ask.run.0,
-                from: ask.from,
-                reports: ask.reports,
-                found: ask.found,
-                rate: ask.rate,
-                mend: ask.mend,
-                prefer: ask.prefer.map(|replica| replica.0),
+            .and_then(Scrub::request)
+            .map(|request| proto::Scrub {
+                run: request.run.0,
+                from: request.from,
+                reports: request.reports,
+                found: request.found,
+                rate: request.rate,
+                repair: request.repair,
+                prefer: request.prefer.map(|replica| replica.0),
             }),
         volume: Some(proto::Volume {
-            blank: volume.blank,
+            blank: volume.unformatted,
             ..wire::volume(&volume.row, &volume.name, addresses)
         }),
-        most_requests: volume.limits.requests.unwrap_or(0),
-        most_bytes: volume.limits.bytes.unwrap_or(0),
+        max_iops: volume.limits.requests.unwrap_or(0),
+        max_bytes_per_second: volume.limits.bytes.unwrap_or(0),
     })
 }

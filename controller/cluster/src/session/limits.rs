@@ -1,4 +1,5 @@
-//! How much a node may have the controllers hold and write, whatever it sends: the machine of a tenant's node is the tenant's.
+//! Message size limits for sessions. They bound what a node can make the controllers buffer and write,
+//! because a tenant's node is under the tenant's control.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use stor_catalogue::load;
 use stor_pki::Caller;
-use stor_proto::LARGEST_SESSION_MESSAGE;
+use stor_proto::MAX_SESSION_MESSAGE_BYTES;
 use stor_proto::satellite::satellites_server::SatellitesServer;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -17,51 +18,53 @@ use tonic::server::NamedService;
 
 use crate::cluster::Cluster;
 
-/// Largest message of a tenant's node, in bytes. It tells of what is attached there, some 400 bytes for each volume. What is read of
-/// a hostile message takes up to 200 times its size for a moment.
-const OF_A_TENANT: usize = 512 << 10;
+/// Maximum message size for a tenant's node, in bytes. Such a node reports only its attachments, about 400
+/// bytes per volume. Decoding a hostile message can briefly use up to 200 times its size in memory.
+const MAX_TENANT_MESSAGE_BYTES: usize = 512 << 10;
 
-/// The service of sessions, with the largest message that each caller may send.
+/// The session service, with a message size limit that depends on the caller.
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct SizeLimitedService {
     cluster: Arc<Cluster>,
     own: SatellitesServer<super::Service>,
-    others: SatellitesServer<super::Service>,
+    tenant: SatellitesServer<super::Service>,
 }
 
-impl Measured {
-    /// The service for a server of tonic.
+impl SizeLimitedService {
+    /// Creates the service for a tonic server.
     pub fn new(cluster: Arc<Cluster>) -> Self {
         let service = Arc::new(super::Service {
             cluster: Arc::clone(&cluster),
-            ended: Arc::default(),
+            close_log: Arc::default(),
         });
-        let taking = |most| SatellitesServer::from_arc(Arc::clone(&service)).max_decoding_message_size(most);
+        let with_limit =
+            |max_size| SatellitesServer::from_arc(Arc::clone(&service)).max_decoding_message_size(max_size);
         Self {
-            own: taking(LARGEST_SESSION_MESSAGE),
-            others: taking(OF_A_TENANT),
+            own: with_limit(MAX_SESSION_MESSAGE_BYTES),
+            tenant: with_limit(MAX_TENANT_MESSAGE_BYTES),
             cluster,
         }
     }
 }
 
-/// Whether it is a node of the cluster's own. By what this controller knows: one that it has not heard of yet holds nothing much.
-async fn is_own(cluster: &Cluster, caller: Option<&Caller>) -> bool {
+/// Whether the caller is one of the cluster's own nodes, not a tenant's. A local read is sufficient: a node
+/// that is too new to be in the local catalogue has little to report.
+async fn is_cluster_node(cluster: &Cluster, caller: Option<&Caller>) -> bool {
     let Some(who) = caller.and_then(Caller::identity) else {
         return false;
     };
-    let Ok(mut look) = cluster.look_local().await else {
+    let Ok(mut view) = cluster.local_read_view().await else {
         return false;
     };
-    let row = load::node(look.rows(), &who.name).await;
+    let row = load::node(view.rows(), &who.name).await;
     row.is_ok_and(|row| row.is_some_and(|row| row.tenant.is_none()))
 }
 
-impl NamedService for Measured {
+impl NamedService for SizeLimitedService {
     const NAME: &'static str = SatellitesServer::<super::Service>::NAME;
 }
 
-impl Service<Request<Body>> for Measured {
+impl Service<Request<Body>> for SizeLimitedService {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
@@ -71,13 +74,13 @@ impl Service<Request<Body>> for Measured {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Self { cluster, own, others } = self.clone();
+        let Self { cluster, own, tenant } = self.clone();
         async move {
             let caller = request.extensions().get::<Caller>().cloned();
-            let mut service = if is_own(&cluster, caller.as_ref()).await {
+            let mut service = if is_cluster_node(&cluster, caller.as_ref()).await {
                 own
             } else {
-                others
+                tenant
             };
             service.call(request).await
         }

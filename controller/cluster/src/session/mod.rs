@@ -1,11 +1,12 @@
-//! The sessions of satellites: one gRPC stream each, dialled by the satellite, served by the leader only.
+//! Satellite sessions: one gRPC stream per satellite, dialled by the satellite and served only by the leader.
 //!
 //! ```text
-//! Hello ──► known node? ──► Welcome, Desired ──► Status in, Desired out when it changed, Requests answered
+//! Hello ──► known node? ──► Welcome, Desired ──► Status in, Desired out on change, responses to Requests
 //! ```
 //!
-//! A second session of a node replaces the first only if that one is dead (see `admission`). When leadership is lost,
-//! all sessions end, so that satellites dial the new leader. Nothing in a session is state: it can end at any moment.
+//! A second session of a node replaces the first only if the first is dead (see `admission`). When leadership
+//! is lost, all sessions close, so that the satellites dial the new leader. A session holds no durable state
+//! and may close at any moment.
 
 mod admission;
 pub mod desired;
@@ -26,7 +27,8 @@ use stor_pki::{Caller, KeyId, Role};
 use stor_proto::Features;
 use stor_proto::satellite::satellites_server::Satellites;
 use stor_proto::satellite::{
-    Believe, Desired, FindChanges, FromController, FromSatellite, Welcome, from_controller, from_satellite,
+    Desired, FindChangedBlocks, FromController, FromSatellite, TrustUpdate, Welcome, from_controller,
+    from_satellite,
 };
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::StreamExt;
@@ -34,43 +36,45 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-pub use limits::Measured;
-pub use notify::follow_desired;
+pub use limits::SizeLimitedService;
+pub use notify::watch_desired_state;
 
 use self::admission::Peer;
-use crate::cluster::{Claim, Cluster, Liveness, Outgoing, https, not_leader, now, trouble};
-use crate::observed::{HEARTBEAT, Heard};
+use crate::cluster::{Claim, Cluster, Liveness, Outgoing, error_status, https, not_leader, now};
+use crate::observed::{HEARTBEAT, NodeReport};
 use crate::security::attach_tokens::{self, Issuer};
 use crate::security::ca_rotation;
 use stor_catalogue::load;
-use stor_catalogue::row::History;
+use stor_catalogue::row::Timeline;
 use stor_host::log_limit::SharedLogLimiter;
 
-/// Version of the protocol spoken.
+/// Version of the session protocol.
 const PROTOCOL: u32 = 1;
-/// Messages waiting to be sent to one satellite. Desired states are coalesced, so that only answers queue.
-const OUTGOING: usize = 64;
-/// Requests of one satellite answered at the same time.
-const REQUESTS: usize = 256;
-/// The same of a tenant's node, which may have so many more only after [`TURN`]: each can be an entry of the log that all controllers
-/// write. Enough for as many volumes as such a node has when a storage node dies.
-const REQUESTS_OF_A_TENANT: usize = 64;
-const TURN: Duration = Duration::from_secs(1);
-/// A satellite that does not say hello, or does not take a message, in this time is dropped.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Between looks whether the satellite's rights are to be renewed.
-const RENEW_LOOK: Duration = Duration::from_secs(5);
-/// A session without any message for this long is dead: its satellite is gone or stuck.
-const SILENCE: Duration = Duration::from_secs(15);
-/// Set in the id of a [`FindChanges`] that is a liveness probe. Satellites of every release answer that message.
-const PROBE: u64 = 1 << 63;
+/// Capacity of the send queue for one satellite. Desired states are coalesced, so only responses accumulate.
+const SEND_QUEUE_CAPACITY: usize = 64;
+/// Maximum number of concurrent requests of one satellite.
+const MAX_REQUESTS: usize = 256;
+/// Maximum number of requests of a tenant's node per [`TENANT_REQUEST_WINDOW`]. Each request can become a log
+/// entry that all controllers write. The limit is enough for all volumes of such a node when a storage node
+/// fails.
+const MAX_TENANT_REQUESTS: usize = 64;
+const TENANT_REQUEST_WINDOW: Duration = Duration::from_secs(1);
+/// A satellite that does not send its hello, or does not accept a message, within this time is disconnected.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval of the check whether the satellite's attach tokens need renewal.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A session without any message for this long is dead: its satellite has stopped or hangs.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Set in the id of a [`FindChanges`] that is a liveness probe. Satellites of every release respond to that
+/// message.
+const PROBE_FLAG: u64 = 1 << 63;
 
-/// The gRPC service; see [`Measured`].
+/// The gRPC session service. [`SizeLimitedService`] wraps it.
 #[derive(Clone, Debug)]
 pub struct Service {
     cluster: Arc<Cluster>,
-    /// Why sessions ended.
-    ended: Arc<SharedLogLimiter>,
+    /// Rate limiter for log messages about closed sessions.
+    close_log: Arc<SharedLogLimiter>,
 }
 
 #[tonic::async_trait]
@@ -81,7 +85,7 @@ impl Satellites for Service {
         &self,
         request: Request<Streaming<FromSatellite>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        if !self.cluster.leads() {
+        if !self.cluster.is_leader() {
             return Err(not_leader(&self.cluster));
         }
         let source = request.extensions().get::<Caller>().and_then(Caller::address);
@@ -90,12 +94,12 @@ impl Satellites for Service {
             key: Caller::key_of(&request),
             source: source.map(|source| source.ip().to_canonical()),
         };
-        let (out, receiver) = mpsc::channel(OUTGOING);
-        let (cluster, ended) = (Arc::clone(&self.cluster), Arc::clone(&self.ended));
+        let (out, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
+        let (cluster, close_log) = (Arc::clone(&self.cluster), Arc::clone(&self.close_log));
         tokio::spawn(async move {
             if let Err(status) = run(&cluster, &peer, request.into_inner(), &out).await {
-                // Of a node that is refused; others end for reasons of their own.
-                let refused = matches!(
+                // Only rejections repeat with every redial, so only they are rate-limited in the log.
+                let rejected = matches!(
                     status.code(),
                     Code::NotFound
                         | Code::FailedPrecondition
@@ -103,23 +107,23 @@ impl Satellites for Service {
                         | Code::AlreadyExists
                         | Code::Unavailable
                 );
-                let times = if refused {
-                    ended.admit(status.message())
+                let times = if rejected {
+                    close_log.admit(status.message())
                 } else {
                     Some(1)
                 };
                 if let Some(times) = times {
-                    tracing::info!(code = ?status.code(), reason = status.message(), times, "a satellite's session ended");
+                    tracing::info!(code = ?status.code(), reason = status.message(), times, "satellite session closed");
                 }
-                // Best effort: the satellite may be what is gone.
-                let _closed = tokio::time::timeout(PATIENCE, out.send(Err(status))).await;
+                // Best effort: the satellite may have disconnected already.
+                let _closed = tokio::time::timeout(MESSAGE_TIMEOUT, out.send(Err(status))).await;
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }
 
-/// Where satellites reach the controllers.
+/// The URLs at which satellites reach the controllers.
 fn controllers(cluster: &Cluster) -> Vec<String> {
     let members = cluster.raft.members().into_iter();
     members.map(|member| https(&member.peer.peer_address)).collect()
@@ -131,9 +135,9 @@ async fn run(
     mut incoming: Streaming<FromSatellite>,
     out: &Outgoing,
 ) -> Result<(), Status> {
-    let first = tokio::time::timeout(PATIENCE, incoming.next())
+    let first = tokio::time::timeout(MESSAGE_TIMEOUT, incoming.next())
         .await
-        .map_err(|_| Status::deadline_exceeded("no hello in time"))?;
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for the hello message"))?;
     let hello = match first {
         Some(Ok(FromSatellite {
             kind: Some(from_satellite::Kind::Hello(hello)),
@@ -144,7 +148,8 @@ async fn run(
     };
     if hello.protocol != PROTOCOL {
         let message = format!(
-            "the satellite speaks protocol {}, this controller {PROTOCOL}; install the same version on both",
+            "the satellite uses protocol {}, but this controller uses protocol {PROTOCOL}; install the \
+             same version on both",
             hello.protocol
         );
         return Err(Status::failed_precondition(message));
@@ -152,72 +157,74 @@ async fn run(
     let Peer { who, key, .. } = peer;
     if who.name != hello.node {
         return Err(Status::permission_denied(format!(
-            "{who} can't speak for node {}",
+            "{who} is not authorized to act as node {}",
             hello.node
         )));
     }
     let (row, mut claim) = admission::admit(cluster, &hello, peer, out).await?;
-    tracing::info!(node = %hello.node, version = %hello.version, "a satellite is connected");
+    tracing::info!(node = %hello.node, version = %hello.version, "satellite connected");
     let session = Session {
         cluster,
         node: &hello.node,
         key,
         features: Features::shared_with(hello.features),
-        foreign: row.tenant.is_some(),
+        is_tenant_node: row.tenant.is_some(),
         out,
         requests: Arc::new(Semaphore::new(if row.tenant.is_some() {
-            REQUESTS_OF_A_TENANT
+            MAX_TENANT_REQUESTS
         } else {
-            REQUESTS
+            MAX_REQUESTS
         })),
         stuck: CancellationToken::new(),
         sent: None,
-        believe: None,
-        keep: false,
-        turn: Seconds::default(),
+        sent_trust: None,
+        retain: false,
+        token_period: Seconds::default(),
     };
     session.serve(incoming, &mut claim).await
 }
 
-/// The history of the catalogue. It never changes while a controller runs: a restore makes another cluster.
-async fn history(cluster: &Cluster) -> Result<History, Status> {
-    let mut look = cluster.look().await.map_err(|t| trouble(cluster, &t))?;
-    load::history(look.rows())
+/// Loads the catalogue's timeline. It never changes while a controller runs, because a restore creates a new
+/// Raft cluster.
+async fn load_timeline(cluster: &Cluster) -> Result<Timeline, Status> {
+    let mut view = cluster.read_view().await.map_err(|t| error_status(cluster, &t))?;
+    load::timeline(view.rows())
         .await
-        .map_err(|e| trouble(cluster, &e.into()))?
-        .ok_or_else(|| Status::unavailable("the cluster is just being made"))
+        .map_err(|e| error_status(cluster, &e.into()))?
+        .ok_or_else(|| Status::unavailable("the cluster is still being initialized"))
 }
 
 struct Session<'a> {
     cluster: &'a Arc<Cluster>,
     node: &'a str,
-    /// With which it came.
+    /// The key that the satellite authenticated with.
     key: &'a KeyId,
-    /// What both sides support.
+    /// The features that both sides support.
     features: Features,
-    /// It is a tenant's.
-    foreign: bool,
+    /// Whether the node belongs to a tenant.
+    is_tenant_node: bool,
     out: &'a Outgoing,
     requests: Arc<Semaphore>,
-    /// An answer was not taken.
+    /// Cancelled when sending a response times out.
     stuck: CancellationToken,
-    /// What the satellite was last told, without its revision.
+    /// The desired state that was sent last, without its revision.
     sent: Option<Desired>,
-    /// Whom it was last told to believe: a digest, and whether it is to keep what it knows besides.
-    believe: Option<(String, bool)>,
-    /// The catalogue was restored and may not know all.
-    keep: bool,
-    /// The turn of the rights it was told.
-    turn: Seconds,
+    /// The digest of the trust bundle that was sent last, and whether the satellite had to retain its own
+    /// revocations.
+    sent_trust: Option<(String, bool)>,
+    /// Whether the catalogue was restored and may be incomplete, so that the satellite must retain its state.
+    retain: bool,
+    /// The renewal period of the attach tokens that were sent last.
+    token_period: Seconds,
 }
 
-/// What a session wakes up for.
+/// The events that wake a session.
 enum Wake {
     Message(Option<Result<Box<FromSatellite>, Status>>),
-    Touched,
+    DesiredChanged,
     Probe,
-    Time,
-    Papers,
+    Tick,
+    CredentialsChanged,
     NotLeader,
     Replaced,
     Silent,
@@ -232,22 +239,22 @@ impl Session<'_> {
         claim: &mut Claim<'_>,
     ) -> Result<(), Status> {
         let mut leadership = self.cluster.raft.leadership();
-        let history = history(self.cluster).await?;
+        let timeline = load_timeline(self.cluster).await?;
         let mut welcome = Welcome {
             controllers: controllers(self.cluster),
             heartbeat_ms: u32::try_from(HEARTBEAT.as_millis()).unwrap_or(u32::MAX),
-            generation: history.generation,
-            history: history.id.to_string(),
+            generation: timeline.generation,
+            timeline: timeline.id.to_string(),
             features: self.features.bits(),
         };
         self.send(from_controller::Kind::Welcome(welcome.clone())).await?;
-        let mut papers = self.cluster.papers.changes();
-        self.keep = history.unsettled;
-        self.send_believe().await?;
+        let mut credentials = self.cluster.credentials.changes();
+        self.retain = timeline.in_recovery;
+        self.send_trust_bundle().await?;
         self.send_desired().await?;
-        let mut time = tokio::time::interval(RENEW_LOOK);
+        let mut time = tokio::time::interval(RENEWAL_CHECK_INTERVAL);
         time.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut heard = tokio::time::Instant::now();
+        let mut received = tokio::time::Instant::now();
         loop {
             let wake = tokio::select! {
                 biased;
@@ -256,156 +263,178 @@ impl Session<'_> {
                 () = self.out.closed() => Wake::HungUp,
                 () = self.stuck.cancelled() => Wake::Stuck,
                 Ok(()) = claim.probes.changed() => Wake::Probe,
-                changed = claim.touched.changed() => if changed.is_ok() { Wake::Touched } else { Wake::Replaced },
-                _ = time.tick() => Wake::Time,
-                _ = papers.changed() => Wake::Papers,
-                // From what was heard last: the other wake-ups are no sign of life.
-                message = tokio::time::timeout_at(heard + SILENCE, incoming.next()) => {
-                    heard = tokio::time::Instant::now();
+                changed = claim.touched.changed() => if changed.is_ok() { Wake::DesiredChanged } else { Wake::Replaced },
+                _ = time.tick() => Wake::Tick,
+                _ = credentials.changed() => Wake::CredentialsChanged,
+                // The timeout runs from the last received message. Other wake-ups do not prove that the
+                // satellite is alive.
+                message = tokio::time::timeout_at(received + IDLE_TIMEOUT, incoming.next()) => {
+                    received = tokio::time::Instant::now();
                     message.map_or(Wake::Silent, |message| {
-                        Wake::Message(message.map(|heard| heard.map(Box::new)))
+                        Wake::Message(message.map(|received| received.map(Box::new)))
                     })
                 }
             };
-            // The session may outlast every controller that was there when it began, but this one.
-            if matches!(wake, Wake::Time) && welcome.controllers != controllers(self.cluster) {
+            // Keep the controller list current: all other controllers may be replaced during one session.
+            if matches!(wake, Wake::Tick) && welcome.controllers != controllers(self.cluster) {
                 welcome.controllers = controllers(self.cluster);
                 self.send(from_controller::Kind::Welcome(welcome.clone())).await?;
             }
             match wake {
-                Wake::Message(Some(Ok(message))) => self.hear(*message, &claim.liveness).await?,
+                Wake::Message(Some(Ok(message))) => self.handle_message(*message, &claim.liveness).await?,
                 Wake::Message(Some(Err(status))) => return Err(status),
                 Wake::Message(None) | Wake::HungUp => return Ok(()),
-                Wake::Time if self.turn == attach_tokens::turn(self.node, Seconds::now()) => {}
-                Wake::Touched | Wake::Time => {
+                Wake::Tick if self.token_period == attach_tokens::period_start(self.node, Seconds::now()) => {
+                }
+                Wake::DesiredChanged | Wake::Tick => {
                     self.send_desired().await?;
-                    if self.believe.as_ref().is_none_or(|(_, keep)| *keep != self.keep) {
-                        self.send_believe().await?;
+                    if self
+                        .sent_trust
+                        .as_ref()
+                        .is_none_or(|(_, retain)| *retain != self.retain)
+                    {
+                        self.send_trust_bundle().await?;
                     }
                 }
                 Wake::Probe => {
-                    let probe = FindChanges {
-                        id: PROBE | *claim.probes.borrow_and_update(),
-                        ..FindChanges::default()
+                    let probe = FindChangedBlocks {
+                        id: PROBE_FLAG | *claim.probes.borrow_and_update(),
+                        ..FindChangedBlocks::default()
                     };
-                    self.send(from_controller::Kind::FindChanges(probe)).await?;
+                    self.send(from_controller::Kind::FindChangedBlocks(probe)).await?;
                 }
-                Wake::Papers => self.send_believe().await?,
+                Wake::CredentialsChanged => self.send_trust_bundle().await?,
                 Wake::NotLeader => return Err(not_leader(self.cluster)),
                 Wake::Replaced => {
                     return Err(Status::aborted("the node opened another session or was deleted"));
                 }
-                Wake::Stuck => return Err(Status::deadline_exceeded("the satellite takes no messages")),
+                Wake::Stuck => return Err(Status::deadline_exceeded("timed out sending to the satellite")),
                 Wake::Silent => {
-                    return Err(Status::deadline_exceeded("the satellite was silent for too long"));
+                    return Err(Status::deadline_exceeded(
+                        "timed out waiting for a message from the satellite",
+                    ));
                 }
             }
         }
     }
 
-    async fn hear(&self, message: FromSatellite, liveness: &Liveness) -> Result<(), Status> {
-        liveness.hear();
+    async fn handle_message(&self, message: FromSatellite, liveness: &Liveness) -> Result<(), Status> {
+        liveness.record_message();
         match message.kind {
             Some(from_satellite::Kind::Status(mut status)) => {
-                // It attaches volumes, and there is nothing else that it could know better than the cluster's own nodes.
-                if self.foreign {
+                // A tenant's node only attaches volumes. Ignore anything that it reports about storage.
+                if self.is_tenant_node {
                     status = stor_proto::satellite::Status {
                         desired_revision: status.desired_revision,
                         engines: status.engines,
                         ublk_exhausted: status.ublk_exhausted,
-                        history: status.history,
+                        timeline: status.timeline,
                         searched: status.searched,
-                        believed: status.believed,
+                        trust_digest: status.trust_digest,
                         state_directory: status.state_directory,
                         ..stor_proto::satellite::Status::default()
                     };
                 }
-                let heard = Heard {
+                let report = NodeReport {
                     features: self.features,
-                    ..Heard::new(status, Instant::now(), now())
+                    ..NodeReport::new(status, Instant::now(), now())
                 };
-                self.cluster.observed.hear(self.node, heard);
+                self.cluster.observed.record(self.node, report);
                 Ok(())
             }
             Some(from_satellite::Kind::Request(request)) => {
-                // Each is answered, since the satellite waits for it as long as the session lasts: the next ones
-                // wait here, and with them the satellite.
+                // No request may be dropped, because the satellite waits for the response as long as the
+                // session lasts. At the limit, wait here, which applies backpressure to the satellite.
                 let permit = Arc::clone(&self.requests).acquire_owned();
-                let Ok(Ok(permit)) = tokio::time::timeout(PATIENCE, permit).await else {
-                    return Err(Status::resource_exhausted("requests are not answered in time"));
+                let Ok(Ok(permit)) = tokio::time::timeout(MESSAGE_TIMEOUT, permit).await else {
+                    return Err(Status::resource_exhausted(
+                        "timed out waiting for earlier requests to complete",
+                    ));
                 };
                 let (cluster, node) = (Arc::clone(self.cluster), self.node.to_owned());
                 let (out, stuck) = (self.out.clone(), self.stuck.clone());
-                let turn = self.foreign.then(|| tokio::time::Instant::now() + TURN);
+                let release_at = self
+                    .is_tenant_node
+                    .then(|| tokio::time::Instant::now() + TENANT_REQUEST_WINDOW);
                 tokio::spawn(async move {
                     let _permit = permit;
-                    let answer = view_changes::answer(&cluster, &node, request).await;
+                    let response = view_changes::handle(&cluster, &node, request).await;
                     let message = FromController {
-                        kind: Some(from_controller::Kind::Answer(answer)),
+                        kind: Some(from_controller::Kind::Reply(response)),
                     };
-                    if tokio::time::timeout(PATIENCE, out.send(Ok(message)))
+                    if tokio::time::timeout(MESSAGE_TIMEOUT, out.send(Ok(message)))
                         .await
                         .is_err()
                     {
                         stuck.cancel();
                     }
-                    if let Some(turn) = turn {
-                        tokio::time::sleep_until(turn).await;
+                    if let Some(release_at) = release_at {
+                        tokio::time::sleep_until(release_at).await;
                     }
                 });
                 Ok(())
             }
-            Some(from_satellite::Kind::Changed(changed)) if changed.id & PROBE != 0 => {
-                liveness.answer(changed.id & !PROBE);
+            Some(from_satellite::Kind::ChangedBlocks(changed)) if changed.id & PROBE_FLAG != 0 => {
+                liveness.record_response(changed.id & !PROBE_FLAG);
                 Ok(())
             }
-            Some(from_satellite::Kind::Changed(changed)) => {
-                self.cluster.sessions.changed(self.node, changed);
+            Some(from_satellite::Kind::ChangedBlocks(changed)) => {
+                self.cluster.sessions.complete_diff(self.node, changed);
                 Ok(())
             }
-            Some(from_satellite::Kind::Hello(_)) => Err(Status::invalid_argument("hello comes once")),
-            // From a newer satellite.
+            Some(from_satellite::Kind::Hello(_)) => {
+                Err(Status::invalid_argument("unexpected second hello message"))
+            }
+            // An unknown message from a newer satellite.
             None => Ok(()),
         }
     }
 
-    /// Tells the satellite whom to believe when that is not what it was told last. Whoever has a key that is worth nothing any
-    /// more hears nothing else. The catalogue says it, which had all that was agreed on when the session began: a new leader's
-    /// papers are of before.
-    async fn send_believe(&mut self) -> Result<(), Status> {
-        let believed = ca_rotation::agreed(self.cluster).await;
-        let believed = believed.map_err(|t| trouble(self.cluster, &t))?;
-        if believed.revoked.contains(self.key) {
+    /// Sends the trust bundle if it differs from the one sent last. Ends the session if the satellite's key
+    /// is revoked. The bundle comes from the catalogue, which had applied all committed entries when the
+    /// session started. The credentials of a new leader may be out of date.
+    async fn send_trust_bundle(&mut self) -> Result<(), Status> {
+        let trust_bundle = ca_rotation::committed_trust_bundle(self.cluster).await;
+        let trust_bundle = trust_bundle.map_err(|t| error_status(self.cluster, &t))?;
+        if trust_bundle.revoked.contains(self.key) {
             return Err(Status::permission_denied(
-                "the node was deleted, or another one has joined under its name",
+                "the node was deleted, or another machine has joined under its name",
             ));
         }
-        let told = Some((believed.digest(), self.keep));
-        if self.believe == told {
+        let trust_state = Some((trust_bundle.digest(), self.retain));
+        if self.sent_trust == trust_state {
             return Ok(());
         }
-        self.send(from_controller::Kind::Believe(Believe {
-            authorities: believed.authorities.iter().map(|one| one.to_vec()).collect(),
-            bridge: believed
-                .bridge
+        self.send(from_controller::Kind::TrustUpdate(TrustUpdate {
+            authorities: trust_bundle
+                .ca_certificates
+                .iter()
+                .map(|one| one.to_vec())
+                .collect(),
+            cross_certificate: trust_bundle
+                .cross_signed
                 .as_ref()
                 .map(|one| one.to_vec())
                 .unwrap_or_default(),
-            revoked: believed.revoked.to_bytes(),
-            keep: self.keep,
+            revoked: trust_bundle.revoked.to_bytes(),
+            keep: self.retain,
         }))
         .await?;
-        self.believe = told;
+        self.sent_trust = trust_state;
         Ok(())
     }
 
-    /// Sends the node's desired state when it is not what was sent last.
+    /// Sends the node's desired state if it differs from the one sent last.
     async fn send_desired(&mut self) -> Result<(), Status> {
         let issuer = Issuer::new(&self.cluster.signer, self.node);
-        let mut look = self.cluster.look().await.map_err(|t| trouble(self.cluster, &t))?;
-        let loaded = desired::load(look.rows(), self.node, issuer).await;
-        drop(look);
-        let Some(mut desired) = loaded.map_err(|e| trouble(self.cluster, &e.into()))? else {
+        let mut view = self
+            .cluster
+            .read_view()
+            .await
+            .map_err(|t| error_status(self.cluster, &t))?;
+        let loaded = desired::load(view.rows(), self.node, issuer).await;
+        drop(view);
+        let Some(mut desired) = loaded.map_err(|e| error_status(self.cluster, &e.into()))? else {
             return Err(Status::not_found(format!("node {} was deleted", self.node)));
         };
         desired.plain_data = self.cluster.policy.plain_data;
@@ -413,8 +442,8 @@ impl Session<'_> {
             revision: 0,
             ..desired.clone()
         };
-        self.turn = issuer.turn();
-        self.keep = content.keep;
+        self.token_period = issuer.period();
+        self.retain = content.keep;
         if self.sent.as_ref() == Some(&content) {
             return Ok(());
         }
@@ -425,10 +454,10 @@ impl Session<'_> {
 
     async fn send(&self, kind: from_controller::Kind) -> Result<(), Status> {
         let message = FromController { kind: Some(kind) };
-        match tokio::time::timeout(PATIENCE, self.out.send(Ok(message))).await {
+        match tokio::time::timeout(MESSAGE_TIMEOUT, self.out.send(Ok(message))).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(Status::cancelled("the satellite hung up")),
-            Err(_) => Err(Status::deadline_exceeded("the satellite takes no messages")),
+            Ok(Err(_)) => Err(Status::cancelled("the satellite closed the connection")),
+            Err(_) => Err(Status::deadline_exceeded("timed out sending to the satellite")),
         }
     }
 }

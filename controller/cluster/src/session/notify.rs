@@ -4,28 +4,28 @@ use std::sync::Arc;
 
 use stor_catalogue::load;
 
-use crate::cluster::{Cluster, Trouble};
+use crate::cluster::{Cluster, ClusterError};
 use crate::observed::HEARTBEAT;
 
-/// Tells sessions of every change of what their nodes should hold, until the Raft node ends. Many entries
-/// applied together are one look.
-pub async fn follow_desired(cluster: Arc<Cluster>) {
+/// Notifies sessions of every change to the desired state of their nodes, until the Raft node stops. Entries
+/// that are applied together cause one read.
+pub async fn watch_desired_state(cluster: Arc<Cluster>) {
     let mut applied = cluster.raft.applied();
-    let mut seen = 0;
+    let mut last_index = 0;
     loop {
-        let now_at = *applied.borrow_and_update();
-        match touched_since(&cluster, seen).await {
-            Ok(touched) => {
-                cluster.sessions.touch(&touched);
-                seen = touched
+        let applied_index = *applied.borrow_and_update();
+        match changed_since(&cluster, last_index).await {
+            Ok(changed) => {
+                cluster.sessions.touch(&changed);
+                last_index = changed
                     .iter()
                     .map(|(_, index)| *index)
                     .max()
-                    .unwrap_or(seen)
-                    .max(seen);
+                    .unwrap_or(last_index)
+                    .max(last_index);
             }
             Err(error) => {
-                tracing::error!(error = %error, applied = now_at, "reading what changed for satellites failed");
+                tracing::error!(error = %error, applied = applied_index, "cannot read desired state changes");
                 tokio::time::sleep(HEARTBEAT).await;
                 continue;
             }
@@ -36,7 +36,7 @@ pub async fn follow_desired(cluster: Arc<Cluster>) {
     }
 }
 
-async fn touched_since(cluster: &Cluster, seen: u64) -> Result<Vec<(String, u64)>, Trouble> {
-    let mut look = cluster.look_local().await?;
-    Ok(load::desired_since(look.rows(), seen).await?)
+async fn changed_since(cluster: &Cluster, last_index: u64) -> Result<Vec<(String, u64)>, ClusterError> {
+    let mut view = cluster.local_read_view().await?;
+    Ok(load::desired_since(view.rows(), last_index).await?)
 }

@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 
 use stor_catalogue::command::{PoolKind, Purpose};
-use stor_catalogue::row::{Attachment, Place, PoolOn, ReplicaPhase, Volume};
+use stor_catalogue::row::{Attachment, NodePool, ReplicaLocation, ReplicaPhase, Volume};
 use stor_proto::satellite::{self as proto, change_view};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
-use stor_replication::volume_row::{Change, EjectReason, Member, MemberState, Refusal, VolumeRow};
+use stor_replication::volume_row::{Change, EjectReason, Rejection, ReplicaEntry, SyncState, VolumeRow};
 use uuid::Uuid;
 
 use super::desired::desired;
@@ -12,26 +12,26 @@ use super::wire::{self, Malformed};
 
 fn volume() -> Volume {
     let id = VolumeId(Uuid::from_u128(1));
-    let member = |node: &str, state, joined| Member {
+    let member = |node: &str, state, joined| ReplicaEntry {
         node: node.into(),
         joined,
         state,
-        leaving: false,
+        pending_removal: false,
         milestone: Milestone(0),
     };
-    let stale = MemberState::Stale {
+    let stale = SyncState::Stale {
         since: Some(ConfigSeq(4)),
         reason: EjectReason::CacheLost,
     };
-    let place = |phase| Place {
+    let location = |phase| ReplicaLocation {
         pool: "sp01".into(),
         phase,
         replaces: None,
     };
     Volume {
-        places: BTreeMap::from([
-            (ReplicaId(0), place(ReplicaPhase::Ready)),
-            (ReplicaId(1), place(ReplicaPhase::Creating)),
+        locations: BTreeMap::from([
+            (ReplicaId(0), location(ReplicaPhase::Ready)),
+            (ReplicaId(1), location(ReplicaPhase::Creating)),
         ]),
         attachment: Some(Attachment {
             transport: "socket".into(),
@@ -55,10 +55,7 @@ fn volume() -> Volume {
             lineage: Lineage(Uuid::from_u128(2)),
             min_in_sync: 1,
             replicas: BTreeMap::from([
-                (
-                    ReplicaId(0),
-                    member("s1", MemberState::InSync, Some(ConfigSeq(0))),
-                ),
+                (ReplicaId(0), member("s1", SyncState::InSync, Some(ConfigSeq(0)))),
                 (ReplicaId(1), member("s2", stale, Some(ConfigSeq(2)))),
             ]),
         })
@@ -70,12 +67,12 @@ fn addresses() -> wire::Addresses {
 }
 
 #[test]
-fn a_storage_node_is_told_of_its_replicas_only() {
+fn storage_node_receives_only_its_own_replicas() {
     let volume = volume();
-    let told = desired(
+    let state = desired(
         "s1",
         9,
-        vec![PoolOn {
+        vec![NodePool {
             replaced: false,
             name: "sp01".into(),
             kind: PoolKind::File,
@@ -90,31 +87,31 @@ fn a_storage_node_is_told_of_its_replicas_only() {
     );
     assert_eq!(
         (
-            told.revision,
-            told.pools.len(),
-            told.replicas.len(),
-            told.engines.len()
+            state.revision,
+            state.pools.len(),
+            state.replicas.len(),
+            state.engines.len()
         ),
         (9, 1, 1, 0)
     );
-    assert!(!told.replicas[0].create && !told.replicas[0].delete && !told.replicas[0].in_sync);
-    let told = desired("s2", 9, Vec::new(), std::slice::from_ref(&volume), &addresses());
-    assert!(told.replicas[0].create, "its files are to be made");
+    assert!(!state.replicas[0].create && !state.replicas[0].delete && !state.replicas[0].in_sync);
+    let state = desired("s2", 9, Vec::new(), std::slice::from_ref(&volume), &addresses());
+    assert!(state.replicas[0].create, "the replica must be created");
     assert!(
-        !told.replicas[0].in_sync,
-        "it was removed meanwhile: it must not begin as a member"
+        !state.replicas[0].in_sync,
+        "a replica that was ejected before its creation must not start in sync"
     );
     let mut new = volume;
-    new.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = MemberState::InSync;
-    let told = desired("s2", 9, Vec::new(), &[new], &addresses());
-    assert!(told.replicas[0].create && told.replicas[0].in_sync);
+    new.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::InSync;
+    let state = desired("s2", 9, Vec::new(), &[new], &addresses());
+    assert!(state.replicas[0].create && state.replicas[0].in_sync);
 }
 
 #[test]
-fn an_owner_is_told_of_its_engine() {
+fn owner_receives_its_engine() {
     let mut volume = volume();
-    let told = desired("k1", 9, Vec::new(), &[volume.clone()], &addresses());
-    let engine = &told.engines[0];
+    let state = desired("k1", 9, Vec::new(), &[volume.clone()], &addresses());
+    let engine = &state.engines[0];
     assert!(!engine.stop);
     let row = engine.volume.as_ref().unwrap();
     assert_eq!((row.epoch, row.config, row.owner.as_str()), (3, 4, "k1"));
@@ -137,7 +134,7 @@ fn an_owner_is_told_of_its_engine() {
     assert!(desired("k1", 9, Vec::new(), &[volume], &addresses()).engines[0].stop);
 }
 
-fn ask(change: change_view::Change) -> proto::ChangeView {
+fn request(change: change_view::Change) -> proto::ChangeView {
     proto::ChangeView {
         volume_id: Uuid::from_u128(1).to_string(),
         change: Some(change),
@@ -145,8 +142,8 @@ fn ask(change: change_view::Change) -> proto::ChangeView {
 }
 
 #[test]
-fn a_change_speaks_for_its_own_node() {
-    let restart = ask(change_view::Change::Restart(proto::Restart { expect_epoch: 3 }));
+fn view_change_is_attributed_to_session_node() {
+    let restart = request(change_view::Change::Restart(proto::Restart { expect_epoch: 3 }));
     let (_, change) = wire::change(&restart, "k1").unwrap();
     assert_eq!(
         change,
@@ -158,14 +155,14 @@ fn a_change_speaks_for_its_own_node() {
 }
 
 #[test]
-fn every_reason_survives_the_wire_and_others_are_refused() {
+fn eject_reasons_round_trip_and_unknown_ones_are_rejected() {
     use EjectReason::{CacheLost, Disagrees, DiskFailed, New, NoSpace, Operator, TimedOut, Unreachable};
     let remove = |reason: &str| {
         let members = vec![proto::Ejected {
             replica: 1,
             reason: reason.into(),
         }];
-        ask(change_view::Change::Remove(proto::Remove {
+        request(change_view::Change::Remove(proto::Remove {
             expect_epoch: 3,
             expect_config: 4,
             members,
@@ -207,39 +204,39 @@ fn every_reason_survives_the_wire_and_others_are_refused() {
 }
 
 #[test]
-fn refusal_codes_are_those_of_its_json() {
-    let refusals = [
-        Refusal::Attached { node: "k1".into() },
-        Refusal::NotAttached,
-        Refusal::NotOwner { owner: "k1".into() },
-        Refusal::ViewChanged {
+fn rejection_codes_match_their_json_tags() {
+    let rejections = [
+        Rejection::Attached { node: "k1".into() },
+        Rejection::NotAttached,
+        Rejection::NotOwner { owner: "k1".into() },
+        Rejection::ViewChanged {
             expected: View::default(),
             current: View::default(),
         },
-        Refusal::TooFewInSync { left: 0, min: 1 },
-        Refusal::NoSuchReplica {
+        Rejection::TooFewInSync { left: 0, min: 1 },
+        Rejection::NoSuchReplica {
             replica: ReplicaId(0),
         },
-        Refusal::NothingToDo {
+        Rejection::NothingToDo {
             replica: ReplicaId(0),
         },
     ];
-    for refusal in refusals {
-        let json = serde_json::to_value(&refusal).unwrap();
-        assert_eq!(json["refusal"], wire::refusal_code(&refusal));
+    for rejection in rejections {
+        let json = serde_json::to_value(&rejection).unwrap();
+        assert_eq!(json["refusal"], wire::rejection_code(&rejection));
     }
 }
 
-/// Each reconnect would write it again.
+/// Every reconnect could write the registration data to the log again.
 #[test]
-fn of_what_a_node_says_of_itself_only_so_much_is_written() {
+fn registration_data_is_truncated() {
     let long = "x".repeat(1 << 20);
     let probe = proto::TransportProbe {
         name: long.clone(),
         available: true,
         remedy: long.clone(),
     };
-    let seen = wire::seen(&proto::Hello {
+    let registration = wire::registration_data(&proto::Hello {
         protocol: 1,
         node: "k1".into(),
         version: long.clone(),
@@ -248,6 +245,6 @@ fn of_what_a_node_says_of_itself_only_so_much_is_written() {
         transports: vec![probe; 1000],
         ..proto::Hello::default()
     });
-    let written = serde_json::to_string(&seen).unwrap().len();
+    let written = serde_json::to_string(&registration).unwrap().len();
     assert!(written < 16 << 10, "{written} bytes");
 }

@@ -1,81 +1,86 @@
-//! Requests of satellites: changes of a volume's view.
+//! Handling of satellite requests, mainly view changes of volumes.
 
-use stor_catalogue::{Action, Outcome, Refused, is_above, load};
-use stor_proto::satellite::{self as proto, answer, request};
+use stor_catalogue::{Action, Outcome, Rejected, is_newer_view, load};
+use stor_proto::satellite::{self as proto, reply, request};
 use stor_replication::ids::{Epoch, VolumeId};
-use stor_replication::volume_row::{Change, Refusal, VolumeRow};
+use stor_replication::volume_row::{Change, Rejection, VolumeRow};
 
 use super::desired;
 use super::wire::{self, Malformed};
-use crate::cluster::{Cluster, Trouble};
+use crate::cluster::{Cluster, ClusterError};
 use crate::security::attach_tokens::Issuer;
 
-/// The catalogue is older than what the satellite knows, or may be.
-const BEHIND: &str = "catalogue-behind";
+/// The rejection code for a catalogue that is, or may be, older than the satellite's state.
+const STALE_CATALOGUE_CODE: &str = "catalogue-behind";
 
-/// Answers a request.
-pub(super) async fn answer(cluster: &Cluster, node: &str, request: proto::Request) -> proto::Answer {
-    let answered = match &request.kind {
+/// Handles a request and returns its response.
+pub(super) async fn handle(cluster: &Cluster, node: &str, request: proto::Request) -> proto::Reply {
+    let result = match &request.kind {
         Some(request::Kind::Change(change)) => change_view(cluster, node, change).await,
         Some(request::Kind::Contents(contents)) => contents_of(cluster, node, contents).await,
         None => Err(Malformed::Empty.into()),
     };
-    let kind = match answered {
+    let kind = match result {
         Ok(kind) => kind,
-        Err(Failed::Malformed(malformed)) => refused("malformed", malformed.to_string(), None),
-        // To the satellite this means: no answer at all, ask the next leader. Its outcome is learned there.
-        Err(Failed::Trouble(trouble)) => {
-            tracing::warn!(node, error = %trouble, "a satellite's request has no outcome yet");
-            refused("not-leader", trouble.to_string(), None)
+        Err(RequestError::Malformed(malformed)) => rejected("malformed", malformed.to_string(), None),
+        // The satellite treats this code as no response. It retries with the next leader and learns the
+        // outcome there.
+        Err(RequestError::Cluster(error)) => {
+            tracing::warn!(node, error = %error, "outcome of a satellite request is unknown");
+            rejected("not-leader", error.to_string(), None)
         }
     };
-    proto::Answer {
+    proto::Reply {
         id: request.id,
         kind: Some(kind),
     }
 }
 
-enum Failed {
+enum RequestError {
     Malformed(Malformed),
-    Trouble(Trouble),
+    Cluster(ClusterError),
 }
 
-impl From<Malformed> for Failed {
+impl From<Malformed> for RequestError {
     fn from(malformed: Malformed) -> Self {
         Self::Malformed(malformed)
     }
 }
 
-impl From<Trouble> for Failed {
-    fn from(trouble: Trouble) -> Self {
-        Self::Trouble(trouble)
+impl From<ClusterError> for RequestError {
+    fn from(error: ClusterError) -> Self {
+        Self::Cluster(error)
     }
 }
 
-impl From<sqlx::Error> for Failed {
+impl From<sqlx::Error> for RequestError {
     fn from(error: sqlx::Error) -> Self {
-        Self::Trouble(error.into())
+        Self::Cluster(error.into())
     }
 }
 
-fn refused(code: &str, message: String, volume: Option<proto::Volume>) -> answer::Kind {
-    answer::Kind::Refused(proto::Refused {
+fn rejected(code: &str, message: String, volume: Option<proto::Volume>) -> reply::Kind {
+    reply::Kind::Rejected(proto::Rejection {
         code: code.into(),
         message,
         volume,
     })
 }
 
-async fn change_view(cluster: &Cluster, node: &str, ask: &proto::ChangeView) -> Result<answer::Kind, Failed> {
-    let (volume, change) = wire::change(ask, node)?;
-    if !is_its_own(cluster, node, volume).await? {
-        return Ok(refused("not-found", format!("there is no volume {volume}"), None));
+async fn change_view(
+    cluster: &Cluster,
+    node: &str,
+    request: &proto::ChangeView,
+) -> Result<reply::Kind, RequestError> {
+    let (volume, change) = wire::change(request, node)?;
+    if !may_access(cluster, node, volume).await? {
+        return Ok(rejected("not-found", format!("volume {volume} not found"), None));
     }
-    // Counting up from an old catalogue would reach an epoch that is in use elsewhere.
+    // Incrementing the epoch of a stale catalogue could reach an epoch that is already in use.
     if let Change::Restart { .. } = change
-        && let Some(message) = behind(cluster, volume).await?
+        && let Some(message) = stale_reason(cluster, volume).await?
     {
-        return Ok(refused(BEHIND, message, None));
+        return Ok(rejected(STALE_CATALOGUE_CODE, message, None));
     }
     let action = Action::ChangeView {
         volume,
@@ -83,104 +88,114 @@ async fn change_view(cluster: &Cluster, node: &str, ask: &proto::ChangeView) -> 
         caller: node.to_owned(),
     };
     match cluster.propose(action).await? {
-        Ok(Outcome::Row(row)) => Ok(answer::Kind::Volume(told(cluster, node, *row).await?)),
-        // Every change of a view answers its row; the read shows it all the same.
+        Ok(Outcome::Row(row)) => Ok(reply::Kind::Volume(encode_row(cluster, node, *row).await?)),
+        // A view change always returns its row. For any other outcome, read the row.
         Ok(_) => read_row(cluster, node, volume).await,
-        Err(Refused::View {
-            refusal: Refusal::ViewChanged { expected, current },
+        Err(Rejected::View {
+            rejection: Rejection::ViewChanged { expected, current },
             ..
-        }) if is_above(expected, current) => {
-            let message = format!("the engine is at view {expected}, the catalogue at {current}");
-            Ok(refused(BEHIND, message, None))
+        }) if is_newer_view(expected, current) => {
+            let message = format!("the engine is at view {expected}, but the catalogue is at {current}");
+            Ok(rejected(STALE_CATALOGUE_CODE, message, None))
         }
-        Err(Refused::View { refusal, row }) => {
-            let message = refusal.to_string();
-            let row = told(cluster, node, *row).await?;
-            Ok(refused(wire::refusal_code(&refusal), message, Some(row)))
+        Err(Rejected::View { rejection, row }) => {
+            let message = rejection.to_string();
+            let row = encode_row(cluster, node, *row).await?;
+            Ok(rejected(wire::rejection_code(&rejection), message, Some(row)))
         }
-        Err(Refused::NoSuch { object }) => Ok(refused("not-found", format!("there is no {object}"), None)),
-        // Without a row, so that nobody acts on one that may be old: the engine goes on with what it has.
-        Err(behind @ Refused::Behind { .. }) => Ok(refused(BEHIND, behind.to_string(), None)),
-        Err(other) => Ok(refused("refused", other.to_string(), None)),
+        Err(Rejected::NotFound { object }) => Ok(rejected("not-found", format!("{object} not found"), None)),
+        // Send no row, because it may be stale. The engine continues with its current row.
+        Err(stale @ Rejected::StaleCatalogue { .. }) => {
+            Ok(rejected(STALE_CATALOGUE_CODE, stale.to_string(), None))
+        }
+        Err(other) => Ok(rejected("refused", other.to_string(), None)),
     }
 }
 
-/// Whether a volume is blank, as the catalogue has it at this moment; or that it is not from now on.
-async fn contents_of(cluster: &Cluster, node: &str, ask: &proto::Contents) -> Result<answer::Kind, Failed> {
-    let volume = wire::volume_id(&ask.volume_id)?;
-    if !is_its_own(cluster, node, volume).await? {
-        return Ok(refused("not-found", format!("there is no volume {volume}"), None));
+/// Returns the volume's current row, which shows whether it is unformatted. If requested, first marks the
+/// volume as initialized.
+async fn contents_of(
+    cluster: &Cluster,
+    node: &str,
+    request: &proto::Contents,
+) -> Result<reply::Kind, RequestError> {
+    let volume = wire::volume_id(&request.volume_id)?;
+    if !may_access(cluster, node, volume).await? {
+        return Ok(rejected("not-found", format!("volume {volume} not found"), None));
     }
-    if ask.used {
-        let action = Action::UseVolume {
+    if request.used {
+        let action = Action::MarkInitialized {
             volume,
-            expect: Epoch(ask.expect_epoch),
+            expect: Epoch(request.expect_epoch),
             caller: node.to_owned(),
         };
-        if let Err(no) = cluster.propose(action).await? {
-            return Ok(refused("refused", no.to_string(), None));
+        if let Err(rejection) = cluster.propose(action).await? {
+            return Ok(rejected("refused", rejection.to_string(), None));
         }
     }
     read_row(cluster, node, volume).await
 }
 
-/// A tenant's node is told of nothing but its tenant's volumes.
-async fn is_its_own(cluster: &Cluster, node: &str, id: VolumeId) -> Result<bool, Failed> {
-    let mut look = cluster.look_local().await?;
-    let row = load::node(look.rows(), node).await?;
+/// Whether the node may access the volume. A tenant's node sees only that tenant's volumes.
+async fn may_access(cluster: &Cluster, node: &str, id: VolumeId) -> Result<bool, RequestError> {
+    let mut view = cluster.local_read_view().await?;
+    let row = load::node(view.rows(), node).await?;
     let Some(tenant) = row.and_then(|row| row.tenant) else {
         return Ok(true);
     };
-    let volume = load::volume(look.rows(), id).await?;
-    Ok(volume.is_some_and(|volume| volume.wish.tenant == Some(tenant)))
+    let volume = load::volume(view.rows(), id).await?;
+    Ok(volume.is_some_and(|volume| volume.spec.tenant == Some(tenant)))
 }
 
-/// What is wrong when a replica has seen more than this catalogue.
-async fn behind(cluster: &Cluster, id: VolumeId) -> Result<Option<String>, Failed> {
-    let mut look = cluster.look().await?;
-    let Some(volume) = load::volume(look.rows(), id).await? else {
+/// Returns an error message if a replica has stored a newer view than the catalogue.
+async fn stale_reason(cluster: &Cluster, id: VolumeId) -> Result<Option<String>, RequestError> {
+    let mut view = cluster.read_view().await?;
+    let Some(volume) = load::volume(view.rows(), id).await? else {
         return Ok(None);
     };
-    Ok(look.seen.ahead_of(&volume.row).map(|(holder, stored)| {
+    Ok(view.observations.ahead_of(&volume.row).map(|(holder, stored)| {
         format!(
-            "the replica on node {holder} is at view {stored}, the catalogue at {}: storctl volume adopt {}",
+            "the replica on node {holder} is at view {stored}, but the catalogue is at {}: storctl volume \
+             adopt {}",
             volume.row.view, volume.name
         )
     }))
 }
 
-async fn read_row(cluster: &Cluster, node: &str, id: VolumeId) -> Result<answer::Kind, Failed> {
-    let mut look = cluster.look().await?;
-    let addresses = desired::addresses(look.rows()).await?;
-    Ok(match load::volume(look.rows(), id).await? {
-        Some(volume) if volume.doubt => {
+async fn read_row(cluster: &Cluster, node: &str, id: VolumeId) -> Result<reply::Kind, RequestError> {
+    let mut view = cluster.read_view().await?;
+    let addresses = desired::addresses(view.rows()).await?;
+    Ok(match load::volume(view.rows(), id).await? {
+        Some(volume) if volume.unverified => {
             let message = format!(
                 "the catalogue may be older than the data of volume {}",
                 volume.name
             );
-            refused(BEHIND, message, None)
+            rejected(STALE_CATALOGUE_CODE, message, None)
         }
         Some(volume) => {
-            let mut told = wire::volume(&volume.row, &volume.name, &addresses);
-            told.right = desired::right(&volume, &volume.row, Issuer::new(&cluster.signer, node));
-            told.blank = volume.blank;
-            answer::Kind::Volume(told)
+            let mut response = wire::volume(&volume.row, &volume.name, &addresses);
+            response.attach_token =
+                desired::attach_token(&volume, &volume.row, Issuer::new(&cluster.signer, node));
+            response.blank = volume.unformatted;
+            reply::Kind::Volume(response)
         }
-        None => refused("not-found", format!("there is no volume {id}"), None),
+        None => rejected("not-found", format!("volume {id} not found"), None),
     })
 }
 
-/// The row as it was decided, which may not be the newest any more, with name and addresses of now; and with the
-/// right to its epoch, if the node that asks owns it: it may start an engine at once.
-async fn told(cluster: &Cluster, node: &str, row: VolumeRow) -> Result<proto::Volume, Failed> {
-    let mut look = cluster.look_local().await?;
-    let addresses = desired::addresses(look.rows()).await?;
-    let volume = load::volume(look.rows(), row.volume).await?;
+/// Encodes a committed row, which may no longer be the newest, with the current name and addresses. If the
+/// requesting node owns the volume, adds the attach token for the row's epoch, so that it can start an engine
+/// immediately.
+async fn encode_row(cluster: &Cluster, node: &str, row: VolumeRow) -> Result<proto::Volume, RequestError> {
+    let mut view = cluster.local_read_view().await?;
+    let addresses = desired::addresses(view.rows()).await?;
+    let volume = load::volume(view.rows(), row.volume).await?;
     let name = volume.as_ref().map_or("", |volume| volume.name.as_str());
-    let mut told = wire::volume(&row, name, &addresses);
+    let mut response = wire::volume(&row, name, &addresses);
     if let Some(volume) = &volume {
-        told.right = desired::right(volume, &row, Issuer::new(&cluster.signer, node));
-        told.blank = volume.blank;
+        response.attach_token = desired::attach_token(volume, &row, Issuer::new(&cluster.signer, node));
+        response.blank = volume.unformatted;
     }
-    Ok(told)
+    Ok(response)
 }

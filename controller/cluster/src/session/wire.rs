@@ -1,51 +1,53 @@
-//! Between the catalogue's rows and the messages of `satellite.proto`.
+//! Conversion between catalogue rows and the messages of `satellite.proto`.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use stor_catalogue::command::{Probe, Seen};
+use stor_catalogue::command::{Probe, ReportedNodeInfo};
 use stor_catalogue::load::eject_reason;
 use stor_proto::satellite as proto;
 use stor_replication::ids::{ConfigSeq, Epoch, Milestone, ReplicaId, ScrubRun, SnapshotId, View, VolumeId};
 use stor_replication::scrub::{Finding, ScrubEnd, ScrubReport};
-use stor_replication::volume_row::{Change, MAX_REPLICAS, MemberState, Refusal, SnapshotTrouble, VolumeRow};
+use stor_replication::volume_row::{
+    Change, MAX_REPLICAS, Rejection, SnapshotFailReason, SyncState, VolumeRow,
+};
 use thiserror::Error;
 use uuid::Uuid;
 
-/// `host:port` of the replica servers by node.
+/// The `host:port` of each node's replica server.
 pub type Addresses = BTreeMap<String, String>;
 
-/// What a satellite sent that is not of the protocol.
+/// A protocol violation in a message from a satellite.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum Malformed {
-    /// Not an id.
-    #[error("{0:?} is not the id of a volume")]
+    /// The volume id is not a valid UUID.
+    #[error("invalid volume id {0:?}")]
     VolumeId(String),
-    /// Not an id.
-    #[error("{0:?} is not the id of a snapshot")]
+    /// The snapshot id is not a valid UUID.
+    #[error("invalid snapshot id {0:?}")]
     SnapshotId(String),
-    /// Not a reason.
-    #[error("{0:?} is not a reason to eject a replica")]
+    /// The reason for an ejection, a snapshot failure or the end of a scrub is unknown.
+    #[error("unknown reason {0:?}")]
     Reason(String),
-    /// More than anybody has to say.
-    #[error("a report of a scrub with too many places")]
-    TooMuch,
-    /// A message without its content.
-    #[error("the request asks for nothing this version knows")]
+    /// A scrub report exceeds the limit for findings or for replicas per finding.
+    #[error("the scrub report has too many findings")]
+    TooManyFindings,
+    /// The request has no payload that this version can decode.
+    #[error("the request is empty or not supported by this version")]
     Empty,
 }
 
-/// The volume as engines get it.
+/// Encodes a volume row for an engine.
 pub fn volume(row: &VolumeRow, name: &str, addresses: &Addresses) -> proto::Volume {
     let members = row
         .replicas
         .iter()
         .map(|(replica, member)| {
             let (in_sync, since, reason) = match member.state {
-                MemberState::InSync => (true, None, String::new()),
-                MemberState::Stale { since, reason } => (false, since, reason.to_string()),
+                SyncState::InSync => (true, None, String::new()),
+                SyncState::Stale { since, reason } => (false, since, reason.to_string()),
             };
-            proto::Member {
+            proto::VolumeReplica {
                 replica: replica.0,
                 node: member.node.clone(),
                 address: addresses.get(&member.node).cloned().unwrap_or_default(),
@@ -54,7 +56,7 @@ pub fn volume(row: &VolumeRow, name: &str, addresses: &Addresses) -> proto::Volu
                 since_config: since.map_or(0, |config| config.0),
                 reason,
                 joined_config: member.joined.map_or(0, |config| config.0),
-                leaving: member.leaving,
+                leaving: member.pending_removal,
                 milestone: member.milestone.0,
             }
         })
@@ -72,55 +74,56 @@ pub fn volume(row: &VolumeRow, name: &str, addresses: &Addresses) -> proto::Volu
         lineage: row.lineage.to_string(),
         min_in_sync: u32::from(row.min_in_sync),
         members,
-        // By whoever may give it, and knows it.
-        right: Vec::new(),
+        // The caller fills in the attach token and the `blank` flag.
+        attach_token: Vec::new(),
         blank: false,
     }
 }
 
-/// A volume's id.
+/// Parses a volume id.
 pub(crate) fn volume_id(text: &str) -> Result<VolumeId, Malformed> {
     Uuid::from_str(text)
         .map(VolumeId)
         .map_err(|_| Malformed::VolumeId(text.chars().take(80).collect()))
 }
 
-/// A snapshot's id.
+/// Parses a snapshot id.
 pub(crate) fn snapshot_id(text: &str) -> Result<SnapshotId, Malformed> {
     Uuid::from_str(text)
         .map(SnapshotId)
-        .map_err(|_| Malformed::SnapshotId(cut(text)))
+        .map_err(|_| Malformed::SnapshotId(truncate(text)))
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
-fn snapshot_trouble(word: &str) -> Option<SnapshotTrouble> {
-    use SnapshotTrouble::{DiskFailed, Disturbed, NoSpace, NotSupported, Stopped, TimedOut};
-    [TimedOut, Disturbed, NotSupported, NoSpace, DiskFailed, Stopped]
+fn snapshot_failure(word: &str) -> Option<SnapshotFailReason> {
+    use SnapshotFailReason::{DiskFailed, Interrupted, NoSpace, NotSupported, Stopped, TimedOut};
+    [TimedOut, Interrupted, NotSupported, NoSpace, DiskFailed, Stopped]
         .into_iter()
-        .find(|trouble| trouble.to_string() == word)
+        .find(|failure| failure.to_string() == word)
 }
 
-/// The change a node asks for. `caller` is the node of the session: no node speaks for another.
-pub fn change(ask: &proto::ChangeView, caller: &str) -> Result<(VolumeId, Change), Malformed> {
-    use proto::change_view::Change as Ask;
+/// Decodes the change that a node requests. `caller` is the node of the session, so no node can act for
+/// another.
+pub fn change(request: &proto::ChangeView, caller: &str) -> Result<(VolumeId, Change), Malformed> {
+    use proto::change_view::Change as Proposal;
     let view = |epoch, config| View {
         epoch: Epoch(epoch),
         config: ConfigSeq(config),
     };
-    let change = match ask.change.as_ref().ok_or(Malformed::Empty)? {
-        Ask::Restart(restart) => Change::Restart {
+    let change = match request.change.as_ref().ok_or(Malformed::Empty)? {
+        Proposal::Restart(restart) => Change::Restart {
             owner: caller.to_owned(),
             expect: Epoch(restart.expect_epoch),
         },
-        Ask::Detach(detach) => Change::Detach {
+        Proposal::Detach(detach) => Change::Detach {
             expect: Epoch(detach.expect_epoch),
             clean: detach.clean,
             milestone: Milestone(detach.milestone),
         },
-        Ask::Remove(remove) => Change::Remove {
+        Proposal::Remove(remove) => Change::Remove {
             expect: view(remove.expect_epoch, remove.expect_config),
             milestone: Milestone(remove.milestone),
             members: remove
@@ -133,105 +136,106 @@ pub fn change(ask: &proto::ChangeView, caller: &str) -> Result<(VolumeId, Change
                 })
                 .collect::<Result<_, Malformed>>()?,
         },
-        Ask::Add(add) => Change::Add {
+        Proposal::Add(add) => Change::Add {
             expect: view(add.expect_epoch, add.expect_config),
             member: ReplicaId(add.replica),
             size: add.size_bytes,
         },
-        Ask::SnapshotReady(ready) => Change::SnapshotReady {
+        Proposal::SnapshotReady(ready) => Change::SnapshotReady {
             expect: view(ready.expect_epoch, ready.expect_config),
             snapshot: snapshot_id(&ready.snapshot_id)?,
             members: ready.replicas.iter().copied().map(ReplicaId).collect(),
             copying: ready.copying.iter().copied().map(ReplicaId).collect(),
         },
-        Ask::SnapshotFailed(failed) => Change::SnapshotFailed {
+        Proposal::SnapshotFailed(failed) => Change::SnapshotFailed {
             expect: Epoch(failed.expect_epoch),
             snapshot: snapshot_id(&failed.snapshot_id)?,
-            why: snapshot_trouble(&failed.why).ok_or_else(|| Malformed::Reason(cut(&failed.why)))?,
+            reason: snapshot_failure(&failed.reason)
+                .ok_or_else(|| Malformed::Reason(truncate(&failed.reason)))?,
             replica: failed.replica.map(ReplicaId),
         },
-        Ask::Scrubbed(told) => Change::Scrubbed {
-            expect: Epoch(told.expect_epoch),
-            report: scrub_report(told)?,
+        Proposal::Scrubbed(scrubbed) => Change::Scrubbed {
+            expect: Epoch(scrubbed.expect_epoch),
+            report: scrub_report(scrubbed)?,
         },
     };
-    Ok((volume_id(&ask.volume_id)?, change))
+    Ok((volume_id(&request.volume_id)?, change))
 }
 
-/// Most places in one report: the sectors of a block.
-const MOST_FINDINGS: usize = 16;
+/// Maximum number of findings in one report: the number of sectors in a block.
+const MAX_FINDINGS: usize = 16;
 
-fn scrub_report(told: &proto::Scrubbed) -> Result<ScrubReport, Malformed> {
-    let small = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
+fn scrub_report(scrubbed: &proto::Scrubbed) -> Result<ScrubReport, Malformed> {
+    let saturate = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
     let numbers = |replicas: &[u32]| replicas.iter().copied().map(ReplicaId).collect();
     let finding = |one: &proto::ScrubFinding| Finding {
         offset: one.offset,
         length: one.length,
-        wrong: numbers(&one.wrong),
+        mismatched: numbers(&one.wrong),
         unreadable: numbers(&one.unreadable),
-        right: one.right.map(ReplicaId),
-        agree: small(one.agree),
-        of: small(one.of),
+        authoritative: one.authoritative.map(ReplicaId),
+        agreeing: saturate(one.agree),
+        readable: saturate(one.compared),
     };
-    let few = |one: &proto::ScrubFinding| one.wrong.len().max(one.unreadable.len()) <= MAX_REPLICAS;
-    if told.findings.len() > MOST_FINDINGS || !told.findings.iter().all(few) {
-        return Err(Malformed::TooMuch);
+    let within_limit = |one: &proto::ScrubFinding| one.wrong.len().max(one.unreadable.len()) <= MAX_REPLICAS;
+    if scrubbed.findings.len() > MAX_FINDINGS || !scrubbed.findings.iter().all(within_limit) {
+        return Err(Malformed::TooManyFindings);
     }
     Ok(ScrubReport {
-        run: ScrubRun(told.run),
-        reports: told.reports,
-        cursor: told.cursor,
-        findings: told.findings.iter().map(finding).collect(),
-        mended: told.mended,
-        left: told.left,
-        end: match told.end.as_str() {
+        run: ScrubRun(scrubbed.run),
+        reports: scrubbed.reports,
+        cursor: scrubbed.cursor,
+        findings: scrubbed.findings.iter().map(finding).collect(),
+        repaired: scrubbed.repaired,
+        unrepaired: scrubbed.unrepaired,
+        end: match scrubbed.end.as_str() {
             "" => None,
-            end => Some(ScrubEnd::from_word(end).ok_or_else(|| Malformed::Reason(cut(end)))?),
+            end => Some(ScrubEnd::from_name(end).ok_or_else(|| Malformed::Reason(truncate(end)))?),
         },
     })
 }
 
-/// A refusal's code.
-pub fn refusal_code(refusal: &Refusal) -> &'static str {
-    match refusal {
-        Refusal::Attached { .. } => "attached",
-        Refusal::NotAttached => "not-attached",
-        Refusal::NotOwner { .. } => "not-owner",
-        Refusal::ViewChanged { .. } => "view-changed",
-        Refusal::TooFewInSync { .. } => "too-few-in-sync",
-        Refusal::NoSuchReplica { .. } => "no-such-replica",
-        Refusal::SnapshotIncomplete { .. } => "snapshot-incomplete",
-        Refusal::NoSuchSnapshot { .. } => "no-such-snapshot",
-        Refusal::NoSuchScrub { .. } => "no-such-scrub",
-        Refusal::NothingToDo { .. } => "nothing-to-do",
-        Refusal::TooManyReplicas { .. } => "too-many-replicas",
-        Refusal::TooSmall { .. } => "too-small",
-        Refusal::Smaller { .. } => "smaller",
+/// The wire code of a rejection.
+pub fn rejection_code(rejection: &Rejection) -> &'static str {
+    match rejection {
+        Rejection::Attached { .. } => "attached",
+        Rejection::NotAttached => "not-attached",
+        Rejection::NotOwner { .. } => "not-owner",
+        Rejection::ViewChanged { .. } => "view-changed",
+        Rejection::TooFewInSync { .. } => "too-few-in-sync",
+        Rejection::NoSuchReplica { .. } => "no-such-replica",
+        Rejection::SnapshotIncomplete { .. } => "snapshot-incomplete",
+        Rejection::NoSuchSnapshot { .. } => "no-such-snapshot",
+        Rejection::NoSuchScrub { .. } => "no-such-scrub",
+        Rejection::NothingToDo { .. } => "nothing-to-do",
+        Rejection::TooManyReplicas { .. } => "too-many-replicas",
+        Rejection::TooSmall { .. } => "too-small",
+        Rejection::CannotShrink { .. } => "smaller",
     }
 }
 
-/// Longest texts of a node's first message that are kept, in characters: an address with a name of DNS, one word, and what is to be
-/// done.
-const KEPT: (usize, usize, usize) = (300, 64, 1000);
-/// Transports that are kept; there are four.
-const MOST_TRANSPORTS: usize = 8;
+/// Maximum stored lengths of the strings in a hello, in characters: an address with a DNS name, a short
+/// identifier, and a remedy.
+const MAX_FIELD_LENGTHS: (usize, usize, usize) = (300, 64, 1000);
+/// Maximum number of stored transports. Four exist.
+const MAX_TRANSPORTS: usize = 8;
 
-/// What a node's first message says of it, as much of it as is kept in the catalogue.
-pub fn seen(hello: &proto::Hello) -> Seen {
-    let (address, word, sentence) = KEPT;
-    let kept = |text: &str, most| text.chars().take(most).collect::<String>();
-    Seen {
-        data_address: (!hello.data_address.is_empty()).then(|| kept(&hello.data_address, address)),
-        version: kept(&hello.version, word),
-        boot_id: kept(&hello.boot_id, word),
+/// The registration data in a node's hello, truncated to the limits for the catalogue.
+pub fn registration_data(hello: &proto::Hello) -> ReportedNodeInfo {
+    let (address, word, sentence) = MAX_FIELD_LENGTHS;
+    let truncated = |text: &str, max_chars| text.chars().take(max_chars).collect::<String>();
+    ReportedNodeInfo {
+        data_address: (!hello.data_address.is_empty()).then(|| truncated(&hello.data_address, address)),
+        version: truncated(&hello.version, word),
+        boot_id: truncated(&hello.boot_id, word),
         transports: hello
             .transports
             .iter()
-            .take(MOST_TRANSPORTS)
+            .take(MAX_TRANSPORTS)
             .map(|probe| Probe {
-                name: kept(&probe.name, word),
+                name: truncated(&probe.name, word),
                 available: probe.available,
-                remedy: kept(&probe.remedy, sentence),
+                remedy: truncated(&probe.remedy, sentence),
             })
             .collect(),
     }

@@ -2,16 +2,16 @@
 
 use stor_api::objects::{Check, Severity};
 
-use super::health::{Facts, check};
+use super::health::{StatusInputs, check};
 use crate::observed::duplicates::{Conflict, Machine};
 
-/// One check for each such node.
-pub(super) fn checks(facts: &Facts<'_>) -> Vec<Check> {
-    let conflicts = facts.seen.conflicts().iter();
+/// Returns one check for each node with duplicates.
+pub(super) fn checks(facts: &StatusInputs<'_>) -> Vec<Check> {
+    let conflicts = facts.observed.conflicts().iter();
     conflicts.map(|conflict| describe(conflict, facts)).collect()
 }
 
-fn describe(conflict: &Conflict, facts: &Facts<'_>) -> Check {
+fn describe(conflict: &Conflict, facts: &StatusInputs<'_>) -> Check {
     let node = &conflict.node;
     let recorded = || {
         let row = facts.node_rows.iter().find(|row| row.name == *node);
@@ -22,18 +22,19 @@ fn describe(conflict: &Conflict, facts: &Facts<'_>) -> Check {
         }
     };
     let admitted = conflict.admitted.clone().unwrap_or_else(recorded);
-    let refused: Vec<String> = conflict.refused.iter().map(ToString::to_string).collect();
+    let rejected: Vec<String> = conflict.rejected.iter().map(ToString::to_string).collect();
     check(
         "NODE_DUPLICATE",
         Severity::Warning,
         format!(
-            "more than one machine runs as node {node}: {admitted} is the node; refused: {}",
-            refused.join(", ")
+            "more than one machine runs as node {node}: {admitted} is admitted; rejected: {}",
+            rejected.join(", ")
         ),
         format!("node/{node}"),
         &format!(
-            "stop stor-satellite on the refused machine; to make that one the node instead, shut the other one down \
-             and restart the refused satellite with a new join token: storctl node token {node}"
+            "stop stor-satellite on the rejected machine; to make the rejected machine the node instead, \
+             shut down the other machine and restart the rejected satellite with a new join token: storctl \
+             node token {node}"
         ),
     )
 }

@@ -1,97 +1,108 @@
-//! Where the catalogue and what nodes hold are not the same, object by object.
+//! Consistency check (`fsck`) between the catalogue and the data that nodes report, object by object.
 //!
-//! The status tells what that means for volumes, and gathers what is alike; here each difference is told by itself, with what
-//! settles it. Of nodes that are not connected nothing is known, and that is told, too. What is about to change is passed over:
-//! replicas and copies that are being made or removed.
+//! The cluster status shows the effect on volumes and merges similar findings. This check lists each
+//! inconsistency separately, with its remedy. A node that is not connected cannot be checked, which is also a
+//! finding. Replicas and snapshot replicas that are being created or deleted are skipped.
 
 use std::collections::BTreeMap;
 
 use stor_api::objects::{Check, Severity};
 use stor_api::size;
-use stor_catalogue::is_above;
+use stor_catalogue::is_newer_view;
 use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
-use stor_catalogue::snapshot::{CopyPhase, Snapshot, SnapshotPhase};
-use stor_proto::satellite::{ReplicaState, ReplicaStatus, SnapshotCopyState};
+use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplicaPhase};
+use stor_proto::satellite::{ReplicaState, ReplicaStatus, SnapshotReplicaState};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
 
 use super::health::check;
 use crate::observed::Observations;
 
-/// Everything that differs, by what it is about.
-pub fn differences(
+/// Returns all consistency findings, sorted by object.
+pub fn consistency_findings(
     nodes: &[Node],
     volumes: &[Volume],
     snapshots: &[Snapshot],
-    seen: &Observations,
+    observed: &Observations,
 ) -> Vec<Check> {
-    let mut found = unheard(nodes, seen);
+    let mut found = unreported_nodes(nodes, observed);
     for volume in volumes.iter().filter(|one| one.phase != VolumePhase::Deleting) {
-        found.extend(replicas(volume, seen));
-        found.extend(unserved(volume, seen));
+        found.extend(replicas(volume, observed));
+        found.extend(unserved(volume, observed));
     }
-    found.extend(strays(volumes, seen));
+    found.extend(strays(volumes, observed));
     for snapshot in snapshots.iter().filter(|one| one.phase == SnapshotPhase::Ready) {
-        found.extend(copies(snapshot, seen));
+        found.extend(snapshot_replicas(snapshot, observed));
     }
-    found.extend(orphans(seen));
-    found.extend(super::unknown_volumes::checks(volumes, seen, false));
-    found.sort_by_cached_key(place);
+    found.extend(orphans(observed));
+    found.extend(super::unknown_volumes::checks(volumes, observed, false));
+    found.sort_by_cached_key(sort_key);
     found
 }
 
-/// Where a difference stands in the list.
-pub fn place(one: &Check) -> String {
-    format!("{} {} {}", one.objects.join(" "), one.code, one.message)
+/// The sort key of a finding.
+pub fn sort_key(finding: &Check) -> String {
+    format!(
+        "{} {} {}",
+        finding.objects.join(" "),
+        finding.code,
+        finding.message
+    )
 }
 
-fn unheard(nodes: &[Node], seen: &Observations) -> Vec<Check> {
-    let away = nodes.iter().filter(|node| seen.node(&node.name).is_none());
-    let tell = |node: &Node| {
+fn unreported_nodes(nodes: &[Node], observed: &Observations) -> Vec<Check> {
+    let offline = nodes.iter().filter(|node| observed.node(&node.name).is_none());
+    let to_check = |node: &Node| {
         check(
             "NODE_UNHEARD",
             Severity::Warning,
-            format!("what node {} holds is not known: it is not connected", node.name),
+            format!("cannot check node {}: it is not connected", node.name),
             format!("node/{}", node.name),
-            "start stor-satellite on it, and look again",
+            "start stor-satellite on the node, then repeat the check",
         )
     };
-    away.map(tell).collect()
+    offline.map(to_check).collect()
 }
 
-fn replicas(volume: &Volume, seen: &Observations) -> Vec<Check> {
+fn replicas(volume: &Volume, observed: &Observations) -> Vec<Check> {
     let mut found = Vec::new();
     for (id, member) in &volume.row.replicas {
-        let settled = volume
-            .places
+        let ready = volume
+            .locations
             .get(id)
-            .is_some_and(|place| place.phase == ReplicaPhase::Ready);
-        if !settled || seen.node(&member.node).is_none() {
+            .is_some_and(|location| location.phase == ReplicaPhase::Ready);
+        if !ready || observed.node(&member.node).is_none() {
             continue;
         }
-        let what = format!("replica {id} of volume {} on node {}", volume.name, member.node);
-        let report = seen.replica(&member.node, volume.row.volume, *id);
-        if let Some((code, severity, why, remedy)) = replica(volume, *id, report) {
+        let subject = format!("replica {id} of volume {} on node {}", volume.name, member.node);
+        let report = observed.replica(&member.node, volume.row.volume, *id);
+        if let Some((code, severity, problem, remedy)) = replica(volume, *id, report) {
             let object = format!("replica/{}/{}", volume.name, member.node);
-            found.push(check(code, severity, format!("{what} {why}"), object, &remedy));
+            found.push(check(
+                code,
+                severity,
+                format!("{subject} {problem}"),
+                object,
+                &remedy,
+            ));
         }
     }
     found
 }
 
-/// What is wrong with one replica, by what its node says of it.
+/// Checks one replica against its node's report. Returns the code, severity, problem and remedy of a finding.
 fn replica(
     volume: &Volume,
     id: ReplicaId,
     report: Option<&ReplicaStatus>,
 ) -> Option<(&'static str, Severity, String, String)> {
     let name = &volume.name;
-    let anew = format!("storctl replica remove {name} --id {id}, then storctl replica add {name}");
+    let replace = format!("storctl replica remove {name} --id {id}, then storctl replica add {name}");
     let Some(report) = report.filter(|report| report.state() != ReplicaState::Unspecified) else {
-        let remedy = "look whether its pool can be used: storctl pool list".to_owned();
+        let remedy = "check the state of its pool: storctl pool list".to_owned();
         return Some((
             "REPLICA_UNREPORTED",
             Severity::Warning,
-            "is not told of".to_owned(),
+            "is not reported by its node".to_owned(),
             remedy,
         ));
     };
@@ -99,53 +110,56 @@ fn replica(
         epoch: Epoch(report.stored_epoch),
         config: ConfigSeq(report.stored_config),
     };
-    if is_above(stored, volume.row.view) {
-        let why = format!("is at view {stored}, above the catalogue's {}", volume.row.view);
-        let remedy = format!("storctl volume adopt {name} --dry-run shows what the replicas say");
-        return Some(("CATALOGUE_BEHIND", Severity::Error, why, remedy));
+    if is_newer_view(stored, volume.row.view) {
+        let problem = format!(
+            "is at view {stored}, which is newer than the catalogue's view {}",
+            volume.row.view
+        );
+        let remedy = format!("inspect the state of the replicas: storctl volume adopt {name} --dry-run");
+        return Some(("CATALOGUE_BEHIND", Severity::Error, problem, remedy));
     }
     match report.state() {
         ReplicaState::Missing => {
             return Some((
                 "REPLICA_MISSING",
                 Severity::Error,
-                "is not there".to_owned(),
-                format!("bring its disk back; or {anew}"),
+                "is missing".to_owned(),
+                format!("reattach its disk, or replace the replica: {replace}"),
             ));
         }
         ReplicaState::Failed => {
-            let why = format!("can't be used: {}", report.error);
+            let problem = format!("is unusable: {}", report.error);
             return Some((
                 "REPLICA_FAILED",
                 Severity::Error,
-                why,
-                format!("if nothing else helps: {anew}"),
+                problem,
+                format!("if the error persists, replace the replica: {replace}"),
             ));
         }
         ReplicaState::Unspecified | ReplicaState::Ready | ReplicaState::Deleted | ReplicaState::Found => {}
     }
     if !report.lineage.is_empty() && report.lineage != volume.row.lineage.to_string() {
-        let why = "holds data of another history than the volume's".to_owned();
-        return Some(("REPLICA_LINEAGE", Severity::Error, why, anew));
+        let problem = "holds data of a different lineage than the volume".to_owned();
+        return Some(("REPLICA_LINEAGE", Severity::Error, problem, replace));
     }
-    // They grow before the volume does.
-    let (least, most) = (volume.row.size, volume.grow_to.unwrap_or(volume.row.size));
-    if report.size_bytes != 0 && !(least..=most.max(least)).contains(&report.size_bytes) {
-        let why = format!(
-            "has {}, the volume {}",
+    // Replicas grow before the volume does.
+    let (min, max) = (volume.row.size, volume.grow_to.unwrap_or(volume.row.size));
+    if report.size_bytes != 0 && !(min..=max.max(min)).contains(&report.size_bytes) {
+        let problem = format!(
+            "has size {}, but the volume has size {}",
             size::format(report.size_bytes),
-            size::format(least)
+            size::format(min)
         );
-        return Some(("REPLICA_SIZE", Severity::Error, why, anew));
+        return Some(("REPLICA_SIZE", Severity::Error, problem, replace));
     }
     None
 }
 
-/// An attachment that its node does not serve.
-fn unserved(volume: &Volume, seen: &Observations) -> Option<Check> {
+/// Finds an attachment whose node runs no engine for it.
+fn unserved(volume: &Volume, observed: &Observations) -> Option<Check> {
     let owner = volume.row.owner.as_deref()?;
-    seen.node(owner)?;
-    if seen
+    observed.node(owner)?;
+    if observed
         .engine(owner, volume.row.volume, volume.row.view.epoch.0)
         .is_some()
     {
@@ -160,21 +174,24 @@ fn unserved(volume: &Volume, seen: &Observations) -> Option<Check> {
             volume.row.view.epoch
         ),
         format!("volume/{name}"),
-        &format!("look at the satellite's log there; or storctl volume detach {name} and attach it anew"),
+        &format!(
+            "check the satellite's log on that node, or run storctl volume detach {name} and attach the \
+             volume again"
+        ),
     ))
 }
 
-/// Engines that nobody attached.
-fn strays(volumes: &[Volume], seen: &Observations) -> Vec<Check> {
+/// Finds engines that have no attachment.
+fn strays(volumes: &[Volume], observed: &Observations) -> Vec<Check> {
     let rows: BTreeMap<VolumeId, &Volume> = volumes.iter().map(|one| (one.row.volume, one)).collect();
     let mut found = Vec::new();
-    for (node, heard) in seen.nodes().filter(|(node, _)| seen.node(node).is_some()) {
-        for (id, engine) in &heard.engines {
+    for (node, node_report) in observed.nodes().filter(|(node, _)| observed.node(node).is_some()) {
+        for (id, engine) in &node_report.engines {
             let row = rows.get(id);
-            // A guest's forwards to the one that serves the volume.
-            let has_it =
-                |row: &&Volume| row.row.owner.as_deref() == Some(node) || row.guests.contains_key(node);
-            if row.is_some_and(has_it) {
+            // The engine of a secondary is legitimate: it forwards to the primary.
+            let is_attached =
+                |row: &&Volume| row.row.owner.as_deref() == Some(node) || row.secondaries.contains_key(node);
+            if row.is_some_and(is_attached) {
                 continue;
             }
             let name = row.map_or_else(|| id.to_string(), |row| row.name.clone());
@@ -186,52 +203,54 @@ fn strays(volumes: &[Volume], seen: &Observations) -> Vec<Check> {
                     engine.epoch
                 ),
                 format!("volume/{name}"),
-                "it can change nothing, and ends when its node is told so: restart stor-satellite there if it stays",
+                "the engine cannot modify data and stops when its node receives the desired state; if it \
+                 keeps running, restart stor-satellite on the node",
             ));
         }
     }
     found
 }
 
-fn copies(snapshot: &Snapshot, seen: &Observations) -> Vec<Check> {
+fn snapshot_replicas(snapshot: &Snapshot, observed: &Observations) -> Vec<Check> {
     let mut found = Vec::new();
-    for (replica, copy) in &snapshot.copies {
-        if copy.phase != CopyPhase::Ready || seen.node(&copy.node).is_none() {
+    for (replica, copy) in &snapshot.replicas {
+        if copy.phase != SnapshotReplicaPhase::Ready || observed.node(&copy.node).is_none() {
             continue;
         }
-        let report = seen.copy(&copy.node, snapshot.id, *replica);
-        let why = match report.map(|report| (report.state(), &report.error)) {
-            Some((SnapshotCopyState::There | SnapshotCopyState::Copying, _)) => continue,
-            Some((SnapshotCopyState::Failed, error)) => format!("can't be used: {error}"),
-            Some((SnapshotCopyState::Missing, _)) => "is not there".to_owned(),
-            Some((SnapshotCopyState::Unspecified | SnapshotCopyState::Deleted, _)) | None => {
-                "is not told of".to_owned()
+        let report = observed.snapshot_replica(&copy.node, snapshot.id, *replica);
+        let problem = match report.map(|report| (report.state(), &report.error)) {
+            Some((SnapshotReplicaState::Present | SnapshotReplicaState::Copying, _)) => continue,
+            Some((SnapshotReplicaState::Failed, error)) => format!("is unusable: {error}"),
+            Some((SnapshotReplicaState::Missing, _)) => "is missing".to_owned(),
+            Some((SnapshotReplicaState::Unspecified | SnapshotReplicaState::Deleted, _)) | None => {
+                "is not reported by its node".to_owned()
             }
         };
         found.push(check(
             "COPY_MISSING",
             Severity::Warning,
             format!(
-                "the copy of snapshot {} on node {} {why}",
-                snapshot.title(),
+                "the replica of snapshot {} on node {} {problem}",
+                snapshot.full_name(),
                 copy.node
             ),
-            format!("snapshot/{}", snapshot.title()),
-            "bring its disk back; one that is lost is made anew of another copy by itself",
+            format!("snapshot/{}", snapshot.full_name()),
+            "reattach its disk; a lost snapshot replica is rebuilt automatically from another node",
         ));
     }
     found
 }
 
-/// What is in pools and belongs to nothing, and pools that were not looked through for it.
-fn orphans(seen: &Observations) -> Vec<Check> {
+/// Finds orphans in pools, and pools that could not be scanned for orphans.
+fn orphans(observed: &Observations) -> Vec<Check> {
     let mut found = Vec::new();
-    for (node, heard) in seen.nodes().filter(|(node, _)| seen.node(node).is_some()) {
-        for (name, pool) in &heard.pools {
+    for (node, node_report) in observed.nodes().filter(|(node, _)| observed.node(node).is_some()) {
+        for (name, pool) in &node_report.pools {
             let object = format!("pool/{name}/{node}");
             if !pool.checked {
-                let message = format!("pool {name} on node {node} could not be looked through");
-                let remedy = "storctl pool list says why; while a restored catalogue is not settled, none is";
+                let message = format!("pool {name} on node {node} could not be scanned");
+                let remedy = "see storctl pool list for the reason; no pool is scanned until the recovery of a \
+                     restored catalogue is complete";
                 found.push(check(
                     "POOL_UNCHECKED",
                     Severity::Warning,
@@ -241,11 +260,11 @@ fn orphans(seen: &Observations) -> Vec<Check> {
                 ));
             } else if let Some(first) = pool.orphans.first() {
                 let message = format!(
-                    "pool {name} on node {node} holds {} that belong to nothing, such as {}",
+                    "pool {name} on node {node} holds {} orphaned item(s), such as {}",
                     pool.orphans.len(),
                     first.name
                 );
-                let remedy = "storctl pool check lists them, and removes them with --remove";
+                let remedy = "list them with storctl pool check, and add --remove to remove them";
                 found.push(check("ORPHANS", Severity::Warning, message, object, remedy));
             }
         }

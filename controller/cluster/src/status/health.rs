@@ -1,4 +1,4 @@
-//! Health: every reason why something needs a look, with what to do, worst first.
+//! Health checks: every condition that needs attention, with its remedy, most severe first.
 
 use std::collections::BTreeMap;
 
@@ -10,71 +10,77 @@ use stor_api::objects::{Node, Replica, Tombstone, TombstoneState, Volume};
 use stor_api::size;
 use stor_catalogue::row;
 use stor_catalogue::snapshot::Snapshot;
-use stor_proto::FULL_BELOW;
+use stor_proto::MIN_POOL_FREE_BYTES;
 use stor_replication::volume_row::EjectReason;
 
 use super::evacuation;
 use super::recovery;
 use super::scrubs;
 use super::summary;
-use super::volume::{LAST, REPLACE};
+use super::volume::{NO_REBUILD_SOURCE, REPLACE_PREFIX};
 use crate::observed::Observations;
 use crate::placement::evacuation::Step;
 use crate::security::ca_rotation::Progress;
 
-/// Fill levels, in percent, from which a pool is reported; from the last on, nothing new is placed there.
-const FULL: [u128; 3] = [80, 90, 95];
-/// From here on the metadata of a thin pool is reported; nothing new is placed there from 90 on.
-const METADATA_FULL: u128 = 75;
+/// Fill levels, in percent, at which a pool is reported. From the last level, no new replicas are placed in
+/// it.
+const FULL_THRESHOLDS: [u128; 3] = [80, 90, 95];
+/// Fill level, in percent, at which the metadata of a thin pool is reported. From 90 %, no new replicas are
+/// placed in it.
+const METADATA_FULL_PERCENT: u128 = 75;
 
-/// All that goes into a status.
+/// The inputs of the cluster status.
 #[derive(Debug)]
-pub struct Facts<'a> {
-    /// Identity of the cluster.
+pub struct StatusInputs<'a> {
+    /// The cluster id.
     pub cluster_id: String,
-    /// Controllers.
+    /// All controllers.
     pub controllers: Vec<Controller>,
-    /// Nodes.
+    /// All nodes, as API objects.
     pub nodes: &'a [Node],
-    /// Pools on nodes.
+    /// All pools of all nodes, as API objects.
     pub pools: &'a [Pool],
-    /// Volumes as they are stored.
+    /// The catalogue rows of all volumes.
     pub rows: &'a [row::Volume],
-    /// The same as they are shown.
+    /// The API objects for `rows`, in the same order.
     pub volumes: &'a [Volume],
-    /// What is left of deleted volumes.
+    /// Replicas that still have to be removed from their nodes.
     pub tombstones: &'a [Tombstone],
-    /// Snapshots as they are stored.
+    /// The catalogue rows of all snapshots.
     pub snapshots: &'a [Snapshot],
-    /// What satellites report.
-    pub seen: &'a Observations,
-    /// Nodes as they are stored.
+    /// The latest satellite reports.
+    pub observed: &'a Observations,
+    /// The catalogue rows of all nodes.
     pub node_rows: &'a [row::Node],
-    /// What becomes of the replicas on nodes that are to be emptied.
-    pub emptying: &'a [Step],
-    /// Which history of the catalogue it is.
-    pub history: Option<row::History>,
-    /// How far the cluster is with another authority.
-    pub authority: Option<&'a Progress>,
+    /// The evacuation plan for replicas that must move.
+    pub evacuation: &'a [Step],
+    /// The catalogue's timeline.
+    pub timeline: Option<row::Timeline>,
+    /// The progress of the CA rotation.
+    pub ca_rotation: Option<&'a Progress>,
 }
 
-/// The cluster on one screen.
-pub fn status(facts: Facts<'_>) -> Status {
-    let mut checks = controllers(&facts.controllers);
-    checks.extend(nodes(facts.nodes));
-    checks.extend(super::duplicates::checks(&facts));
-    checks.extend(pools(facts.pools));
-    checks.extend(left_pools(facts.seen));
-    checks.extend(volumes(facts.rows, facts.volumes, facts.seen));
-    checks.extend(super::waits::checks(facts.rows, facts.seen));
-    checks.extend(super::state_directories::checks(facts.seen));
-    checks.extend(scrubs::checks(facts.rows));
-    checks.extend(recovery::checks(&facts));
-    checks.extend(facts.authority.and_then(authority));
-    checks.extend(evacuation::checks(&facts));
-    checks.extend(left_behind(facts.tombstones));
-    checks.extend(super::snapshot::checks(facts.snapshots, facts.rows, facts.seen));
-    let mut checks = folded(checks);
+/// Builds the status summary of the cluster.
+pub fn status(inputs: StatusInputs<'_>) -> Status {
+    let mut checks = controllers(&inputs.controllers);
+    checks.extend(nodes(inputs.nodes));
+    checks.extend(super::duplicates::checks(&inputs));
+    checks.extend(pools(inputs.pools));
+    checks.extend(unreleased_pools(inputs.observed));
+    checks.extend(volumes(inputs.rows, inputs.volumes, inputs.observed));
+    checks.extend(super::waits::checks(inputs.rows, inputs.observed));
+    checks.extend(super::state_directories::checks(inputs.observed));
+    checks.extend(scrubs::checks(inputs.rows));
+    checks.extend(recovery::checks(&inputs));
+    checks.extend(inputs.ca_rotation.and_then(ca_rotation));
+    checks.extend(evacuation::checks(&inputs));
+    checks.extend(pending_cleanup(inputs.tombstones));
+    checks.extend(super::snapshot::checks(
+        inputs.snapshots,
+        inputs.rows,
+        inputs.observed,
+    ));
+    let mut checks = merge_similar(checks);
     checks.sort_by(|a, b| {
         b.severity
             .cmp(&a.severity)
@@ -90,31 +96,37 @@ pub fn status(facts: Facts<'_>) -> Status {
             Severity::Error => Health::Err,
         });
     Status {
-        cluster_id: facts.cluster_id,
+        cluster_id: inputs.cluster_id,
         version: env!("CARGO_PKG_VERSION").into(),
         health,
         checks,
-        controllers: facts.controllers,
-        nodes: summary::count_nodes(facts.nodes),
-        pools: summary::sum_pools(facts.pools),
-        volumes: summary::count_volumes(facts.volumes),
-        work: summary::work(facts.rows, facts.volumes),
+        controllers: inputs.controllers,
+        nodes: summary::count_nodes(inputs.nodes),
+        pools: summary::sum_pools(inputs.pools),
+        volumes: summary::count_volumes(inputs.volumes),
+        work: summary::work(inputs.rows, inputs.volumes),
     }
 }
 
-/// Two authorities are one too many: whoever has the key of the former one may still make members.
-fn authority(progress: &Progress) -> Option<Check> {
-    progress.former.as_ref()?;
-    let away: Vec<String> = progress.behind.iter().map(|one| one.object.clone()).collect();
-    let (message, remedy) = if away.is_empty() {
+/// Warns about an unfinished CA rotation. Anyone who holds the key of the previous CA can still issue trusted
+/// certificates.
+fn ca_rotation(progress: &Progress) -> Option<Check> {
+    progress.previous.as_ref()?;
+    let pending: Vec<String> = progress.pending.iter().map(|one| one.object.clone()).collect();
+    let (message, remedy) = if pending.is_empty() {
         (
-            "all certificates are of a new authority; the former one is believed still".to_owned(),
-            "storctl controller rotate-authority says what it is needed for, and with --finish ends it",
+            "all certificates are issued by the new CA, but the previous CA is still trusted".to_owned(),
+            "run storctl controller rotate-authority to see what still uses the previous CA, and add \
+             --finish to complete the rotation",
         )
     } else {
         (
-            format!("no certificate of the new authority yet: {}", away.join(", ")),
-            "bring them back, or take them out of the cluster; then: storctl controller rotate-authority",
+            format!(
+                "these members have no certificate from the new CA yet: {}",
+                pending.join(", ")
+            ),
+            "bring them back online or remove them from the cluster, then run: storctl controller \
+             rotate-authority",
         )
     };
     Some(check(
@@ -126,11 +138,12 @@ fn authority(progress: &Progress) -> Option<Check> {
     ))
 }
 
-/// Of what goes wrong in many places the same way, this many are told one by one.
-const ONE_BY_ONE: usize = 4;
+/// Maximum number of checks with the same code that are listed separately.
+const MAX_SEPARATE_CHECKS: usize = 4;
 
-/// Checks of one code as one, where there are many: a node that is gone concerns each of its volumes.
-fn folded(checks: Vec<Check>) -> Vec<Check> {
+/// Merges checks with the same code if there are many. For example, an offline node affects each of its
+/// volumes.
+fn merge_similar(checks: Vec<Check>) -> Vec<Check> {
     let mut kinds: BTreeMap<(Severity, String), Vec<Check>> = BTreeMap::new();
     for check in checks {
         kinds
@@ -138,15 +151,15 @@ fn folded(checks: Vec<Check>) -> Vec<Check> {
             .or_default()
             .push(check);
     }
-    let fold = |mut alike: Vec<Check>| {
-        alike.sort_by(|a, b| a.objects.cmp(&b.objects));
-        let more = alike.len().saturating_sub(1);
-        if more < ONE_BY_ONE {
-            return alike;
+    let fold = |mut similar: Vec<Check>| {
+        similar.sort_by(|a, b| a.objects.cmp(&b.objects));
+        let more = similar.len().saturating_sub(1);
+        if more < MAX_SEPARATE_CHECKS {
+            return similar;
         }
-        let objects = alike.iter().flat_map(|check| check.objects.clone()).collect();
-        alike.truncate(1);
-        alike
+        let objects = similar.iter().flat_map(|check| check.objects.clone()).collect();
+        similar.truncate(1);
+        similar
             .into_iter()
             .map(|first| Check {
                 message: format!("{}; and {more} more like this", first.message),
@@ -178,8 +191,8 @@ fn controllers(controllers: &[Controller]) -> Vec<Check> {
             format!("controller {} is not reachable from the leader", c.name),
             format!("controller/{}", c.name),
             &format!(
-                "start stor-controller on its host; if the host is gone for good: storctl controller remove {}, then \
-                 make another: storctl controller add NAME",
+                "start stor-controller on its host; if the host is permanently lost, run storctl \
+                 controller remove {}, then add a new controller: storctl controller add NAME",
                 c.name
             ),
         )
@@ -187,9 +200,10 @@ fn controllers(controllers: &[Controller]) -> Vec<Check> {
     let even = (voters.len() == 2).then(|| Check {
         code: "CONTROLLERS_EVEN".into(),
         severity: Severity::Warning,
-        message: "two controllers vote: when either fails, nothing can be changed".into(),
+        message: "the cluster has only two voting controllers: if either fails, no changes are possible"
+            .into(),
         objects: voters,
-        remedy: "make a third, on another host: storctl controller add NAME".into(),
+        remedy: "add a third controller on another host: storctl controller add NAME".into(),
     });
     down.chain(even).collect()
 }
@@ -202,9 +216,9 @@ fn nodes(nodes: &[Node]) -> Vec<Check> {
             NodeState::New => Some(check(
                 "NODE_NEW",
                 Severity::Info,
-                format!("node {} was never seen", node.name),
+                format!("node {} has never connected", node.name),
                 format!("node/{}", node.name),
-                "start stor-satellite on it",
+                "start stor-satellite on the node",
             )),
             NodeState::Offline => {
                 let since = node
@@ -216,7 +230,7 @@ fn nodes(nodes: &[Node]) -> Vec<Check> {
                     Severity::Warning,
                     format!("node {} is not connected{since}", node.name),
                     format!("node/{}", node.name),
-                    "start stor-satellite on the node and check that it reaches a controller",
+                    "start stor-satellite on the node and check that it can reach a controller",
                 ))
             }
         })
@@ -231,18 +245,19 @@ fn pools(pools: &[Pool]) -> Vec<Check> {
             format!("pool/{}/{}", pool.name, pool.node),
         );
         match pool.state {
-            // It has not lost its disk, and must not be replaced.
-            PoolState::Failed if pool.capacity_bytes > 0 && pool.free_bytes < FULL_BELOW => checks.push(check(
+            // The pool is only full. Its disk works and must not be replaced.
+            PoolState::Failed if pool.capacity_bytes > 0 && pool.free_bytes < MIN_POOL_FREE_BYTES => checks.push(check(
                 "POOL_FAILED",
                 Severity::Error,
-                format!("pool {name} can't be used: {}", pool.error),
+                format!("pool {name} is unusable: {}", pool.error),
                 object,
-                "enlarge the pool, delete volumes or snapshots in it, or move replicas away: storctl rebalance",
+                "enlarge the pool, delete volumes or snapshots in it, or move replicas to other pools: \
+                 storctl rebalance",
             )),
             PoolState::Failed => checks.push(check(
                 "POOL_FAILED",
                 Severity::Error,
-                format!("pool {name} can't be used: {}", pool.error),
+                format!("pool {name} is unusable: {}", pool.error),
                 object,
                 &format!(
                     "check the pool's directory or volume group, and its disk, on the node; if the disk is dead, install \
@@ -256,7 +271,7 @@ fn pools(pools: &[Pool]) -> Vec<Check> {
                 checks.extend(metadata(pool, &name, &object));
                 let used = u128::from(pool.capacity_bytes.saturating_sub(pool.free_bytes)) * 100
                     / u128::from(pool.capacity_bytes);
-                let Some(level) = FULL.iter().rev().find(|level| used >= **level) else {
+                let Some(level) = FULL_THRESHOLDS.iter().rev().find(|level| used >= **level) else {
                     continue;
                 };
                 let severity = if *level >= 90 {
@@ -267,9 +282,10 @@ fn pools(pools: &[Pool]) -> Vec<Check> {
                 checks.push(check(
                     "POOL_FULL",
                     severity,
-                    format!("pool {name} is {used} % full, {} are free", size::format(pool.free_bytes)),
+                    format!("pool {name} is {used} % full ({} free)", size::format(pool.free_bytes)),
                     object,
-                    "add space or another node's pool, or delete volumes; at 95 % nothing new is placed there",
+                    "enlarge the pool, add a pool on another node, or delete volumes; at 95 % no new \
+                     replicas are placed in the pool",
                 ));
             }
             PoolState::Ready | PoolState::Pending | PoolState::Offline => {}
@@ -278,37 +294,41 @@ fn pools(pools: &[Pool]) -> Vec<Check> {
     checks
 }
 
-/// Pools that are not the cluster's any more, and whose disks are not free.
-fn left_pools(seen: &Observations) -> Vec<Check> {
-    let online = seen.nodes().filter(|(node, _)| seen.node(node).is_some());
-    let left = online.flat_map(|(node, heard)| heard.left_pools.iter().map(move |pool| (node, pool)));
-    left.map(|(node, pool)| {
-        check(
-            "POOL_LEFT",
-            Severity::Warning,
-            format!(
-                "pool {} was taken away from node {node}, which can't give it back: {}",
-                pool.name, pool.error
-            ),
-            format!("pool/{}/{node}", pool.name),
-            "put right what is named; the node tries again every few seconds",
-        )
-    })
-    .collect()
+/// Checks for deleted pools whose disks have not been released.
+fn unreleased_pools(observed: &Observations) -> Vec<Check> {
+    let online = observed.nodes().filter(|(node, _)| observed.node(node).is_some());
+    let unreleased = online
+        .flat_map(|(node, node_report)| node_report.unreleased_pools.iter().map(move |pool| (node, pool)));
+    unreleased
+        .map(|(node, pool)| {
+            check(
+                "POOL_LEFT",
+                Severity::Warning,
+                format!(
+                    "pool {} was deleted, but node {node} cannot release its storage: {}",
+                    pool.name, pool.error
+                ),
+                format!("pool/{}/{node}", pool.name),
+                "fix the reported error; the node retries every few seconds",
+            )
+        })
+        .collect()
 }
 
-/// A thin pool whose metadata fills up: sooner than its data only with many snapshots, and worse.
+/// Checks the metadata usage of a thin pool. Metadata fills up before data only with many snapshots, but the
+/// consequences are worse.
 fn metadata(pool: &Pool, name: &str, object: &str) -> Option<Check> {
     let used = u128::from(pool.metadata_used_bytes) * 100 / u128::from(pool.metadata_capacity_bytes.max(1));
-    (used >= METADATA_FULL).then(|| {
+    (used >= METADATA_FULL_PERCENT).then(|| {
         check(
             "POOL_METADATA_FULL",
             Severity::Error,
             format!("the metadata of pool {name} is {used} % full; when it is full, its replicas fail"),
             object.to_owned(),
             &format!(
-                "grow it on the node: `vgextend --metadatasize 64m {} DISK` unless the volume group has room (one that Stor made has none), \
-                 then `lvextend --poolmetadatasize +SIZE {}`; or delete snapshots",
+                "grow the metadata on the node: run `vgextend --metadatasize 64m {} DISK` unless the \
+                 volume group has free space (one created by Stor has none), then `lvextend \
+                 --poolmetadatasize +SIZE {}`; or delete snapshots",
                 pool.dir.split('/').next().unwrap_or_default(),
                 pool.dir
             ),
@@ -316,27 +336,27 @@ fn metadata(pool: &Pool, name: &str, object: &str) -> Option<Check> {
     })
 }
 
-/// Where the replicas are that have every write, whatever became of the nodes.
+/// Lists the nodes that hold an in-sync replica, whether or not they are online.
 fn in_sync_nodes(volume: &Volume) -> String {
     let in_sync = volume.replicas.iter().filter(|replica| replica.in_sync);
     let nodes: Vec<&str> = in_sync.map(|replica| replica.node.as_str()).collect();
     nodes.join(" or ")
 }
 
-/// What gives a volume back the copies it lacks, by what is wrong with each.
-fn regain(volume: &Volume) -> String {
+/// The remedy for a degraded volume, based on the state of each replica.
+fn degraded_remedy(volume: &Volume) -> String {
     let mut remedies = Vec::new();
-    let mut away = Vec::new();
+    let mut offline = Vec::new();
     for replica in volume
         .replicas
         .iter()
         .filter(|one| one.state != ReplicaState::InSync)
     {
         match replica.state {
-            ReplicaState::Offline => away.push(replica.node.as_str()),
-            ReplicaState::Failed => remedies.push(mend(replica)),
+            ReplicaState::Offline => offline.push(replica.node.as_str()),
+            ReplicaState::Failed => remedies.push(failed_replica_remedy(replica)),
             ReplicaState::Stale if replica.reason == EjectReason::NoSpace.to_string() => {
-                remedies.push(make_room(replica));
+                remedies.push(free_space_remedy(replica));
             }
             ReplicaState::InSync
             | ReplicaState::Creating
@@ -345,74 +365,83 @@ fn regain(volume: &Volume) -> String {
             | ReplicaState::Deleting => {}
         }
     }
-    if !away.is_empty() {
-        remedies.insert(0, format!("bring {} back", away.join(" and ")));
+    if !offline.is_empty() {
+        remedies.insert(0, format!("bring {} back online", offline.join(" and ")));
     }
-    remedies.push("what is missing is copied by itself".to_owned());
+    remedies.push("missing data is resynced automatically".to_owned());
     remedies.join("; ")
 }
 
-fn make_room(replica: &Replica) -> String {
+fn free_space_remedy(replica: &Replica) -> String {
     let Replica { pool, node, .. } = replica;
-    format!("make room in pool {pool} on {node}: grow it, or delete volumes or snapshots there")
+    format!("free space in pool {pool} on {node}: enlarge it, or delete volumes or snapshots in it")
 }
 
-/// What lets a volume go on whose engine waits for replicas, by what that says of each.
-fn resume(volume: &Volume) -> String {
+/// The remedy for a suspended volume, based on the reason that its engine reports for each replica.
+fn suspended_remedy(volume: &Volume) -> String {
     let is_full = |replica: &&Replica| {
-        let told = format!("on node {} ({})", replica.node, EjectReason::NoSpace);
-        volume.reason.contains(&told)
+        let pattern = format!("on node {} ({})", replica.node, EjectReason::NoSpace);
+        volume.reason.contains(&pattern)
     };
-    let mut remedies: Vec<_> = volume.replicas.iter().filter(is_full).map(make_room).collect();
+    let mut remedies: Vec<_> = volume
+        .replicas
+        .iter()
+        .filter(is_full)
+        .map(free_space_remedy)
+        .collect();
     if remedies.is_empty() || remedies.len() < volume.reason.matches(" on node ").count() {
-        remedies.push("bring the named nodes back".to_owned());
+        remedies.push("bring the listed nodes back online".to_owned());
     }
-    remedies.push("I/O goes on by itself".to_owned());
+    remedies.push("I/O resumes automatically".to_owned());
     remedies.join("; ")
 }
 
-/// What helps a replica that its node can't use.
-fn mend(replica: &Replica) -> String {
-    if let Some((_, command)) = replica.reason.split_once(REPLACE) {
-        return format!("its files are of no use any more; {REPLACE}{command}");
+/// The remedy for a replica that its node cannot use.
+fn failed_replica_remedy(replica: &Replica) -> String {
+    if let Some((_, command)) = replica.reason.split_once(REPLACE_PREFIX) {
+        return format!("the replica's files are unusable; {REPLACE_PREFIX}{command}");
     }
-    if replica.reason.ends_with(LAST) {
+    if replica.reason.ends_with(NO_REBUILD_SOURCE) {
         return format!(
-            "bring back the files of the replica on {}: mount its disk, or copy them from where they are still whole; \
-             without them, a snapshot or a backup of the volume is what is left",
+            "restore the files of the replica on {}: mount its disk, or copy them from an intact source; \
+             otherwise restore the volume from a snapshot or a backup",
             replica.node
         );
     }
     format!(
-        "look at pool {} on node {}, and at the satellite's log there; the replica is used again when its node can open it",
+        "check pool {} on node {} and the satellite's log on that node; the replica is used again as soon \
+         as the node can open it",
         replica.pool, replica.node
     )
 }
 
-fn volumes(rows: &[row::Volume], volumes: &[Volume], seen: &Observations) -> Vec<Check> {
+fn volumes(rows: &[row::Volume], volumes: &[Volume], observed: &Observations) -> Vec<Check> {
     let mut checks = Vec::new();
     for (row, volume) in rows.iter().zip(volumes) {
         let object = format!("volume/{}", volume.name);
         let bring_back = format!(
-            "bring back {}: a replica that is in sync is there",
+            "bring an in-sync replica back online, on node {}",
             in_sync_nodes(volume)
         );
-        let (degraded, resume) = (regain(volume), resume(volume));
+        let (degraded, resume) = (degraded_remedy(volume), suspended_remedy(volume));
         let force = format!(
-            "bring the named nodes back; or: storctl volume delete {} --force, which says what it leaves behind",
+            "bring the listed nodes back online, or run storctl volume delete {} --force, which reports \
+             the data that it leaves behind",
             volume.name
         );
-        let create = if row.goes_back {
+        let create = if row.rolling_back {
             format!(
-                "put right what is named, or go back to a snapshot again, which does without the copy there; or keep what \
-                 the volume held: storctl snapshot rollback {}@SNAPSHOT --undo",
+                "fix the reported error, or repeat the rollback, which then skips the failed snapshot \
+                 replica; to keep the volume's previous data instead: storctl snapshot rollback {}@SNAPSHOT \
+                 --undo",
                 volume.name
             )
         } else {
-            "put right what is named, or delete the volume: another one is placed elsewhere".to_owned()
+            "fix the reported error, or delete the volume and create it again to get a new placement"
+                .to_owned()
         };
-        // The cause of an overdue wait knows better what helps.
-        let cause = super::waits::overdue(row, seen)
+        // The cause of an overdue operation has a more specific remedy.
+        let cause = super::waits::overdue(row, observed)
             .first()
             .map(|wait| wait.remedy(row));
         let redundant = volume
@@ -424,25 +453,25 @@ fn volumes(rows: &[row::Volume], volumes: &[Volume], seen: &Observations) -> Vec
             VolumeState::Degraded => Some((
                 "VOLUME_DEGRADED",
                 Severity::Warning,
-                "has less than its full redundancy",
+                "has reduced redundancy",
                 degraded.as_str(),
             )),
             VolumeState::Unknown => Some((
                 "VOLUME_UNKNOWN",
                 Severity::Warning,
-                "was not heard of since the present controller leads",
-                "wait a moment; if it stays, bring the named nodes back",
+                "has not been reported since the last leader change",
+                "wait a moment; if this persists, bring the listed nodes back online",
             )),
             VolumeState::Suspended => Some((
                 "VOLUME_SUSPENDED",
                 Severity::Error,
-                "answers no I/O",
+                "has suspended I/O",
                 resume.as_str(),
             )),
             VolumeState::Failed => Some((
                 "VOLUME_FAILED",
                 Severity::Error,
-                "can't be served",
+                "is unavailable",
                 bring_back.as_str(),
             )),
             VolumeState::Creating if !volume.reason.is_empty() => Some((
@@ -451,8 +480,8 @@ fn volumes(rows: &[row::Volume], volumes: &[Volume], seen: &Observations) -> Vec
                 "is still being created",
                 create.as_str(),
             )),
-            // One that waits for its snapshots waits for somebody's wish.
-            VolumeState::Deleting if !volume.reason.is_empty() && !row.retired => Some((
+            // A deferred deletion is not a problem: it waits for the user to delete the snapshots.
+            VolumeState::Deleting if !volume.reason.is_empty() && !row.deletion_deferred => Some((
                 "VOLUME_DELETING",
                 Severity::Info,
                 "is still being deleted",
@@ -463,8 +492,8 @@ fn volumes(rows: &[row::Volume], volumes: &[Volume], seen: &Observations) -> Vec
             | VolumeState::CatalogueBehind
             | VolumeState::Deleting => None,
         };
-        if let Some((code, severity, what, remedy)) = found {
-            let message = format!("volume {} {what}: {}", volume.name, volume.reason);
+        if let Some((code, severity, summary, remedy)) = found {
+            let message = format!("volume {} {summary}: {}", volume.name, volume.reason);
             checks.push(check(
                 code,
                 severity,
@@ -482,33 +511,33 @@ fn volumes(rows: &[row::Volume], volumes: &[Volume], seen: &Observations) -> Vec
                 "REPLICA_FAILED",
                 Severity::Error,
                 format!(
-                    "the replica of volume {} on {} can't be used: {}",
+                    "the replica of volume {} on {} is unusable: {}",
                     volume.name, replica.node, replica.reason
                 ),
                 format!("replica/{}/{}", volume.name, replica.node),
-                &mend(replica),
+                &failed_replica_remedy(replica),
             ));
         }
     }
     checks
 }
 
-/// Nodes that have files of replicas that were deleted or moved, which they can't remove now.
-fn left_behind(tombstones: &[Tombstone]) -> Vec<Check> {
-    let mut places: BTreeMap<(&str, &str), Vec<&Tombstone>> = BTreeMap::new();
+/// Checks for pools that still hold files of deleted or moved replicas, which their node cannot remove now.
+fn pending_cleanup(tombstones: &[Tombstone]) -> Vec<Check> {
+    let mut by_pool: BTreeMap<(&str, &str), Vec<&Tombstone>> = BTreeMap::new();
     for tombstone in tombstones {
         if tombstone.state != TombstoneState::Removing {
-            let place = (tombstone.node.as_str(), tombstone.pool.as_str());
-            places.entry(place).or_default().push(tombstone);
+            let location = (tombstone.node.as_str(), tombstone.pool.as_str());
+            by_pool.entry(location).or_default().push(tombstone);
         }
     }
-    let tell = |((node, pool), left): ((&str, &str), Vec<&Tombstone>)| {
-        let failed = left.iter().find(|one| one.state == TombstoneState::Failed);
-        let (severity, why) = match failed {
+    let to_check = |((node, pool), pending): ((&str, &str), Vec<&Tombstone>)| {
+        let failed = pending.iter().find(|one| one.state == TombstoneState::Failed);
+        let (severity, reason) = match failed {
             Some(one) => (Severity::Warning, one.reason.as_str()),
-            None => (Severity::Info, "removed when the node is back"),
+            None => (Severity::Info, "cleanup resumes when the node is back online"),
         };
-        let count = left.len();
+        let count = pending.len();
         let replicas = if count == 1 {
             "replica that is"
         } else {
@@ -517,13 +546,13 @@ fn left_behind(tombstones: &[Tombstone]) -> Vec<Check> {
         check(
             "LEFT_BEHIND",
             severity,
-            format!("pool {pool} on {node} still has {count} {replicas} not wanted any more: {why}"),
+            format!("pool {pool} on {node} still has {count} {replicas} no longer needed: {reason}"),
             format!("pool/{pool}/{node}"),
             &format!(
-                "start stor-satellite on the node; if its disk is dead: storctl pool replace {pool} --node {node}; if \
-                 the node is gone for good: storctl node delete {node} --force"
+                "start stor-satellite on the node; if its disk is dead: storctl pool replace {pool} --node \
+                 {node}; if the node is permanently lost: storctl node delete {node} --force"
             ),
         )
     };
-    places.into_iter().map(tell).collect()
+    by_pool.into_iter().map(to_check).collect()
 }

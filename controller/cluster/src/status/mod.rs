@@ -1,5 +1,5 @@
-//! The API's objects, made from the catalogue's rows and what satellites report. Pure: rows and
-//! observations in, objects out.
+//! Status: builds API objects and health checks from catalogue rows and satellite reports. All functions are
+//! pure.
 
 mod duplicates;
 mod evacuation;
@@ -18,11 +18,11 @@ mod unknown_volumes;
 mod volume;
 mod waits;
 
-pub use fsck::{differences, place};
-pub use health::{Facts, status};
+pub use fsck::{consistency_findings, sort_key};
+pub use health::{StatusInputs, status};
 pub use node::{class, disk_version, disks, event, mounts, node, orphans, pool};
 pub use snapshot::snapshot;
-pub use summary::volume_word;
+pub use summary::volume_state_name;
 pub use tombstone::tombstone;
 pub use volume::{replicas, user_attachments, volume, volume_health};
 pub use waits::{is_rolled_back, scan_waits};

@@ -1,4 +1,4 @@
-//! Nodes, disks, pools, classes and events.
+//! API objects for nodes, disks, pools, classes and events.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use stor_catalogue::{command, row};
 use stor_proto::satellite as proto;
 
 use crate::observed::Observations;
-use crate::placement::promise_limit;
+use crate::placement::provision_limit;
 
-/// A node.
-pub fn node(row: &row::Node, seen: &Observations) -> Node {
-    let state = if seen.online(&row.name) {
+/// Builds the API object for a node.
+pub fn node(row: &row::Node, observed: &Observations) -> Node {
+    let state = if observed.online(&row.name) {
         NodeState::Online
     } else if row.version.is_none() {
         NodeState::New
@@ -30,9 +30,9 @@ pub fn node(row: &row::Node, seen: &Observations) -> Node {
             command::NodeKind::Diskless => NodeKind::Diskless,
         },
         state,
-        leaving: row.leaving.map(|leaving| match leaving {
-            command::Leaving::Drain => NodeLeaving::Drain,
-            command::Leaving::Lost => NodeLeaving::Lost,
+        leaving: row.evacuation.map(|leaving| match leaving {
+            command::EvacuationMode::Drain => NodeLeaving::Drain,
+            command::EvacuationMode::Lost => NodeLeaving::Lost,
         }),
         properties: row.properties.clone(),
         tenant: row.tenant.clone(),
@@ -47,90 +47,94 @@ pub fn node(row: &row::Node, seen: &Observations) -> Node {
                 remedy: probe.remedy.clone(),
             })
             .collect(),
-        last_seen: seen.last(&row.name).map(|heard| heard.time.clone()),
+        last_seen: observed
+            .last(&row.name)
+            .map(|last_report| last_report.time.clone()),
         revision: row.revision,
     }
 }
 
-/// A pool on one node.
+/// Builds the API object for a pool on one node.
 #[expect(clippy::cast_precision_loss, reason = "limits are far below 2^52 thousandths")]
-pub fn pool(row: &row::Pool, seen: &Observations) -> Pool {
-    let heard = seen.last(&row.wish.node).and_then(|heard| heard.pool(row));
-    let (state, error) = match heard {
-        _ if !seen.online(&row.wish.node) => (
+pub fn pool(row: &row::Pool, observed: &Observations) -> Pool {
+    let last_report = observed
+        .last(&row.spec.node)
+        .and_then(|last_report| last_report.pool(row));
+    let (state, error) = match last_report {
+        _ if !observed.online(&row.spec.node) => (
             PoolState::Offline,
-            format!("node {} is not connected", row.wish.node),
+            format!("node {} is not connected", row.spec.node),
         ),
         None => (PoolState::Pending, String::new()),
         Some(report) if report.error.is_empty() => (PoolState::Ready, String::new()),
         Some(report) => (PoolState::Failed, report.error.clone()),
     };
-    let limit = heard.map_or(0, |report| {
-        promise_limit(report.capacity_bytes, row.wish.overprovision_milli)
+    let limit = last_report.map_or(0, |report| {
+        provision_limit(report.capacity_bytes, row.spec.overprovision_milli)
     });
     Pool {
-        name: row.wish.name.clone(),
-        node: row.wish.node.clone(),
+        name: row.spec.name.clone(),
+        node: row.spec.node.clone(),
         node_properties: BTreeMap::new(),
-        kind: row.wish.kind.word().into(),
-        dir: row.wish.dir.clone(),
+        kind: row.spec.kind.word().into(),
+        dir: row.spec.dir.clone(),
         devices: row
-            .wish
+            .spec
             .devices
             .iter()
             .map(|device| device.path.clone())
             .collect(),
-        tags: row.wish.tags.clone(),
+        tags: row.spec.tags.clone(),
         state,
         error,
-        filesystem: heard.map_or_else(String::new, |report| report.filesystem.clone()),
-        capacity_bytes: heard.map_or(0, |report| report.capacity_bytes),
-        free_bytes: heard.map_or(0, |report| report.free_bytes),
-        metadata_capacity_bytes: heard.map_or(0, |report| report.metadata_capacity_bytes),
-        metadata_used_bytes: heard.map_or(0, |report| report.metadata_used_bytes),
-        promised_bytes: row.promised,
-        overprovision: row.wish.overprovision_milli as f64 / 1000.0,
-        room_bytes: limit.saturating_sub(row.promised),
-        snapshots: heard.map_or_else(String::new, |report| report.snapshots.clone()),
+        filesystem: last_report.map_or_else(String::new, |report| report.filesystem.clone()),
+        capacity_bytes: last_report.map_or(0, |report| report.capacity_bytes),
+        free_bytes: last_report.map_or(0, |report| report.free_bytes),
+        metadata_capacity_bytes: last_report.map_or(0, |report| report.metadata_capacity_bytes),
+        metadata_used_bytes: last_report.map_or(0, |report| report.metadata_used_bytes),
+        promised_bytes: row.provisioned,
+        overprovision: row.spec.overprovision_milli as f64 / 1000.0,
+        room_bytes: limit.saturating_sub(row.provisioned),
+        snapshots: last_report.map_or_else(String::new, |report| report.snapshots.clone()),
         replicas: row.replicas,
-        // What an offline node had found is not listed.
-        checked: seen.online(&row.wish.node) && heard.is_some_and(|report| report.checked),
+        // The orphans of an offline node are not listed, so its pool counts as unchecked.
+        checked: observed.online(&row.spec.node) && last_report.is_some_and(|report| report.checked),
         revision: row.revision,
     }
 }
 
-/// A class.
+/// Builds the API object for a class.
 pub fn class(row: &row::Class) -> Class {
-    let wish = &row.wish;
+    let spec = &row.spec;
     Class {
         spec: ClassSpec {
-            name: wish.name.clone(),
-            replicas: wish.replicas,
-            pool: wish.pool.clone(),
-            tags: wish.tags.clone(),
-            transport: wish.transport.clone(),
-            spread: wish.spread.clone(),
-            together: wish.together.clone(),
-            scrub_days: wish.scrub_days,
+            name: spec.name.clone(),
+            replicas: spec.replicas,
+            pool: spec.pool.clone(),
+            tags: spec.tags.clone(),
+            transport: spec.transport.clone(),
+            spread: spec.anti_affinity.clone(),
+            together: spec.affinity.clone(),
+            scrub_days: spec.scrub_days,
         },
         volumes: row.volumes,
         revision: row.revision,
     }
 }
 
-/// Names a disk as its node tells of it: what is on it included, if nobody uses it.
+/// The fingerprint of a disk as its node reports it. For an unused disk, it also covers the contents.
 pub fn disk_version(disk: &proto::Disk) -> String {
     let digest = blake3::hash(&disk.encode_to_vec()).to_hex();
     digest.chars().take(32).collect()
 }
 
-/// The block devices nodes report, by node and path.
-pub fn disks(seen: &Observations, node: Option<&str>) -> Vec<Disk> {
-    let mut disks: Vec<Disk> = seen
+/// The block devices that online nodes report, sorted by node and path.
+pub fn disks(observed: &Observations, node: Option<&str>) -> Vec<Disk> {
+    let mut disks: Vec<Disk> = observed
         .nodes()
-        .filter(|(name, _)| node.is_none_or(|wanted| wanted == *name) && seen.online(name))
-        .flat_map(|(name, heard)| {
-            heard.disks.iter().map(move |disk| Disk {
+        .filter(|(name, _)| node.is_none_or(|wanted| wanted == *name) && observed.online(name))
+        .flat_map(|(name, last_report)| {
+            last_report.disks.iter().map(move |disk| Disk {
                 node: name.to_owned(),
                 path: disk.path.clone(),
                 size_bytes: disk.size_bytes,
@@ -147,14 +151,14 @@ pub fn disks(seen: &Observations, node: Option<&str>) -> Vec<Disk> {
     disks
 }
 
-/// File systems of nodes that could hold pools, by node and path.
-pub fn mounts(seen: &Observations, node: Option<&str>) -> Vec<Mount> {
-    let online = seen
+/// The file systems that could hold pools, sorted by node and path.
+pub fn mounts(observed: &Observations, node: Option<&str>) -> Vec<Mount> {
+    let online = observed
         .nodes()
-        .filter(|(name, _)| node.is_none_or(|wanted| wanted == *name) && seen.online(name));
+        .filter(|(name, _)| node.is_none_or(|wanted| wanted == *name) && observed.online(name));
     let mut mounts: Vec<Mount> = online
-        .flat_map(|(name, heard)| {
-            heard.mounts.iter().map(move |mount| Mount {
+        .flat_map(|(name, last_report)| {
+            last_report.mounts.iter().map(move |mount| Mount {
                 node: name.to_owned(),
                 path: mount.path.clone(),
                 filesystem: mount.filesystem.clone(),
@@ -167,21 +171,21 @@ pub fn mounts(seen: &Observations, node: Option<&str>) -> Vec<Mount> {
     mounts
 }
 
-/// What is in pools and belongs to nothing, by node, pool and name.
-pub fn orphans(seen: &Observations, node: Option<&str>) -> Vec<Orphan> {
-    let online = seen
+/// The orphans in all pools, sorted by node, pool and name.
+pub fn orphans(observed: &Observations, node: Option<&str>) -> Vec<Orphan> {
+    let online = observed
         .nodes()
-        .filter(|(name, _)| node.is_none_or(|wanted| wanted == *name) && seen.online(name));
+        .filter(|(name, _)| node.is_none_or(|wanted| wanted == *name) && observed.online(name));
     let mut orphans: Vec<Orphan> = online
-        .flat_map(|(name, heard)| {
-            heard.pools.values().flat_map(move |pool| {
+        .flat_map(|(name, last_report)| {
+            last_report.pools.values().flat_map(move |pool| {
                 pool.orphans.iter().map(move |orphan| Orphan {
                     node: name.to_owned(),
                     pool: pool.name.clone(),
                     name: orphan.name.clone(),
-                    what: orphan.what.clone(),
+                    what: orphan.description.clone(),
                     bytes: orphan.bytes,
-                    refusals: orphan.refusals,
+                    refusals: orphan.rejections,
                     error: orphan.error.clone(),
                 })
             })
@@ -191,7 +195,7 @@ pub fn orphans(seen: &Observations, node: Option<&str>) -> Vec<Orphan> {
     orphans
 }
 
-/// An event.
+/// Builds the API object for an event.
 pub fn event(row: &row::Event) -> Event {
     Event {
         seq: row.seq,

@@ -1,56 +1,63 @@
-//! What is said about a catalogue that was restored, or is older than the data.
+//! Health checks for a restored or stale catalogue.
 
 use stor_api::objects::{Check, Severity};
 use stor_catalogue::row::VolumePhase;
 
-use super::health::{Facts, check};
+use super::health::{StatusInputs, check};
 use super::unknown_volumes;
-use crate::recovery::{self, Findings, Standing};
+use crate::recovery::{self, Findings, RecoveryStatus};
 
-/// Volumes named one by one; the rest of a long list is counted.
-const NAMED: usize = 100;
+/// Maximum number of unknown volumes that are listed.
+const MAX_LISTED: usize = 100;
 
-/// Locked volumes, replicas that nobody knows, and what is still to be heard.
-pub(super) fn checks(facts: &Facts<'_>) -> Vec<Check> {
-    let restored = facts.history.as_ref().filter(|history| history.unsettled);
-    let doubts = facts.rows.iter().any(|row| row.doubt);
-    let id = facts
-        .history
+/// Checks for locked volumes, unknown replicas, and nodes that have not reported since the restore.
+pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
+    let restored = inputs.timeline.as_ref().filter(|timeline| timeline.in_recovery);
+    let has_unverified = inputs.rows.iter().any(|row| row.unverified);
+    let id = inputs
+        .timeline
         .as_ref()
-        .map(|history| history.id.to_string())
+        .map(|timeline| timeline.id.to_string())
         .unwrap_or_default();
-    let findings = if restored.is_some() || doubts {
-        Findings::of(facts.node_rows, facts.seen, &id)
+    let findings = if restored.is_some() || has_unverified {
+        Findings::of(inputs.node_rows, inputs.observed, &id)
     } else {
         Findings::default()
     };
     let mut checks = Vec::new();
-    for row in facts.rows.iter().filter(|row| row.phase != VolumePhase::Deleting) {
-        let found = if row.doubt {
-            match recovery::standing(row, &findings) {
-                // About to be unlocked.
-                Standing::Right => continue,
-                Standing::Gone => Some((
+    for row in inputs
+        .rows
+        .iter()
+        .filter(|row| row.phase != VolumePhase::Deleting)
+    {
+        let found =
+            if row.unverified {
+                match recovery::recovery_status(row, &findings) {
+                // The volume is about to be unlocked.
+                RecoveryStatus::Verified => continue,
+                RecoveryStatus::Deleted => Some((
                     "VOLUME_GONE",
-                    "every node was heard, and nothing is left of its replicas: it was deleted after the backup"
+                    "all nodes have reported and none has a replica of it; it was deleted after the backup"
                         .to_owned(),
-                    format!("forget it: storctl volume delete {}", row.name),
+                    format!("remove it from the catalogue: storctl volume delete {}", row.name),
                 )),
-                Standing::Behind(why) => Some(("CATALOGUE_BEHIND", why, adopt(&row.name))),
-                Standing::Waits(what) => Some((
+                RecoveryStatus::Stale(reason) => Some(("CATALOGUE_BEHIND", reason, adopt_remedy(&row.name))),
+                RecoveryStatus::Pending(pending) => Some((
                     "CATALOGUE_BEHIND",
-                    format!("not all that may know more of it was heard: {}", what.join("; ")),
+                    format!("some nodes that may hold newer data have not reported: {}", pending.join("; ")),
                     format!(
-                        "bring these back; or decide without them: storctl volume adopt {} --force",
+                        "bring these nodes back online, or adopt the volume without them: storctl volume \
+                         adopt {} --force",
                         row.name
                     ),
                 )),
             }
-        } else {
-            recovery::in_short(row, facts.seen).map(|why| ("CATALOGUE_BEHIND", why, adopt(&row.name)))
-        };
-        if let Some((code, why, remedy)) = found {
-            let message = format!("volume {} is locked: {why}", row.name);
+            } else {
+                recovery::stale_reason(row, inputs.observed)
+                    .map(|reason| ("CATALOGUE_BEHIND", reason, adopt_remedy(&row.name)))
+            };
+        if let Some((code, reason, remedy)) = found {
+            let message = format!("volume {} is locked: {reason}", row.name);
             checks.push(check(
                 code,
                 Severity::Error,
@@ -60,30 +67,32 @@ pub(super) fn checks(facts: &Facts<'_>) -> Vec<Check> {
             ));
         }
     }
-    let unknown = unknown_volumes::checks(facts.rows, facts.seen, restored.is_some());
-    checks.extend(unknown.into_iter().take(NAMED));
-    if let Some(history) = restored {
-        let waits = if findings.unheard.is_empty() {
+    let unknown = unknown_volumes::checks(inputs.rows, inputs.observed, restored.is_some());
+    checks.extend(unknown.into_iter().take(MAX_LISTED));
+    if let Some(timeline) = restored {
+        let unreported = if findings.unreported.is_empty() {
             String::new()
         } else {
-            format!("; {}", findings.unheard.join("; "))
+            format!("; {}", findings.unreported.join("; "))
         };
         checks.push(check(
             "CATALOGUE_RESTORED",
             Severity::Warning,
             format!(
-                "the catalogue was restored from a backup at {} and does not know yet what happened after it{waits}",
-                history.restored.as_deref().unwrap_or("?")
+                "the catalogue was restored from a backup at {} and may still lack later changes{unreported}",
+                timeline.restored.as_deref().unwrap_or("?")
             ),
             "cluster".to_owned(),
-            "bring every node back and settle the volumes named here; then this goes away by itself",
+            "bring every node back online and resolve the volumes listed here; this warning then clears \
+             automatically",
         ));
     }
     checks
 }
 
-fn adopt(name: &str) -> String {
+fn adopt_remedy(name: &str) -> String {
     format!(
-        "see what its replicas say: storctl volume adopt {name} --dry-run; without --dry-run the catalogue takes it over"
+        "inspect the replicas with storctl volume adopt {name} --dry-run, then run it without --dry-run to \
+         update the catalogue"
     )
 }

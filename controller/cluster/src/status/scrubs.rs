@@ -1,4 +1,4 @@
-//! Health checks of what scrubs found and nobody has acknowledged.
+//! Health checks for unacknowledged scrub findings and aborted scrubs.
 
 use stor_api::objects::{Check, ScrubState, Severity, Volume};
 use stor_catalogue::row;
@@ -6,19 +6,19 @@ use stor_catalogue::scrub::{Scrub, ScrubPhase};
 
 use super::health::check;
 
-/// What scrubs say of all volumes.
+/// Returns the scrub checks for all volumes.
 pub(super) fn checks(volumes: &[row::Volume]) -> Vec<Check> {
     let mut checks = Vec::new();
     for volume in volumes {
         if let Some(scrub) = &volume.scrub {
-            checks.extend(found(volume, scrub));
+            checks.extend(findings(volume, scrub));
             checks.extend(overdue(volume, scrub));
         }
     }
     checks
 }
 
-/// A scrub under way, and why it does not go on.
+/// A progress line for a running scrub, including the reason if it is waiting.
 pub(super) fn work(volume: &Volume) -> Option<String> {
     let scrub = volume
         .scrub
@@ -26,32 +26,32 @@ pub(super) fn work(volume: &Volume) -> Option<String> {
         .filter(|scrub| scrub.state == ScrubState::Running)?;
     let waits = match scrub.reason.as_str() {
         "" => String::new(),
-        reason => format!(", waits: {reason}"),
+        reason => format!(", waiting: {reason}"),
     };
     Some(format!(
-        "volume {}: {:.1} % of its copies compared{waits}",
+        "volume {}: scrub {:.1} % complete{waits}",
         volume.name, scrub.percent
     ))
 }
 
-fn found(volume: &row::Volume, scrub: &Scrub) -> Option<Check> {
+fn findings(volume: &row::Volume, scrub: &Scrub) -> Option<Check> {
     if scrub.open == 0 {
         return None;
     }
     let name = &volume.name;
-    let places = |count: u64| match count {
-        1 => "1 place".to_owned(),
-        count => format!("{count} places"),
+    let extents = |count: u64| match count {
+        1 => "1 mismatched extent".to_owned(),
+        count => format!("{count} mismatched extents"),
     };
-    let bad = match scrub.open_bad {
-        0 => "all were made equal to what most copies held".to_owned(),
-        bad => format!("{bad} of them differ still, or nobody could know which copy was right"),
+    let resolution = match scrub.open_bad {
+        0 => "all were repaired from the majority of replicas".to_owned(),
+        resolution => format!("{resolution} of them still differ or were resolved without a majority"),
     };
     let message = format!(
-        "scrubs of volume {name} found {} where copies differed; {bad}",
-        places(scrub.open)
+        "scrubs of volume {name} found {}; {resolution}",
+        extents(scrub.open)
     );
-    let severity = if scrub.open_bad > 0 || scrub.phase == ScrubPhase::TooMuch {
+    let severity = if scrub.open_bad > 0 || scrub.phase == ScrubPhase::TooManyMismatches {
         Severity::Error
     } else {
         Severity::Warning
@@ -59,12 +59,15 @@ fn found(volume: &row::Volume, scrub: &Scrub) -> Option<Check> {
     let choose = match scrub.remaining {
         0 => String::new(),
         _ => {
-            format!("make a snapshot, say whose copy is right (storctl volume scrub {name} --prefer NODE), ")
+            format!(
+                "take a snapshot, choose the authoritative replica (storctl volume scrub {name} --prefer \
+                 NODE), "
+            )
         }
     };
     let remedy = format!(
-        "storctl event list tells where and on which nodes: look at their disks, {choose}check the file system, and then: \
-         storctl volume scrub {name} --acknowledge"
+        "find the affected offsets and nodes with storctl event list, check their disks, {choose}check the \
+         file system, and then run: storctl volume scrub {name} --acknowledge"
     );
     Some(check(
         "SCRUB_FOUND",
@@ -81,9 +84,11 @@ fn overdue(volume: &row::Volume, scrub: &Scrub) -> Option<Check> {
         check(
             "SCRUB_OVERDUE",
             Severity::Warning,
-            format!("the last scrub of volume {name} did not come to its end"),
+            format!("the last scrub of volume {name} did not finish in time"),
             format!("volume/{name}"),
-            &format!("see why with storctl volume describe {name}, then: storctl volume scrub {name}"),
+            &format!(
+                "find the cause with storctl volume describe {name}, then run: storctl volume scrub {name}"
+            ),
         )
     })
 }

@@ -1,35 +1,35 @@
-//! Snapshots and their copies.
+//! API objects and health checks for snapshots and their replicas.
 
 use stor_api::objects::{Check, Severity, Snapshot, SnapshotCopy, SnapshotCopyState as State, SnapshotState};
 use stor_catalogue::row::Volume;
-use stor_catalogue::snapshot::{self as row, CopyPhase, SnapshotPhase};
-use stor_proto::satellite::{SnapshotCopyState as Reported, SnapshotCopyStatus};
+use stor_catalogue::snapshot::{self as row, SnapshotPhase, SnapshotReplicaPhase};
+use stor_proto::satellite::{SnapshotReplicaState as Reported, SnapshotReplicaStatus};
 
 use crate::observed::Observations;
 use crate::placement::failed_pools::failure;
-use crate::status::evacuation::not_copied;
+use crate::status::evacuation::rebuild_error;
 use crate::status::health::check;
 
-/// A snapshot; `volume` is its volume, if that is still there.
-pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, seen: &Observations) -> Snapshot {
+/// Builds the API object for a snapshot. `volume` is its volume, if that still exists.
+pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, observed: &Observations) -> Snapshot {
     let copies: Vec<SnapshotCopy> = one
-        .copies
+        .replicas
         .iter()
         .map(|(replica, copy)| {
-            let report = seen.copy(&copy.node, one.id, *replica);
-            let reported = report.map(SnapshotCopyStatus::state);
-            let failed_pool = failure(seen, &copy.node, &copy.pool);
+            let report = observed.snapshot_replica(&copy.node, one.id, *replica);
+            let reported = report.map(SnapshotReplicaStatus::state);
+            let failed_pool = failure(observed, &copy.node, &copy.pool);
             let state = match (copy.phase, reported) {
-                _ if !seen.online(&copy.node) => State::Offline,
+                _ if !observed.online(&copy.node) => State::Offline,
                 (_, Some(Reported::Failed)) => State::Failed,
-                (CopyPhase::Deleting, _) => State::Deleting,
+                (SnapshotReplicaPhase::Deleting, _) => State::Deleting,
                 _ if failed_pool.is_some() => State::Failed,
-                (CopyPhase::Creating, _) if one.phase != SnapshotPhase::Creating => State::Copying,
-                (CopyPhase::Creating, _) => State::Creating,
-                (CopyPhase::Ready, Some(Reported::Missing)) => State::Missing,
-                (CopyPhase::Ready, _) => State::Present,
+                (SnapshotReplicaPhase::Creating, _) if one.phase != SnapshotPhase::Creating => State::Copying,
+                (SnapshotReplicaPhase::Creating, _) => State::Creating,
+                (SnapshotReplicaPhase::Ready, Some(Reported::Missing)) => State::Missing,
+                (SnapshotReplicaPhase::Ready, _) => State::Present,
             };
-            let there = report.filter(|report| report.state() == Reported::There);
+            let present_report = report.filter(|report| report.state() == Reported::Present);
             SnapshotCopy {
                 replica: replica.0,
                 node: copy.node.clone(),
@@ -39,25 +39,29 @@ pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, seen: &Observation
                     .map(|pool| pool.error.clone())
                     .or_else(|| report.map(|report| report.error.clone()))
                     .unwrap_or_default(),
-                allocated_bytes: there.map(|report| report.allocated_bytes),
-                own_bytes: there
-                    .filter(|report| !report.own_unknown)
-                    .map(|report| report.own_bytes),
+                allocated_bytes: present_report.map(|report| report.allocated_bytes),
+                own_bytes: present_report
+                    .filter(|report| !report.exclusive_unknown)
+                    .map(|report| report.exclusive_bytes),
                 copied_bytes: report
                     .filter(|_| state == State::Copying)
                     .map(|report| report.done_bytes),
             }
         })
         .collect();
-    let (kept, wanted) = held(one, volume);
+    let (kept, wanted) = replica_counts(one, volume);
     let ready = one.phase == SnapshotPhase::Ready;
     let present = copies.iter().filter(|copy| copy.state == State::Present).count();
     let reason = if ready && present.min(kept) < wanted {
-        let told = if kept < wanted { "hold it" } else { "can show it" };
+        let condition = if kept < wanted {
+            "hold it"
+        } else {
+            "have it available"
+        };
         let count = if kept < wanted { kept } else { present };
-        let now = copies.iter().any(|copy| copy.state == State::Copying);
-        let more = if now { "; it is being copied" } else { "" };
-        format!("{count} of {wanted} replicas {told}{more}")
+        let copying = copies.iter().any(|copy| copy.state == State::Copying);
+        let suffix = if copying { "; it is being copied" } else { "" };
+        format!("{count} of {wanted} replicas {condition}{suffix}")
     } else {
         one.reason.clone()
     };
@@ -74,24 +78,30 @@ pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, seen: &Observation
         },
         reason,
         created: one.created.clone(),
-        group: one.batch.to_string(),
+        group: one.group.to_string(),
         copies,
         wanted_copies: wanted as u64,
         revision: one.revision,
     }
 }
 
-/// What is wrong with snapshots that are ready: nobody can reach one, or it has fewer copies than its volume.
-pub(super) fn checks(all: &[row::Snapshot], volumes: &[Volume], seen: &Observations) -> Vec<Check> {
+/// Checks for ready snapshots that are unreachable or have fewer replicas than their volume.
+pub(super) fn checks(all: &[row::Snapshot], volumes: &[Volume], observed: &Observations) -> Vec<Check> {
     let mut checks = Vec::new();
     for one in all.iter().filter(|one| one.phase == SnapshotPhase::Ready) {
-        let object = format!("snapshot/{}", one.title());
-        let kept = || one.copies.values().filter(|copy| copy.phase == CopyPhase::Ready);
-        if !kept().any(|copy| seen.online(&copy.node) && failure(seen, &copy.node, &copy.pool).is_none()) {
+        let object = format!("snapshot/{}", one.full_name());
+        let kept = || {
+            one.replicas
+                .values()
+                .filter(|copy| copy.phase == SnapshotReplicaPhase::Ready)
+        };
+        if !kept()
+            .any(|copy| observed.online(&copy.node) && failure(observed, &copy.node, &copy.pool).is_none())
+        {
             let nodes: Vec<&str> = kept().map(|copy| copy.node.as_str()).collect();
-            let message = format!("no copy of snapshot {} can be reached", one.title());
+            let message = format!("no replica of snapshot {} is reachable", one.full_name());
             let remedy = format!(
-                "bring a node back that holds it, with its pool: {}",
+                "bring one of these nodes and its pool back online: {}",
                 nodes.join(", ")
             );
             checks.push(check(
@@ -104,16 +114,21 @@ pub(super) fn checks(all: &[row::Snapshot], volumes: &[Volume], seen: &Observati
             continue;
         }
         let volume = volumes.iter().find(|volume| volume.row.volume == one.volume);
-        let (held, wanted) = held(one, volume);
+        let (held, wanted) = replica_counts(one, volume);
         if held < wanted {
-            let why = not_copied(one, seen);
-            let remedy = if why.is_some() {
-                "put right what is named: it is tried again by itself; or delete the snapshot, if no copy of it can be read"
+            let error = rebuild_error(one, observed);
+            let remedy = if error.is_some() {
+                "fix the reported error, and the rebuild is retried automatically; if no replica of the \
+                 snapshot is readable, delete the snapshot"
             } else {
-                "nothing, while it is being copied (storctl snapshot describe); a replica gets it when it is in sync"
+                "no action is needed while the snapshot is being copied (storctl snapshot describe); a \
+                 replica receives it once it is in sync"
             };
-            let why = why.map_or_else(String::new, |why| format!("; {why}"));
-            let message = format!("{held} of {wanted} replicas hold snapshot {}{why}", one.title());
+            let error = error.map_or_else(String::new, |error| format!("; {error}"));
+            let message = format!(
+                "{held} of {wanted} replicas hold snapshot {}{error}",
+                one.full_name()
+            );
             checks.push(check(
                 "SNAPSHOT_DEGRADED",
                 Severity::Warning,
@@ -126,16 +141,21 @@ pub(super) fn checks(all: &[row::Snapshot], volumes: &[Volume], seen: &Observati
     checks
 }
 
-/// How many of the volume's replicas have a copy where they are, and how many there are.
-fn held(one: &row::Snapshot, volume: Option<&Volume>) -> (usize, usize) {
-    let ready = || one.copies.values().filter(|copy| copy.phase == CopyPhase::Ready);
+/// Returns the number of the volume's replicas that hold the snapshot in their pool, and the total number of
+/// replicas.
+fn replica_counts(one: &row::Snapshot, volume: Option<&Volume>) -> (usize, usize) {
+    let ready = || {
+        one.replicas
+            .values()
+            .filter(|copy| copy.phase == SnapshotReplicaPhase::Ready)
+    };
     let Some(volume) = volume else {
-        return (ready().count(), one.copies.len());
+        return (ready().count(), one.replicas.len());
     };
     let replicas = volume.row.replicas.iter();
     let holding = replicas.filter(|(replica, member)| {
-        let place = volume.places.get(replica);
-        place.is_some_and(|place| ready().any(|copy| copy.is_at(&member.node, &place.pool)))
+        let location = volume.locations.get(replica);
+        location.is_some_and(|location| ready().any(|copy| copy.is_at(&member.node, &location.pool)))
     });
     (holding.count(), volume.row.replicas.len())
 }

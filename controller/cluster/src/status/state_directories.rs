@@ -10,15 +10,15 @@ use crate::observed::Observations;
 /// A directory is reported when less than a tenth of its file system is free, and less than this. A controller needs
 /// space for a second copy of the catalogue when it takes a Raft snapshot.
 const LOW_BYTES: u64 = 1 << 30;
-/// With less than a fiftieth free, and less than this, the next writes may fail.
+/// With less than 2 % free, and less than this, the next writes may fail.
 const CRITICAL_BYTES: u64 = 64 << 20;
 
-pub(super) fn checks(seen: &Observations) -> Vec<Check> {
-    let controllers = seen.controller_directories.iter();
+pub(super) fn checks(observed: &Observations) -> Vec<Check> {
+    let controllers = observed.controller_directories.iter();
     let controllers = controllers.map(|(name, directory)| ("controller", name.as_str(), directory));
-    let nodes = seen
+    let nodes = observed
         .nodes()
-        .filter_map(|(name, _)| Some(("node", name, seen.node(name)?.state_directory.as_ref()?)));
+        .filter_map(|(name, _)| Some(("node", name, observed.node(name)?.state_directory.as_ref()?)));
     let mut checks = Vec::new();
     for (kind, name, directory) in controllers.chain(nodes) {
         let (path, object) = (&directory.path, format!("{kind}/{name}"));
@@ -49,7 +49,9 @@ pub(super) fn checks(seen: &Observations) -> Vec<Check> {
 }
 
 fn fullness(directory: &StateDirectory) -> Option<Severity> {
-    let below = |part: u64, most: u64| directory.free_bytes < (directory.capacity_bytes / part).min(most);
+    let below = |divisor: u64, max_bytes: u64| {
+        directory.free_bytes < (directory.capacity_bytes / divisor).min(max_bytes)
+    };
     if below(50, CRITICAL_BYTES) {
         Some(Severity::Error)
     } else {

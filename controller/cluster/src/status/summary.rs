@@ -1,4 +1,4 @@
-//! What there is, in numbers, and what is being worked on.
+//! The summary in the cluster status: object counts and operations in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ pub(super) fn count_nodes(nodes: &[Node]) -> StatusNodes {
 
 pub(super) fn sum_pools(pools: &[Pool]) -> Vec<StatusPool> {
     let mut sums: BTreeMap<&str, StatusPool> = BTreeMap::new();
-    // Pools of several nodes, or several of one, may share a file system: its space is there once.
+    // Several pools, on one node or on several, may share a file system. Count its space only once.
     let mut counted = BTreeSet::new();
     for pool in pools {
         let sum = sums.entry(&pool.name).or_insert_with(|| StatusPool {
@@ -52,8 +52,8 @@ pub(super) fn sum_pools(pools: &[Pool]) -> Vec<StatusPool> {
     sums.into_values().collect()
 }
 
-/// A volume's state as JSON has it.
-pub fn volume_word(state: VolumeState) -> &'static str {
+/// The name of a volume state in JSON.
+pub fn volume_state_name(state: VolumeState) -> &'static str {
     match state {
         VolumeState::Creating => "creating",
         VolumeState::Healthy => "healthy",
@@ -69,17 +69,17 @@ pub fn volume_word(state: VolumeState) -> &'static str {
 pub(super) fn count_volumes(volumes: &[Volume]) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     for volume in volumes {
-        let word = volume_word(volume.state);
+        let word = volume_state_name(volume.state);
         *counts.entry(word.to_owned()).or_insert(0) += 1;
     }
     counts
 }
 
-/// What an attach or a detach that is under way waits for.
+/// A progress line for a pending attach or detach, with the reason why it waits.
 fn attaching(row: &row::Volume, volume: &Volume) -> Option<String> {
     let attachment = volume.attachments.first()?;
-    let detaching = row.attachment.as_ref().is_some_and(|is| is.detaching);
-    let what = match attachment.state {
+    let detaching = row.attachment.as_ref().is_some_and(|current| current.detaching);
+    let activity = match attachment.state {
         _ if detaching => "being detached from",
         AttachmentState::Detaching => "being detached from",
         AttachmentState::Attaching => "being attached on",
@@ -88,15 +88,18 @@ fn attaching(row: &row::Volume, volume: &Volume) -> Option<String> {
         | AttachmentState::Failed
         | AttachmentState::Unknown => return None,
     };
-    let why = if attachment.reason.is_empty() {
+    let reason = if attachment.reason.is_empty() {
         String::new()
     } else {
         format!(": {}", attachment.reason)
     };
-    Some(format!("volume {}: {what} {}{why}", row.name, attachment.node))
+    Some(format!(
+        "volume {}: {activity} {}{reason}",
+        row.name, attachment.node
+    ))
 }
 
-fn because(volume: &Volume) -> String {
+fn reason_suffix(volume: &Volume) -> String {
     if volume.reason.is_empty() {
         String::new()
     } else {
@@ -108,15 +111,15 @@ pub(super) fn work(rows: &[row::Volume], volumes: &[Volume]) -> Vec<String> {
     let mut lines = Vec::new();
     for (row, volume) in rows.iter().zip(volumes) {
         let scrubbed = scrubs::work(volume);
-        let healing = row
+        let resyncing = row
             .attachment
             .as_ref()
-            .is_some_and(|a| a.purpose == Purpose::Healing);
-        let healing = healing && scrubbed.is_none();
+            .is_some_and(|a| a.purpose == Purpose::Maintenance);
+        let resyncing = resyncing && scrubbed.is_none();
         lines.extend(scrubbed);
-        if let (true, Some(node)) = (healing, &row.row.owner) {
+        if let (true, Some(node)) = (resyncing, &row.row.owner) {
             lines.push(format!(
-                "volume {}: node {node} brings its replicas up to date",
+                "volume {}: node {node} is resyncing its replicas",
                 row.name
             ));
         }
@@ -133,10 +136,18 @@ pub(super) fn work(rows: &[row::Volume], volumes: &[Volume]) -> Vec<String> {
         lines.extend(attaching(row, volume));
         match volume.state {
             VolumeState::Creating => {
-                lines.push(format!("volume {}: being created{}", row.name, because(volume)));
+                lines.push(format!(
+                    "volume {}: being created{}",
+                    row.name,
+                    reason_suffix(volume)
+                ));
             }
-            VolumeState::Deleting if !row.retired => {
-                lines.push(format!("volume {}: being deleted{}", row.name, because(volume)));
+            VolumeState::Deleting if !row.deletion_deferred => {
+                lines.push(format!(
+                    "volume {}: being deleted{}",
+                    row.name,
+                    reason_suffix(volume)
+                ));
             }
             _ => {}
         }

@@ -1,4 +1,5 @@
-//! What is shown of rows and reports: a volume on two nodes, used on a third, and what they report.
+//! Fixtures for the status tests: a volume with replicas on two nodes, attached on a third, and the reports
+//! of these nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,20 +9,20 @@ use stor_api::objects::{
     AttachmentState, Controller, ControllerRole, Health, NodeState, PoolState, ReplicaState, Severity,
     Status, TombstoneState, VolumeState,
 };
-use stor_catalogue::command::{NodeKind, PoolKind, PoolWish, Purpose};
+use stor_catalogue::command::{NodeKind, PoolKind, Purpose, StoredPoolSpec};
 use stor_catalogue::row;
 use stor_proto::satellite::{
     EngineState, EngineStatus, PoolStatus, ReplicaState as Reported, ReplicaStatus, Status as Report,
     SyncProgress,
 };
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
-use stor_replication::volume_row::{EjectReason, Member, MemberState, VolumeRow};
+use stor_replication::volume_row::{EjectReason, ReplicaEntry, SyncState, VolumeRow};
 use uuid::Uuid;
 
-use crate::observed::{Heard, LOST_AFTER, OFFLINE_AFTER, Observations};
+use crate::observed::{LOST_AFTER, NodeReport, OFFLINE_AFTER, Observations};
 use crate::status;
 
-mod differences;
+mod fsck;
 mod health;
 mod nodes;
 mod snapshots;
@@ -34,21 +35,21 @@ fn id() -> VolumeId {
 
 /// Volume db1 on s1 and s2, attached on k1 under epoch 3.
 fn volume() -> row::Volume {
-    let member = |node: &str| Member {
+    let member = |node: &str| ReplicaEntry {
         node: node.into(),
         joined: Some(ConfigSeq(0)),
-        state: MemberState::InSync,
-        leaving: false,
+        state: SyncState::InSync,
+        pending_removal: false,
         milestone: Milestone(0),
     };
-    let place = row::Place {
+    let location = row::ReplicaLocation {
         pool: "sp01".into(),
         phase: row::ReplicaPhase::Ready,
         replaces: None,
     };
     row::Volume {
         created: "2026-01-01T00:00:00.000Z".into(),
-        places: BTreeMap::from([(ReplicaId(0), place.clone()), (ReplicaId(1), place)]),
+        locations: BTreeMap::from([(ReplicaId(0), location.clone()), (ReplicaId(1), location)]),
         attachment: Some(row::Attachment {
             transport: "socket".into(),
             read_only: false,
@@ -76,13 +77,13 @@ fn volume() -> row::Volume {
 }
 
 fn stale(volume: &mut row::Volume) {
-    volume.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = MemberState::Stale {
+    volume.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::Stale {
         since: Some(ConfigSeq(1)),
         reason: EjectReason::TimedOut,
     };
 }
 
-/// What the nodes report; all of them are online.
+/// The reports of three online nodes.
 struct Cluster {
     s1: Report,
     s2: Report,
@@ -120,27 +121,28 @@ impl Cluster {
         }
     }
 
-    fn seen(&self) -> Observations {
-        let heard = |report: &Report| Arc::new(Heard::new(report.clone(), self.now, "then".into()));
+    fn observations(&self) -> Observations {
+        let node_report =
+            |report: &Report| Arc::new(NodeReport::new(report.clone(), self.now, "then".into()));
         let nodes = [("s1", &self.s1), ("s2", &self.s2), ("k1", &self.k1)];
-        let nodes = nodes.map(|(name, report)| (name.to_owned(), heard(report)));
+        let nodes = nodes.map(|(name, report)| (name.to_owned(), node_report(report)));
         Observations::new(BTreeMap::from(nodes), self.now)
     }
 
-    /// The same, with `silent` last heard too long ago.
+    /// The same reports, with the node `silent` offline.
     fn without(&self, silent: &str) -> Observations {
         let later = self.now + OFFLINE_AFTER;
-        let heard = |name: &str, report: &Report| {
+        let node_report = |name: &str, report: &Report| {
             let at = if name == silent { self.now } else { later };
             (
                 name.to_owned(),
-                Arc::new(Heard::new(report.clone(), at, "then".into())),
+                Arc::new(NodeReport::new(report.clone(), at, "then".into())),
             )
         };
         let nodes = [
-            heard("s1", &self.s1),
-            heard("s2", &self.s2),
-            heard("k1", &self.k1),
+            node_report("s1", &self.s1),
+            node_report("s2", &self.s2),
+            node_report("k1", &self.k1),
         ];
         Observations::new(BTreeMap::from(nodes), later)
     }
@@ -156,10 +158,10 @@ fn engine(state: EngineState) -> EngineStatus {
     }
 }
 
-fn states(row: &row::Volume, seen: &Observations) -> (VolumeState, String, Vec<ReplicaState>) {
-    let shown = super::volume(row, seen);
-    let replicas = shown.replicas.iter().map(|replica| replica.state).collect();
-    (shown.state, shown.reason, replicas)
+fn states(row: &row::Volume, observed: &Observations) -> (VolumeState, String, Vec<ReplicaState>) {
+    let object = super::volume(row, observed);
+    let replicas = object.replicas.iter().map(|replica| replica.state).collect();
+    (object.state, object.reason, replicas)
 }
 
 fn node_row(name: &str, version: Option<&str>) -> row::Node {
@@ -177,7 +179,7 @@ fn node_row(name: &str, version: Option<&str>) -> row::Node {
         boot_id: None,
         transports: Vec::new(),
         online: None,
-        leaving: None,
+        evacuation: None,
         offline_since: None,
         desired: 0,
         revision: 1,
@@ -187,7 +189,7 @@ fn node_row(name: &str, version: Option<&str>) -> row::Node {
 
 fn pool_row(node: &str) -> row::Pool {
     row::Pool {
-        wish: PoolWish {
+        spec: StoredPoolSpec {
             name: "sp01".into(),
             node: node.into(),
             kind: PoolKind::File,
@@ -197,7 +199,7 @@ fn pool_row(node: &str) -> row::Pool {
             tags: Vec::new(),
             overprovision_milli: 1_500,
         },
-        promised: 7,
+        provisioned: 7,
         replicas: 1,
         ready: true,
         revision: 2,
@@ -216,23 +218,23 @@ fn controller(name: &str, role: ControllerRole, online: bool) -> Controller {
     }
 }
 
-fn status(row: &row::Volume, seen: &Observations, controllers: Vec<Controller>) -> Status {
-    let nodes = ["s1", "s2", "k1"].map(|name| super::node(&node_row(name, Some("0.1.0")), seen));
-    let pools = ["s1", "s2"].map(|node| super::pool(&pool_row(node), seen));
-    super::status(super::Facts {
+fn status(row: &row::Volume, observed: &Observations, controllers: Vec<Controller>) -> Status {
+    let nodes = ["s1", "s2", "k1"].map(|name| super::node(&node_row(name, Some("0.1.0")), observed));
+    let pools = ["s1", "s2"].map(|node| super::pool(&pool_row(node), observed));
+    super::status(super::StatusInputs {
         cluster_id: "id".into(),
         controllers,
         nodes: &nodes,
         pools: &pools,
         rows: std::slice::from_ref(row),
-        volumes: &[super::volume(row, seen)],
+        volumes: &[super::volume(row, observed)],
         tombstones: &[],
         snapshots: &[],
-        seen,
+        observed,
         node_rows: &[],
-        emptying: &[],
-        history: None,
-        authority: None,
+        evacuation: &[],
+        timeline: None,
+        ca_rotation: None,
     })
 }
 

@@ -1,4 +1,4 @@
-//! What is left of deleted volumes.
+//! Status of tombstones: replicas of deleted volumes that await removal.
 
 use stor_api::objects::{Tombstone, TombstoneState};
 use stor_catalogue::row;
@@ -6,10 +6,10 @@ use stor_catalogue::row;
 use super::volume::failure;
 use crate::observed::Observations;
 
-/// A replica of a deleted volume that its node has not removed yet.
-pub fn tombstone(row: &row::Tombstone, seen: &Observations) -> Tombstone {
-    let reported = seen.replica(&row.node, row.volume, row.replica);
-    let (state, reason) = if !seen.online(&row.node) {
+/// Builds the API object for a replica of a deleted volume that its node has not removed yet.
+pub fn tombstone(row: &row::Tombstone, observed: &Observations) -> Tombstone {
+    let reported = observed.replica(&row.node, row.volume, row.replica);
+    let (state, reason) = if !observed.online(&row.node) {
         (
             TombstoneState::Offline,
             format!("node {} is not connected", row.node),
@@ -17,13 +17,16 @@ pub fn tombstone(row: &row::Tombstone, seen: &Observations) -> Tombstone {
     } else if let Some(error) = reported.and_then(failure) {
         (TombstoneState::Failed, error)
     } else if row.held {
-        let reason = format!("volume {} goes back to a snapshot and is not there yet", row.name);
+        let reason = format!(
+            "kept until the rollback of volume {} to a snapshot has finished",
+            row.name
+        );
         (TombstoneState::Removing, reason)
     } else {
         (TombstoneState::Removing, String::new())
     };
-    let last = seen.last(&row.node);
-    let heard = last.and_then(|heard| heard.replicas.get(&(row.volume, row.replica)));
+    let last = observed.last(&row.node);
+    let last_report = last.and_then(|last_report| last_report.replicas.get(&(row.volume, row.replica)));
     Tombstone {
         volume: row.name.clone(),
         volume_id: row.volume.to_string(),
@@ -31,7 +34,7 @@ pub fn tombstone(row: &row::Tombstone, seen: &Observations) -> Tombstone {
         node: row.node.clone(),
         pool: row.pool.clone(),
         size_bytes: row.size,
-        allocated_bytes: row.allocated.or(heard.map(|report| report.allocated_bytes)),
+        allocated_bytes: row.allocated.or(last_report.map(|report| report.allocated_bytes)),
         state,
         reason,
         deleted: row.deleted.clone(),

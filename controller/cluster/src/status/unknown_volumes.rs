@@ -1,4 +1,5 @@
-//! The check for volumes that are in the pools and not in the catalogue, for example after all controllers were lost.
+//! Health check for volumes that exist in pools but not in the catalogue, for example after all controllers
+//! were lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,16 +12,18 @@ use stor_replication::ids::VolumeId;
 use super::health::check;
 use crate::observed::Observations;
 
-/// One check for each such volume. With `restored`, nodes may still serve its replicas for the catalogue before.
-pub(super) fn checks(rows: &[Volume], seen: &Observations, restored: bool) -> Vec<Check> {
+/// Returns one check for each unknown volume. `restored` means that the catalogue was restored from a backup,
+/// so nodes may still serve replicas that only the previous catalogue knew.
+pub(super) fn checks(rows: &[Volume], observed: &Observations, restored: bool) -> Vec<Check> {
     let known: BTreeSet<VolumeId> = rows.iter().map(|row| row.row.volume).collect();
     let mut unknown: BTreeMap<VolumeId, (BTreeSet<&str>, u64)> = BTreeMap::new();
-    for (node, heard) in seen.nodes().filter(|(node, _)| seen.node(node).is_some()) {
-        for ((volume, _), report) in &heard.replicas {
-            // Otherwise a served replica is of a volume that was deleted a moment ago.
-            let counts =
+    for (node, node_report) in observed.nodes().filter(|(node, _)| observed.node(node).is_some()) {
+        for ((volume, _), report) in &node_report.replicas {
+            // Without a restore, a served replica that is not in the catalogue belongs to a volume that was
+            // just deleted.
+            let is_candidate =
                 report.state() == ReplicaState::Found || restored && report.state() == ReplicaState::Ready;
-            if counts && !known.contains(volume) {
+            if is_candidate && !known.contains(volume) {
                 let (nodes, bytes) = unknown.entry(*volume).or_default();
                 nodes.insert(node);
                 let stored = report.stored.as_ref().map_or(0, |stored| stored.size_bytes);
@@ -29,21 +32,21 @@ pub(super) fn checks(rows: &[Volume], seen: &Observations, restored: bool) -> Ve
         }
     }
     let describe = |(volume, (nodes, bytes)): (VolumeId, (BTreeSet<&str>, u64))| {
-        let otherwise = if restored {
+        let cleanup_hint = if restored {
             ""
         } else {
-            "; storctl pool check lists all such volumes, and deletes them with --remove"
+            "; storctl pool check lists all unknown volumes, and deletes them with --remove"
         };
         check(
             "REPLICA_UNKNOWN",
             Severity::Warning,
             format!(
-                "replicas of a volume of {} that the catalogue does not know are on {}; they are kept",
+                "a volume of {} is not in the catalogue but has replicas on {}; the replicas are kept",
                 size::format(bytes),
                 Vec::from_iter(nodes).join(", ")
             ),
             format!("volume/{volume}"),
-            &format!("give it a name: storctl volume adopt NAME --id {volume}{otherwise}"),
+            &format!("adopt the volume under a name: storctl volume adopt NAME --id {volume}{cleanup_hint}"),
         )
     };
     unknown.into_iter().map(describe).collect()

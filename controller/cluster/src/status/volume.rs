@@ -1,4 +1,4 @@
-//! Volumes, their replicas and attachments.
+//! Status of volumes, their replicas and their attachments.
 
 use stor_api::objects::{
     Attachment, AttachmentRole, AttachmentState, Counters, Limits, Replica, ReplicaState, Scrub, ScrubState,
@@ -8,28 +8,28 @@ use stor_catalogue::command::Purpose;
 use stor_catalogue::{row, scrub as row_scrub};
 use stor_proto::satellite::{EngineState, EngineStatus, ReplicaState as Reported, ReplicaStatus};
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::MemberState;
+use stor_replication::volume_row::SyncState;
 
 use crate::observed::{LOST_AFTER, Observations};
 use crate::recovery;
 
-/// A volume with all that belongs to it.
-pub fn volume(row: &row::Volume, seen: &Observations) -> Volume {
-    let replicas = replicas(row, seen);
-    let (state, mut reason) = volume_health(row, &replicas, seen);
-    let attachments = user_attachments(row, seen);
-    // Seen from outside all may be well, and yet nobody gets at it. One that failed or is in doubt has a reason of its
-    // own, which the attachment would only repeat.
+/// Builds the API object for a volume, including its replicas, attachments and scrub.
+pub fn volume(row: &row::Volume, observed: &Observations) -> Volume {
+    let replicas = replicas(row, observed);
+    let (state, mut reason) = volume_health(row, &replicas, observed);
+    let attachments = user_attachments(row, observed);
+    // A volume can look healthy while its attach is blocked, so add the attachment's reason. A failed or
+    // unverified volume already has its own reason, which the attachment would only repeat.
     if let Some(attachment) = attachments.first()
         && attachment.state == AttachmentState::Attaching
         && !attachment.reason.is_empty()
         && !matches!(state, VolumeState::Failed | VolumeState::CatalogueBehind)
     {
-        let waits = format!("being attached on {}: {}", attachment.node, attachment.reason);
+        let attach_reason = format!("being attached on {}: {}", attachment.node, attachment.reason);
         reason = if reason.is_empty() {
-            waits
+            attach_reason
         } else {
-            format!("{waits}; {reason}")
+            format!("{attach_reason}; {reason}")
         };
     }
     Volume {
@@ -37,14 +37,14 @@ pub fn volume(row: &row::Volume, seen: &Observations) -> Volume {
         id: row.row.volume.to_string(),
         size_bytes: row.row.size,
         growing_to_bytes: row.grow_to,
-        class: row.wish.class.clone(),
-        tenant: row.wish.tenant.clone(),
+        class: row.spec.class.clone(),
+        tenant: row.spec.tenant.clone(),
         properties: row.properties.clone(),
         limits: Limits {
             iops: row.limits.requests,
             bytes_per_second: row.limits.bytes,
         },
-        blank: row.blank,
+        blank: row.unformatted,
         state,
         reason,
         epoch: row.row.view.epoch.0,
@@ -52,141 +52,141 @@ pub fn volume(row: &row::Volume, seen: &Observations) -> Volume {
         min_in_sync: row.row.min_in_sync,
         replicas,
         attachments,
-        scrub: row.scrub.as_ref().map(|is| scrub(row, is, seen)),
+        scrub: row.scrub.as_ref().map(|stored| scrub(row, stored, observed)),
         created: row.created.clone(),
         revision: row.row.revision,
     }
 }
 
-/// The scrub of a volume: what is kept of it, and how far its engine says it is.
-fn scrub(row: &row::Volume, is: &row_scrub::Scrub, seen: &Observations) -> Scrub {
+/// Builds the scrub status from the catalogue's record and the progress that the engine reports.
+fn scrub(row: &row::Volume, stored: &row_scrub::Scrub, observed: &Observations) -> Scrub {
     use row_scrub::ScrubPhase;
-    let state = match is.phase {
+    let state = match stored.phase {
         ScrubPhase::Running => ScrubState::Running,
         ScrubPhase::Complete => ScrubState::Complete,
-        ScrubPhase::TooMuch => ScrubState::TooMuch,
+        ScrubPhase::TooManyMismatches => ScrubState::TooMuch,
         ScrubPhase::Cancelled => ScrubState::Cancelled,
         ScrubPhase::Overdue => ScrubState::Overdue,
     };
-    let told = engine(row, seen).and_then(|engine| engine.scrub.as_ref());
-    let told = told.filter(|told| told.run == is.run && is.is_running());
-    let compared = told
-        .map_or(is.cursor, |told| told.cursor.max(is.cursor))
+    let progress = engine(row, observed).and_then(|engine| engine.scrub.as_ref());
+    let progress = progress.filter(|progress| progress.run == stored.run && stored.is_running());
+    let compared = progress
+        .map_or(stored.cursor, |progress| progress.cursor.max(stored.cursor))
         .min(row.row.size);
-    let reason = match told {
-        _ if !is.is_running() => String::new(),
-        Some(told) => told.waits.clone(),
+    let reason = match progress {
+        _ if !stored.is_running() => String::new(),
+        Some(progress) => progress.waits.clone(),
         None if row.row.owner.is_none() => {
-            "an engine is started for it as soon as all replicas in sync are there".to_owned()
+            "waiting for an engine, which starts when all in-sync replicas are online".to_owned()
         }
-        None => "its engine has not taken it up yet".to_owned(),
+        None => "the engine has not started the scrub yet".to_owned(),
     };
     Scrub {
-        run: is.run,
+        run: stored.run,
         state,
         reason,
-        scheduled: is.scheduled,
-        check_only: !is.mend,
-        prefer: is
+        scheduled: stored.scheduled,
+        check_only: !stored.repair,
+        prefer: stored
             .prefer
             .and_then(|replica| row.row.replicas.get(&replica))
             .map(|member| member.node.clone()),
         percent: percent(compared, row.row.size),
         compared_bytes: compared,
-        bytes_per_second: is.rate,
-        found: is.found,
-        chosen: is.chosen,
-        mended: is.mended,
-        remaining: is.remaining,
-        begun: is.begun.clone(),
-        ended: is.ended.clone(),
-        last_complete: is.completed.clone(),
-        unacknowledged: is.open,
+        bytes_per_second: stored.rate,
+        found: stored.found,
+        chosen: stored.resolved_without_quorum,
+        mended: stored.repaired,
+        remaining: stored.remaining,
+        begun: stored.started.clone(),
+        ended: stored.ended.clone(),
+        last_complete: stored.completed.clone(),
+        unacknowledged: stored.open,
     }
 }
 
-/// The engine of the present epoch, as its node reports it.
-fn engine<'a>(row: &row::Volume, seen: &'a Observations) -> Option<&'a EngineStatus> {
-    seen.engine(row.row.owner.as_deref()?, row.row.volume, row.row.view.epoch.0)
+/// Returns the reported status of the engine of the current epoch.
+fn engine<'a>(row: &row::Volume, observed: &'a Observations) -> Option<&'a EngineStatus> {
+    observed.engine(row.row.owner.as_deref()?, row.row.volume, row.row.view.epoch.0)
 }
 
-/// The replicas of a volume.
-pub fn replicas(row: &row::Volume, seen: &Observations) -> Vec<Replica> {
+/// Builds the API objects for the replicas of a volume.
+pub fn replicas(row: &row::Volume, observed: &Observations) -> Vec<Replica> {
     row.row
         .replicas
         .keys()
-        .filter_map(|id| replica(row, *id, seen))
+        .filter_map(|id| replica(row, *id, observed))
         .collect()
 }
 
-fn replica(row: &row::Volume, id: ReplicaId, seen: &Observations) -> Option<Replica> {
-    let (member, place) = (row.row.replicas.get(&id)?, row.places.get(&id)?);
-    let in_sync = member.state == MemberState::InSync;
-    let report = seen.replica(&member.node, row.row.volume, id);
-    let progress = engine(row, seen).and_then(|engine| engine.syncing.iter().find(|p| p.replica == id.0));
-    let (state, reason) = if place.phase == row::ReplicaPhase::Deleting {
-        let reason = if seen.online(&member.node) {
+fn replica(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Replica> {
+    let (member, location) = (row.row.replicas.get(&id)?, row.locations.get(&id)?);
+    let in_sync = member.state == SyncState::InSync;
+    let report = observed.replica(&member.node, row.row.volume, id);
+    let progress = engine(row, observed).and_then(|engine| engine.syncing.iter().find(|p| p.replica == id.0));
+    let (state, reason) = if location.phase == row::ReplicaPhase::Deleting {
+        let reason = if observed.online(&member.node) {
             report.and_then(failure).unwrap_or_default()
         } else {
             format!("node {} is not connected", member.node)
         };
         (ReplicaState::Deleting, reason)
-    } else if !seen.online(&member.node) {
+    } else if !observed.online(&member.node) {
         (
             ReplicaState::Offline,
-            if seen.unheard(&member.node) {
-                format!("nothing was heard yet of node {}", member.node)
+            if observed.is_unreported(&member.node) {
+                format!("node {} has not reported yet", member.node)
             } else {
                 format!("node {} is not connected", member.node)
             },
         )
     } else if let Some(error) = report.and_then(failure) {
-        let beyond_help = report.is_some_and(|report| report.beyond_help);
-        let reason = if beyond_help {
-            format!("{error}; {}", replace(row, id))
+        let unrecoverable = report.is_some_and(|report| report.unrecoverable);
+        let reason = if unrecoverable {
+            format!("{error}; {}", replacement_hint(row, id))
         } else {
             error
         };
         (ReplicaState::Failed, reason)
-    } else if place.phase == row::ReplicaPhase::Creating {
+    } else if location.phase == row::ReplicaPhase::Creating {
         (ReplicaState::Creating, String::new())
     } else {
         match member.state {
-            MemberState::InSync => (ReplicaState::InSync, String::new()),
-            MemberState::Stale { reason, .. } if progress.is_some() => {
+            SyncState::InSync => (ReplicaState::InSync, String::new()),
+            SyncState::Stale { reason, .. } if progress.is_some() => {
                 (ReplicaState::Syncing, reason.to_string())
             }
-            MemberState::Stale { reason, .. } => (ReplicaState::Stale, reason.to_string()),
+            SyncState::Stale { reason, .. } => (ReplicaState::Stale, reason.to_string()),
         }
     };
     let syncing = progress.filter(|_| state == ReplicaState::Syncing);
     let syncing = syncing.map(|progress| (progress.done_bytes, progress.total_bytes));
-    // A replica that is made of a snapshot where blocks can't be shared.
-    let making = report.filter(|report| state == ReplicaState::Creating && report.total_bytes > 0);
-    let moving = syncing.or(making.map(|report| (report.done_bytes, report.total_bytes)));
+    // Progress of a replica that is copied from a snapshot because the pool cannot share blocks.
+    let creating = report.filter(|report| state == ReplicaState::Creating && report.total_bytes > 0);
+    let copy_progress = syncing.or(creating.map(|report| (report.done_bytes, report.total_bytes)));
     Some(Replica {
         volume: row.name.clone(),
         id: id.0,
         node: member.node.clone(),
-        pool: place.pool.clone(),
+        pool: location.pool.clone(),
         state,
         in_sync,
         reason,
-        allocated_bytes: seen
+        allocated_bytes: observed
             .last(&member.node)
-            .and_then(|heard| heard.replicas.get(&(row.row.volume, id)))
+            .and_then(|node_report| node_report.replicas.get(&(row.row.volume, id)))
             .map_or(0, |report| report.allocated_bytes),
-        resync_percent: match moving {
+        resync_percent: match copy_progress {
             None if in_sync => Some(100.0),
-            moving => moving.map(|(done, total)| percent(done, total)),
+            copy_progress => copy_progress.map(|(done, total)| percent(done, total)),
         },
-        resync_left_bytes: moving.map(|(done, total)| total.saturating_sub(done)),
-        leaving: member.leaving,
-        replaces: place.replaces.map(|old| old.0),
+        resync_left_bytes: copy_progress.map(|(done, total)| total.saturating_sub(done)),
+        leaving: member.pending_removal,
+        replaces: location.replaces.map(|old| old.0),
     })
 }
 
-/// One decimal, as people read it.
+/// Returns `done` as a percentage of `total`, rounded down to one decimal place.
 #[expect(clippy::cast_precision_loss, reason = "at most 1000 tenths")]
 fn percent(done: u64, total: u64) -> f64 {
     if total == 0 {
@@ -196,7 +196,7 @@ fn percent(done: u64, total: u64) -> f64 {
     tenths as f64 / 10.0
 }
 
-/// Why a replica can't be used, when its node says so.
+/// Returns the reason why a replica is unusable, if its node reports a failure.
 pub(super) fn failure(report: &ReplicaStatus) -> Option<String> {
     match report.state() {
         Reported::Failed if report.error.is_empty() => Some("its node reports a failure".into()),
@@ -206,67 +206,78 @@ pub(super) fn failure(report: &ReplicaStatus) -> Option<String> {
     }
 }
 
-/// In the reason of a replica whose files are of no use any more, before the command that replaces it.
-pub(super) const REPLACE: &str = "replace it: ";
-/// The same where there is nothing to copy from.
-pub(super) const LAST: &str = "no other replica has every write";
+/// Precedes the replacement command in the reason of an unrecoverable replica.
+pub(super) const REPLACE_PREFIX: &str = "replace it: ";
+/// Ends the reason of an unrecoverable replica when there is no other in-sync replica to rebuild it from.
+pub(super) const NO_REBUILD_SOURCE: &str = "no other replica has every write";
 
-/// What to do about a replica whose files are of no use any more.
-fn replace(row: &row::Volume, id: ReplicaId) -> String {
+/// Returns the remedy for an unrecoverable replica.
+fn replacement_hint(row: &row::Volume, id: ReplicaId) -> String {
     let others = row.row.in_sync().filter(|other| *other != id).count();
     if others == 0 {
-        return LAST.to_owned();
+        return NO_REBUILD_SOURCE.to_owned();
     }
     let name = &row.name;
     format!(
-        "{REPLACE}storctl replica remove {name} --id {}, then storctl replica add {name}",
+        "{REPLACE_PREFIX}storctl replica remove {name} --id {}, then storctl replica add {name}",
         id.0
     )
 }
 
-/// State of a volume and why it is not healthy.
-pub fn volume_health(row: &row::Volume, replicas: &[Replica], seen: &Observations) -> (VolumeState, String) {
-    super::waits::adjust(row, seen, replica_health(row, replicas, seen))
+/// Returns the state of a volume and, if it is not healthy, the reason.
+pub fn volume_health(
+    row: &row::Volume,
+    replicas: &[Replica],
+    observed: &Observations,
+) -> (VolumeState, String) {
+    super::waits::adjust(row, observed, replica_health(row, replicas, observed))
 }
 
-/// The same as far as its replicas and its engine's state tell.
-fn replica_health(row: &row::Volume, replicas: &[Replica], seen: &Observations) -> (VolumeState, String) {
-    let waiting = |state: ReplicaState| -> String {
+/// Like [`volume_health`], but based only on the states of the replicas and the engine. Ignores overdue
+/// operations.
+fn replica_health(row: &row::Volume, replicas: &[Replica], observed: &Observations) -> (VolumeState, String) {
+    let describe_not_in = |state: ReplicaState| -> String {
         let nodes: Vec<String> = replicas
             .iter()
             .filter(|replica| replica.state != state)
             .map(|replica| match replica.reason.as_str() {
                 reason if replica.state == ReplicaState::Stale => {
-                    format!("replica on {} is stale (left the set: {reason})", replica.node)
+                    format!(
+                        "replica on {} is stale (removed from the in-sync set: {reason})",
+                        replica.node
+                    )
                 }
-                "" => format!("replica on {} is {}", replica.node, word(replica.state)),
+                "" => format!("replica on {} {}", replica.node, state_phrase(replica.state)),
                 reason => format!(
-                    "replica on {} is {} ({reason})",
+                    "replica on {} {} ({reason})",
                     replica.node,
-                    word(replica.state)
+                    state_phrase(replica.state)
                 ),
             })
             .collect();
         nodes.join("; ")
     };
     match row.phase {
-        row::VolumePhase::Creating if row.doubt => {}
+        row::VolumePhase::Creating if row.unverified => {}
         row::VolumePhase::Creating => {
-            return (VolumeState::Creating, held_up(replicas));
+            return (VolumeState::Creating, blocking_reason(replicas));
         }
         row::VolumePhase::Deleting => {
-            return (VolumeState::Deleting, held_up(replicas));
+            return (VolumeState::Deleting, blocking_reason(replicas));
         }
-        row::VolumePhase::Available if row.retired && !row.doubt => {
-            return (VolumeState::Deleting, "it goes with its last snapshot".to_owned());
+        row::VolumePhase::Available if row.deletion_deferred && !row.unverified => {
+            return (
+                VolumeState::Deleting,
+                "the volume is deleted with its last snapshot".to_owned(),
+            );
         }
         row::VolumePhase::Available => {}
     }
-    let behind = recovery::in_short(row, seen);
-    if let Some(reason) = behind.clone().filter(|_| row.doubt) {
+    let stale_catalogue = recovery::stale_reason(row, observed);
+    if let Some(reason) = stale_catalogue.clone().filter(|_| row.unverified) {
         return (VolumeState::CatalogueBehind, reason);
     }
-    if let Some(engine) = engine(row, seen) {
+    if let Some(engine) = engine(row, observed) {
         match engine.state() {
             EngineState::Failed => return (VolumeState::Failed, engine.reason.clone()),
             EngineState::Suspended => return (VolumeState::Suspended, engine.reason.clone()),
@@ -277,24 +288,24 @@ fn replica_health(row: &row::Volume, replicas: &[Replica], seen: &Observations) 
             | EngineState::Stopping => {}
         }
     }
-    let served = engine(row, seen).is_some_and(|engine| engine.state() == EngineState::Serving);
-    if let Some(reason) = behind {
+    let served = engine(row, observed).is_some_and(|engine| engine.state() == EngineState::Serving);
+    if let Some(reason) = stale_catalogue {
         return (VolumeState::CatalogueBehind, reason);
     }
     if !replicas
         .iter()
         .any(|replica| replica.state == ReplicaState::InSync)
     {
-        let why = waiting(ReplicaState::InSync);
-        // It goes on; that no controller hears the nodes of its replicas is another matter.
+        let details = describe_not_in(ReplicaState::InSync);
+        // The engine is still serving I/O. The replicas' nodes have only lost contact with the controllers.
         if served {
-            return (VolumeState::Degraded, why);
+            return (VolumeState::Degraded, details);
         }
-        let unheard = |replica: &Replica| replica.in_sync && seen.unheard(&replica.node);
-        if replicas.iter().any(unheard) {
-            return (VolumeState::Unknown, why);
+        let unreported = |replica: &Replica| replica.in_sync && observed.is_unreported(&replica.node);
+        if replicas.iter().any(unreported) {
+            return (VolumeState::Unknown, details);
         }
-        let reason = format!("no replica with all writes can be reached: {why}");
+        let reason = format!("no in-sync replica is reachable: {details}");
         return (VolumeState::Failed, reason);
     }
     if replicas
@@ -303,12 +314,12 @@ fn replica_health(row: &row::Volume, replicas: &[Replica], seen: &Observations) 
     {
         return (VolumeState::Healthy, String::new());
     }
-    (VolumeState::Degraded, waiting(ReplicaState::InSync))
+    (VolumeState::Degraded, describe_not_in(ReplicaState::InSync))
 }
 
-/// For whom a volume that is being made or deleted waits, and why.
-fn held_up(replicas: &[Replica]) -> String {
-    let each: Vec<String> = replicas
+/// Describes which nodes block the creation or deletion of a volume, and why.
+fn blocking_reason(replicas: &[Replica]) -> String {
+    let reasons: Vec<String> = replicas
         .iter()
         .filter(|replica| !replica.reason.is_empty())
         .map(|replica| {
@@ -320,66 +331,68 @@ fn held_up(replicas: &[Replica]) -> String {
             }
         })
         .collect();
-    if each.is_empty() {
+    if reasons.is_empty() {
         return String::new();
     }
-    format!("waits: {}", each.join("; "))
+    format!("waiting: {}", reasons.join("; "))
 }
 
-fn word(state: ReplicaState) -> &'static str {
+fn state_phrase(state: ReplicaState) -> &'static str {
     match state {
-        ReplicaState::Creating => "being created",
-        ReplicaState::InSync => "in sync",
-        ReplicaState::Stale => "stale",
-        ReplicaState::Syncing => "syncing",
-        ReplicaState::Offline => "offline",
-        ReplicaState::Failed => "failed",
-        ReplicaState::Deleting => "being deleted",
+        ReplicaState::Creating => "is being created",
+        ReplicaState::InSync => "is in sync",
+        ReplicaState::Stale => "is stale",
+        ReplicaState::Syncing => "is syncing",
+        ReplicaState::Offline => "is offline",
+        ReplicaState::Failed => "has failed",
+        ReplicaState::Deleting => "is being deleted",
     }
 }
 
-/// The attachments as a user sees them, the serving one first: one that only heals is the cluster's own affair.
-pub fn user_attachments(row: &row::Volume, seen: &Observations) -> Vec<Attachment> {
-    let owner = row.row.owner.as_deref().zip(row.attachment.as_ref());
-    let owner = owner.filter(|(_, is)| is.purpose == Purpose::User);
-    let owner = owner.map(|(node, is)| attachment(row, (node, is), AttachmentRole::Serving, seen));
-    let guests = row.guests.iter();
-    let guests =
-        guests.map(|(node, is)| attachment(row, (node.as_str(), is), AttachmentRole::Forwarding, seen));
-    let cut_off = row.cut_off.iter().map(|(node, cut)| Attachment {
+/// Returns the attachments that users see, the serving one first. Maintenance attachments are internal and
+/// omitted.
+pub fn user_attachments(row: &row::Volume, observed: &Observations) -> Vec<Attachment> {
+    let primary = row.row.owner.as_deref().zip(row.attachment.as_ref());
+    let primary = primary.filter(|(_, stored)| stored.purpose == Purpose::User);
+    let primary =
+        primary.map(|(node, stored)| attachment(row, (node, stored), AttachmentRole::Serving, observed));
+    let secondaries = row.secondaries.iter();
+    let secondaries = secondaries
+        .map(|(node, stored)| attachment(row, (node.as_str(), stored), AttachmentRole::Forwarding, observed));
+    let fenced = row.fenced.iter().map(|(node, entry)| Attachment {
         state: AttachmentState::Detaching,
         reason: match &row.row.owner {
-            Some(owner) => {
-                format!("waits until node {owner}, which serves the volume, takes nothing from it any more")
+            Some(primary) => {
+                format!("waiting for node {primary}, which serves the volume, to stop accepting I/O from this node")
             }
-            None if row.guests.is_empty() => {
-                "waits for a node with a replica in sync, which fences its engine".to_owned()
+            None if row.secondaries.is_empty() => {
+                "waiting for a node with an in-sync replica to fence the engine of this node".to_owned()
             }
-            None => "waits for a node that takes over from the one that served the volume".to_owned(),
+            None => "waiting for another node to take over serving the volume".to_owned(),
         },
-        ..attachment(row, (node, &cut.was), AttachmentRole::Forwarding, seen)
+        ..attachment(row, (node, &entry.attachment), AttachmentRole::Forwarding, observed)
     });
-    owner.into_iter().chain(guests).chain(cut_off).collect()
+    primary.into_iter().chain(secondaries).chain(fenced).collect()
 }
 
-/// An attachment.
+/// Builds the API object for one attachment.
 fn attachment(
     row: &row::Volume,
-    (node, is): (&str, &row::Attachment),
+    (node, stored): (&str, &row::Attachment),
     role: AttachmentRole,
-    seen: &Observations,
+    observed: &Observations,
 ) -> Attachment {
     let engine = match role {
-        AttachmentRole::Serving => engine(row, seen),
-        AttachmentRole::Forwarding => seen.guest(node, row.row.volume, is.number),
+        AttachmentRole::Serving => engine(row, observed),
+        AttachmentRole::Forwarding => observed.secondary(node, row.row.volume, stored.number),
     };
-    let (state, reason) = attachment_state(node, is, engine, seen);
+    let (state, reason) = attachment_state(node, stored, engine, observed);
     Attachment {
         volume: row.name.clone(),
         node: node.to_owned(),
-        transport: is.transport.clone(),
-        read_only: is.read_only,
-        shared: is.shared,
+        transport: stored.transport.clone(),
+        read_only: stored.read_only,
+        shared: stored.shared,
         role,
         device: engine.map_or_else(String::new, |e| e.device.clone()),
         nbd_uri: engine.map_or_else(String::new, |e| e.nbd_uri.clone()),
@@ -406,14 +419,14 @@ fn attachment(
 
 fn attachment_state(
     node: &str,
-    is: &row::Attachment,
+    stored: &row::Attachment,
     engine: Option<&EngineStatus>,
-    seen: &Observations,
+    observed: &Observations,
 ) -> (AttachmentState, String) {
-    if !seen.online(node) {
-        let wait = if is.detaching {
+    if !observed.online(node) {
+        let wait = if stored.detaching {
             format!(
-                "; its engine is taken for lost after {} s, with force at once",
+                "; its engine is declared lost after {} s, or immediately with --force",
                 LOST_AFTER.as_secs()
             )
         } else {
@@ -424,21 +437,22 @@ fn attachment_state(
             format!("node {node} is not connected{wait}"),
         );
     }
-    if seen.node(node).is_none() {
-        // A new leader that has not heard it yet.
+    if observed.node(node).is_none() {
+        // The leader is new and has not received a report from the node yet.
         return (
             AttachmentState::Unknown,
             format!("node {node} has not reported yet"),
         );
     }
-    if is.detaching {
+    if stored.detaching {
         let reason = engine.map_or_else(String::new, |e| e.reason.clone());
         return (AttachmentState::Detaching, reason);
     }
     engine.map_or((AttachmentState::Attaching, String::new()), |engine| {
         let state = match engine.state() {
-            // What is left on the node of before it was cut off is in the way, and does not go by itself.
-            EngineState::Starting if engine.cut_off => AttachmentState::Failed,
+            // Leftovers of the node's earlier, fenced attachment block this attach, and they are not removed
+            // automatically.
+            EngineState::Starting if engine.fenced => AttachmentState::Failed,
             EngineState::Unspecified | EngineState::Starting => AttachmentState::Attaching,
             EngineState::Serving => AttachmentState::Attached,
             EngineState::Suspended => AttachmentState::Suspended,

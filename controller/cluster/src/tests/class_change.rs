@@ -1,29 +1,29 @@
-//! A volume follows another class: its row, and what becomes of its replicas.
+//! Tests of changing a volume's class: the catalogue row and the resulting replica changes.
 
 use super::*;
-use crate::placement::{self, Report, Step, follow};
+use crate::placement::{self, Report, Step, plan_class_change};
 
-fn class(replicas: u8, tag: &str) -> ClassWish {
-    ClassWish {
+fn class(replicas: u8, tag: &str) -> StoredClassSpec {
+    StoredClassSpec {
         name: "gold".into(),
         replicas,
         pool: None,
         tags: vec![tag.into()],
         transport: None,
-        spread: None,
-        together: None,
+        anti_affinity: None,
+        affinity: None,
         scrub_days: None,
     }
 }
 
-/// A node with one pool for each of `tags`: sp01, sp02.
+/// Builds a node with one pool for each entry of `tags`, named sp01, sp02 and so on.
 fn node(name: &str, tags: &[&str]) -> placement::Node {
     let pool = |(number, tag): (usize, &&str)| placement::Pool {
         name: format!("sp0{}", number + 1),
         revision: 7,
         tags: vec![(*tag).into()],
         closed_to: Vec::new(),
-        promised: 0,
+        provisioned: 0,
         replicas: 0,
         overprovision_milli: 1_000,
         max_volume: None,
@@ -37,21 +37,21 @@ fn node(name: &str, tags: &[&str]) -> placement::Node {
         diskless: false,
         online: true,
         unreachable: false,
-        barred: None,
+        excluded: None,
         properties: BTreeMap::new(),
         pools: tags.iter().enumerate().map(pool).collect(),
     }
 }
 
 #[tokio::test]
-async fn a_volume_follows_another_class() {
+async fn class_change_updates_the_row_and_plans_replica_changes() {
     let mut c = with_volume().await;
-    let change = || Action::ReclassVolume {
+    let change = || Action::ChangeVolumeClass {
         name: "v1".into(),
         expect: None,
         class: "gold".into(),
     };
-    assert!(matches!(c.run(change()).await, Err(Refused::NoSuch { .. })));
+    assert!(matches!(c.run(change()).await, Err(Rejected::NotFound { .. })));
     c.run(Action::CreateClass(class(2, "fast"))).await.unwrap();
     assert_eq!(c.run(change()).await, Ok(Outcome::Changed));
     assert_eq!(c.run(change()).await, Ok(Outcome::Unchanged));
@@ -60,35 +60,36 @@ async fn a_volume_follows_another_class() {
     let found = load::class(&mut c.conn, "gold").await.unwrap().unwrap();
     assert_eq!(found.volumes, 1);
 
-    // Its replicas are in sp01 of s1 and s2.
+    // The volume's replicas are in pool sp01 on s1 and s2.
     let nodes = [
         node("s1", &["slow", "fast"]),
         node("s2", &["fast"]),
         node("s3", &["fast"]),
     ];
     let steps = |replicas, tag| {
-        let steps = follow(&volume, &class(replicas, tag), &nodes).map_err(|refusal| refusal.possible)?;
-        let told = steps.into_iter().map(|step| match step {
-            Step::Place(place, old) => (format!("{} {}", place.node, place.pool), old),
-            Step::Leave(old) => ("gone".to_owned(), Some(old)),
+        let steps = plan_class_change(&volume, &class(replicas, tag), &nodes)
+            .map_err(|rejection| rejection.possible)?;
+        let summary = steps.into_iter().map(|step| match step {
+            Step::Place(location, old) => (format!("{} {}", location.node, location.pool), old),
+            Step::Remove(old) => ("removed".to_owned(), Some(old)),
         });
-        Ok::<_, usize>(told.collect::<Vec<_>>())
+        Ok::<_, usize>(summary.collect::<Vec<_>>())
     };
     let moves = || ("s1 sp02".to_owned(), Some(ReplicaId(0)));
     assert_eq!(
         steps(2, "fast"),
         Ok(vec![moves()]),
-        "into another pool of its node"
+        "the replica moves to another pool on the same node"
     );
     assert_eq!(steps(3, "fast"), Ok(vec![moves(), ("s3 sp01".to_owned(), None)]));
     assert_eq!(
         steps(1, "fast"),
-        Ok(vec![("gone".to_owned(), Some(ReplicaId(0)))])
+        Ok(vec![("removed".to_owned(), Some(ReplicaId(0)))])
     );
     assert_eq!(
         steps(1, "slow"),
-        Ok(vec![("gone".to_owned(), Some(ReplicaId(1)))])
+        Ok(vec![("removed".to_owned(), Some(ReplicaId(1)))])
     );
-    assert_eq!(steps(2, "slow"), Err(0), "there is one such pool");
-    assert_eq!(steps(4, "fast"), Err(0), "there are three nodes");
+    assert_eq!(steps(2, "slow"), Err(0), "only one pool has this tag");
+    assert_eq!(steps(4, "fast"), Err(0), "only three nodes exist");
 }

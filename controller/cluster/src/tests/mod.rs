@@ -18,34 +18,34 @@ use std::collections::BTreeMap;
 
 use stor_catalogue::command::*;
 use stor_catalogue::row::VolumePhase;
-use stor_catalogue::{Outcome, Refused, load};
+use stor_catalogue::{Outcome, Rejected, load};
 use stor_replication::ids::{Epoch, Milestone, ReplicaId};
 use stor_replication::volume_row::{Change, EjectReason};
 
 use fixture::*;
 
-/// A volume without replicas or attachment around `row`, for tests to change with `..`.
+/// Wraps `row` in a volume without replica locations or attachment. Tests override fields with `..`.
 pub(crate) fn volume_of(row: stor_replication::volume_row::VolumeRow) -> stor_catalogue::row::Volume {
     stor_catalogue::row::Volume {
         name: "db1".into(),
         phase: VolumePhase::Available,
-        wish: VolumeWish {
+        spec: StoredVolumeSpec {
             size: row.size,
-            ..VolumeWish::default()
+            ..StoredVolumeSpec::default()
         },
         row,
         created: String::new(),
-        places: BTreeMap::new(),
+        locations: BTreeMap::new(),
         attachment: None,
-        guests: BTreeMap::new(),
-        cut_off: BTreeMap::new(),
-        doubt: false,
+        secondaries: BTreeMap::new(),
+        fenced: BTreeMap::new(),
+        unverified: false,
         grow_to: None,
         scrub: None,
-        blank: false,
-        retired: false,
-        goes_back: false,
+        unformatted: false,
+        deletion_deferred: false,
+        rolling_back: false,
         properties: BTreeMap::new(),
-        limits: Limits::default(),
+        limits: RateLimits::default(),
     }
 }

@@ -1,10 +1,10 @@
-//! The log on disk: `log.db`.
+//! On-disk storage of the Raft log in `log.db`.
 //!
 //! Layout, format 1:
-//! * `entry(idx, term, kind, payload, crc)`: one row per log entry; `kind` 0 blank, 1 command, 2 membership;
-//!   `crc` is the CRC-32C over the other four, checked whenever a row is read.
-//! * `state`: one row with the id of the node, a random incarnation made with the file, the vote, and the last
-//!   purged log id.
+//! * `entry(idx, term, kind, payload, crc)`: one row per log entry. `kind` is 0 for blank, 1 for command and
+//!   2 for membership. `crc` is the CRC-32C of the other four columns and is verified on every read.
+//! * `state`: one row with the node id, a random incarnation generated when the file is created, the vote,
+//!   and the last purged log id.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use openraft::impls::leader_id_std::LeaderId;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{AssertSqlSafe, Connection, QueryBuilder, Row, Sqlite, SqliteConnection};
 
-use crate::applied_state::{from_sql, take_id, to_sql};
+use crate::applied_state::{decode_log_id, from_sql, to_sql};
 use crate::database::{self, DatabaseError, sqlite};
 use crate::type_config::{Body, Entry, LogId, Payload, Vote, log_id};
 
@@ -37,12 +37,12 @@ CREATE TABLE IF NOT EXISTS state (
 ) STRICT;
 ";
 
-/// Rows per INSERT; five variables each, SQLite allows 32,766.
-const ROWS: usize = 500;
-/// Entries per read of [`check`].
-const CHECKED: u64 = 256;
+/// Maximum rows per INSERT. Each row binds five variables, and SQLite allows 32,766.
+const MAX_ROWS_PER_INSERT: usize = 500;
+/// Number of entries that [`check`] reads per query.
+const CHECK_BATCH_ENTRIES: u64 = 256;
 
-/// A log entry as it is stored.
+/// A log entry in its stored form.
 #[derive(Debug, Clone)]
 pub(crate) struct EntryRow {
     index: i64,
@@ -51,16 +51,16 @@ pub(crate) struct EntryRow {
     payload: Bytes,
 }
 
-/// A log entry that is not what was written.
+/// An error encoding, decoding or verifying a stored log entry.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RowError {
     #[error("log entry {0} does not match its checksum")]
     Checksum(i64),
-    #[error("log entry {index} has the unknown kind {kind}; it was written by a newer version")]
+    #[error("log entry {index} has unknown kind {kind}; it was written by a newer version")]
     Kind { index: i64, kind: u8 },
-    #[error("the membership in the log cannot be read or written: {0}")]
+    #[error("cannot encode or decode a membership entry of the log: {0}")]
     Membership(#[from] serde_json::Error),
-    #[error("a log index does not fit: {0}")]
+    #[error("log index or term is out of range: {0}")]
     Number(#[source] sqlx::Error),
 }
 
@@ -85,7 +85,7 @@ impl EntryRow {
         digest.update(&self.term.to_le_bytes());
         digest.update(&[self.kind]);
         digest.update(&self.payload);
-        // A CRC-32 has 32 bits.
+        // A CRC-32 always fits in an `i64`.
         i64::try_from(digest.finalize()).unwrap_or(i64::MAX)
     }
 
@@ -126,26 +126,26 @@ fn read_row(row: &SqliteRow) -> Result<Entry, sqlx::Error> {
     entry.map_err(|error| sqlx::Error::Decode(error.into()))
 }
 
-/// What the log said when it was opened.
+/// The state of the log at the time it was opened.
 #[derive(Debug, Default)]
 pub(crate) struct LogState {
-    /// Made with the log; see [`crate::peer::Seat`].
+    /// Random id generated when the log was created; see [`crate::peer::MemberRecord`].
     pub(crate) incarnation: String,
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogId>,
     pub(crate) last: Option<LogId>,
 }
 
-/// Why `log.db` cannot be used.
+/// An error opening `log.db`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogFileError {
     #[error(transparent)]
     Database(#[from] DatabaseError),
-    #[error("{} belongs to the node with id {found}, not {asked}", path.display())]
+    #[error("{} belongs to the node with id {found}, not {expected}", path.display())]
     OtherNode {
         path: PathBuf,
         found: String,
-        asked: u64,
+        expected: u64,
     },
 }
 
@@ -157,29 +157,32 @@ pub(crate) async fn open(path: &Path, id: u64) -> Result<(SqliteConnection, LogS
         return Err(LogFileError::OtherNode {
             path: path.to_owned(),
             found: node,
-            asked: id,
+            expected: id,
         });
     }
     check(&mut conn, path, &state).await?;
     Ok((conn, state))
 }
 
-/// Reads every entry once: damage is found now, when a person is looking, and not when the entry is needed. The
-/// log is short, because snapshots cut it.
+/// Reads and verifies every entry, so that corruption is reported at startup, when an operator is likely to
+/// see it, and not when the entry is needed. The log is short because it is purged after each snapshot.
 async fn check(conn: &mut SqliteConnection, path: &Path, state: &LogState) -> Result<(), DatabaseError> {
     let mut next = 0;
     let mut previous: Option<LogId> = None;
     loop {
-        let entries = read(conn, next, u64::MAX, CHECKED)
+        let entries = read(conn, next, u64::MAX, CHECK_BATCH_ENTRIES)
             .await
             .map_err(|error| match error {
-                sqlx::Error::Decode(what) => damaged(path, what.to_string()),
+                sqlx::Error::Decode(cause) => corrupt(path, cause.to_string()),
                 other => sqlite(path)(other),
             })?;
         for entry in &entries {
             let id = entry.log_id;
             if previous.is_some_and(|previous| previous.index.checked_add(1) != Some(id.index)) {
-                return Err(damaged(path, format!("the entry before {} is missing", id.index)));
+                return Err(corrupt(
+                    path,
+                    format!("the log entry before entry {} is missing", id.index),
+                ));
             }
             previous = Some(id);
         }
@@ -189,18 +192,18 @@ async fn check(conn: &mut SqliteConnection, path: &Path, state: &LogState) -> Re
         }
     }
     if previous.is_some() && previous != state.last {
-        return Err(damaged(
+        return Err(corrupt(
             path,
-            "its last entry is not the one found first".to_owned(),
+            "the last log entry differs between two reads".to_owned(),
         ));
     }
     Ok(())
 }
 
-fn damaged(path: &Path, what: String) -> DatabaseError {
+fn corrupt(path: &Path, what: String) -> DatabaseError {
     DatabaseError::Corrupt {
         path: path.to_owned(),
-        what,
+        detail: what,
     }
 }
 
@@ -228,7 +231,7 @@ async fn load(conn: &mut SqliteConnection, id: u64) -> Result<(String, LogState)
         }),
         None => None,
     };
-    let purged = take_id(row.try_get("purged_term")?, row.try_get("purged_index")?)?;
+    let purged = decode_log_id(row.try_get("purged_term")?, row.try_get("purged_index")?)?;
     let last: Option<(i64, i64)> = sqlx::query_as("SELECT term, idx FROM entry ORDER BY idx DESC LIMIT 1")
         .fetch_optional(conn)
         .await?;
@@ -248,7 +251,7 @@ async fn load(conn: &mut SqliteConnection, id: u64) -> Result<(String, LogState)
     ))
 }
 
-/// Entries `[from, until)`, as many as are there, at most `limit`.
+/// Reads the existing entries in `[from, until)`, up to `limit` entries.
 pub(crate) async fn read(
     conn: &mut SqliteConnection,
     from: u64,
@@ -266,11 +269,11 @@ pub(crate) async fn read(
     rows.iter().map(read_row).collect()
 }
 
-/// Appends, durably. An entry that is there already is replaced: openraft truncates first, so that only happens
-/// after a crash in between.
+/// Appends entries durably. An existing entry with the same index is replaced. openraft truncates before it
+/// appends, so this only happens after a crash between the two steps.
 pub(crate) async fn append(conn: &mut SqliteConnection, rows: &[EntryRow]) -> Result<(), sqlx::Error> {
     if let [row] = rows {
-        // The common case: one statement, prepared once, its own transaction.
+        // Common case: a single cached prepared statement, which runs in its own transaction.
         sqlx::query("INSERT OR REPLACE INTO entry (idx, term, kind, payload, crc) VALUES (?, ?, ?, ?, ?)")
             .bind(row.index)
             .bind(row.term)
@@ -282,7 +285,7 @@ pub(crate) async fn append(conn: &mut SqliteConnection, rows: &[EntryRow]) -> Re
         return Ok(());
     }
     let mut transaction = conn.begin_with("BEGIN IMMEDIATE").await?;
-    for rows in rows.chunks(ROWS) {
+    for rows in rows.chunks(MAX_ROWS_PER_INSERT) {
         let mut insert: QueryBuilder<Sqlite> =
             QueryBuilder::new("INSERT OR REPLACE INTO entry (idx, term, kind, payload, crc) ");
         insert.push_values(rows, |mut values, row| {
@@ -302,7 +305,7 @@ pub(crate) async fn append(conn: &mut SqliteConnection, rows: &[EntryRow]) -> Re
     transaction.commit().await
 }
 
-/// Stores the vote, durably.
+/// Stores the vote durably.
 pub(crate) async fn save_vote(conn: &mut SqliteConnection, vote: &Vote) -> Result<(), sqlx::Error> {
     sqlx::query("UPDATE state SET vote_term = ?, vote_node = ?, vote_committed = ? WHERE one = 1")
         .bind(to_sql(vote.leader_id.term)?)
@@ -313,7 +316,7 @@ pub(crate) async fn save_vote(conn: &mut SqliteConnection, vote: &Vote) -> Resul
     Ok(())
 }
 
-/// Removes the entries from `from` on.
+/// Removes all entries with an index of `from` or higher.
 pub(crate) async fn truncate(conn: &mut SqliteConnection, from: u64) -> Result<(), sqlx::Error> {
     sqlx::query("DELETE FROM entry WHERE idx >= ?")
         .bind(to_sql(from)?)
@@ -322,7 +325,7 @@ pub(crate) async fn truncate(conn: &mut SqliteConnection, from: u64) -> Result<(
     Ok(())
 }
 
-/// Removes the entries up to and including `upto`, and remembers it.
+/// Removes the entries up to and including `upto`, and records `upto` as the last purged log id.
 pub(crate) async fn purge(conn: &mut SqliteConnection, upto: &LogId) -> Result<(), sqlx::Error> {
     let (term, index) = (to_sql(upto.leader_id.term)?, to_sql(upto.index)?);
     let mut transaction = conn.begin_with("BEGIN IMMEDIATE").await?;
@@ -338,7 +341,7 @@ pub(crate) async fn purge(conn: &mut SqliteConnection, upto: &LogId) -> Result<(
     transaction.commit().await
 }
 
-/// Asks SQLite to write everything back into the file, so that a stopped node leaves one file.
+/// Checkpoints the write-ahead log into the database file, so that a stopped node leaves a single file.
 pub(crate) async fn checkpoint(conn: &mut SqliteConnection) -> Result<(), sqlx::Error> {
     sqlx::raw_sql(AssertSqlSafe("PRAGMA wal_checkpoint(TRUNCATE)"))
         .execute(conn)

@@ -1,8 +1,9 @@
-//! The Raft log as openraft sees it: the end of the log in memory, all of it in `log.db`.
+//! Raft log storage for openraft. The complete log is in `log.db`, and its tail is also cached in memory.
 //!
-//! `append` returns once the entries are in memory, so that they are sent to the followers while the local
-//! fsync runs; the callback comes after the fsync. Nothing leaves memory before it is durable. Replication and
-//! apply nearly always find their entries in memory; a member that is far behind reads the file.
+//! `append` returns once the entries are in memory, so they can be sent to the followers while the local
+//! fsync runs. The callback is called after the fsync. An entry is never evicted from memory before it is
+//! durable. Replication and apply almost always find their entries in memory; entries for a member that lags
+//! far behind are read from the file.
 
 pub(super) mod file;
 pub(super) mod writer;
@@ -24,19 +25,20 @@ use crate::log::writer::{Change, Operation};
 use crate::storage_error::{OrFatal, corrupt};
 use crate::type_config::{Entry, LogId, Payload, TypeConfig, Vote};
 
-/// Entries kept in memory once durable.
-const KEEP: usize = 1_024;
-/// Their size; bounds the memory of an idle node together with [`KEEP`].
-const KEEP_BYTES: usize = 2 << 20;
-/// One read for a follower or for the state machine: below the limit of a gRPC message, and little enough
-/// that a follower answers within its deadline.
-const READ_BYTES: usize = 1 << 20;
-/// Rows per read of the file.
-const READ_ROWS: u64 = 512;
+/// Maximum number of durable entries cached in memory.
+const MAX_CACHED_ENTRIES: usize = 1_024;
+/// Maximum total size of the cached entries. Together with [`MAX_CACHED_ENTRIES`], it bounds the memory use
+/// of an idle node.
+const MAX_CACHED_BYTES: usize = 2 << 20;
+/// Maximum size of one read for a follower or the state machine. It is below the gRPC message size limit, and
+/// small enough for a follower to respond within its timeout.
+const MAX_READ_BYTES: usize = 1 << 20;
+/// Maximum number of rows in one limited read from the file.
+const MAX_READ_ROWS: u64 = 512;
 
 mod parking {
-    //! A mutex that is never held across an await and whose poisoning is ignored: every critical section
-    //! below leaves the data consistent before it can panic.
+    //! A mutex that ignores poisoning and is never held across an await. Ignoring poisoning is safe because
+    //! every critical section below leaves the data consistent before it can panic.
 
     use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -54,16 +56,16 @@ mod parking {
     }
 }
 
-/// The end of the log.
+/// The in-memory tail of the log.
 #[derive(Debug, Default)]
 struct Tail {
-    /// Consecutive; its last one is the last of the log.
+    /// Consecutive entries, ending with the last entry of the log.
     entries: VecDeque<Entry>,
     bytes: usize,
     last: Option<LogId>,
     purged: Option<LogId>,
     vote: Option<Vote>,
-    /// Everything up to here is on disk.
+    /// Index up to which all entries are on disk.
     flushed: Option<u64>,
 }
 
@@ -77,7 +79,7 @@ impl Tail {
             .last
             .is_some_and(|last| last.index.checked_add(1) != Some(entry.log_id.index))
         {
-            // After a snapshot the log starts anew behind a gap.
+            // After a snapshot is installed, the log continues after a gap.
             self.entries.clear();
             self.bytes = 0;
         }
@@ -86,9 +88,9 @@ impl Tail {
         self.entries.push_back(entry);
     }
 
-    /// Forgets the oldest entries that are durable, down to the limits.
+    /// Evicts the oldest durable entries until the cache is within its limits.
     fn trim(&mut self) {
-        while self.entries.len() > KEEP || self.bytes > KEEP_BYTES {
+        while self.entries.len() > MAX_CACHED_ENTRIES || self.bytes > MAX_CACHED_BYTES {
             match self.entries.front() {
                 Some(entry) if Some(entry.log_id.index) <= self.flushed => self.pop_front(),
                 _ => break,
@@ -133,11 +135,11 @@ fn size(entry: &Entry) -> usize {
     body + size_of::<Entry>()
 }
 
-/// What the store, its readers and its writer have in common.
+/// State shared by the log store, its readers and its writer.
 #[derive(Debug)]
 pub(crate) struct Shared {
     tail: Guarded<Tail>,
-    /// One connection; only members that are behind need it.
+    /// A pool of one connection, used only to read entries for lagging members.
     file: SqlitePool,
 }
 
@@ -159,10 +161,10 @@ impl Shared {
         }
     }
 
-    /// The writer has everything up to `index` on disk.
+    /// Records that the writer has flushed all entries up to `index`.
     pub(crate) fn flushed(&self, index: u64) {
         let mut tail = self.tail.lock();
-        // A truncation may have been asked for meanwhile.
+        // The log may have been truncated while the write was in progress.
         tail.flushed = tail
             .flushed
             .max(Some(index))
@@ -170,9 +172,10 @@ impl Shared {
         tail.trim();
     }
 
-    /// Entries `[from, until)` that the log has: all of them, or the first ones up to the read limits.
+    /// Reads the existing entries in `[from, until)`. Unless `all` is set, returns only as many as the read
+    /// limits allow.
     async fn read(&self, from: u64, until: u64, all: bool) -> Result<Vec<Entry>, io::Error> {
-        let (mut found, memory) = {
+        let (mut on_disk, memory) = {
             let tail = self.tail.lock();
             let last = tail.last.map_or(0, |last| last.index.saturating_add(1));
             let until = until.min(last);
@@ -187,20 +190,20 @@ impl Shared {
             (from..first, memory)
         };
         let mut entries = Vec::new();
-        while !found.is_empty() {
-            let limit = if all { u64::MAX } else { READ_ROWS };
+        while !on_disk.is_empty() {
+            let limit = if all { u64::MAX } else { MAX_READ_ROWS };
             let mut conn = self.file.acquire().await.or_fatal("reading the log")?;
-            let read = file::read(&mut conn, found.start, found.end, limit)
+            let read = file::read(&mut conn, on_disk.start, on_disk.end, limit)
                 .await
                 .or_fatal("reading the log")?;
             let Some(last) = read.last() else { break };
-            found.start = last.log_id.index.saturating_add(1);
+            on_disk.start = last.log_id.index.saturating_add(1);
             entries.extend(read);
             if !all {
                 break;
             }
         }
-        if all || found.is_empty() {
+        if all || on_disk.is_empty() {
             entries.extend(memory);
         }
         check_consecutive(&entries)?;
@@ -208,7 +211,7 @@ impl Shared {
             let mut bytes = 0;
             let keep = entries.iter().take_while(|entry| {
                 bytes += size(entry);
-                bytes <= READ_BYTES
+                bytes <= MAX_READ_BYTES
             });
             let keep = keep.count().max(1);
             entries.truncate(keep);
@@ -223,7 +226,7 @@ fn check_consecutive(entries: &[Entry]) -> Result<(), io::Error> {
             && one.log_id.index.checked_add(1) != Some(two.log_id.index)
         {
             return Err(corrupt(format!(
-                "log.db has no entry between {} and {}; it is corrupted",
+                "log.db is corrupted: the entries between {} and {} are missing",
                 one.log_id.index, two.log_id.index
             )));
         }
@@ -231,7 +234,7 @@ fn check_consecutive(entries: &[Entry]) -> Result<(), io::Error> {
     Ok(())
 }
 
-/// Reads the log; any number of them.
+/// A reader of the log. Any number of readers can exist at the same time.
 #[derive(Debug, Clone)]
 pub(crate) struct LogReader {
     shared: Arc<Shared>,
@@ -254,7 +257,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         self.shared.read(start, end, false).await
     }
 
-    /// In pieces: after a long absence the state machine has the whole log to apply.
+    /// Reads in batches, because after a long outage the state machine may have to apply the entire log.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + Send
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,
@@ -293,7 +296,7 @@ fn bounds<RB: RangeBounds<u64>>(range: &RB) -> (u64, u64) {
     (from, until)
 }
 
-/// The log's only owner.
+/// The single handle through which the log is modified.
 #[derive(Debug)]
 pub(crate) struct LogStore {
     shared: Arc<Shared>,
@@ -310,10 +313,10 @@ impl LogStore {
         self.writer
             .send(Operation::Change { change, done })
             .await
-            .map_err(|_| io::Error::other("the log's writer has ended"))?;
+            .map_err(|_| io::Error::other("the log writer has stopped"))?;
         result
             .await
-            .map_err(|_| io::Error::other("the log's writer has ended"))?
+            .map_err(|_| io::Error::other("the log writer has stopped"))?
     }
 }
 
@@ -373,9 +376,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             last,
             flushed: callback,
         };
-        if let Err(refused) = self.writer.send(operation).await {
-            let error = "the log's writer has ended";
-            if let Operation::Append { flushed, .. } = refused.0 {
+        if let Err(unsent) = self.writer.send(operation).await {
+            let error = "the log writer has stopped";
+            if let Operation::Append { flushed, .. } = unsent.0 {
                 flushed.io_completed(Err(io::Error::other(error)));
             }
             return Err(io::Error::other(error));

@@ -1,8 +1,8 @@
-//! The one task that writes `log.db`.
+//! The single task that writes `log.db`.
 //!
-//! Operations are done in the order they were queued. Appends that wait together share one transaction, hence
-//! one fsync. After the first failure nothing is written any more: what is in memory would no longer be what is
-//! on disk.
+//! Operations run in queue order. Appends that are queued together share one transaction and therefore one
+//! fsync. After the first failure all further writes are rejected, because the log in memory would no longer
+//! match the log on disk.
 
 use std::io;
 use std::sync::Arc;
@@ -16,27 +16,27 @@ use crate::log::file::{self, EntryRow};
 use crate::storage_error::OrFatal;
 use crate::type_config::{LogId, TypeConfig, Vote};
 
-/// Waiting operations; openraft waits when it is full.
-pub(crate) const QUEUE: usize = 64;
-/// Entries that share a transaction at most.
-const BATCH: usize = 2_000;
+/// Capacity of the operation queue. openraft waits when the queue is full.
+pub(crate) const QUEUE_CAPACITY: usize = 64;
+/// A transaction takes no further appends once it has this many entries.
+const MAX_BATCH_ENTRIES: usize = 2_000;
 
-/// One write.
+/// A write operation on the log.
 pub(crate) enum Operation {
-    /// Entries; the callback is told once they are durable.
+    /// Appends entries. The callback is called once they are durable.
     Append {
         rows: Vec<EntryRow>,
         last: u64,
         flushed: IOFlushed<TypeConfig>,
     },
-    /// Any other change; the sender waits for it.
+    /// Any other change. The sender waits for the result.
     Change {
         change: Change,
         done: oneshot::Sender<Result<(), io::Error>>,
     },
 }
 
-/// A change that its sender waits for.
+/// A change to the log other than an append.
 #[derive(Debug)]
 pub(crate) enum Change {
     Vote(Vote),
@@ -44,12 +44,12 @@ pub(crate) enum Change {
     Purge(LogId),
 }
 
-/// Runs until every sender is gone. `hold` is released at the very end.
+/// Runs until all senders are dropped. `guard` is dropped last, after the file is closed.
 pub(crate) async fn run<H: Send>(
     mut conn: SqliteConnection,
     shared: Arc<Shared>,
     mut queue: mpsc::Receiver<Operation>,
-    hold: H,
+    guard: H,
 ) {
     let mut failed: Option<String> = None;
     let mut next: Option<Operation> = None;
@@ -72,28 +72,28 @@ pub(crate) async fn run<H: Send>(
                 batch.write(&mut conn, &shared, &mut failed).await;
             }
             Operation::Change { change, done } => {
-                let result = match refuse(failed.as_ref()) {
+                let result = match check_not_failed(failed.as_ref()) {
                     Ok(()) => apply(&mut conn, &change).await,
                     Err(error) => Err(error),
                 };
-                note(&result, &mut failed);
+                record_failure(&result, &mut failed);
                 if done.send(result).is_err() {
-                    // The node is being stopped; the change is as durable as it would be otherwise.
-                    tracing::debug!(?change, "nobody waited for a change of the log");
+                    // The node is shutting down. The durability of the change is not affected.
+                    tracing::debug!(?change, "log change completed after its caller stopped waiting");
                 }
             }
         }
     }
     close(conn).await;
-    drop(hold);
+    drop(guard);
 }
 
 async fn close(mut conn: SqliteConnection) {
     if let Err(error) = file::checkpoint(&mut conn).await {
-        tracing::debug!(%error, "the log's write-ahead file stays; it is read at the next start");
+        tracing::debug!(%error, "cannot checkpoint the log; its write-ahead file will be read at the next start");
     }
     if let Err(error) = conn.close().await {
-        tracing::debug!(%error, "the log was not closed properly; SQLite recovers it at the next start");
+        tracing::debug!(%error, "cannot close the log cleanly; SQLite will recover it at the next start");
     }
 }
 
@@ -105,13 +105,15 @@ async fn apply(conn: &mut SqliteConnection, change: &Change) -> Result<(), io::E
     }
 }
 
-fn refuse(failed: Option<&String>) -> Result<(), io::Error> {
+fn check_not_failed(failed: Option<&String>) -> Result<(), io::Error> {
     failed.map_or(Ok(()), |reason| {
-        Err(io::Error::other(format!("the log failed before: {reason}")))
+        Err(io::Error::other(format!(
+            "an earlier write to the log failed: {reason}"
+        )))
     })
 }
 
-fn note(result: &Result<(), io::Error>, failed: &mut Option<String>) {
+fn record_failure(result: &Result<(), io::Error>, failed: &mut Option<String>) {
     if let (Err(error), None) = (result, &failed) {
         *failed = Some(error.to_string());
     }
@@ -124,9 +126,10 @@ struct Batch {
 }
 
 impl Batch {
-    /// Takes the appends that wait already; returns the first operation that is none.
+    /// Adds the appends that are already queued to this batch. Returns the first other operation, if it
+    /// dequeues one.
     fn gather(&mut self, queue: &mut mpsc::Receiver<Operation>) -> Option<Operation> {
-        while self.rows.len() < BATCH {
+        while self.rows.len() < MAX_BATCH_ENTRIES {
             match queue.try_recv() {
                 Ok(Operation::Append { rows, last, flushed }) => {
                     self.rows.extend(rows);
@@ -134,7 +137,7 @@ impl Batch {
                     self.flushed.push(flushed);
                 }
                 Ok(other) => return Some(other),
-                // Empty, or closed: the next `recv` says which.
+                // The queue is empty or closed. The next `recv` detects which.
                 Err(_) => return None,
             }
         }
@@ -142,7 +145,7 @@ impl Batch {
     }
 
     async fn write(self, conn: &mut SqliteConnection, shared: &Shared, failed: &mut Option<String>) {
-        let result = match refuse(failed.as_ref()) {
+        let result = match check_not_failed(failed.as_ref()) {
             Ok(()) => file::append(conn, &self.rows)
                 .await
                 .or_fatal("appending to the log"),
@@ -157,6 +160,6 @@ impl Batch {
                 Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
             });
         }
-        note(&result, failed);
+        record_failure(&result, failed);
     }
 }

@@ -1,10 +1,11 @@
 //! Address changes of members, one at a time or all at once.
 //!
-//! A member that runs at another address than the recorded one, or that has no leader, announces itself to the others
-//! and to its seeds. The receiver dials the announced address, and uses it if the same member answers there with the same
-//! log. Elections then work as usual, and the leader commits the new addresses. Neither ids nor votes change, so any two
-//! majorities still overlap. An address is refused while another process of that member answers at the old one: a copy
-//! of a member's directory must not get the member's vote.
+//! A member announces itself to the other members and to its seeds if it has no leader, or if it runs at an
+//! address other than the recorded one. The receiver connects to the announced address, and uses it if the
+//! same member with the same log responds there. Elections then work as usual, and the leader commits the new
+//! addresses. Ids and votes do not change, so any two majorities still overlap. A new address is rejected
+//! while another process of that member responds at the old address, because a copy of a member's directory
+//! must not get that member's vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,21 +17,22 @@ use openraft::{ChangeMembers, Precondition};
 use stor_proto::peer as proto;
 use tokio::time::timeout;
 
-use crate::peer::Seat;
+use crate::peer::MemberRecord;
 use crate::type_config::StoredMembership;
 use crate::{Application, Node, PeerInfo, wire};
 
-/// Between rounds of announcements.
+/// Interval between rounds of announcements.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// For asking who listens at an address.
+/// Timeout for querying the identity of the process at an address.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
-/// For an announcement, whose receiver asks at two addresses.
+/// Timeout for an announcement. It allows for the receiver's identity queries at two addresses.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// For committing new addresses.
+/// Timeout for committing new addresses.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<A: Application> Node<A> {
-    /// Announces this node's addresses when that is needed, and as the leader commits those that have changed. Never ends.
+    /// Announces this node's addresses when necessary and, on the leader, commits changed addresses. Never
+    /// returns.
     pub(crate) async fn maintain_addresses(&self) {
         loop {
             tokio::time::sleep(ANNOUNCE_INTERVAL).await;
@@ -39,7 +41,7 @@ impl<A: Application> Node<A> {
                 continue;
             };
             let mut reachable = membership.membership().nodes().count() == 1;
-            if mine.peer != *self.me() || !self.is_led() {
+            if mine.peer != *self.me() || !self.has_live_leader() {
                 reachable |= self.announce(&membership).await;
             }
             if self.require_leadership().is_ok() {
@@ -49,14 +51,14 @@ impl<A: Application> Node<A> {
     }
 
     /// Handles the announcement of a member.
-    pub(crate) async fn announced(&self, peer: PeerInfo) -> proto::AnnounceReply {
+    pub(crate) async fn handle_announcement(&self, peer: PeerInfo) -> proto::AnnounceReply {
         let accepted = self.learn(peer).await;
         let membership = self.membership();
         let members = membership.membership().nodes();
         proto::AnnounceReply {
             accepted,
             members: members
-                .map(|(_, seat)| wire::put_member(&self.current(seat)))
+                .map(|(_, record)| wire::encode_member(&self.current(record)))
                 .collect(),
         }
     }
@@ -65,20 +67,25 @@ impl<A: Application> Node<A> {
         Arc::clone(&self.inner.raft.metrics().borrow_watched().membership_config)
     }
 
-    fn current(&self, seat: &Seat) -> PeerInfo {
-        if seat.peer.id == self.me().id {
+    fn current(&self, record: &MemberRecord) -> PeerInfo {
+        if record.peer.id == self.me().id {
             self.me().clone()
         } else {
-            self.inner.addresses.current(&seat.peer)
+            self.inner.addresses.current(&record.peer)
         }
     }
 
-    /// Returns whether another member has reached this node at its address.
+    /// Announces this node at all known addresses. Returns whether another member has reached this node at
+    /// its address.
     async fn announce(&self, membership: &StoredMembership) -> bool {
         let members = membership.membership().nodes();
-        // The recorded ones include this node's former address, which another member may have now.
-        let known =
-            members.flat_map(|(_, seat)| [self.current(seat).peer_address, seat.peer.peer_address.clone()]);
+        // The recorded addresses include this node's previous address, which another member may now be using.
+        let known = members.flat_map(|(_, record)| {
+            [
+                self.current(record).peer_address,
+                record.peer.peer_address.clone(),
+            ]
+        });
         let mut addresses: BTreeSet<String> = known.collect();
         addresses.extend(self.inner.options.seeds.iter().cloned());
         addresses.remove(&self.me().peer_address);
@@ -88,9 +95,9 @@ impl<A: Application> Node<A> {
 
     async fn announce_to(&self, address: &str) -> Option<bool> {
         let mut client = self.inner.channels.client(address).ok()?;
-        let call = client.announce(wire::put_member(self.me()));
+        let call = client.announce(wire::encode_member(self.me()));
         let reply = timeout(ANNOUNCE_TIMEOUT, call).await.ok()?.ok()?.into_inner();
-        let members = reply.members.into_iter().map(wire::take_member);
+        let members = reply.members.into_iter().map(wire::decode_member);
         join_all(
             members
                 .filter(|peer| peer.id != self.me().id)
@@ -100,20 +107,22 @@ impl<A: Application> Node<A> {
         Some(reply.accepted)
     }
 
-    /// Uses the addresses of `peer` from now on, if it is another member and is found there.
+    /// Switches to the addresses in `peer` if it is another member and responds there. Returns whether they
+    /// were accepted.
     async fn learn(&self, peer: PeerInfo) -> bool {
         let membership = self.membership();
-        let seat = membership.membership().get_node(&peer.id);
-        let Some(seat) = seat.filter(|seat| seat.peer.name == peer.name && peer.id != self.me().id) else {
+        let record = membership.membership().get_node(&peer.id);
+        let Some(record) = record.filter(|record| record.peer.name == peer.name && peer.id != self.me().id)
+        else {
             return false;
         };
-        let known = self.current(seat);
+        let known = self.current(record);
         if known == peer {
             return true;
         }
         let (new, old) = tokio::join!(
-            self.process_at(&peer.peer_address, seat),
-            self.process_at(&known.peer_address, seat)
+            self.process_at(&peer.peer_address, record),
+            self.process_at(&known.peer_address, record)
         );
         let Some(new) = new else {
             return false;
@@ -122,49 +131,51 @@ impl<A: Application> Node<A> {
             if let Some(times) = self.inner.duplicates.admit(&peer.name) {
                 tracing::error!(
                     member = %known, copy = peer.peer_address, times,
-                    "a copy of a controller runs at another address and is ignored; stop it"
+                    "ignoring a duplicate of a controller that runs at another address; stop the duplicate"
                 );
             }
             return false;
         }
-        tracing::info!(member = %peer, before = known.peer_address, "a controller was found at new addresses");
+        tracing::info!(member = %peer, before = known.peer_address, "controller found at new addresses");
         self.inner.addresses.set(peer);
         true
     }
 
-    /// The id of the process that answers at `address` as this member, with the member's log.
-    async fn process_at(&self, address: &str, seat: &Seat) -> Option<String> {
+    /// Returns the process id at `address`, if that process responds with this member's id and log
+    /// incarnation.
+    async fn process_at(&self, address: &str, record: &MemberRecord) -> Option<String> {
         let mut client = self.inner.channels.client(address).ok()?;
-        let answer = timeout(IDENTIFY_TIMEOUT, client.identify(proto::Empty {})).await;
-        let found = answer.ok()?.ok()?.into_inner();
-        (found.id == seat.peer.id && found.incarnation == seat.incarnation).then_some(found.process)
+        let response = timeout(IDENTIFY_TIMEOUT, client.identify(proto::Empty {})).await;
+        let found = response.ok()?.ok()?.into_inner();
+        (found.id == record.peer.id && found.incarnation == record.incarnation).then_some(found.process)
     }
 
-    /// Commits the addresses that differ from the record; this node's own only if it is `reachable` there.
+    /// Commits the addresses that differ from the recorded ones. Includes this node's own only if it is
+    /// `reachable` there.
     async fn commit_addresses(&self, reachable: bool) {
         let membership = self.membership();
-        let moved = membership.membership().nodes().filter_map(|(id, seat)| {
-            let peer = self.current(seat);
-            let incarnation = seat.incarnation.clone();
-            (peer != seat.peer && (reachable || *id != self.me().id))
-                .then_some((*id, Seat { peer, incarnation }))
+        let moved = membership.membership().nodes().filter_map(|(id, record)| {
+            let peer = self.current(record);
+            let incarnation = record.incarnation.clone();
+            (peer != record.peer && (reachable || *id != self.me().id))
+                .then_some((*id, MemberRecord { peer, incarnation }))
         });
-        let moved: BTreeMap<u64, Seat> = moved.collect();
-        // Any change would complete a joint membership, which is for its proposer to do.
+        let moved: BTreeMap<u64, MemberRecord> = moved.collect();
+        // Any change would complete a joint membership, which must be left to its proposer.
         if moved.is_empty() || membership.membership().get_joint_config().len() > 1 {
             return;
         }
-        // Otherwise a member that was removed meanwhile would come back as a learner.
+        // Without this precondition, a concurrently removed member would be added back as a learner.
         let unchanged = Precondition::LastMembershipLogId {
             last_membership_log_id: *membership.log_id(),
         };
-        let members: Vec<String> = moved.values().map(|seat| seat.peer.to_string()).collect();
+        let members: Vec<String> = moved.values().map(|record| record.peer.to_string()).collect();
         let change = ChangeMembers::SetNodes(moved);
         let committed = self.inner.raft.change_membership_if(change, false, [unchanged]);
         match timeout(COMMIT_TIMEOUT, committed).await {
             Ok(Ok(_)) => tracing::info!(members = members.join(", "), "new addresses were committed"),
-            Ok(Err(error)) => tracing::debug!(%error, "new addresses are not committed yet"),
-            Err(_) => tracing::debug!("new addresses were not committed in time"),
+            Ok(Err(error)) => tracing::debug!(%error, "cannot commit the new addresses yet"),
+            Err(_) => tracing::debug!("timed out committing the new addresses"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A new node's way into a cluster.
+//! The client side of joining a cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,86 +11,86 @@ use crate::PeerInfo;
 use crate::network::channel::{Channels, never_sent};
 use crate::wire;
 
-/// The whole of it; a big snapshot outlasts one attempt of the leader.
-const DEADLINE: Duration = Duration::from_mins(3);
-const PAUSE: Duration = Duration::from_millis(100);
+/// Total timeout for joining. Transferring a large snapshot can take longer than one attempt by the leader.
+const JOIN_TIMEOUT: Duration = Duration::from_mins(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A node was not taken in.
+/// An error joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The leader refuses; asking again does not help.
-    #[error("{by} refuses to take this controller in: {reason}")]
-    Refused {
-        /// The address that refused.
+    /// The leader rejected the node. Retrying does not help.
+    #[error("{by} rejected the request to join: {reason}")]
+    Rejected {
+        /// The address that rejected the request.
         by: String,
-        /// Why.
+        /// The reason for the rejection.
         reason: String,
     },
-    /// No leader took it in within three minutes.
+    /// No leader added the node within three minutes.
     #[error(
-        "no controller took this one in within {} s ({}); repeat the command to go on", limit.as_secs(), answers.join("; ")
+        "cannot join the cluster within {} s ({}); run the command again to continue", limit.as_secs(), responses.join("; ")
     )]
     Unreachable {
-        /// The time.
+        /// The timeout.
         limit: Duration,
-        /// What each address said last.
-        answers: Vec<String>,
+        /// The last response from each address.
+        responses: Vec<String>,
     },
 }
 
-/// Asks the members at `seeds` to take in the node `me`, which must be open and serving; follows them to the
-/// leader. Answers when it is a voter.
+/// Asks the members at `seeds` to add the node `me`, which must be open and serving. Follows redirects to the
+/// leader, and returns once the node is a voter.
 ///
-/// Cancel-safe: asking again continues it.
+/// Cancel-safe: calling it again resumes the join.
 pub async fn join(seeds: &[String], me: &PeerInfo, trust: &Trust) -> Result<(), JoinError> {
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
     let channels = Channels::new(trust);
-    let mut said = Vec::new();
+    let mut last_logged = Vec::new();
     loop {
         let mut answers = Vec::new();
-        let mut asked = BTreeSet::new();
+        let mut tried = BTreeSet::new();
         let mut queue: Vec<String> = seeds.iter().rev().cloned().collect();
         while let Some(address) = queue.pop() {
-            if !asked.insert(address.clone()) {
+            if !tried.insert(address.clone()) {
                 continue;
             }
-            match ask(&channels, &address, me, deadline).await {
-                Answer::Joined => return Ok(()),
-                Answer::Refused(reason) => return Err(JoinError::Refused { by: address, reason }),
-                Answer::Leader(leader) => queue.push(leader.peer_address),
-                Answer::Later(reason) => answers.push(format!("{address}: {reason}")),
+            match request_join(&channels, &address, me, deadline).await {
+                JoinOutcome::Joined => return Ok(()),
+                JoinOutcome::Rejected(reason) => return Err(JoinError::Rejected { by: address, reason }),
+                JoinOutcome::Leader(leader) => queue.push(leader.peer_address),
+                JoinOutcome::Retry(reason) => answers.push(format!("{address}: {reason}")),
             }
         }
-        if Instant::now() + PAUSE >= deadline {
+        if Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(JoinError::Unreachable {
-                limit: DEADLINE,
-                answers,
+                limit: JOIN_TIMEOUT,
+                responses: answers,
             });
         }
-        if said != answers {
+        if last_logged != answers {
             tracing::warn!(
                 answers = answers.join("; "),
                 left_s = deadline.saturating_duration_since(Instant::now()).as_secs(),
-                "no controller takes this one in yet; asking on"
+                "cannot join the cluster yet; retrying"
             );
-            said = answers;
+            last_logged = answers;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-enum Answer {
+enum JoinOutcome {
     Joined,
-    Refused(String),
+    Rejected(String),
     Leader(PeerInfo),
-    Later(String),
+    Retry(String),
 }
 
-async fn ask(channels: &Channels, address: &str, me: &PeerInfo, deadline: Instant) -> Answer {
+async fn request_join(channels: &Channels, address: &str, me: &PeerInfo, deadline: Instant) -> JoinOutcome {
     use proto::join_reply::Outcome;
     let mut client = match channels.client(address) {
         Ok(client) => client,
-        Err(error) => return Answer::Refused(error.to_string()),
+        Err(error) => return JoinOutcome::Rejected(error.to_string()),
     };
     let request = proto::JoinRequest {
         name: me.name.clone(),
@@ -99,17 +99,18 @@ async fn ask(channels: &Channels, address: &str, me: &PeerInfo, deadline: Instan
         api_address: me.api_address.clone(),
     };
     match tokio::time::timeout_at(deadline, client.join(request)).await {
-        Err(_) => Answer::Later("no answer".to_owned()),
-        Ok(Err(status)) if never_sent(&status) => Answer::Later(
-            "cannot be reached; is a controller running there, and is this its peer address?".to_owned(),
+        Err(_) => JoinOutcome::Retry("timed out".to_owned()),
+        Ok(Err(status)) if never_sent(&status) => JoinOutcome::Retry(
+            "cannot be reached; check that a controller is running there and that this is its peer address"
+                .to_owned(),
         ),
-        Ok(Err(status)) => Answer::Later(status.message().to_owned()),
+        Ok(Err(status)) => JoinOutcome::Retry(status.message().to_owned()),
         Ok(Ok(reply)) => match reply.into_inner().outcome {
-            Some(Outcome::Joined(_)) => Answer::Joined,
-            Some(Outcome::Refused(reason)) => Answer::Refused(reason),
-            Some(Outcome::Later(reason)) => Answer::Later(reason),
-            Some(Outcome::Leader(leader)) => Answer::Leader(wire::take_member(leader)),
-            None => Answer::Later("an empty answer".to_owned()),
+            Some(Outcome::Joined(_)) => JoinOutcome::Joined,
+            Some(Outcome::Rejected(reason)) => JoinOutcome::Rejected(reason),
+            Some(Outcome::Later(reason)) => JoinOutcome::Retry(reason),
+            Some(Outcome::Leader(leader)) => JoinOutcome::Leader(wire::decode_member(leader)),
+            None => JoinOutcome::Retry("empty response".to_owned()),
         },
     }
 }

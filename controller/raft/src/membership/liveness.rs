@@ -1,13 +1,13 @@
-//! Whether this node has a leader and can reach a quorum, judged by its recent contacts.
+//! Leader and quorum liveness, derived from this node's recent contacts with other members.
 
 use crate::{Application, Node, PeerInfo};
 
 impl<A: Application> Node<A> {
-    /// The voters this node has not heard for so long that an election would be over, when the rest is no majority
-    /// and no leader is heard either: nothing can be decided until some of them are back. `None` while a leader is
-    /// heard or may still be elected.
-    pub fn cut_off(&self) -> Option<Vec<PeerInfo>> {
-        let patience = self.inner.options.timing.patience();
+    /// Detects loss of quorum. Returns the voters that have been silent for longer than an election takes, if
+    /// the remaining voters are not a majority and no leader is in contact. Nothing can be committed until
+    /// some of them reconnect. Returns `None` while a leader is in contact or can still be elected.
+    pub fn quorum_lost(&self) -> Option<Vec<PeerInfo>> {
+        let window = self.inner.options.timing.max_failover_time();
         let view = self.inner.leadership.borrow().clone();
         let voters: Vec<PeerInfo> = self
             .members()
@@ -15,27 +15,28 @@ impl<A: Application> Node<A> {
             .filter(|member| member.voter)
             .map(|member| self.inner.addresses.current(&member.peer))
             .collect();
-        let heard = self.inner.contacts.lock();
-        if !view.is_self && heard.led.elapsed() < patience {
+        let contacts = self.inner.contacts.lock();
+        if !view.is_self && contacts.leader.elapsed() < window {
             return None;
         }
         let all = voters.len();
         let silent: Vec<PeerInfo> = voters
             .into_iter()
-            .filter(|peer| peer.id != self.me().id && heard.silent(peer.id, patience))
+            .filter(|peer| peer.id != self.me().id && contacts.is_silent(peer.id, window))
             .collect();
-        // A former voter may be alone with others it does not count among itself.
+        // A node that is no longer a voter is not counted here, so it may reach no voter at all.
         let reached = all - silent.len();
         (all > 0 && reached * 2 <= all).then_some(silent)
     }
 
-    /// Whether this node knows a leader that it has heard lately, or leads with a majority itself.
-    pub fn is_led(&self) -> bool {
+    /// Returns whether this node has had recent contact with a known leader, or is itself the leader and
+    /// reaches a majority.
+    pub fn has_live_leader(&self) -> bool {
         let view = self.inner.leadership.borrow().clone();
         if view.is_self {
-            return self.cut_off().is_none();
+            return self.quorum_lost().is_none();
         }
-        let silence = self.inner.contacts.lock().led.elapsed();
-        view.leader.is_some() && silence < self.inner.options.timing.patience()
+        let silence = self.inner.contacts.lock().leader.elapsed();
+        view.leader.is_some() && silence < self.inner.options.timing.max_failover_time()
     }
 }

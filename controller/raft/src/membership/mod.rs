@@ -1,4 +1,4 @@
-//! Who is in the cluster: listing, removing, handing over.
+//! Cluster membership: listing and removing members, and transferring leadership.
 
 pub(super) mod add_member;
 mod address_change;
@@ -14,105 +14,105 @@ use openraft::{ChangeMembers, Instant as _};
 use tokio::time::Instant;
 
 use crate::node::propose::Route;
-use crate::peer::Seat;
+use crate::peer::MemberRecord;
 use crate::type_config::TypeConfig;
 use crate::{Application, Node, PeerInfo};
 
-/// A change of members, including the copy of the catalogue to a new one.
-pub(crate) const DEADLINE: Duration = Duration::from_mins(1);
-pub(crate) const PAUSE: Duration = Duration::from_millis(100);
+/// Timeout for a membership change, including the transfer of the catalogue to a new member.
+pub(crate) const MEMBERSHIP_TIMEOUT: Duration = Duration::from_mins(1);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A member as the asked node sees it.
+/// The status of a member, as known to the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// Who it is.
+    /// The member's identity and addresses.
     pub peer: PeerInfo,
-    /// Whether it votes; a learner is being filled.
+    /// Whether the member is a voter. A learner is still receiving the log.
     pub voter: bool,
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// The last log entry it has; only the leader knows.
+    /// Index of the last log entry replicated to the member. Known only on the leader.
     pub matched: Option<u64>,
-    /// Whether the leader heard of it within the last election timeout; only the leader knows.
-    pub heard: Option<bool>,
+    /// Whether the member responded to the leader within the last election timeout. Known only on the leader.
+    pub reachable: Option<bool>,
 }
 
-/// The members were not changed as asked.
+/// An error changing the membership or transferring leadership.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// Another node leads. Nothing was done.
-    #[error("this controller does not lead{}", leader.as_ref().map_or_else(String::new, |peer| format!("; {peer} does")))]
+    /// This node is not the leader. Nothing was changed.
+    #[error("this controller is not the leader{}", leader.as_ref().map_or_else(String::new, |peer| format!("; the leader is {peer}")))]
     NotLeader {
-        /// The leader, when known.
+        /// The leader, if known.
         leader: Option<PeerInfo>,
     },
-    /// It must not be done. Nothing was done.
+    /// The change is not allowed. Nothing was changed.
     #[error("{reason}")]
-    Refused {
-        /// Why, and what to do.
+    Rejected {
+        /// The reason and a remediation hint.
         reason: String,
     },
-    /// It must not go on now. What was begun stays; asking again continues it.
+    /// The change cannot continue now. Its progress is kept, and a retry resumes it.
     #[error("{reason}")]
     Postponed {
-        /// Why, and what to do.
+        /// The reason and a remediation hint.
         reason: String,
     },
-    /// It was not finished in time; asking again continues it.
-    #[error("{doing} was not finished within {limit:?}; asking again continues it")]
+    /// The change timed out. A retry resumes it.
+    #[error("timed out after {limit:?} while {operation}; retry to continue")]
     Timeout {
-        /// What.
-        doing: &'static str,
-        /// The time.
+        /// The step that timed out.
+        operation: &'static str,
+        /// The timeout.
         limit: Duration,
     },
     /// The node has stopped.
     #[error("this controller has stopped: {reason}")]
     Stopped {
-        /// Why.
+        /// The reason why the node stopped.
         reason: String,
     },
 }
 
 type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 
-pub(crate) fn refused<T>(reason: impl Into<String>) -> Result<T, MembershipError> {
-    Err(MembershipError::Refused {
+pub(crate) fn rejected<T>(reason: impl Into<String>) -> Result<T, MembershipError> {
+    Err(MembershipError::Rejected {
         reason: reason.into(),
     })
 }
 
-/// Why the voters would decide nothing without `gone`, if so.
-fn lacks_majority(members: &[MemberInfo], gone: &PeerInfo) -> Option<String> {
+/// Returns a rejection reason if the reachable voters would not be a majority after `removed` is removed.
+fn lacks_majority(members: &[MemberInfo], removed: &PeerInfo) -> Option<String> {
     let rest = || {
         members
             .iter()
-            .filter(|other| other.voter && other.peer.id != gone.id)
+            .filter(|other| other.voter && other.peer.id != removed.id)
     };
-    let (here, all) = (
-        rest().filter(|other| other.heard == Some(true)).count(),
+    let (reachable, all) = (
+        rest().filter(|other| other.reachable == Some(true)).count(),
         rest().count(),
     );
-    (here * 2 <= all).then(|| {
+    (reachable * 2 <= all).then(|| {
         format!(
-            "without {gone} only {here} of {all} controllers would be reachable, which is no majority; bring another one \
-             back first"
+            "cannot remove controller {removed}: only {reachable} of the remaining {all} controllers are \
+             reachable, which is not a majority; bring another controller online first"
         )
     })
 }
 
 impl<A: Application> Node<A> {
-    /// The members, by id. Complete on the leader; elsewhere without `matched` and `heard`.
+    /// Returns the members, ordered by id. `matched` and `reachable` are set only on the leader.
     pub fn members(&self) -> Vec<MemberInfo> {
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let voters: BTreeSet<u64> = metrics.membership_config.membership().voter_ids().collect();
-        let patience = self.inner.options.timing.election_max;
+        let timeout = self.inner.options.timing.election_max;
         metrics
             .membership_config
             .membership()
             .nodes()
-            .map(|(id, seat)| MemberInfo {
-                peer: seat.peer.clone(),
+            .map(|(id, record)| MemberInfo {
+                peer: record.peer.clone(),
                 voter: voters.contains(id),
                 leader: metrics.current_leader == Some(*id),
                 matched: metrics
@@ -120,93 +120,109 @@ impl<A: Application> Node<A> {
                     .as_ref()
                     .and_then(|all| all.get(id).copied().flatten())
                     .map(|matched| matched.index),
-                heard: metrics.heartbeat.as_ref().map(|all| {
+                reachable: metrics.heartbeat.as_ref().map(|all| {
                     *id == self.me().id
                         || all
                             .get(id)
                             .copied()
                             .flatten()
-                            .is_some_and(|heard| heard.elapsed() < patience)
+                            .is_some_and(|last_ack| last_ack.elapsed() < timeout)
                 }),
             })
             .collect()
     }
 
-    /// Refuses what [`Node::remove_member`] would refuse: for whoever has something to do before it. Cancel-safe.
+    /// Runs the checks of [`Node::remove_member`] without removing the member, for callers that have work to
+    /// do before the removal. Cancel-safe.
     pub async fn check_removable(&self, id: u64) -> Result<MemberInfo, MembershipError> {
         self.require_leadership()?;
         let members = self.members();
         let Some(member) = members.iter().find(|member| member.peer.id == id) else {
-            return refused(format!("there is no controller with id {id}"));
+            return rejected(format!("controller with id {id} not found"));
         };
         if member.voter {
             if !members.iter().any(|other| other.voter && other.peer.id != id) {
-                return refused("the last controller cannot be removed");
+                return rejected("cannot remove the last controller");
             }
-            self.unless(|members| lacks_majority(members, &member.peer))
+            self.reject_if_persistent(|members| lacks_majority(members, &member.peer))
                 .await?;
         }
         Ok(member.clone())
     }
 
-    /// Refuses for the reason that is found, if it is still there after a moment: a new leader has not heard everybody yet, nor
-    /// has anybody heard who is just starting.
-    pub(crate) async fn unless(
+    /// Rejects the operation if `reason` keeps returning a rejection reason for as long as an election can
+    /// take. The wait is needed because a new leader has not contacted every member yet, and a member may
+    /// still be starting.
+    pub(crate) async fn reject_if_persistent(
         &self,
         reason: impl Fn(&[MemberInfo]) -> Option<String>,
     ) -> Result<(), MembershipError> {
-        let until = Instant::now() + self.inner.options.timing.patience();
+        let until = Instant::now() + self.inner.options.timing.max_failover_time();
         loop {
             self.require_leadership()?;
             match reason(&self.members()) {
                 None => return Ok(()),
-                Some(reason) if Instant::now() >= until => return refused(reason),
-                Some(_) => tokio::time::sleep(PAUSE).await,
+                Some(reason) if Instant::now() >= until => return rejected(reason),
+                Some(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
-    /// Removes a member for good. Its id cannot come back. Refused when the rest would have no majority.
+    /// Removes a member permanently. Its id cannot be reused. Rejected if the remaining reachable voters
+    /// would not be a majority.
     ///
-    /// Cancel-safe: asking again continues it.
+    /// Cancel-safe: calling it again resumes the removal.
     pub async fn remove_member(&self, id: u64) -> Result<(), MembershipError> {
         let member = self.check_removable(id).await?;
         let ids = BTreeSet::from([id]);
-        // A voter goes from both lists at once, because voters are not retained as learners.
+        // One change removes a voter completely, because removed voters are not retained as learners.
         let change = if member.voter {
             ChangeMembers::RemoveVoters(ids)
         } else {
             ChangeMembers::RemoveNodes(ids)
         };
-        self.change(change, "removing the controller", Instant::now() + DEADLINE)
-            .await?;
+        self.change(
+            change,
+            "removing the controller",
+            Instant::now() + MEMBERSHIP_TIMEOUT,
+        )
+        .await?;
         tracing::info!(member = %member.peer, id, "member removed");
         Ok(())
     }
 
-    /// Refuses what [`Node::transfer_leader`] would refuse: for whoever has something to do before it. Cancel-safe.
-    pub async fn check_heir(&self, id: u64) -> Result<(), MembershipError> {
+    /// Runs the checks of [`Node::transfer_leader`] without transferring leadership, for callers that have
+    /// work to do before the transfer. Cancel-safe.
+    pub async fn check_transfer_target(&self, id: u64) -> Result<(), MembershipError> {
         self.require_leadership()?;
         if id == self.me().id {
             return Ok(());
         }
         let members = self.members();
-        let Some(heir) = members.iter().find(|member| member.peer.id == id) else {
-            return refused(format!("there is no controller with id {id}"));
+        let Some(target) = members.iter().find(|member| member.peer.id == id) else {
+            return rejected(format!("controller with id {id} not found"));
         };
-        if !heir.voter {
-            return refused(format!("{} is still being filled and cannot lead", heir.peer));
+        if !target.voter {
+            return rejected(format!(
+                "controller {} cannot become the leader: it is still receiving the log",
+                target.peer
+            ));
         }
-        self.unless(|members| {
-            let is_heard = |member: &MemberInfo| member.peer.id == id && member.heard == Some(true);
-            (!members.iter().any(is_heard)).then(|| format!("{} is not reachable and cannot lead", heir.peer))
+        self.reject_if_persistent(|members| {
+            let is_reachable = |member: &MemberInfo| member.peer.id == id && member.reachable == Some(true);
+            (!members.iter().any(is_reachable)).then(|| {
+                format!(
+                    "controller {} cannot become the leader: it is not reachable",
+                    target.peer
+                )
+            })
         })
         .await
     }
 
-    /// Hands the leadership to another voter and waits until it leads. Cancel-safe.
+    /// Transfers leadership to another voter and waits until that voter is the leader. Cancel-safe.
     pub async fn transfer_leader(&self, id: u64) -> Result<(), MembershipError> {
-        self.check_heir(id).await?;
+        self.check_transfer_target(id).await?;
         if id == self.me().id {
             return Ok(());
         }
@@ -224,7 +240,7 @@ impl<A: Application> Node<A> {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(stopped(error.to_string())),
             Err(_) => Err(MembershipError::Timeout {
-                doing: "handing over the leadership",
+                operation: "transferring leadership",
                 limit,
             }),
         }
@@ -243,29 +259,30 @@ impl<A: Application> Node<A> {
 
     pub(crate) async fn change(
         &self,
-        change: ChangeMembers<u64, Seat>,
-        doing: &'static str,
+        change: ChangeMembers<u64, MemberRecord>,
+        operation: &'static str,
         deadline: Instant,
     ) -> Result<(), MembershipError> {
         loop {
             let changing = self.inner.raft.change_membership(change.clone(), false);
             match tokio::time::timeout_at(deadline, changing).await {
                 Ok(Ok(_)) => return Ok(()),
-                Ok(Err(error)) => self.again(doing, error, deadline).await?,
+                Ok(Err(error)) => self.wait_for_retry(operation, error, deadline).await?,
                 Err(_) => {
                     return Err(MembershipError::Timeout {
-                        doing,
-                        limit: DEADLINE,
+                        operation,
+                        limit: MEMBERSHIP_TIMEOUT,
                     });
                 }
             }
         }
     }
 
-    /// Pauses if trying again may help.
-    pub(crate) async fn again(
+    /// Waits for the retry interval if `error` is transient and the deadline allows a retry. Otherwise
+    /// returns an error.
+    pub(crate) async fn wait_for_retry(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         error: WriteError,
         deadline: Instant,
     ) -> Result<(), MembershipError> {
@@ -273,11 +290,11 @@ impl<A: Application> Node<A> {
             RaftError::APIError(
                 ClientWriteError::ForwardToLeader(advice) | ClientWriteError::LogEntryDiscarded(advice),
             ) => {
-                if let Route::Elsewhere(leader) = self.route(&advice) {
+                if let Route::Redirect(leader) = self.route(&advice) {
                     return Err(MembershipError::NotLeader { leader: Some(leader) });
                 }
             }
-            // Another change is under way, or the leader is new.
+            // Another change is in progress, or the leader was just elected.
             RaftError::APIError(
                 ClientWriteError::ChangeMembershipError(
                     ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
@@ -285,7 +302,7 @@ impl<A: Application> Node<A> {
                 | ClientWriteError::PreconditionFailed(_),
             ) => {}
             RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-                return refused(error.to_string());
+                return rejected(error.to_string());
             }
             RaftError::Fatal(error) => {
                 return Err(MembershipError::Stopped {
@@ -293,13 +310,13 @@ impl<A: Application> Node<A> {
                 });
             }
         }
-        if Instant::now() + PAUSE >= deadline {
+        if Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(MembershipError::Timeout {
-                doing,
-                limit: DEADLINE,
+                operation,
+                limit: MEMBERSHIP_TIMEOUT,
             });
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
         Ok(())
     }
 }

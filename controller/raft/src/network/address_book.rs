@@ -1,15 +1,16 @@
-//! The addresses at which this node dials the other members.
+//! The addresses at which this node connects to the other members.
 //!
-//! The membership records each member's address, but changing it needs a majority, which members that have moved cannot
-//! form at their old addresses. So an address at which a member was found overrides the recorded one, in memory, until
-//! the record changes. An address is only a route: every Raft call names the id and incarnation of its addressee.
+//! The membership records each member's address. Changing it requires a majority, which members that have
+//! moved cannot form at their old addresses. An address at which a member was found therefore overrides the
+//! recorded one, in memory, until the record changes. An address is used only for routing: every Raft RPC
+//! carries the id and incarnation of its recipient.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::PeerInfo;
 
-/// The members by id.
+/// The recorded and current addresses of each member, by member id.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AddressBook(Arc<Mutex<BTreeMap<u64, Entry>>>);
 
@@ -20,8 +21,8 @@ struct Entry {
 }
 
 impl AddressBook {
-    /// Takes the members of the newest membership. A changed record replaces an override.
-    pub(crate) fn follow<'a>(&self, members: impl Iterator<Item = &'a PeerInfo>) {
+    /// Updates the address book from the latest membership. A changed record replaces an override.
+    pub(crate) fn update<'a>(&self, members: impl Iterator<Item = &'a PeerInfo>) {
         let mut all = self.lock();
         let mut before = std::mem::take(&mut *all);
         for peer in members {
@@ -41,7 +42,7 @@ impl AddressBook {
         }
     }
 
-    /// The member with the addresses to use now.
+    /// Returns the member with its current addresses.
     pub(crate) fn current(&self, recorded: &PeerInfo) -> PeerInfo {
         let all = self.lock();
         all.get(&recorded.id)

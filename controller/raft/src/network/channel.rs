@@ -1,4 +1,5 @@
-//! Connections to the other members, one per address, made on first use and again after a failure.
+//! Cache of connections to the other members, one per address. A connection is opened on first use and
+//! reopened after a failure.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -12,92 +13,98 @@ use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-/// A member that does not take the connection in this time is away.
-const CONNECT: Duration = Duration::from_secs(1);
-/// How soon a connection is noticed to be dead when the other machine vanished without a word.
+/// A member that does not accept the connection within this time is considered unreachable.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Keepalive interval and timeout. Determines how quickly a connection to a machine that failed silently is
+/// detected as dead.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// Largest message: a read of the log is about 1 MiB, a forwarded request is limited by the caller's API.
-pub(crate) const MESSAGE: usize = 16 << 20;
-/// Largest body of a forwarded request's answer: the metrics of some 90,000 volumes.
-pub const LARGEST_ANSWER: usize = 64 << 20;
-/// The same with its headers. Only members send or take it: what comes from others is limited by [`MESSAGE`].
-pub(crate) const ANSWER: usize = LARGEST_ANSWER + (1 << 20);
-/// Addresses remembered; more than any cluster has members, including the former ones.
-const CAPACITY: usize = 64;
+/// Maximum message size. One read of the log is about 1 MiB, and the caller's API limits the size of
+/// forwarded requests.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 16 << 20;
+/// Maximum body size of the response to a forwarded request. It fits the metrics of about 90,000 volumes.
+pub const MAX_RESPONSE_BODY_BYTES: usize = 64 << 20;
+/// Maximum size of such a response including its headers. Only members exchange responses of this size;
+/// incoming requests are limited by [`MAX_MESSAGE_BYTES`].
+pub(crate) const MAX_RESPONSE_BYTES: usize = MAX_RESPONSE_BODY_BYTES + (1 << 20);
+/// Maximum number of cached connections. It exceeds the number of current and removed members of any cluster.
+const MAX_CHANNELS: usize = 64;
 
-/// An address that is none.
+/// An invalid peer address.
 #[derive(Debug, thiserror::Error)]
-#[error("`{address}` is not an address of the form host:port: {source}")]
+#[error("invalid address `{address}`, expected host:port: {source}")]
 pub(crate) struct BadAddress {
     address: String,
     source: tonic::transport::Error,
 }
 
-/// The connections. They live on the threads on which this was made, whoever is the first to use one.
+/// The connection cache. All connections run on the runtime on which the cache was created, regardless of
+/// which task uses them first.
 #[derive(Debug, Clone)]
 pub(crate) struct Channels {
-    threads: Handle,
+    runtime: Handle,
     connector: Connector,
-    known: Arc<Mutex<HashMap<String, Channel>>>,
+    by_address: Arc<Mutex<HashMap<String, Channel>>>,
 }
 
 impl Channels {
-    /// To controllers only: whom a call is meant for is in the call. Within a runtime.
+    /// Creates a cache that connects to any controller of the cluster; each RPC names its intended recipient.
+    /// Must be called within a Tokio runtime.
     pub(crate) fn new(trust: &Trust) -> Self {
-        Self::over(Connector::to_any(trust, Role::Controller))
+        Self::with_connector(Connector::to_any(trust, Role::Controller))
     }
 
-    /// To whoever listens; for nothing but to ask who that is.
+    /// Creates a cache that does not verify the peer's certificate. Use it only to query the identity of a
+    /// peer.
     pub(crate) fn unchecked() -> Result<Self, TrustError> {
-        Connector::unchecked().map(Self::over)
+        Connector::unchecked().map(Self::with_connector)
     }
 
-    fn over(connector: Connector) -> Self {
+    fn with_connector(connector: Connector) -> Self {
         Self {
-            threads: Handle::current(),
+            runtime: Handle::current(),
             connector,
-            known: Arc::default(),
+            by_address: Arc::default(),
         }
     }
 
-    /// A client for `address`. Does not wait: the connection is made by the first call.
+    /// Returns a client for `address` without waiting. The first RPC opens the connection.
     pub(crate) fn client(&self, address: &str) -> Result<PeerClient<Channel>, BadAddress> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let channel = if let Some(channel) = known.get(address) {
+        let mut cache = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let channel = if let Some(channel) = cache.get(address) {
             channel.clone()
         } else {
-            if known.len() >= CAPACITY {
-                known.clear();
+            if cache.len() >= MAX_CHANNELS {
+                cache.clear();
             }
-            let _there = self.threads.enter();
+            let _runtime_guard = self.runtime.enter();
             let channel = Endpoint::from_shared(format!("https://{address}"))
                 .map_err(|source| BadAddress {
                     address: address.to_owned(),
                     source,
                 })?
-                .connect_timeout(CONNECT)
+                .connect_timeout(CONNECT_TIMEOUT)
                 .http2_keep_alive_interval(KEEP_ALIVE)
                 .keep_alive_timeout(KEEP_ALIVE)
                 .connect_with_connector_lazy(self.connector.clone());
-            known.insert(address.to_owned(), channel.clone());
+            cache.insert(address.to_owned(), channel.clone());
             channel
         };
-        drop(known);
+        drop(cache);
         Ok(PeerClient::new(channel)
-            .max_decoding_message_size(ANSWER)
-            .max_encoding_message_size(MESSAGE))
+            .max_decoding_message_size(MAX_RESPONSE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 }
 
-/// Whether the call surely never left this machine, because there was no connection to send it on.
+/// Returns whether the RPC definitely was not sent, because no connection could be established.
 pub(crate) fn never_sent(status: &Status) -> bool {
     if status.code() != Code::Unavailable {
         return false;
     }
     let mut source = status.source();
     while let Some(error) = source {
-        // The connecting failed, by refusal or by its own time limit; a connection that broke under the call
-        // is a different error.
+        // The connection attempt was refused or timed out. A connection that breaks during the RPC produces a
+        // different error.
         if error.is::<tonic::ConnectError>() {
             return true;
         }
@@ -109,15 +116,15 @@ pub(crate) fn never_sent(status: &Status) -> bool {
     false
 }
 
-/// Whether the other side is simply not there.
-pub(crate) fn is_away(status: &Status) -> bool {
+/// Returns whether the status indicates that the peer is unreachable.
+pub(crate) fn is_unreachable(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stor_pki::{Authority, Credentials, Identity, Incoming};
+    use stor_pki::{CertificateAuthority, Credentials, Identity, Incoming};
     use stor_proto::peer::HttpRequest;
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
@@ -129,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refused_connection_carries_nothing() {
+    async fn refused_connection_counts_as_never_sent() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
@@ -137,8 +144,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_breaks_may_have_carried_the_request() {
-        let authority = Authority::generate().unwrap();
+    async fn broken_connection_may_have_delivered_the_request() {
+        let authority = CertificateAuthority::generate().unwrap();
         let credentials = Credentials::issue(&authority, &Identity::controller("c1"), &[]).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -153,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_handshake_nothing_was_carried() {
+    async fn failed_handshake_counts_as_never_sent() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let peer = tokio::spawn(async move { drop(listener.accept().await.unwrap()) });
@@ -162,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_address_is_refused() {
+    async fn invalid_address_is_rejected() {
         for address in ["", "two words", "host:port:port"] {
             assert!(
                 Channels::unchecked().unwrap().client(address).is_err(),
@@ -172,11 +179,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_are_bounded() {
+    async fn connection_cache_is_bounded() {
         let channels = Channels::unchecked().unwrap();
         for port in 1..200 {
             channels.client(&format!("127.0.0.1:{port}")).unwrap();
         }
-        assert!(channels.known.lock().unwrap().len() <= CAPACITY);
+        assert!(channels.by_address.lock().unwrap().len() <= MAX_CHANNELS);
     }
 }

@@ -1,59 +1,60 @@
-//! When this node last heard from each member, and from a leader.
+//! The times of this node's last contact with each member and with a leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// When members were last heard.
+/// A shared handle to the last contact times.
 #[derive(Debug, Clone)]
 pub(crate) struct Contacts {
-    heard: Arc<Mutex<Heard>>,
+    times: Arc<Mutex<ContactTimes>>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Heard {
-    /// Members that answered a call or made one, by id.
+pub(crate) struct ContactTimes {
+    /// When each member last sent a request or a response, by member id.
     members: BTreeMap<u64, Instant>,
-    /// When a leader last sent entries or a heartbeat; at first, when the node was opened.
-    pub(crate) led: Instant,
+    /// When a leader last sent entries or a heartbeat. Initially the time at which the node was opened.
+    pub(crate) leader: Instant,
 }
 
 impl Default for Contacts {
     fn default() -> Self {
-        let heard = Heard {
+        let heard = ContactTimes {
             members: BTreeMap::new(),
-            led: Instant::now(),
+            leader: Instant::now(),
         };
         Self {
-            heard: Arc::new(Mutex::new(heard)),
+            times: Arc::new(Mutex::new(heard)),
         }
     }
 }
 
 impl Contacts {
-    /// A member answered, or asked. Members are few, and their ids never used again.
-    pub(crate) fn heard(&self, id: u64) {
+    /// Records a request or response from a member. Entries are never removed: members are few, and their ids
+    /// are never reused.
+    pub(crate) fn record(&self, id: u64) {
         self.lock().members.insert(id, Instant::now());
     }
 
-    /// The leader sent something that was accepted.
-    pub(crate) fn led(&self, leader: u64) {
+    /// Records an accepted request from the leader.
+    pub(crate) fn record_leader(&self, leader: u64) {
         let now = Instant::now();
-        let mut heard = self.lock();
-        heard.members.insert(leader, now);
-        heard.led = now;
+        let mut times = self.lock();
+        times.members.insert(leader, now);
+        times.leader = now;
     }
 
-    pub(crate) fn lock(&self) -> std::sync::MutexGuard<'_, Heard> {
-        // A panic while it was held can't have left a time half written.
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock(&self) -> std::sync::MutexGuard<'_, ContactTimes> {
+        // Poisoning can be ignored: a panic cannot leave a timestamp partly written.
+        self.times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Heard {
-    pub(crate) fn silent(&self, id: u64, patience: Duration) -> bool {
+impl ContactTimes {
+    pub(crate) fn is_silent(&self, id: u64, timeout: Duration) -> bool {
         self.members
             .get(&id)
-            .is_none_or(|heard| heard.elapsed() >= patience)
+            .is_none_or(|last_contact| last_contact.elapsed() >= timeout)
     }
 }

@@ -1,4 +1,4 @@
-//! openraft's calls to another member.
+//! The openraft network layer: outgoing RPCs to other members.
 
 pub(super) mod address_book;
 pub(super) mod channel;
@@ -25,23 +25,24 @@ use tonic::transport::Channel;
 
 use crate::PeerInfo;
 use crate::network::address_book::AddressBook;
-use crate::network::channel::{Channels, is_away};
+use crate::network::channel::{Channels, is_unreachable};
 use crate::network::contacts::Contacts;
-use crate::peer::Seat;
+use crate::peer::MemberRecord;
 use crate::snapshot::transfer;
 use crate::snapshot_file::SnapshotFile;
 use crate::type_config::{LogId, Snapshot, TypeConfig, Vote};
 
 type RpcError = RPCError<TypeConfig>;
 
-/// Entries wait for the follower's fsync. openraft proposes one heartbeat interval as their deadline; a disk
-/// that is busy for longer would make the leader send the same entries again and again.
-const APPEND_MIN: Duration = Duration::from_secs(2);
+/// Minimum timeout for an append that carries entries, which waits for the follower's fsync. openraft
+/// suggests one heartbeat interval, but a disk that is busy for longer would then make the leader resend the
+/// same entries repeatedly.
+const MIN_APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What each member has acknowledged to this leader: the leader's vote and the last entry.
+/// The last entry that each member has acknowledged, with the leader's vote at that time, by member id.
 type Acknowledged = Arc<Mutex<BTreeMap<u64, (Vote, LogId)>>>;
 
-/// Makes the clients.
+/// The factory for RPC clients.
 #[derive(Debug)]
 pub(crate) struct Network {
     from: u64,
@@ -64,10 +65,10 @@ impl Network {
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Member;
+    type Network = MemberClient;
 
-    async fn new_client(&mut self, target: u64, node: &Seat) -> Member {
-        Member {
+    async fn new_client(&mut self, target: u64, node: &MemberRecord) -> MemberClient {
+        MemberClient {
             from: self.from,
             to: proto::Addressee {
                 id: target,
@@ -82,9 +83,9 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// One member as a target of calls.
+/// The RPC client for one member.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub(crate) struct MemberClient {
     from: u64,
     to: proto::Addressee,
     peer: PeerInfo,
@@ -94,19 +95,19 @@ pub(crate) struct Member {
     acknowledged: Acknowledged,
 }
 
-/// A member's log went back behind what it acknowledged, for example because an old copy of its directory was
-/// put back.
+/// A member's log no longer contains entries that the member acknowledged, for example because its directory
+/// was restored from an old copy.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the controller {id} no longer has entry {index}, which it had acknowledged; remove it and let it join \
-     again with an empty directory and a new id"
+    "controller {id} has lost log entry {index}, which it had acknowledged; remove it, then join it again \
+     with an empty directory and a new id"
 )]
 struct LostEntries {
     id: u64,
     index: u64,
 }
 
-impl Member {
+impl MemberClient {
     fn client(&self) -> Result<PeerClient<Channel>, Unreachable<TypeConfig>> {
         self.channels
             .client(&self.addresses.current(&self.peer).peer_address)
@@ -122,8 +123,9 @@ impl Member {
         }
     }
 
-    /// A member that lost entries is kept out: openraft would go on counting them towards a majority. Nothing is
-    /// known of what it acknowledged to earlier leaders, whose entries may have been replaced lawfully.
+    /// Fails if the member has lost entries that it acknowledged, because openraft would keep counting them
+    /// towards a majority. Acknowledgements to earlier leaders are not checked, since those entries may have
+    /// been legitimately overwritten.
     fn check_progress(
         &self,
         vote: Vote,
@@ -138,11 +140,11 @@ impl Member {
             .filter(|(to, _)| *to == vote)
             .map(|(_, entry)| *entry);
         if reply.is_conflict() {
-            // No entry precedes the first one, so there can be no conflict; openraft counts on that.
+            // No entry precedes the first one, so a conflict there is impossible. openraft relies on this.
             let index = previous.map_or(0, |previous| previous.index);
             if previous.is_none() || known.is_some_and(|known| index <= known.index) {
                 let error = LostEntries { id, index };
-                tracing::error!(%error, "a controller is not safe to use");
+                tracing::error!(%error, "excluding a controller that has lost log entries");
                 return Err(error);
             }
         }
@@ -174,18 +176,18 @@ impl Member {
         let reply = tokio::time::timeout(option.soft_ttl(), client.raft(call))
             .await
             .map_err(|_| self.timeout(action, option.soft_ttl()))?
-            .map_err(|status| failed(&status))?;
-        self.contacts.heard(self.to.id);
+            .map_err(|status| to_rpc_error(&status))?;
+        self.contacts.record(self.to.id);
         Ok(serde_json::from_slice(&reply.into_inner().body).map_err(|error| NetworkError::new(&error))?)
     }
 }
 
-/// openraft backs off from a member that is unreachable and tries again at once after other errors, so all but
-/// the clearest of them count as unreachable.
-fn failed(status: &Status) -> RpcError {
+/// Reports a failed RPC as `Unreachable`. openraft backs off from an unreachable member, but retries
+/// immediately after other errors.
+fn to_rpc_error(status: &Status) -> RpcError {
     let error = Unreachable::from_string(describe(status));
-    if !is_away(status) {
-        tracing::debug!(%status, "a member refused a call");
+    if !is_unreachable(status) {
+        tracing::debug!(%status, "member rejected an RPC");
     }
     RPCError::Unreachable(error)
 }
@@ -194,7 +196,7 @@ fn describe(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-impl RaftNetworkV2<TypeConfig> for Member {
+impl RaftNetworkV2<TypeConfig> for MemberClient {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
@@ -207,18 +209,18 @@ impl RaftNetworkV2<TypeConfig> for Member {
         let timeout = if rpc.entries.is_empty() {
             option.soft_ttl()
         } else {
-            option.soft_ttl().max(APPEND_MIN)
+            option.soft_ttl().max(MIN_APPEND_TIMEOUT)
         };
         let request =
-            crate::wire::put_append(self.to.clone(), rpc).map_err(|error| NetworkError::new(&error))?;
+            crate::wire::encode_append(self.to.clone(), rpc).map_err(|error| NetworkError::new(&error))?;
         let mut client = self.client()?;
         let reply = tokio::time::timeout(timeout, client.append(request))
             .await
             .map_err(|_| self.timeout(RPCTypes::AppendEntries, timeout))?
-            .map_err(|status| failed(&status))?;
-        self.contacts.heard(self.to.id);
-        let reply =
-            crate::wire::take_append_reply(reply.into_inner()).map_err(|error| NetworkError::new(&error))?;
+            .map_err(|status| to_rpc_error(&status))?;
+        self.contacts.record(self.to.id);
+        let reply = crate::wire::decode_append_reply(reply.into_inner())
+            .map_err(|error| NetworkError::new(&error))?;
         self.check_progress(vote, previous, last, &reply)
             .map_err(|error| Unreachable::new(&error))?;
         Ok(reply)
@@ -251,13 +253,13 @@ impl RaftNetworkV2<TypeConfig> for Member {
         let sending = transfer::send(client, self.to.clone(), vote, snapshot);
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            result = tokio::time::timeout(transfer::SNAPSHOT_DEADLINE, sending) => match result {
+            result = tokio::time::timeout(transfer::SNAPSHOT_TIMEOUT, sending) => match result {
                 Ok(Ok(vote)) => Ok(SnapshotResponse::new(vote)),
                 Ok(Err(error)) => {
-                    tracing::warn!(member = %self.addresses.current(&self.peer), %error, "sending a snapshot failed");
+                    tracing::warn!(member = %self.addresses.current(&self.peer), %error, "cannot send a snapshot");
                     Err(Unreachable::new(&error).into())
                 }
-                Err(_) => Err(self.timeout(RPCTypes::InstallSnapshot, transfer::SNAPSHOT_DEADLINE).into()),
+                Err(_) => Err(self.timeout(RPCTypes::InstallSnapshot, transfer::SNAPSHOT_TIMEOUT).into()),
             },
         }
     }

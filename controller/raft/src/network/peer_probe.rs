@@ -1,4 +1,4 @@
-//! Who listens at an address: asked before something is done that presumes that nobody does.
+//! Probe for a controller at an address, used before operations that require that none is running there.
 
 use std::time::Duration;
 
@@ -6,24 +6,25 @@ use stor_proto::peer as proto;
 
 use crate::network::channel::Channels;
 
-/// For the connection and the answer.
-const DEADLINE: Duration = Duration::from_secs(3);
+/// Timeout for connecting and receiving the response.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A controller that answered.
+/// The identity of a controller that responded to a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listening {
-    /// Its Raft id.
+pub struct ProbedPeer {
+    /// The controller's Raft id.
     pub id: u64,
-    /// It has a log, of some cluster.
+    /// Whether the controller has the log of any cluster.
     pub initialized: bool,
 }
 
-/// Asks who serves peers at `address` (`host:port`); `None` when nobody answers within three seconds. Cancel-safe.
-pub async fn who_listens(address: &str) -> Option<Listening> {
+/// Queries the identity of the controller at the peer address `address` (`host:port`). Returns `None` if no
+/// response arrives within three seconds. Cancel-safe.
+pub async fn probe_peer(address: &str) -> Option<ProbedPeer> {
     let mut client = Channels::unchecked().ok()?.client(address).ok()?;
-    let answer = tokio::time::timeout(DEADLINE, client.identify(proto::Empty {})).await;
-    let identity = answer.ok()?.ok()?.into_inner();
-    Some(Listening {
+    let response = tokio::time::timeout(PROBE_TIMEOUT, client.identify(proto::Empty {})).await;
+    let identity = response.ok()?.ok()?.into_inner();
+    Some(ProbedPeer {
         id: identity.id,
         initialized: identity.initialized,
     })

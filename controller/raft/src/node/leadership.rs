@@ -1,4 +1,4 @@
-//! Who leads, as this node sees it.
+//! Tracking of the current leader, as known to this node.
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -11,15 +11,16 @@ use crate::network::address_book::AddressBook;
 use crate::type_config::TypeConfig;
 use crate::{Application, Node, PeerInfo};
 
-/// Who leads. A view, not a right: another leader may exist already. Before acting on what was read, call
-/// [`crate::Node::linearize`]; what is proposed by a former leader is refused by the others.
+/// This node's view of the leadership. It may be stale: another leader may already exist. Call
+/// [`crate::Node::linearize`] before acting on data that was read. Proposals of a deposed leader are rejected
+/// by the other members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// The leader, when one is known.
+    /// The leader, if known.
     pub leader: Option<PeerInfo>,
-    /// Whether it is this node.
+    /// Whether this node is the leader.
     pub is_self: bool,
-    /// Counts elections; grows with every new leader.
+    /// The Raft term. It increases with every new leader.
     pub term: u64,
 }
 
@@ -27,7 +28,7 @@ fn view(metrics: &RaftServerMetrics<TypeConfig>) -> Leadership {
     let leader = metrics
         .current_leader
         .and_then(|id| metrics.membership_config.membership().get_node(&id))
-        .map(|seat| seat.peer.clone());
+        .map(|record| record.peer.clone());
     Leadership {
         is_self: metrics.state == ServerState::Leader,
         leader,
@@ -35,8 +36,8 @@ fn view(metrics: &RaftServerMetrics<TypeConfig>) -> Leadership {
     }
 }
 
-/// Follows openraft's metrics until the node stops.
-pub(crate) async fn follow(
+/// Updates the leadership view and the address book from openraft's metrics until the node stops.
+pub(crate) async fn watch_metrics(
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     views: watch::Sender<Leadership>,
     addresses: AddressBook,
@@ -45,7 +46,7 @@ pub(crate) async fn follow(
     loop {
         let latest = metrics.borrow_watched().clone();
         let members = latest.membership_config.membership().nodes();
-        addresses.follow(members.map(|(_, seat)| &seat.peer));
+        addresses.update(members.map(|(_, record)| &record.peer));
         let now = view(&latest);
         views.send_if_modified(|last| {
             let changed = *last != now;
@@ -53,7 +54,7 @@ pub(crate) async fn follow(
                 tracing::info!(
                     leader = now.leader.as_ref().map(|peer| peer.name.as_str()),
                     term = now.term,
-                    "leadership"
+                    "leadership changed"
                 );
                 *last = now;
             }
@@ -67,7 +68,7 @@ pub(crate) async fn follow(
             break;
         }
     }
-    // Nobody may take a stopped node for the leader.
+    // A stopped node must not appear to be the leader.
     views.send_modify(|last| {
         last.leader = None;
         last.is_self = false;
@@ -75,8 +76,10 @@ pub(crate) async fn follow(
 }
 
 impl<A: Application> Node<A> {
-    /// Whether [`Node::reader`] shows all that was acknowledged before the present leader was elected. Not before a leader has
-    /// told: the catalogue is not flushed with each change, and after a power cut it may be older than what was done by it.
+    /// Returns whether [`Node::reader`] includes everything that was acknowledged before the current leader
+    /// was elected. Returns `false` until a leader has reported its commit index: the catalogue is not synced
+    /// on every change, so after a power failure it may be older than actions that were already taken based
+    /// on it.
     pub fn is_current(&self) -> bool {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -1,4 +1,4 @@
-//! Whether this node still leads, asked once for all who want to know at the same time.
+//! Batched leadership checks: concurrent callers share one round trip to a majority.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,50 +7,53 @@ use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::task::JoinError;
 
-/// Rounds of asking the others; one is under way at a time, and answers everybody who came before it began.
+/// Runs leadership checks in rounds, one at a time. A successful round satisfies all callers that arrived
+/// before it started.
 #[derive(Debug)]
-pub(crate) struct Rounds {
-    count: Arc<Count>,
-    /// Where rounds are done, whoever asks: a caller whose threads have much to do, or who goes away, holds up nobody else.
-    threads: Handle,
+pub(crate) struct LeadershipChecks {
+    count: Arc<RoundCounters>,
+    /// The runtime on which all rounds run, so that a caller on a busy runtime or a cancelled caller does not
+    /// delay other callers.
+    runtime: Handle,
 }
 
 #[derive(Debug, Default)]
-struct Count {
-    /// How many have begun.
-    begun: AtomicU64,
-    /// The last that succeeded; held while one is under way.
+struct RoundCounters {
+    /// Number of rounds that have started.
+    started: AtomicU64,
+    /// Number of the last successful round. The lock is held while a round is in progress.
     succeeded: Mutex<u64>,
 }
 
-impl Rounds {
-    /// To be done on the present runtime.
-    pub(crate) fn here() -> Self {
+impl LeadershipChecks {
+    /// Creates an instance whose rounds run on the current runtime.
+    pub(crate) fn on_current_runtime() -> Self {
         Self {
             count: Arc::default(),
-            threads: Handle::current(),
+            runtime: Handle::current(),
         }
     }
 
-    /// Returns once a round has succeeded that began after this call: `round`, or that of somebody else. An error is that of
-    /// `round` alone, which has to end by itself. Cancel-safe: a round that was begun answers the others.
-    pub(crate) async fn after_now<E: Send + 'static>(
+    /// Returns once a round that started after this call has succeeded. That round is either `round` or
+    /// another caller's. An error always comes from `round`, which must enforce its own timeout. Cancel-safe:
+    /// a round that has started still completes for the other callers.
+    pub(crate) async fn confirm<E: Send + 'static>(
         &self,
         round: impl Future<Output = Result<(), E>> + Send + 'static,
     ) -> Result<Result<(), E>, JoinError> {
         let count = Arc::clone(&self.count);
-        let before = count.begun.load(Ordering::SeqCst);
-        let asked = async move {
+        let before = count.started.load(Ordering::SeqCst);
+        let task = async move {
             let mut succeeded = count.succeeded.lock().await;
             if *succeeded > before {
                 return Ok(());
             }
-            let number = count.begun.fetch_add(1, Ordering::SeqCst) + 1;
+            let number = count.started.fetch_add(1, Ordering::SeqCst) + 1;
             round.await?;
             *succeeded = number;
             Ok(())
         };
-        self.threads.spawn(asked).await
+        self.runtime.spawn(task).await
     }
 }
 
@@ -63,33 +66,33 @@ mod tests {
 
     use super::*;
 
-    /// Rounds that end when they are let, and are counted.
+    /// Test fixture that counts rounds and blocks each one until the test releases it.
     #[derive(Debug)]
-    struct Others {
-        rounds: Rounds,
-        asked: AtomicU64,
-        let_go: Semaphore,
+    struct FakeQuorum {
+        rounds: LeadershipChecks,
+        started: AtomicU64,
+        release: Semaphore,
     }
 
-    impl Others {
+    impl FakeQuorum {
         fn new() -> Arc<Self> {
             Arc::new(Self {
-                rounds: Rounds::here(),
-                asked: AtomicU64::new(0),
-                let_go: Semaphore::new(0),
+                rounds: LeadershipChecks::on_current_runtime(),
+                started: AtomicU64::new(0),
+                release: Semaphore::new(0),
             })
         }
 
-        fn ask(self: &Arc<Self>) -> tokio::task::JoinHandle<Result<(), Infallible>> {
+        fn spawn_check(self: &Arc<Self>) -> tokio::task::JoinHandle<Result<(), Infallible>> {
             let all = Arc::clone(self);
             tokio::spawn(async move {
-                let others = Arc::clone(&all);
+                let quorum = Arc::clone(&all);
                 let round = async move {
-                    others.asked.fetch_add(1, Ordering::SeqCst);
-                    others.let_go.acquire().await.unwrap().forget();
+                    quorum.started.fetch_add(1, Ordering::SeqCst);
+                    quorum.release.acquire().await.unwrap().forget();
                     Ok(())
                 };
-                all.rounds.after_now(round).await.unwrap()
+                all.rounds.confirm(round).await.unwrap()
             })
         }
 
@@ -101,75 +104,76 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_comes_while_a_round_is_under_way_is_answered_by_the_next() {
-        let others = Others::new();
-        let first = others.ask();
-        Others::settle().await;
-        let late: Vec<_> = (0..100).map(|_| others.ask()).collect();
-        Others::settle().await;
-        others.let_go.add_permits(1);
+    async fn callers_arriving_during_a_round_share_the_next_round() {
+        let quorum = FakeQuorum::new();
+        let first = quorum.spawn_check();
+        FakeQuorum::settle().await;
+        let late: Vec<_> = (0..100).map(|_| quorum.spawn_check()).collect();
+        FakeQuorum::settle().await;
+        quorum.release.add_permits(1);
         first.await.unwrap().unwrap();
-        Others::settle().await;
-        // What the first round heard may be older than they are.
+        FakeQuorum::settle().await;
+        // The result of the first round may predate the late callers.
         assert!(late.iter().all(|one| !one.is_finished()));
-        others.let_go.add_permits(1);
+        quorum.release.add_permits(1);
         for one in late {
             one.await.unwrap().unwrap();
         }
-        assert_eq!(others.asked.load(Ordering::SeqCst), 2);
+        assert_eq!(quorum.started.load(Ordering::SeqCst), 2);
     }
 
     #[tokio::test]
-    async fn whoever_goes_away_or_is_slow_holds_up_nobody() {
-        let others = Others::new();
-        let first = others.ask();
-        Others::settle().await;
-        let second = others.ask();
-        Others::settle().await;
-        let third = others.ask();
-        Others::settle().await;
-        others.let_go.add_permits(1);
+    async fn cancelled_or_slow_caller_does_not_block_others() {
+        let quorum = FakeQuorum::new();
+        let first = quorum.spawn_check();
+        FakeQuorum::settle().await;
+        let second = quorum.spawn_check();
+        FakeQuorum::settle().await;
+        let third = quorum.spawn_check();
+        FakeQuorum::settle().await;
+        quorum.release.add_permits(1);
         first.await.unwrap().unwrap();
-        Others::settle().await;
-        // Its round is under way, and does for the third.
+        FakeQuorum::settle().await;
+        // The second caller's round is in progress and also satisfies the third caller.
         second.abort();
-        others.let_go.add_permits(1);
+        quorum.release.add_permits(1);
         third.await.unwrap().unwrap();
-        assert_eq!(others.asked.load(Ordering::SeqCst), 2);
+        assert_eq!(quorum.started.load(Ordering::SeqCst), 2);
 
-        // One that asks and is never run again.
-        let all = Arc::clone(&others);
+        // A caller that is polled once and never again.
+        let all = Arc::clone(&quorum);
         let round = async move {
-            all.let_go
+            all.release
                 .acquire()
                 .await
                 .map(tokio::sync::SemaphorePermit::forget)
         };
-        let mut slow = std::pin::pin!(others.rounds.after_now(round));
-        let begun = std::future::poll_fn(|context| std::task::Poll::Ready(slow.as_mut().poll(context))).await;
-        assert!(begun.is_pending());
-        Others::settle().await;
-        let next = others.ask();
-        others.let_go.add_permits(2);
+        let mut slow = std::pin::pin!(quorum.rounds.confirm(round));
+        let first_poll =
+            std::future::poll_fn(|context| std::task::Poll::Ready(slow.as_mut().poll(context))).await;
+        assert!(first_poll.is_pending());
+        FakeQuorum::settle().await;
+        let next = quorum.spawn_check();
+        quorum.release.add_permits(2);
         next.await.unwrap().unwrap();
     }
 
     #[tokio::test]
-    async fn a_round_that_failed_answers_nobody_else() {
-        let rounds = Rounds::here();
+    async fn failed_round_does_not_affect_other_callers() {
+        let rounds = LeadershipChecks::on_current_runtime();
         let (fail, failed) = tokio::sync::oneshot::channel::<()>();
-        let first = rounds.after_now(async move {
+        let first = rounds.confirm(async move {
             failed.await.unwrap();
-            Err("the first hears nobody")
+            Err("first round failed")
         });
-        let second = rounds.after_now(async { Err("nor does the second") });
+        let second = rounds.confirm(async { Err("second round failed") });
         let (first, second, ()) = tokio::join!(first, second, async { fail.send(()).unwrap() });
         assert_eq!(
             (first.unwrap(), second.unwrap()),
-            (Err("the first hears nobody"), Err("nor does the second"))
+            (Err("first round failed"), Err("second round failed"))
         );
         rounds
-            .after_now(async { Ok::<_, &str>(()) })
+            .confirm(async { Ok::<_, &str>(()) })
             .await
             .unwrap()
             .unwrap();

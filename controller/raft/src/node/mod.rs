@@ -1,4 +1,4 @@
-//! A member of the cluster: its storage and its Raft.
+//! A cluster member: its storage and its Raft instance.
 
 pub(super) mod leadership;
 pub(super) mod leadership_check;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{InitializeError as Refusal, RaftError};
+use openraft::errors::{InitializeError as InitError, RaftError};
 use sqlx::SqlitePool;
 use stor_host::log_limit::SharedLogLimiter;
 use tokio::sync::{mpsc, watch};
@@ -24,33 +24,37 @@ use crate::network::Network;
 use crate::network::address_book::AddressBook;
 use crate::network::channel::Channels;
 use crate::network::contacts::Contacts;
-use crate::node::leadership_check::Rounds;
+use crate::node::leadership_check::LeadershipChecks;
 use crate::node::startup::{check_positions, open_catalogue, readers, start_log};
-use crate::peer::Seat;
-use crate::snapshot::{Shelf, copy_database};
-use crate::state_machine::Machine;
+use crate::peer::MemberRecord;
+use crate::snapshot::{SnapshotStore, copy_database};
+use crate::state_machine::StateMachine;
 use crate::type_config::TypeConfig;
 use crate::{Application, Leadership, OpenError, Options, PeerInfo};
 
-/// The wait for tasks and transactions under way when the node stops.
-const STOP: Duration = Duration::from_secs(10);
+/// Timeout for each step of a shutdown that waits for running tasks or transactions. Also bounds the election
+/// in a single-member cluster.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// No cluster was made.
+/// An error initializing a new cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum InitializeError {
-    /// The node is in a cluster already, or has been asked into one.
-    #[error("this controller is in a cluster already; to start over, use an empty directory")]
-    Already,
-    /// It was made, but its only member does not lead it.
-    #[error("the new cluster has not elected its only member for {waited:?}; is the disk very slow?")]
+    /// The node already belongs to a cluster, or is being added to one.
+    #[error("this controller already belongs to a cluster; to start over, use an empty directory")]
+    AlreadyInitialized,
+    /// The cluster was created, but its only member did not become the leader in time.
+    #[error(
+        "the only controller of the new cluster did not become the leader within {waited:?}; check whether \
+         the disk is very slow"
+    )]
     NoLeader {
-        /// How long.
+        /// The timeout.
         waited: Duration,
     },
     /// The node has stopped.
     #[error("this controller has stopped: {reason}")]
     Stopped {
-        /// Why.
+        /// The reason why the node stopped.
         reason: String,
     },
 }
@@ -71,27 +75,28 @@ impl<A: Application> Clone for Node<A> {
 
 pub(crate) struct Inner<A: Application> {
     pub(crate) options: Options,
-    pub(crate) raft: Raft<TypeConfig, Machine<A>>,
+    pub(crate) raft: Raft<TypeConfig, StateMachine<A>>,
     pub(crate) addresses: AddressBook,
     pub(crate) channels: Channels,
     pub(crate) contacts: Contacts,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) stop: CancellationToken,
-    /// Made with the log.
+    /// Random id generated when the log was created.
     pub(crate) incarnation: String,
-    /// Chosen at each start: it tells this node from a copy of its directory that runs elsewhere.
+    /// Random id generated at each start. It distinguishes this process from one that runs on a copy of the
+    /// directory.
     pub(crate) process: String,
-    /// Limits the log lines about such copies.
+    /// Rate limiter for log messages about such duplicate processes.
     pub(crate) duplicates: SharedLogLimiter,
-    pub(crate) shelf: Arc<Shelf>,
-    /// One snapshot is received at a time.
+    pub(crate) snapshots: Arc<SnapshotStore>,
+    /// Ensures that only one snapshot is received at a time.
     pub(crate) receiving: tokio::sync::Mutex<()>,
-    pub(crate) rounds: Rounds,
+    pub(crate) leadership_checks: LeadershipChecks,
     readers: SqlitePool,
     readers_for_clients: SqlitePool,
     applied: watch::Receiver<u64>,
     catalogue: PathBuf,
-    /// Ends when nobody writes any more.
+    /// Closes when the log writer and the state machine have stopped.
     released: tokio::sync::Mutex<mpsc::Receiver<()>>,
     directory: Mutex<Option<Directory>>,
 }
@@ -105,24 +110,30 @@ impl<A: Application> std::fmt::Debug for Inner<A> {
 }
 
 impl<A: Application> Node<A> {
-    /// Opens the storage and starts Raft. Does not listen yet: see [`Node::serve`].
+    /// Opens the storage and starts Raft. Does not listen for peers; see [`Node::serve`].
     ///
-    /// Not cancel-safe: a node that was half opened leaves its tasks running; await it to the end.
+    /// Not cancel-safe: a partly opened node leaves its tasks running. Always await it to completion.
     pub async fn open(options: Options) -> Result<Self, OpenError> {
         let config = options
             .timing
             .configuration(&options)
             .map_err(OpenError::Timing)?;
         let directory = Directory::open(&options.dir)?;
-        let (hold, released) = mpsc::channel(1);
+        let (guard, released) = mpsc::channel(1);
         let (log, log_state) = file::open(&directory.log(), options.peer.id).await?;
         let catalogue = directory.catalogue();
         let (conn, applied) = open_catalogue::<A>(&catalogue).await?;
-        let shelf = Arc::new(Shelf::open(&directory.snapshots()).await?);
-        check_positions(&directory, &log_state, &applied, &shelf).await?;
-        let machine = Machine::<A>::new(conn, catalogue.clone(), Arc::clone(&shelf), applied, hold.clone());
-        let announcements = machine.announcements();
-        let store = start_log(&directory.log(), log, &log_state, hold);
+        let snapshots = Arc::new(SnapshotStore::open(&directory.snapshots()).await?);
+        check_positions(&directory, &log_state, &applied, &snapshots).await?;
+        let machine = StateMachine::<A>::new(
+            conn,
+            catalogue.clone(),
+            Arc::clone(&snapshots),
+            applied,
+            guard.clone(),
+        );
+        let applied_index = machine.subscribe_applied();
+        let store = start_log(&directory.log(), log, &log_state, guard);
         let channels = Channels::new(&options.trust);
         let contacts = Contacts::default();
         let addresses = AddressBook::default();
@@ -140,7 +151,7 @@ impl<A: Application> Node<A> {
             })?;
         let stop = CancellationToken::new();
         let (views, leadership) = watch::channel(Leadership::default());
-        tokio::spawn(leadership::follow(
+        tokio::spawn(leadership::watch_metrics(
             raft.server_metrics(),
             views,
             addresses.clone(),
@@ -159,10 +170,10 @@ impl<A: Application> Node<A> {
             incarnation: log_state.incarnation,
             process: uuid::Uuid::new_v4().to_string(),
             duplicates: SharedLogLimiter::default(),
-            shelf,
+            snapshots,
             receiving: tokio::sync::Mutex::new(()),
-            rounds: Rounds::here(),
-            applied: announcements,
+            leadership_checks: LeadershipChecks::on_current_runtime(),
+            applied: applied_index,
             catalogue,
             released: tokio::sync::Mutex::new(released),
             directory: Mutex::new(Some(directory)),
@@ -172,82 +183,88 @@ impl<A: Application> Node<A> {
         })
     }
 
-    /// This node as the others know it.
+    /// Returns this node's identity and addresses.
     pub fn me(&self) -> &PeerInfo {
         &self.inner.options.peer
     }
 
-    /// Where its files are.
+    /// Returns the node's data directory.
     pub fn dir(&self) -> &Path {
         &self.inner.options.dir
     }
 
-    /// Read-only connections to the catalogue. They show what this node has applied; for an answer that
-    /// includes everything acknowledged before, call [`Node::linearize`] first.
+    /// Returns read-only connections to the catalogue. They show the entries that this node has applied. For
+    /// a read that includes everything acknowledged so far, call [`Node::linearize`] first.
     pub fn reader(&self) -> &SqlitePool {
         &self.inner.readers
     }
 
-    /// The same for what clients ask: however much that is, whoever has [`Node::reader`] does not wait for it.
+    /// Like [`Node::reader`], but a separate pool for client requests, so that client load never delays users
+    /// of [`Node::reader`].
     pub fn reader_for_clients(&self) -> &SqlitePool {
         &self.inner.readers_for_clients
     }
 
-    /// Who leads, and every change of it.
+    /// Subscribes to the current leader and to leadership changes.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.clone()
     }
 
-    /// The index of the last applied entry; changes after each commit, when [`Node::reader`] shows it.
+    /// Subscribes to the index of the last applied entry. It is updated after each commit, once
+    /// [`Node::reader`] shows the entry.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.inner.applied.clone()
     }
 
-    /// Whether this node has ever been in a cluster. Cancel-safe.
+    /// Returns whether this node has ever belonged to a cluster. Cancel-safe.
     pub async fn is_initialized(&self) -> bool {
-        // A node that has stopped was initialized, or nobody will miss the answer.
+        // This fails only on a stopped node, which either was initialized or has no use for the result.
         self.inner.raft.is_initialized().await.unwrap_or(true)
     }
 
-    /// Makes a cluster of this node alone and waits until it leads.
+    /// Creates a cluster with this node as its only member, and waits until the node is the leader.
     ///
-    /// Cancel-safe: the cluster may have been made all the same.
+    /// Cancel-safe: the cluster may have been created even if the call is cancelled.
     pub async fn initialize(&self) -> Result<(), InitializeError> {
-        let seat = Seat {
+        let record = MemberRecord {
             peer: self.me().clone(),
             incarnation: self.inner.incarnation.clone(),
         };
         match self
             .inner
             .raft
-            .initialize(BTreeMap::from([(seat.peer.id, seat)]))
+            .initialize(BTreeMap::from([(record.peer.id, record)]))
             .await
         {
             Ok(()) => {}
-            Err(RaftError::APIError(Refusal::NotAllowed(_))) => return Err(InitializeError::Already),
+            Err(RaftError::APIError(InitError::NotAllowed(_))) => {
+                return Err(InitializeError::AlreadyInitialized);
+            }
             Err(error) => {
                 return Err(InitializeError::Stopped {
                     reason: error.to_string(),
                 });
             }
         }
-        self.lead_alone().await
+        self.wait_until_leader().await
     }
 
-    /// Waits until the only member of a cluster leads it. Cancel-safe.
-    pub async fn lead_alone(&self) -> Result<(), InitializeError> {
+    /// Waits until this node, the only member of its cluster, is the leader. Cancel-safe.
+    pub async fn wait_until_leader(&self) -> Result<(), InitializeError> {
         let mut leadership = self.leadership();
-        match tokio::time::timeout(STOP, leadership.wait_for(|view| view.is_self)).await {
+        match tokio::time::timeout(SHUTDOWN_TIMEOUT, leadership.wait_for(|view| view.is_self)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(InitializeError::Stopped {
                 reason: error.to_string(),
             }),
-            Err(_) => Err(InitializeError::NoLeader { waited: STOP }),
+            Err(_) => Err(InitializeError::NoLeader {
+                waited: SHUTDOWN_TIMEOUT,
+            }),
         }
     }
 
-    /// Waits until Raft has stopped by itself, which it does when the storage fails; says why. A process should
-    /// then end: what it would answer is out of date. Cancel-safe.
+    /// Waits until Raft stops on its own, as it does after a storage failure, and returns the reason. The
+    /// process should then exit, because its responses would be stale. Cancel-safe.
     pub async fn failed(&self) -> String {
         let mut metrics = self.inner.raft.metrics();
         loop {
@@ -255,7 +272,7 @@ impl<A: Application> Node<A> {
                 return fatal.to_string();
             }
             if metrics.changed().await.is_err() {
-                return "Raft has ended".to_owned();
+                return "Raft has stopped".to_owned();
             }
         }
     }
@@ -265,26 +282,32 @@ impl<A: Application> Node<A> {
         copy_database(&self.inner.catalogue, path).await
     }
 
-    /// Stops serving, stops Raft, closes the files. A second call does nothing.
+    /// Stops serving, stops Raft and closes the files. A second call does nothing.
     ///
-    /// Not cancel-safe: the files may still be in use when it is dropped; await it to the end.
+    /// Not cancel-safe: if the future is dropped, the files may still be in use. Always await it to
+    /// completion.
     pub async fn shutdown(&self) {
         self.inner.stop.cancel();
-        match tokio::time::timeout(STOP, self.inner.raft.shutdown()).await {
+        match tokio::time::timeout(SHUTDOWN_TIMEOUT, self.inner.raft.shutdown()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "Raft did not stop cleanly"),
-            Err(_) => tracing::warn!("Raft did not stop in time"),
+            Err(_) => tracing::warn!("timed out waiting for Raft to stop"),
         }
-        // A reader that somebody still has is closed with the process.
+        // A read connection that is still in use is closed when the process exits.
         let closed =
             async { tokio::join!(self.inner.readers.close(), self.inner.readers_for_clients.close()) };
-        if tokio::time::timeout(STOP, closed).await.is_err() {
-            tracing::warn!("somebody still reads the catalogue");
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, closed).await.is_err() {
+            tracing::warn!("timed out waiting for catalogue reads to finish");
         }
         let mut released = self.inner.released.lock().await;
-        // Nothing is ever sent: it ends when the log's writer and the machine are gone.
-        if tokio::time::timeout(STOP, released.recv()).await.is_err() {
-            tracing::warn!("the files are still being written; the log makes up for what is cut off");
+        // No message is ever sent. The channel closes when the log writer and the state machine are dropped.
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, released.recv())
+            .await
+            .is_err()
+        {
+            tracing::warn!(
+                "timed out waiting for writes to finish; interrupted writes will be recovered from the log"
+            );
         }
         self.inner
             .directory

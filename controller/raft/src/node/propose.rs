@@ -1,4 +1,4 @@
-//! Writing and linearizable reading, on the leader.
+//! Proposals and linearizable reads on the leader.
 
 use std::time::Duration;
 
@@ -9,95 +9,102 @@ use tokio::time::Instant;
 use crate::type_config::{Body, TypeConfig};
 use crate::{Application, Node, PeerInfo};
 
-/// How long [`Node::propose`] and [`Node::linearize`] wait for the cluster; longer than an election.
-const DEADLINE: Duration = Duration::from_secs(10);
-/// Pause before a retry; a new leader needs a few round trips to get its lease.
-const PAUSE: Duration = Duration::from_millis(20);
-/// Largest command, so that entries always fit a message.
-const LARGEST: usize = 1 << 20;
+/// Default timeout of [`Node::propose`] and [`Node::linearize`]. It is longer than an election takes.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a retry. A new leader needs a few round trips to acquire its lease.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum size of a serialized command, so that an entry always fits in a message.
+const MAX_COMMAND_BYTES: usize = 1 << 20;
 
-/// A command was not acknowledged, or a read cannot be trusted.
+/// An error proposing a command or making a read linearizable.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// Another node leads. Nothing was done.
-    #[error("this controller does not lead{}", leader.as_ref().map_or_else(String::new, |peer| format!("; {peer} does")))]
+    /// This node is not the leader. Nothing was changed.
+    #[error("this controller is not the leader{}", leader.as_ref().map_or_else(String::new, |peer| format!("; the leader is {peer}")))]
     NotLeader {
-        /// The leader, when known.
+        /// The leader, if known.
         leader: Option<PeerInfo>,
     },
-    /// There was no leader with a majority in time. Nothing was done.
-    #[error("the controllers have had no leader with a majority for {waited:?}; are enough of them running?")]
+    /// No leader with a majority was available in time. Nothing was changed.
+    #[error(
+        "no leader with a majority was available within {waited:?}; check that a majority of the \
+         controllers is running"
+    )]
     NoLeader {
-        /// How long.
+        /// The timeout.
         waited: Duration,
     },
-    /// The command was accepted but not acknowledged: it may or may not be applied, now or later.
+    /// The command was accepted but not acknowledged. It may have been applied, may be applied later, or may
+    /// never be applied.
     #[error("the command was sent but not acknowledged ({reason}); it may have been applied")]
     OutcomeUnknown {
-        /// What happened.
+        /// The reason why no acknowledgement arrived.
         reason: String,
     },
-    /// The node has stopped; a command in hand may or may not be applied.
+    /// The node has stopped. A command that was in flight may or may not be applied.
     #[error("this controller has stopped: {reason}")]
     Stopped {
-        /// Why.
+        /// The reason why the node stopped.
         reason: String,
     },
-    /// The command is too large. Nothing was done.
-    #[error("the command has {size} bytes; {LARGEST} are allowed")]
+    /// The command is too large. Nothing was changed.
+    #[error("the command is too large: {size} bytes, maximum {MAX_COMMAND_BYTES}")]
     TooLarge {
-        /// Its size.
+        /// The size of the serialized command in bytes.
         size: usize,
     },
-    /// The command or its reply is not JSON; a defect of the application.
-    #[error("cannot {doing}: {source}")]
+    /// The command could not be encoded as JSON, or its reply could not be decoded. This is a bug in the
+    /// application.
+    #[error("cannot {operation}: {source}")]
     Encoding {
-        /// What we were doing.
-        doing: &'static str,
-        /// Why.
+        /// The step that failed.
+        operation: &'static str,
+        /// The underlying error.
         source: serde_json::Error,
     },
 }
 
 impl ProposeError {
-    /// Whether the command surely has had and will have no effect, so that it may be proposed again as it is.
-    pub fn surely_not_applied(&self) -> bool {
+    /// Returns whether the command definitely was not and will not be applied, so that it can be proposed
+    /// again unchanged.
+    pub fn is_safe_to_retry(&self) -> bool {
         match self {
             Self::NotLeader { .. } | Self::NoLeader { .. } | Self::TooLarge { .. } => true,
             Self::OutcomeUnknown { .. } | Self::Stopped { .. } => false,
-            Self::Encoding { doing, .. } => *doing == ENCODE,
+            Self::Encoding { operation: doing, .. } => *doing == ENCODE,
         }
     }
 }
 
 const ENCODE: &str = "encode the command";
 
-/// What to do about openraft's advice to ask another node.
+/// How to handle a `ForwardToLeader` error from openraft.
 pub(crate) enum Route {
-    /// No other node is known to lead: this one may be about to.
+    /// No other leader is known. This node may be about to become the leader.
     Retry,
-    Elsewhere(PeerInfo),
+    Redirect(PeerInfo),
 }
 
 impl<A: Application> Node<A> {
-    /// Proposes a command; answers its reply once a majority has it on disk and this node has applied it.
+    /// Proposes a command, and returns its reply once a majority has it on disk and this node has applied it.
     ///
-    /// Waits up to 10 s for a leader to be elected. Cancel-safe: a command that was sent goes its way.
+    /// Waits up to 10 s for a leader to be elected. Cancel-safe: a command that was already submitted may
+    /// still be applied.
     pub async fn propose(&self, command: A::Command) -> Result<A::Reply, ProposeError> {
-        self.propose_within(command, DEADLINE).await
+        self.propose_within(command, DEFAULT_TIMEOUT).await
     }
 
-    /// [`Node::propose`] with another deadline.
+    /// Like [`Node::propose`], with the given timeout.
     pub async fn propose_within(
         &self,
         command: A::Command,
         limit: Duration,
     ) -> Result<A::Reply, ProposeError> {
         let body = serde_json::to_vec(&command).map_err(|source| ProposeError::Encoding {
-            doing: ENCODE,
+            operation: ENCODE,
             source,
         })?;
-        if body.len() > LARGEST {
+        if body.len() > MAX_COMMAND_BYTES {
             return Err(ProposeError::TooLarge { size: body.len() });
         }
         let body = Body(body.into());
@@ -109,17 +116,17 @@ impl<A: Application> Node<A> {
                 Ok(Ok(response)) => {
                     return serde_json::from_slice(&response.data.0).map_err(|source| {
                         ProposeError::Encoding {
-                            doing: "decode the reply",
+                            operation: "decode the reply",
                             source,
                         }
                     });
                 }
                 Ok(Err(error)) => error,
-                Err(_) => return Err(unknown(format!("no majority within {limit:?}"))),
+                Err(_) => return Err(unknown(format!("no majority acknowledged it within {limit:?}"))),
             };
             match error {
                 RaftError::APIError(ClientWriteError::ForwardToLeader(advice)) => {
-                    self.pause(&advice, deadline, limit).await?;
+                    self.wait_or_redirect(&advice, deadline, limit).await?;
                 }
                 RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
                     return Err(unknown("another controller became leader".to_owned()));
@@ -134,28 +141,28 @@ impl<A: Application> Node<A> {
         }
     }
 
-    /// On the leader: makes sure that it still leads and that [`Node::reader`] shows everything that was
-    /// acknowledged before this call. Costs a round trip to a majority, which all who call meanwhile share. Cancel-safe.
+    /// Confirms that this node is still the leader and that [`Node::reader`] shows everything acknowledged
+    /// before this call. Costs one round trip to a majority, which concurrent callers share. Cancel-safe.
     pub async fn linearize(&self) -> Result<(), ProposeError> {
-        self.linearize_within(DEADLINE).await
+        self.linearize_within(DEFAULT_TIMEOUT).await
     }
 
-    /// [`Node::linearize`] with another deadline.
+    /// Like [`Node::linearize`], with the given timeout.
     pub async fn linearize_within(&self, limit: Duration) -> Result<(), ProposeError> {
         let deadline = Instant::now() + limit;
         let node = self.clone();
         let round = async move {
-            // His turn came when nobody waited for the answer any more.
+            // The caller already timed out while this round was queued.
             if Instant::now() >= deadline {
                 return Err(ProposeError::NoLeader { waited: limit });
             }
-            // Others wait for its end.
-            let asked = tokio::time::timeout_at(deadline, node.ask_majority(deadline, limit));
-            asked
+            // Bound the round, because other callers wait for it to finish.
+            let check = tokio::time::timeout_at(deadline, node.confirm_leadership(deadline, limit));
+            check
                 .await
                 .unwrap_or(Err(ProposeError::NoLeader { waited: limit }))
         };
-        match tokio::time::timeout_at(deadline, self.inner.rounds.after_now(round)).await {
+        match tokio::time::timeout_at(deadline, self.inner.leadership_checks.confirm(round)).await {
             Ok(Ok(result)) => result,
             Ok(Err(error)) => Err(ProposeError::Stopped {
                 reason: error.to_string(),
@@ -164,9 +171,10 @@ impl<A: Application> Node<A> {
         }
     }
 
-    async fn ask_majority(&self, deadline: Instant, limit: Duration) -> Result<(), ProposeError> {
+    async fn confirm_leadership(&self, deadline: Instant, limit: Duration) -> Result<(), ProposeError> {
         loop {
-            // An acknowledgement of a message sent after now: no trust in clocks.
+            // Require an acknowledgement of a message sent after this point, so that the read does not depend
+            // on clocks.
             let option = LinearizerOption::new(Some(Duration::ZERO), true)
                 .with_wait_timeout(deadline.saturating_duration_since(Instant::now()));
             let read = match self.inner.raft.get_read_linearizer(option).await {
@@ -179,10 +187,11 @@ impl<A: Application> Node<A> {
             match read {
                 Ok(_) => return Ok(()),
                 Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(advice))) => {
-                    self.pause(&advice, deadline, limit).await?;
+                    self.wait_or_redirect(&advice, deadline, limit).await?;
                 }
                 Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                    self.pause(&ForwardToLeader::empty(), deadline, limit).await?;
+                    self.wait_or_redirect(&ForwardToLeader::empty(), deadline, limit)
+                        .await?;
                 }
                 Err(RaftError::Fatal(error)) => {
                     return Err(ProposeError::Stopped {
@@ -193,30 +202,31 @@ impl<A: Application> Node<A> {
         }
     }
 
-    async fn pause(
+    async fn wait_or_redirect(
         &self,
         advice: &ForwardToLeader<TypeConfig>,
         deadline: Instant,
         limit: Duration,
     ) -> Result<(), ProposeError> {
         match self.route(advice) {
-            Route::Elsewhere(leader) => Err(ProposeError::NotLeader { leader: Some(leader) }),
-            Route::Retry if Instant::now() + PAUSE >= deadline => {
+            Route::Redirect(leader) => Err(ProposeError::NotLeader { leader: Some(leader) }),
+            Route::Retry if Instant::now() + RETRY_INTERVAL >= deadline => {
                 Err(ProposeError::NoLeader { waited: limit })
             }
             Route::Retry => {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
                 Ok(())
             }
         }
     }
 
-    /// Right after an election, during a transfer, and when heartbeats were late, openraft says "ask the
-    /// leader" without naming another one: the lease is not there yet.
+    /// Decides between a retry and a redirect. openraft returns `ForwardToLeader` without naming another
+    /// leader while this node has no lease: right after an election, during a leadership transfer, and after
+    /// late heartbeats.
     pub(crate) fn route(&self, advice: &ForwardToLeader<TypeConfig>) -> Route {
         let elsewhere = advice.leader_id.is_some_and(|id| id != self.me().id);
         match (&advice.leader_node, advice.reason) {
-            (Some(leader), ForwardReason::NotLeader) if elsewhere => Route::Elsewhere(leader.peer.clone()),
+            (Some(leader), ForwardReason::NotLeader) if elsewhere => Route::Redirect(leader.peer.clone()),
             _ => Route::Retry,
         }
     }

@@ -1,4 +1,4 @@
-//! Opening a node's files, and every reason not to run on them.
+//! Opening a node's files at startup, and the checks that prevent it from running on unusable files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,89 +14,90 @@ use crate::directory::Directory;
 use crate::log::file::{LogFileError, LogState};
 use crate::log::writer;
 use crate::log::{LogStore, Shared};
-use crate::snapshot::Shelf;
-use crate::state_machine::Hold;
+use crate::snapshot::SnapshotStore;
+use crate::state_machine::ShutdownGuard;
 use crate::type_config::LogId;
 use crate::{Application, DirectoryError};
 
-/// Connections of [`crate::Node::reader`]; each is a thread, opened when needed.
-const READERS: u32 = 4;
-/// An idle reader is closed after this long.
-const READER_IDLE: Duration = Duration::from_mins(1);
+/// Maximum number of connections in a pool such as [`crate::Node::reader`]. Each connection has its own
+/// thread and is opened on demand.
+const MAX_READ_CONNECTIONS: u32 = 4;
+/// An idle read connection is closed after this time.
+const READER_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Why a node does not start. Nothing has been changed that was there.
+/// An error starting a node. Existing data has not been modified.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The directory cannot be used.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// A file is damaged.
+    /// A file is corrupt.
     #[error(
-        "{} is corrupted: {what}. Remove this controller from the cluster and let it join again with an empty \
-         directory and a new id; an old copy of the directory must not be put back, because it has forgotten \
-         what this controller acknowledged", path.display()
+        "{} is corrupted: {detail}. Remove this controller from the cluster, then join it again with an \
+         empty directory and a new id. Do not restore an old copy of the directory, because it lacks \
+         entries that this controller has acknowledged", path.display()
     )]
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// What was found.
-        what: String,
+        /// A description of the corruption.
+        detail: String,
     },
     /// A file was written by a newer version.
     #[error(
-        "{} was written by a newer version of this program (schema {found}; this one knows up to {known}). \
-         Start the newer version again; downgrading is not possible", path.display()
+        "{} was written by a newer version of this program (schema {found}; this version supports up to \
+         {supported}). Start the newer version again; downgrading is not supported", path.display()
     )]
     Newer {
         /// The file.
         path: PathBuf,
-        /// Its version.
+        /// The schema version of the file.
         found: i64,
-        /// Ours.
-        known: i64,
+        /// The highest supported schema version.
+        supported: i64,
     },
-    /// A file of this name is there that is not ours.
+    /// The file is a database of another application.
     #[error("{} is a database of another program (application id {found:#x}); choose another directory", path.display())]
     Foreign {
         /// The file.
         path: PathBuf,
-        /// Its application id.
+        /// The application id in the file's header.
         found: i32,
     },
-    /// The directory is another node's.
-    #[error("{} belongs to the controller with id {found}, not {asked}", path.display())]
+    /// The directory belongs to another node.
+    #[error("{} belongs to the controller with id {found}, not {expected}", path.display())]
     OtherNode {
-        /// The log.
+        /// The log file.
         path: PathBuf,
-        /// The id in it.
+        /// The node id stored in the log.
         found: String,
-        /// The id asked for.
-        asked: u64,
+        /// The node id given in the options.
+        expected: u64,
     },
-    /// The log is gone, and with it the votes of this node.
+    /// The log was lost, including this node's votes.
     #[error(
-        "{} is new, but {} holds data: the log was lost. A controller that has forgotten its votes must not go \
-         on. Remove it from the cluster and let it join again with an empty directory",
+        "the Raft log was lost: {} is empty, but {} contains data. A controller that has lost its votes \
+         cannot run safely. Remove it from the cluster, then join it again with an empty directory",
         log.display(), catalogue.display()
     )]
     LogLost {
-        /// The log.
+        /// The log file.
         log: PathBuf,
-        /// The catalogue.
+        /// The catalogue file.
         catalogue: PathBuf,
     },
-    /// The catalogue ends before the log begins.
+    /// There is a gap between the end of the catalogue and the start of the log.
     #[error(
-        "{} ends at entry {applied}, but the log begins behind entry {purged} and no snapshot fills the gap. \
-         Remove this controller from the cluster and let it join again with an empty directory",
+        "{} ends at entry {applied}, but the log starts after entry {purged} and no snapshot covers the \
+         gap. Remove this controller from the cluster, then join it again with an empty directory",
         catalogue.display()
     )]
     CatalogueBehind {
-        /// The catalogue.
+        /// The catalogue file.
         catalogue: PathBuf,
-        /// Its last entry.
+        /// Index of the last entry in the catalogue or its snapshot.
         applied: u64,
-        /// The last entry the log no longer has.
+        /// Index of the last entry purged from the log.
         purged: u64,
     },
     /// A file could not be read or written.
@@ -104,18 +105,18 @@ pub enum OpenError {
     Storage {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The timing makes no sense.
-    #[error("the election timing is not usable: {0}")]
+    /// The heartbeat and election timing is invalid.
+    #[error("invalid election timing: {0}")]
     Timing(#[source] openraft::ConfigError),
-    /// Raft refused what was in the files.
-    #[error("Raft does not start on {}: {reason}", dir.display())]
+    /// Raft could not start from the stored state.
+    #[error("cannot start Raft in {}: {reason}", dir.display())]
     Raft {
         /// The directory.
         dir: PathBuf,
-        /// Why.
+        /// The error reported by Raft.
         reason: String,
     },
 }
@@ -127,9 +128,17 @@ impl From<DatabaseError> for OpenError {
                 path,
                 source: source.into(),
             },
-            DatabaseError::Corrupt { path, what } => Self::Corrupt { path, what },
+            DatabaseError::Corrupt { path, detail: what } => Self::Corrupt { path, detail: what },
             DatabaseError::Foreign { path, found } => Self::Foreign { path, found },
-            DatabaseError::Newer { path, found, known } => Self::Newer { path, found, known },
+            DatabaseError::Newer {
+                path,
+                found,
+                supported: known,
+            } => Self::Newer {
+                path,
+                found,
+                supported: known,
+            },
             DatabaseError::Sqlite { path, source } => Self::Storage {
                 path,
                 source: source.into(),
@@ -142,7 +151,15 @@ impl From<LogFileError> for OpenError {
     fn from(error: LogFileError) -> Self {
         match error {
             LogFileError::Database(error) => error.into(),
-            LogFileError::OtherNode { path, found, asked } => Self::OtherNode { path, found, asked },
+            LogFileError::OtherNode {
+                path,
+                found,
+                expected: asked,
+            } => Self::OtherNode {
+                path,
+                found,
+                expected: asked,
+            },
         }
     }
 }
@@ -161,12 +178,13 @@ pub(crate) async fn open_catalogue<A: Application>(
     Ok((conn, applied))
 }
 
-/// The three files must be of one piece; openraft would take a lost one for a fresh start.
+/// Checks that the log, the catalogue and the snapshot are consistent with each other. openraft would mistake
+/// a lost file for a fresh start.
 pub(crate) async fn check_positions(
     directory: &Directory,
     log: &LogState,
     applied: &Applied,
-    shelf: &Shelf,
+    snapshots: &SnapshotStore,
 ) -> Result<(), OpenError> {
     if log.vote.is_none() && log.last.is_none() && applied.last.is_some() {
         return Err(OpenError::LogLost {
@@ -174,7 +192,7 @@ pub(crate) async fn check_positions(
             catalogue: directory.catalogue(),
         });
     }
-    let snapshot: Option<LogId> = shelf
+    let snapshot: Option<LogId> = snapshots
         .current()
         .await
         .and_then(|snapshot| snapshot.meta.last_log_id);
@@ -191,23 +209,28 @@ pub(crate) async fn check_positions(
     Ok(())
 }
 
-pub(crate) fn start_log(path: &Path, conn: SqliteConnection, state: &LogState, hold: Hold) -> LogStore {
+pub(crate) fn start_log(
+    path: &Path,
+    conn: SqliteConnection,
+    state: &LogState,
+    guard: ShutdownGuard,
+) -> LogStore {
     let file = SqlitePoolOptions::new()
         .max_connections(1)
         .min_connections(0)
-        .idle_timeout(READER_IDLE)
+        .idle_timeout(READER_IDLE_TIMEOUT)
         .connect_lazy_with(database::options(path).read_only(true));
     let shared = Arc::new(Shared::new(state, file));
-    let (writer, queue) = mpsc::channel(writer::QUEUE);
-    tokio::spawn(writer::run(conn, Arc::clone(&shared), queue, hold));
+    let (writer, queue) = mpsc::channel(writer::QUEUE_CAPACITY);
+    tokio::spawn(writer::run(conn, Arc::clone(&shared), queue, guard));
     LogStore::new(shared, writer)
 }
 
 pub(crate) fn readers(catalogue: &Path) -> SqlitePool {
     SqlitePoolOptions::new()
-        .max_connections(READERS)
+        .max_connections(MAX_READ_CONNECTIONS)
         .min_connections(0)
-        .idle_timeout(READER_IDLE)
+        .idle_timeout(READER_IDLE_TIMEOUT)
         .acquire_timeout(Duration::from_secs(10))
         .connect_lazy_with(database::options(catalogue).read_only(true))
 }

@@ -1,19 +1,21 @@
-//! Replaces the contents of the catalogue by those of a snapshot, in one transaction.
+//! Snapshot installation: replaces the contents of the catalogue with those of a snapshot, in one
+//! transaction.
 //!
-//! The file itself is not replaced: other connections have it open, and a write-ahead log that belongs to
-//! another file corrupts it. Readers see the old contents until the commit and the new ones after it.
+//! The file itself is not replaced, because other connections have it open, and a write-ahead log that
+//! belongs to another file would corrupt it. Readers see the old contents until the commit and the new
+//! contents after it.
 
 use std::path::Path;
 
 use sqlx::{AssertSqlSafe, Connection, Row, SqliteConnection};
 
-/// Copies everything. On an error the catalogue is as before.
+/// Copies the schema and all rows from the snapshot. On error, the catalogue is unchanged.
 pub(crate) async fn install(conn: &mut SqliteConnection, snapshot: &Path) -> Result<(), sqlx::Error> {
     let path = snapshot
         .to_str()
         .ok_or_else(|| sqlx::Error::Configuration("the path is not UTF-8".into()))?;
-    // Has no effect inside a transaction. Tables are replaced one by one, so references dangle in between;
-    // the snapshot was a consistent database.
+    // Disable foreign keys first, because the pragma has no effect inside a transaction. Tables are replaced
+    // one by one, so references dangle temporarily. The snapshot itself is consistent.
     execute(conn, "PRAGMA foreign_keys = OFF".to_owned()).await?;
     sqlx::query("ATTACH DATABASE ? AS incoming")
         .bind(path)
@@ -28,7 +30,8 @@ pub(crate) async fn install(conn: &mut SqliteConnection, snapshot: &Path) -> Res
 async fn copy(conn: &mut SqliteConnection) -> Result<(), sqlx::Error> {
     let mut transaction = conn.begin_with("BEGIN IMMEDIATE").await?;
     drop_all(&mut transaction).await?;
-    // Tables first, then their rows; indexes are faster to build afterwards, and triggers must not fire.
+    // Create the tables, then copy their rows, then create the rest. Indexes are faster to build afterwards,
+    // and triggers must not fire during the copy.
     for (_, sql) in objects(&mut transaction, "incoming", "type = 'table'").await? {
         execute(&mut transaction, sql).await?;
     }
@@ -42,15 +45,16 @@ async fn copy(conn: &mut SqliteConnection) -> Result<(), sqlx::Error> {
     transaction.commit().await
 }
 
-/// Name and definition of the objects that have one; SQLite's own and automatic indexes have none.
+/// Returns the name and SQL definition of the matching schema objects, excluding SQLite's internal objects
+/// and automatic indexes.
 async fn objects(
     conn: &mut SqliteConnection,
     schema: &str,
-    which: &str,
+    condition: &str,
 ) -> Result<Vec<(String, String)>, sqlx::Error> {
     let statement = format!(
         "SELECT name, sql FROM {schema}.sqlite_schema \
-         WHERE sql IS NOT NULL AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND {which} ORDER BY rowid"
+         WHERE sql IS NOT NULL AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND {condition} ORDER BY rowid"
     );
     sqlx::query_as(AssertSqlSafe(statement))
         .persistent(false)
@@ -85,7 +89,7 @@ async fn copy_rows(conn: &mut SqliteConnection, table: &str) -> Result<(), sqlx:
     .await
 }
 
-/// The counters of AUTOINCREMENT columns, where a table has one.
+/// Copies the AUTOINCREMENT counters, if any table has one.
 async fn copy_sequences(conn: &mut SqliteConnection) -> Result<(), sqlx::Error> {
     let any: bool =
         sqlx::query_scalar("SELECT count(*) > 0 FROM incoming.sqlite_schema WHERE name = 'sqlite_sequence'")
@@ -108,7 +112,8 @@ fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Statements of a schema are as trustworthy as the snapshot, which was written by this crate.
+/// Executes a dynamically built statement. Schema statements from a snapshot are trusted, because this crate
+/// wrote the snapshot.
 async fn execute(conn: &mut SqliteConnection, statement: String) -> Result<(), sqlx::Error> {
     sqlx::query(AssertSqlSafe(statement))
         .persistent(false)

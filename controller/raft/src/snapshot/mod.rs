@@ -1,7 +1,8 @@
-//! Snapshots: whole copies of the catalogue, one SQLite file each, in `snapshots/`.
+//! Raft snapshots: complete copies of the catalogue, each stored as one SQLite file in `snapshots/`.
 //!
-//! A file is named `TERM-INDEX.db` after the last entry in it and is complete and synced before it gets that
-//! name. What it contains is read from the file itself, never from its name. One is kept.
+//! A file is named `TERM-INDEX.db` after its last entry, and gets that name only once it is complete and
+//! synced. Snapshot metadata is always read from the file's contents, never from its name. Only the latest
+//! snapshot is kept.
 
 pub(super) mod install;
 pub(super) mod transfer;
@@ -22,16 +23,16 @@ use crate::snapshot_file::SnapshotFile;
 use crate::storage_error::OrFatal;
 use crate::type_config::{LogId, Snapshot, SnapshotMeta, TypeConfig};
 
-/// The directory of snapshots.
+/// The snapshot directory and its current snapshot.
 #[derive(Debug)]
-pub(crate) struct Shelf {
+pub(crate) struct SnapshotStore {
     dir: PathBuf,
     current: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
 }
 
-impl Shelf {
-    /// Finds the newest whole snapshot and removes everything else. A damaged one is dropped with a warning:
-    /// whether the node can do without it is for the caller to see.
+impl SnapshotStore {
+    /// Finds the newest intact snapshot and removes all other files. A corrupt snapshot is removed with a
+    /// warning; the caller must check whether the node can run without it.
     pub(crate) async fn open(dir: &Path) -> Result<Self, DatabaseError> {
         let read = |source| DatabaseError::Read {
             path: dir.to_owned(),
@@ -42,19 +43,19 @@ impl Shelf {
             .map(|entry| entry.map(|entry| entry.path()))
             .collect::<Result<_, _>>()
             .map_err(read)?;
-        // Fixed-width hexadecimal: the greatest name is the newest.
+        // Names are fixed-width hexadecimal, so the newest sorts last.
         names.sort();
         let mut current = None;
         for path in names.into_iter().rev() {
             if current.is_none() && path.extension().is_some_and(|extension| extension == "db") {
-                match describe(&path).await {
+                match read_meta(&path).await {
                     Ok(meta) => {
                         let file = SnapshotFile::open(&path).map_err(read)?;
                         current = Some((meta, file));
                         continue;
                     }
                     Err(error @ DatabaseError::Newer { .. }) => return Err(error),
-                    Err(error) => tracing::warn!(%error, "a snapshot cannot be used and is removed"),
+                    Err(error) => tracing::warn!(%error, "removing an unusable snapshot"),
                 }
             }
             std::fs::remove_file(&path).map_err(read)?;
@@ -74,31 +75,32 @@ impl Shelf {
         })
     }
 
-    /// Where a snapshot is put together. `maker` names the only one who uses that path.
-    pub(crate) fn draft(&self, maker: &str) -> PathBuf {
-        self.dir.join(format!("{maker}.tmp"))
+    /// Returns the path of a temporary file for writing a snapshot. Each `writer` name must have only one
+    /// user.
+    pub(crate) fn temp_path(&self, writer: &str) -> PathBuf {
+        self.dir.join(format!("{writer}.tmp"))
     }
 
-    /// Makes a complete draft the current snapshot, unless a newer one is there already. A file from elsewhere
-    /// is copied, so that its owner keeps it.
-    pub(crate) async fn publish(&self, draft: &Path, meta: &SnapshotMeta) -> io::Result<SnapshotFile> {
+    /// Makes a completely written file the current snapshot, unless the current one is at least as new. A
+    /// file outside the snapshot directory is copied instead of moved, so that its owner keeps it.
+    pub(crate) async fn publish(&self, temp_path: &Path, meta: &SnapshotMeta) -> io::Result<SnapshotFile> {
         let mut current = self.current.lock().await;
-        if let Some((there, file)) = current.as_ref()
-            && there.last_log_id >= meta.last_log_id
+        if let Some((existing, file)) = current.as_ref()
+            && existing.last_log_id >= meta.last_log_id
         {
-            let snapshot = SnapshotFile::open(draft)?;
-            if draft != file.path && draft.parent() == Some(self.dir.as_path()) {
-                std::fs::remove_file(draft)?;
+            let snapshot = SnapshotFile::open(temp_path)?;
+            if temp_path != file.path && temp_path.parent() == Some(self.dir.as_path()) {
+                std::fs::remove_file(temp_path)?;
             }
             return Ok(snapshot);
         }
-        let path = self.dir.join(name(meta.last_log_id.as_ref()));
-        if draft.parent() == Some(self.dir.as_path()) {
-            File::open(draft)?.sync_all()?;
-            std::fs::rename(draft, &path)?;
+        let path = self.dir.join(file_name(meta.last_log_id.as_ref()));
+        if temp_path.parent() == Some(self.dir.as_path()) {
+            File::open(temp_path)?.sync_all()?;
+            std::fs::rename(temp_path, &path)?;
         } else {
-            let copy = self.draft("copied");
-            std::fs::copy(draft, &copy)?;
+            let copy = self.temp_path("copied");
+            std::fs::copy(temp_path, &copy)?;
             File::open(&copy)?.sync_all()?;
             std::fs::rename(&copy, &path)?;
         }
@@ -113,10 +115,11 @@ impl Shelf {
     }
 }
 
-/// Removes what an earlier attempt left. SQLite takes a journal beside a new file of the same name for its own.
-pub(crate) fn remove_draft(draft: &Path) -> io::Result<()> {
+/// Removes a file left by an earlier attempt, including its journal files. SQLite would apply a leftover
+/// journal to a new file of the same name.
+pub(crate) fn remove_database_files(temp_path: &Path) -> io::Result<()> {
     for suffix in ["", "-journal", "-wal", "-shm"] {
-        let mut path = draft.as_os_str().to_owned();
+        let mut path = temp_path.as_os_str().to_owned();
         path.push(suffix);
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -126,38 +129,38 @@ pub(crate) fn remove_draft(draft: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Of the file with everything up to `last`.
-pub(crate) fn name(last: Option<&LogId>) -> String {
+/// Returns the file name of the snapshot that ends at `last`.
+pub(crate) fn file_name(last: Option<&LogId>) -> String {
     let (term, index) = last.map_or((0, 0), |id| (id.leader_id.term, id.index));
     format!("{term:016x}-{index:016x}.db")
 }
 
-/// What a snapshot contains, from the file; the file is checked on the way.
-pub(crate) async fn describe(path: &Path) -> Result<SnapshotMeta, DatabaseError> {
-    let mut conn = database::open_sealed(path, CATALOGUE).await?;
+/// Verifies a snapshot file and reads its metadata.
+pub(crate) async fn read_meta(path: &Path) -> Result<SnapshotMeta, DatabaseError> {
+    let mut conn = database::open_immutable(path, CATALOGUE).await?;
     let applied = applied_state::load(&mut conn).await.map_err(sqlite(path))?;
     conn.close().await.map_err(sqlite(path))?;
     Ok(applied.meta())
 }
 
-/// Writes one snapshot of the catalogue as it is when it runs.
+/// The builder of one snapshot, which captures the catalogue at the time of the build.
 #[derive(Debug)]
 pub(crate) struct Builder {
     pub(crate) catalogue: PathBuf,
-    pub(crate) shelf: Arc<Shelf>,
+    pub(crate) shelf: Arc<SnapshotStore>,
 }
 
 impl Builder {
     async fn build(&mut self) -> Result<Snapshot, io::Error> {
-        let draft = self.shelf.draft("built");
-        remove_draft(&draft)?;
-        copy_database(&self.catalogue, &draft)
+        let temp_path = self.shelf.temp_path("built");
+        remove_database_files(&temp_path)?;
+        copy_database(&self.catalogue, &temp_path)
             .await
             .or_fatal("writing a snapshot")?;
-        let meta = describe(&draft)
+        let meta = read_meta(&temp_path)
             .await
-            .or_fatal("checking the snapshot just written")?;
-        let snapshot = self.shelf.publish(&draft, &meta).await?;
+            .or_fatal("verifying the new snapshot")?;
+        let snapshot = self.shelf.publish(&temp_path, &meta).await?;
         tracing::info!(last = ?meta.last_log_id.map(|id| id.index), "snapshot taken");
         Ok(Snapshot { meta, snapshot })
     }
@@ -171,9 +174,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// A consistent copy of a database that others use meanwhile; does not hold up the writer.
+/// Writes a consistent copy of a database that is in use, without blocking its writer.
 ///
-/// Never with `PRAGMA query_only`: `VACUUM INTO` then fails, though it only reads.
+/// Do not set `PRAGMA query_only`: it makes `VACUUM INTO` fail, although the statement only reads the source.
 pub(crate) async fn copy_database(from: &Path, to: &Path) -> Result<(), sqlx::Error> {
     let options = database::options(from).read_only(true);
     let mut conn = SqliteConnection::connect_with(&options).await?;

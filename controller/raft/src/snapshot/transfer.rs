@@ -1,4 +1,4 @@
-//! A snapshot's way from the leader to a member that is too far behind for the log.
+//! Snapshot transfer from the leader to a member that lags too far to catch up from the log.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -16,40 +16,41 @@ use tonic::{Status, Streaming};
 
 use crate::database::{self, DatabaseError};
 use crate::directory::sync_directory;
-use crate::snapshot::{describe, remove_draft};
+use crate::snapshot::{read_meta, remove_database_files};
 use crate::snapshot_file::SnapshotFile;
 use crate::type_config::{Snapshot, SnapshotMeta, Vote};
 use crate::wire;
 
-/// The whole transfer, including its installation.
-pub(crate) const SNAPSHOT_DEADLINE: Duration = Duration::from_mins(10);
-/// The wait for one chunk; a sender that is silent for so long is gone.
-const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
-const CHUNK: usize = 256 << 10;
-/// Chunks read ahead of the connection.
-const QUEUE: usize = 4;
-/// Larger announcements are refused before anything is written: a million volumes need a tenth of it.
-const LARGEST: u64 = 16 << 30;
+/// Timeout for the entire transfer, including installation.
+pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(10);
+/// Timeout for receiving one chunk. After it, the sender is considered to have failed.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+const CHUNK_BYTES: usize = 256 << 10;
+/// Number of chunks that are read ahead of the connection.
+const READ_AHEAD_CHUNKS: usize = 4;
+/// Maximum snapshot size. A larger announced size is rejected before anything is written. A catalogue with a
+/// million volumes needs a tenth of this.
+const MAX_SNAPSHOT_BYTES: u64 = 16 << 30;
 
-/// Sending failed; the leader tries again.
+/// An error sending a snapshot. The leader retries.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
     #[error("cannot read the snapshot: {0}")]
     Read(#[source] io::Error),
-    #[error("cannot encode the snapshot's description: {0}")]
+    #[error("cannot encode the snapshot metadata: {0}")]
     Encode(#[source] serde_json::Error),
-    #[error("the member did not take it: {0}")]
-    Refused(#[source] Box<Status>),
-    #[error("the member's answer cannot be read: {0}")]
-    Answer(#[source] serde_json::Error),
+    #[error("the member did not accept the snapshot: {0}")]
+    Rejected(#[source] Box<Status>),
+    #[error("cannot decode the member's response: {0}")]
+    Response(#[source] serde_json::Error),
 }
 
 fn crc32c(data: &[u8]) -> u32 {
-    // A CRC-32 has 32 bits.
+    // A CRC-32 always fits in a `u32`.
     u32::try_from(crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, data)).unwrap_or(u32::MAX)
 }
 
-/// Streams the file; answers the vote of the member once it has installed the snapshot.
+/// Streams the snapshot file to a member. Returns the member's vote once it has installed the snapshot.
 pub(crate) async fn send(
     mut client: PeerClient<Channel>,
     to: proto::Addressee,
@@ -60,11 +61,11 @@ pub(crate) async fn send(
     let length = file.metadata().map_err(SendError::Read)?.len();
     let header = proto::SnapshotHeader {
         to: Some(to),
-        vote: Some(wire::put_vote(&vote)),
+        vote: Some(wire::encode_vote(&vote)),
         meta: serde_json::to_vec(&snapshot.meta).map_err(SendError::Encode)?,
         length,
     };
-    let (chunks, stream) = mpsc::channel(QUEUE);
+    let (chunks, stream) = mpsc::channel(READ_AHEAD_CHUNKS);
     let reading = tokio::task::spawn_blocking(move || read_chunks(&file, length, header, &chunks));
     let reply = client.snapshot(ReceiverStream::new(stream)).await;
     match reading.await {
@@ -72,8 +73,8 @@ pub(crate) async fn send(
         Ok(Ok(())) => {}
         Err(error) => return Err(SendError::Read(io::Error::other(error))),
     }
-    let reply = reply.map_err(|status| SendError::Refused(Box::new(status)))?;
-    serde_json::from_slice(&reply.into_inner().body).map_err(SendError::Answer)
+    let reply = reply.map_err(|status| SendError::Rejected(Box::new(status)))?;
+    serde_json::from_slice(&reply.into_inner().body).map_err(SendError::Response)
 }
 
 fn read_chunks(
@@ -85,7 +86,9 @@ fn read_chunks(
     let mut header = Some(header);
     let mut offset = 0;
     while offset < length || header.is_some() {
-        let size = usize::try_from(length - offset).unwrap_or(CHUNK).min(CHUNK);
+        let size = usize::try_from(length - offset)
+            .unwrap_or(CHUNK_BYTES)
+            .min(CHUNK_BYTES);
         let mut data = vec![0; size];
         file.read_exact_at(&mut data, offset)?;
         offset += size as u64;
@@ -95,72 +98,78 @@ fn read_chunks(
             data,
         };
         if chunks.blocking_send(chunk).is_err() {
-            // The connection ended; its error says why.
+            // The connection closed. The RPC returns the error.
             return Ok(());
         }
     }
     Ok(())
 }
 
-/// A snapshot was not received; nothing has changed.
+/// An error receiving a snapshot. The node's state is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReceiveError {
-    #[error("the sender stopped")]
-    Silent,
+    #[error("timed out waiting for the next chunk")]
+    TimedOut,
     #[error("the connection failed: {0}")]
     Connection(#[source] Box<Status>),
-    #[error("the transfer is malformed: {0}")]
+    #[error("invalid snapshot transfer: {0}")]
     Malformed(&'static str),
-    #[error("it is meant for another controller")]
+    #[error("the snapshot is addressed to another controller")]
     OtherNode,
-    #[error("the description cannot be read: {0}")]
-    Description(#[source] serde_json::Error),
+    #[error("cannot decode the snapshot metadata: {0}")]
+    Metadata(#[source] serde_json::Error),
     #[error("cannot write {}: {source}", path.display())]
     Write { path: PathBuf, source: io::Error },
-    #[error("the file received is not usable: {0}")]
+    #[error("cannot use the received file: {0}")]
     Unusable(#[source] DatabaseError),
 }
 
-/// A received, checked and synced snapshot.
+/// A snapshot that has been received, verified and synced.
 #[derive(Debug)]
 pub(crate) struct Received {
     pub(crate) vote: Vote,
     pub(crate) snapshot: Snapshot,
 }
 
-/// Writes the stream into `draft` and checks it against its own description. One that an older version wrote is
-/// brought up to our schema here, before openraft knows of it; a newer one is refused.
+/// Writes the stream to `temp_path` and verifies the file against the metadata in the header. A snapshot with
+/// an older schema is migrated here, before openraft sees it. A snapshot with a newer schema is rejected.
 pub(crate) async fn receive(
     mut stream: Streaming<proto::SnapshotChunk>,
     me: &proto::Addressee,
-    draft: &Path,
+    temp_path: &Path,
     migrator: &sqlx::migrate::Migrator,
 ) -> Result<Received, ReceiveError> {
     let first = next(&mut stream)
         .await?
-        .ok_or(ReceiveError::Malformed("it is empty"))?;
+        .ok_or(ReceiveError::Malformed("the stream is empty"))?;
     let header = first
         .header
         .clone()
-        .ok_or(ReceiveError::Malformed("it has no header"))?;
+        .ok_or(ReceiveError::Malformed("the first chunk has no header"))?;
     if header.to.as_ref() != Some(me) {
         return Err(ReceiveError::OtherNode);
     }
-    let vote = wire::take_vote(header.vote.ok_or(ReceiveError::Malformed("it has no vote"))?);
-    let meta: SnapshotMeta = serde_json::from_slice(&header.meta).map_err(ReceiveError::Description)?;
-    // openraft asserts this.
+    let vote = wire::decode_vote(
+        header
+            .vote
+            .ok_or(ReceiveError::Malformed("the header has no vote"))?,
+    );
+    let meta: SnapshotMeta = serde_json::from_slice(&header.meta).map_err(ReceiveError::Metadata)?;
+    // openraft asserts this condition, so check it first.
     if meta
         .last_log_id
         .is_none_or(|last| last.leader_id.term > vote.leader_id.term)
     {
-        return Err(ReceiveError::Malformed("it is not older than its sender's term"));
+        return Err(ReceiveError::Malformed(
+            "the last log id is missing or newer than the sender's term",
+        ));
     }
-    if header.length > LARGEST {
-        return Err(ReceiveError::Malformed("it is larger than any catalogue"));
+    if header.length > MAX_SNAPSHOT_BYTES {
+        return Err(ReceiveError::Malformed("the announced size exceeds the maximum"));
     }
-    write_file(&mut stream, first, header.length, draft).await?;
-    check(draft, &meta, migrator).await?;
-    let snapshot = SnapshotFile::open(draft).map_err(|source| failed(draft, source))?;
+    write_file(&mut stream, first, header.length, temp_path).await?;
+    check(temp_path, &meta, migrator).await?;
+    let snapshot = SnapshotFile::open(temp_path).map_err(|source| failed(temp_path, source))?;
     Ok(Received {
         vote,
         snapshot: Snapshot { meta, snapshot },
@@ -170,9 +179,9 @@ pub(crate) async fn receive(
 async fn next(
     stream: &mut Streaming<proto::SnapshotChunk>,
 ) -> Result<Option<proto::SnapshotChunk>, ReceiveError> {
-    tokio::time::timeout(CHUNK_DEADLINE, stream.message())
+    tokio::time::timeout(CHUNK_TIMEOUT, stream.message())
         .await
-        .map_err(|_| ReceiveError::Silent)?
+        .map_err(|_| ReceiveError::TimedOut)?
         .map_err(|status| ReceiveError::Connection(Box::new(status)))
 }
 
@@ -187,10 +196,10 @@ async fn write_file(
     stream: &mut Streaming<proto::SnapshotChunk>,
     first: proto::SnapshotChunk,
     length: u64,
-    draft: &Path,
+    temp_path: &Path,
 ) -> Result<(), ReceiveError> {
-    remove_draft(draft).map_err(|source| failed(draft, source))?;
-    let mut file = File::create(draft).map_err(|source| failed(draft, source))?;
+    remove_database_files(temp_path).map_err(|source| failed(temp_path, source))?;
+    let mut file = File::create(temp_path).map_err(|source| failed(temp_path, source))?;
     let mut written = 0;
     let mut chunk = Some(first);
     while let Some(proto::SnapshotChunk {
@@ -202,45 +211,48 @@ async fn write_file(
         }
         written += data.len() as u64;
         if written > length {
-            return Err(ReceiveError::Malformed("it is longer than announced"));
+            return Err(ReceiveError::Malformed("the file is longer than announced"));
         }
-        // 256 KiB into the page cache; not worth a thread of its own.
-        file.write_all(&data).map_err(|source| failed(draft, source))?;
+        // Writing 256 KiB to the page cache is too short to need a blocking task.
+        file.write_all(&data)
+            .map_err(|source| failed(temp_path, source))?;
         chunk = next(stream).await?;
     }
     if written != length {
-        return Err(ReceiveError::Malformed("it is shorter than announced"));
+        return Err(ReceiveError::Malformed("the file is shorter than announced"));
     }
     let synced = tokio::task::spawn_blocking(move || file.sync_all()).await;
     synced
         .map_err(io::Error::other)
         .flatten()
-        .map_err(|source| failed(draft, source))
+        .map_err(|source| failed(temp_path, source))
 }
 
 async fn check(
-    draft: &Path,
+    temp_path: &Path,
     meta: &SnapshotMeta,
     migrator: &sqlx::migrate::Migrator,
 ) -> Result<(), ReceiveError> {
-    let found = describe(draft).await.map_err(ReceiveError::Unusable)?;
+    let found = read_meta(temp_path).await.map_err(ReceiveError::Unusable)?;
     if found != *meta {
-        return Err(ReceiveError::Malformed("the file is not the one described"));
+        return Err(ReceiveError::Malformed("the file does not match its metadata"));
     }
-    migrate(draft, migrator).await.map_err(ReceiveError::Unusable)?;
-    let dir = draft.parent().unwrap_or(draft);
-    File::open(draft)
+    migrate(temp_path, migrator)
+        .await
+        .map_err(ReceiveError::Unusable)?;
+    let dir = temp_path.parent().unwrap_or(temp_path);
+    File::open(temp_path)
         .and_then(|file| file.sync_all())
         .and_then(|()| sync_directory(dir))
-        .map_err(|source| failed(draft, source))
+        .map_err(|source| failed(temp_path, source))
 }
 
-async fn migrate(draft: &Path, migrator: &sqlx::migrate::Migrator) -> Result<(), DatabaseError> {
+async fn migrate(temp_path: &Path, migrator: &sqlx::migrate::Migrator) -> Result<(), DatabaseError> {
     use sqlx::{Connection, SqliteConnection};
-    let sqlite = || database::sqlite(draft);
-    // Without a write-ahead log, so that one file remains.
-    let options = database::options(draft).journal_mode(sqlx::sqlite::SqliteJournalMode::Delete);
+    let sqlite = || database::sqlite(temp_path);
+    // Use no write-ahead log, so that the result is a single file.
+    let options = database::options(temp_path).journal_mode(sqlx::sqlite::SqliteJournalMode::Delete);
     let mut conn = SqliteConnection::connect_with(&options).await.map_err(sqlite())?;
-    database::migrate(&mut conn, draft, migrator).await?;
+    database::migrate(&mut conn, temp_path, migrator).await?;
     conn.close().await.map_err(sqlite())
 }

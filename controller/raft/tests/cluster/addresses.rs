@@ -1,10 +1,10 @@
-//! Members that come back at other addresses.
+//! Tests of members that restart at different addresses.
 
 use std::time::Duration;
 
 use stor_raft::{Node, Options};
 
-use crate::pairs::{Cluster, PATIENCE, Pairs, free_address, set, value};
+use crate::pairs::{Cluster, Pairs, WAIT_TIMEOUT, free_address, set, value};
 
 fn moved(mut options: Options) -> Options {
     options.peer_listen = free_address();
@@ -13,52 +13,57 @@ fn moved(mut options: Options) -> Options {
     options
 }
 
-/// Waits until every member has recorded the addresses at which the members run.
-async fn recorded(cluster: &Cluster) {
-    let wanted: Vec<_> = cluster
+/// Waits until every member has recorded the current addresses of all members.
+async fn wait_recorded(cluster: &Cluster) {
+    let expected: Vec<_> = cluster
         .members
         .values()
         .map(|one| one.options.peer.clone())
         .collect();
-    let is_recorded = |node: &Node<Pairs>| node.members().into_iter().map(|one| one.peer).eq(wanted.clone());
+    let is_recorded = |node: &Node<Pairs>| {
+        node.members()
+            .into_iter()
+            .map(|one| one.peer)
+            .eq(expected.clone())
+    };
     let waiting = async {
         while !cluster.members.values().all(|one| is_recorded(&one.node)) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let done = tokio::time::timeout(PATIENCE, waiting).await;
-    done.expect("the new addresses are recorded");
+    let done = tokio::time::timeout(WAIT_TIMEOUT, waiting).await;
+    done.expect("timed out waiting for the new addresses to be recorded");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_move_one_at_a_time_and_one_moves_twice() {
+async fn members_change_addresses_one_at_a_time() {
     let mut cluster = Cluster::of(3).await;
     for id in [1, 2, 3, 3] {
         let options = moved(cluster.stop(id).await);
         cluster.write(set(format!("while {id} moves"), "v")).await;
         cluster.start(options).await;
-        recorded(&cluster).await;
+        wait_recorded(&cluster).await;
     }
     cluster.assert_equal().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_move_at_once_with_one_seed_and_keep_what_only_a_majority_had() {
+async fn all_members_move_at_once_without_losing_committed_writes() {
     let mut cluster = Cluster::of(3).await;
-    let behind = moved(cluster.stop(3).await);
+    let lagging = moved(cluster.stop(3).await);
     cluster.write(set("late", "v")).await;
     let others = [moved(cluster.stop(1).await), moved(cluster.stop(2).await)];
     for mut options in others {
-        options.seeds = vec![behind.peer.peer_address.clone()];
+        options.seeds = vec![lagging.peer.peer_address.clone()];
         cluster.start(options).await;
     }
-    cluster.start(behind).await;
-    recorded(&cluster).await;
+    cluster.start(lagging).await;
+    wait_recorded(&cluster).await;
     cluster.assert_equal().await;
     assert!(value(cluster.members[&3].node.reader(), "late").await.is_some());
 
-    // The record suffices from now on.
+    // The new addresses are recorded, so seeds are no longer needed.
     let all = [
         cluster.stop(1).await,
         cluster.stop(2).await,
@@ -73,25 +78,25 @@ async fn all_move_at_once_with_one_seed_and_keep_what_only_a_majority_had() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_members_exchange_their_addresses_and_a_single_one_moves() {
+async fn swapped_addresses_and_single_member_move_are_recorded() {
     let mut cluster = Cluster::of(2).await;
     let (mut one, mut other) = (cluster.stop(1).await, cluster.stop(2).await);
     std::mem::swap(&mut one.peer_listen, &mut other.peer_listen);
     std::mem::swap(&mut one.peer.peer_address, &mut other.peer.peer_address);
     cluster.start(one).await;
     cluster.start(other).await;
-    recorded(&cluster).await;
+    wait_recorded(&cluster).await;
     cluster.stop_all().await;
 
     let mut cluster = Cluster::of(1).await;
     let options = moved(cluster.stop(1).await);
     cluster.start(options).await;
-    recorded(&cluster).await;
+    wait_recorded(&cluster).await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_or_an_emptied_directory_does_not_get_a_members_place() {
+async fn copied_or_empty_directory_cannot_replace_a_member() {
     let mut cluster = Cluster::of(3).await;
     let original = cluster.stop(3).await;
     let mut copy = moved(original.clone());
@@ -119,7 +124,7 @@ async fn a_copy_or_an_emptied_directory_does_not_get_a_members_place() {
     }
     cluster.start(original).await;
     cluster.write(set("after", "v")).await;
-    recorded(&cluster).await;
+    wait_recorded(&cluster).await;
     cluster.stop_all().await;
     elsewhere.stop_all().await;
 }

@@ -1,10 +1,10 @@
-//! The leader goes; nothing that was acknowledged is lost.
+//! Tests of replication, forwarding and leader failover. No acknowledged write may be lost.
 
 use std::time::Duration;
 
 use stor_raft::{ForwardError, Header, HttpRequest, ProposeError};
 
-use crate::pairs::{Cluster, Command, PATIENCE, Reply, set, value};
+use crate::pairs::{Cluster, Command, Reply, WAIT_TIMEOUT, set, value};
 
 fn request(body: &str) -> HttpRequest {
     HttpRequest {
@@ -19,7 +19,7 @@ fn request(body: &str) -> HttpRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_is_applied_on_all_members_and_its_reply_comes_from_apply() {
+async fn command_is_applied_on_all_members_and_returns_its_reply() {
     let mut cluster = Cluster::of(3).await;
     let leader = &cluster.members[&cluster.leader().await].node;
     let create = Command::Create {
@@ -31,14 +31,14 @@ async fn a_command_is_applied_on_all_members_and_its_reply_comes_from_apply() {
     assert_eq!(
         value(leader.reader(), "a").await.as_deref(),
         Some("1"),
-        "seen as soon as acknowledged"
+        "a write must be visible as soon as it is acknowledged"
     );
     cluster.assert_equal().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_names_the_leader_and_does_nothing() {
+async fn follower_rejects_proposals_and_names_the_leader() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let follower = cluster
@@ -55,37 +55,37 @@ async fn a_follower_names_the_leader_and_does_nothing() {
             panic!("{error:?}")
         };
         assert_eq!(named.id, leader);
-        assert!(error.surely_not_applied());
+        assert!(error.is_safe_to_retry());
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_hands_requests_to_the_leader() {
+async fn follower_forwards_requests_to_the_leader() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     for (id, member) in &cluster.members {
-        let answer = member.node.forward(request(&format!("from-{id}=x"))).await;
+        let response = member.node.forward(request(&format!("from-{id}=x"))).await;
         if *id == leader {
-            let error = answer.unwrap_err();
-            assert!(matches!(error, ForwardError::LeadsItself), "{error:?}");
-            assert!(error.surely_not_done());
+            let error = response.unwrap_err();
+            assert!(matches!(error, ForwardError::LocalIsLeader), "{error:?}");
+            assert!(error.is_safe_to_retry());
         } else {
-            let answer = answer.unwrap();
-            assert_eq!(answer.status, 200);
-            assert_eq!(answer.body, format!("c{leader}").into_bytes());
-            assert_eq!(answer.headers[0].value, b"client");
-            let there = value(cluster.members[&leader].node.reader(), &format!("from-{id}")).await;
-            assert_eq!(there.as_deref(), Some("x"));
-            let answer = member.node.forward(request("large=1")).await.unwrap();
-            assert_eq!(answer.body.len(), stor_raft::LARGEST_ANSWER);
+            let response = response.unwrap();
+            assert_eq!(response.status, 200);
+            assert_eq!(response.body, format!("c{leader}").into_bytes());
+            assert_eq!(response.headers[0].value, b"client");
+            let stored = value(cluster.members[&leader].node.reader(), &format!("from-{id}")).await;
+            assert_eq!(stored.as_deref(), Some("x"));
+            let response = member.node.forward(request("large=1")).await.unwrap();
+            assert_eq!(response.body.len(), stor_raft::MAX_RESPONSE_BODY_BYTES);
         }
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_when_the_leader_stops_under_load() {
+async fn no_acknowledged_write_is_lost_when_loaded_leader_stops() {
     let mut cluster = Cluster::of(3).await;
     let first = cluster.leader().await;
     let node = cluster.members[&first].node.clone();
@@ -109,8 +109,8 @@ async fn nothing_acknowledged_is_lost_when_the_leader_stops_under_load() {
     assert_ne!(second, first);
     cluster.write(set("after", "failover")).await;
     for key in &acknowledged {
-        let there = value(cluster.members[&second].node.reader(), key).await;
-        assert_eq!(there.as_deref(), Some("v"), "{key} was acknowledged");
+        let stored = value(cluster.members[&second].node.reader(), key).await;
+        assert_eq!(stored.as_deref(), Some("v"), "{key} was acknowledged");
     }
     cluster.start(options).await;
     cluster.assert_equal().await;
@@ -118,24 +118,24 @@ async fn nothing_acknowledged_is_lost_when_the_leader_stops_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_goes_on_forwarding_after_the_leader_has_changed() {
+async fn follower_keeps_forwarding_after_a_leader_change() {
     let mut cluster = Cluster::of(3).await;
     let first = cluster.leader().await;
     let follower = *cluster.members.keys().find(|id| **id != first).unwrap();
     let node = cluster.members[&follower].node.clone();
     assert_eq!(node.forward(request("before=1")).await.unwrap().status, 200);
     cluster.stop(first).await;
-    // Either it finds the new leader or it is the new leader; never an error that leaves the outcome open,
-    // because nothing was under way.
+    // The follower either finds the new leader or becomes the leader. The outcome is never unknown, because
+    // no request was in flight when the old leader stopped.
     match node.forward(request("after=1")).await {
-        Ok(answer) => assert_eq!(answer.status, 200),
-        Err(error) => assert!(matches!(error, ForwardError::LeadsItself), "{error:?}"),
+        Ok(response) => assert_eq!(response.status, 200),
+        Err(error) => assert!(matches!(error, ForwardError::LocalIsLeader), "{error:?}"),
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_majority_nothing_is_acknowledged() {
+async fn nothing_is_acknowledged_without_a_majority() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = cluster
@@ -160,7 +160,7 @@ async fn without_a_majority_nothing_is_acknowledged() {
     );
     assert!(
         node.linearize_within(limit).await.is_err(),
-        "a read could be out of date"
+        "a linearizable read must fail without a majority"
     );
     for options in stopped {
         cluster.start(options).await;
@@ -170,22 +170,26 @@ async fn without_a_majority_nothing_is_acknowledged() {
     cluster.stop_all().await;
 }
 
-/// An application's `Err` means that its storage failed: going on would make the members differ.
+/// An `Err` from the application means that its storage failed. Continuing would make the members diverge.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failure_to_apply_stops_the_node_and_says_why() {
+async fn apply_failure_stops_the_node_and_reports_the_reason() {
     let mut cluster = Cluster::of(1).await;
     let node = cluster.members[&1].node.clone();
     node.propose(set("a", "1")).await.unwrap();
-    // Violates a CHECK, which this application does not expect.
+    // The value violates a CHECK constraint, which this application does not handle.
     let error = node.propose(set("b", "v".repeat(1_000_000))).await.unwrap_err();
     assert!(matches!(error, ProposeError::Stopped { .. }), "{error:?}");
-    assert!(!error.surely_not_applied());
-    let reason = tokio::time::timeout(PATIENCE, node.failed()).await.unwrap();
+    assert!(!error.is_safe_to_retry());
+    let reason = tokio::time::timeout(WAIT_TIMEOUT, node.failed()).await.unwrap();
     assert!(reason.contains("applying a command"), "{reason}");
-    assert_eq!(value(node.reader(), "b").await, None, "the batch was rolled back");
+    assert_eq!(
+        value(node.reader(), "b").await,
+        None,
+        "the batch must have been rolled back"
+    );
     assert_eq!(value(node.reader(), "a").await.as_deref(), Some("1"));
     let mut views = node.leadership();
-    tokio::time::timeout(PATIENCE, views.wait_for(|view| !view.is_self))
+    tokio::time::timeout(WAIT_TIMEOUT, views.wait_for(|view| !view.is_self))
         .await
         .unwrap()
         .unwrap();
@@ -193,7 +197,7 @@ async fn a_failure_to_apply_stops_the_node_and_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_too_large_for_a_message_is_refused() {
+async fn oversized_command_is_rejected() {
     let mut cluster = Cluster::of(1).await;
     let error = cluster.members[&1]
         .node
@@ -201,6 +205,6 @@ async fn a_command_too_large_for_a_message_is_refused() {
         .await
         .unwrap_err();
     assert!(matches!(error, ProposeError::TooLarge { .. }), "{error:?}");
-    assert!(error.surely_not_applied());
+    assert!(error.is_safe_to_retry());
     cluster.stop_all().await;
 }

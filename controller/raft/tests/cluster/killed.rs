@@ -1,4 +1,4 @@
-//! A process that is killed with SIGKILL while it writes.
+//! Test of a process that is killed with SIGKILL while it writes.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use stor_pki::Identity;
 use stor_raft::{Node, Options, PeerInfo, Timing};
 
-use crate::pairs::{PATIENCE, Pairs, free_address, set, trust, value};
+use crate::pairs::{Pairs, WAIT_TIMEOUT, free_address, set, trust, value};
 
 const DIR: &str = "STOR_RAFT_TEST_DIR";
 
@@ -22,7 +22,7 @@ fn options(dir: PathBuf) -> Options {
     };
     let mut options = Options::new(dir, listen, peer, trust(&Identity::controller("c1")));
     options.timing = Timing::fast();
-    // Often, so that some kills hit a snapshot or a purge.
+    // Take snapshots frequently, so that some kills interrupt a snapshot or a purge.
     options.snapshot_every = 50;
     options.keep_entries = 10;
     options
@@ -34,16 +34,17 @@ async fn open(dir: PathBuf) -> Node<Pairs> {
         node.initialize().await.unwrap();
     }
     let mut views = node.leadership();
-    tokio::time::timeout(PATIENCE, views.wait_for(|view| view.is_self))
+    tokio::time::timeout(WAIT_TIMEOUT, views.wait_for(|view| view.is_self))
         .await
         .unwrap()
         .unwrap();
     node
 }
 
-/// The process to be killed: prints each key once it is acknowledged. Runs only as the child of the test below.
+/// The process that is killed. It prints each key once the write is acknowledged. Runs only as the child
+/// process of the test below.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "the child process of `nothing_acknowledged_is_lost_by_sigkill`"]
+#[ignore = "the child process of `no_acknowledged_write_is_lost_after_sigkill`"]
 async fn child() {
     let Some(dir) = std::env::var_os(DIR) else { return };
     let node = open(dir.into()).await;
@@ -59,10 +60,11 @@ async fn child() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_by_sigkill() {
+async fn no_acknowledged_write_is_lost_after_sigkill() {
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged: Vec<String> = Vec::new();
-    // Each round is killed after another number of lines: at the first ones, in and behind snapshots.
+    // Each round kills the child after a different number of writes: at the start, during a snapshot and
+    // after one.
     for lines in [1, 40, 57, 99, 150, 311] {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "killed::child", "--ignored", "--nocapture"])
@@ -74,17 +76,20 @@ async fn nothing_acknowledged_is_lost_by_sigkill() {
         let output = BufReader::new(child.stdout.take().unwrap());
         let before = acknowledged.len();
         for line in output.lines() {
-            // The test harness's own lines may be in between.
+            // The output also contains lines from the test harness.
             if let Some((_, key)) = line.unwrap().split_once("acknowledged ") {
                 acknowledged.push(key.to_owned());
                 if acknowledged.len() == before + lines {
-                    // SIGKILL; what it wrote until it is gone is read on.
+                    // Send SIGKILL, then keep reading the output that the child wrote before it exited.
                     child.kill().unwrap();
                 }
             }
         }
         child.wait().unwrap();
-        assert!(acknowledged.len() >= before + lines, "the child ended by itself");
+        assert!(
+            acknowledged.len() >= before + lines,
+            "the child exited before it was killed"
+        );
     }
     let node = open(dir.path().to_owned()).await;
     node.linearize().await.unwrap();

@@ -1,4 +1,4 @@
-//! Nodes with a small key-value application over real connections on loopback.
+//! Integration tests that run Raft nodes with a small key-value application over loopback connections.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,13 +9,13 @@
 
 mod addresses;
 mod failover;
-mod forgetful;
-mod hostile;
+mod invalid_rpcs;
 mod killed;
+mod lost_log;
 mod members;
 mod pairs;
-mod refusals;
 mod restart;
 mod restored;
 mod schema;
 mod snapshots;
+mod startup_errors;

@@ -1,10 +1,10 @@
-//! Joining, removing, handing over.
+//! Tests of joining, removing members and transferring leadership.
 
 use stor_pki::Identity;
 use stor_raft::join;
 use stor_raft::{JoinError, MembershipError, Node};
 
-use crate::pairs::{Cluster, PATIENCE, Pairs, free_address, set, trust};
+use crate::pairs::{Cluster, Pairs, WAIT_TIMEOUT, free_address, set, trust};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_listed_with_their_roles() {
@@ -21,13 +21,13 @@ async fn members_are_listed_with_their_roles() {
         assert_eq!(member.leader, member.peer.id == leader);
         assert_eq!(member.peer, cluster.members[&member.peer.id].options.peer);
         assert!(member.matched.is_some(), "{member:?}");
-        assert_eq!(member.heard, Some(true), "{member:?}");
+        assert_eq!(member.reachable, Some(true), "{member:?}");
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_is_handed_over() {
+async fn leadership_is_transferred() {
     let mut cluster = Cluster::of(3).await;
     let first = cluster.leader().await;
     let second = *cluster.members.keys().find(|id| **id != first).unwrap();
@@ -44,7 +44,7 @@ async fn leadership_is_handed_over() {
         .transfer_leader(99)
         .await
         .unwrap_err();
-    assert!(matches!(error, MembershipError::Refused { .. }), "{error:?}");
+    assert!(matches!(error, MembershipError::Rejected { .. }), "{error:?}");
     let error = cluster.members[&first]
         .node
         .transfer_leader(second)
@@ -55,33 +55,37 @@ async fn leadership_is_handed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_id_does_not_come_back() {
+async fn id_of_removed_member_cannot_be_reused() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
-    let gone = *cluster.members.keys().find(|id| **id != leader).unwrap();
-    cluster.members[&leader].node.remove_member(gone).await.unwrap();
+    let removed = *cluster.members.keys().find(|id| **id != leader).unwrap();
+    cluster.members[&leader]
+        .node
+        .remove_member(removed)
+        .await
+        .unwrap();
     assert!(
         cluster.members[&leader]
             .node
             .members()
             .iter()
-            .all(|member| member.peer.id != gone)
+            .all(|member| member.peer.id != removed)
     );
-    let options = cluster.stop(gone).await;
+    let options = cluster.stop(removed).await;
     cluster.write(set("a", "1")).await;
 
     std::fs::remove_dir_all(&options.dir).unwrap();
     cluster.start(options).await;
-    let error = cluster.join(gone).await.unwrap_err();
-    let JoinError::Refused { reason, .. } = &error else {
+    let error = cluster.join(removed).await.unwrap_err();
+    let JoinError::Rejected { reason, .. } = &error else {
         panic!("{error:?}")
     };
     assert!(reason.contains("new id"), "{reason}");
-    cluster.stop(gone).await;
+    cluster.stop(removed).await;
 
-    // With a new one it may, under the old name.
+    // With a new id, the node can join under its old name.
     let mut options = cluster.options(7);
-    options.peer.name = format!("c{gone}");
+    options.peer.name = format!("c{removed}");
     options.trust = trust(&Identity::controller(&options.peer.name));
     cluster.start(options).await;
     cluster.join(7).await.unwrap();
@@ -90,12 +94,12 @@ async fn a_removed_id_does_not_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_removes_itself_hands_over() {
+async fn new_leader_is_elected_after_leader_removes_itself() {
     let mut cluster = Cluster::of(3).await;
     let first = cluster.leader().await;
     cluster.members[&first].node.remove_member(first).await.unwrap();
     let mut views = cluster.members[&first].node.leadership();
-    tokio::time::timeout(PATIENCE, views.wait_for(|view| !view.is_self))
+    tokio::time::timeout(WAIT_TIMEOUT, views.wait_for(|view| !view.is_self))
         .await
         .unwrap()
         .unwrap();
@@ -107,91 +111,95 @@ async fn a_leader_that_removes_itself_hands_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn joining_twice_is_joining_once_and_others_identity_is_refused() {
+async fn join_is_idempotent_and_identity_conflicts_are_rejected() {
     let mut cluster = Cluster::of(2).await;
     cluster.join(2).await.unwrap();
     let leader = cluster.leader().await;
     let node = &cluster.members[&leader].node;
-    let mut stranger = cluster.options(9).peer;
-    let mut twin = cluster.options(2).peer;
-    let error = node.add_member(twin.clone()).await.unwrap_err();
+    let mut unknown_peer = cluster.options(9).peer;
+    let mut duplicate = cluster.options(2).peer;
+    let error = node.add_member(duplicate.clone()).await.unwrap_err();
     assert!(
-        matches!(&error, MembershipError::Refused { reason } if reason.contains("the id 2")),
+        matches!(&error, MembershipError::Rejected { reason } if reason.contains("the id 2")),
         "{error:?}"
     );
-    twin.id = 3;
-    let error = node.add_member(twin).await.unwrap_err();
+    duplicate.id = 3;
+    let error = node.add_member(duplicate).await.unwrap_err();
     assert!(
-        matches!(&error, MembershipError::Refused { reason } if reason.contains("name or address")),
+        matches!(&error, MembershipError::Rejected { reason } if reason.contains("name or address")),
         "{error:?}"
     );
-    // An address at which somebody else answers.
-    let mut elsewhere = Cluster::of(1).await;
-    stranger.peer_address = elsewhere.members[&1].options.peer.peer_address.clone();
-    let error = node.add_member(stranger.clone()).await.unwrap_err();
+    // A different controller responds at the given address.
+    let mut other_cluster = Cluster::of(1).await;
+    unknown_peer.peer_address = other_cluster.members[&1].options.peer.peer_address.clone();
+    let error = node.add_member(unknown_peer.clone()).await.unwrap_err();
     assert!(
-        matches!(&error, MembershipError::Refused { reason } if reason.contains("is the controller 1")),
+        matches!(&error, MembershipError::Rejected { reason } if reason.contains("has id 1, expected 9")),
         "{error:?}"
     );
-    // A node that is in another cluster.
-    elsewhere.start(elsewhere.options(9)).await;
-    elsewhere.join(9).await.unwrap();
-    stranger.peer_address = elsewhere.members[&9].options.peer.peer_address.clone();
-    let error = node.add_member(stranger).await.unwrap_err();
+    // The node belongs to another cluster.
+    other_cluster.start(other_cluster.options(9)).await;
+    other_cluster.join(9).await.unwrap();
+    unknown_peer.peer_address = other_cluster.members[&9].options.peer.peer_address.clone();
+    let error = node.add_member(unknown_peer).await.unwrap_err();
     assert!(
-        matches!(&error, MembershipError::Refused { reason } if reason.contains("another cluster")),
+        matches!(&error, MembershipError::Rejected { reason } if reason.contains("another cluster")),
         "{error:?}"
     );
-    elsewhere.stop_all().await;
+    other_cluster.stop_all().await;
     assert_eq!(node.members().len(), 2);
     cluster.stop_all().await;
 }
 
-/// Stops a member and waits until its leader knows.
-async fn lose(cluster: &mut Cluster, leader: &Node<Pairs>, id: u64) {
+/// Stops a member and waits until the leader marks it unreachable.
+async fn stop_and_wait_unreachable(cluster: &mut Cluster, leader: &Node<Pairs>, id: u64) {
     cluster.stop(id).await;
-    let unheard = async {
+    let unreachable = async {
         while leader
             .members()
             .iter()
-            .any(|member| member.peer.id == id && member.heard == Some(true))
+            .any(|member| member.peer.id == id && member.reachable == Some(true))
         {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, unheard).await.unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, unreachable).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newcomer_that_costs_the_majority_is_refused() {
+async fn join_that_endangers_the_majority_is_rejected() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let lost = *cluster.members.keys().find(|id| **id != leader).unwrap();
     let node = cluster.members[&leader].node.clone();
-    lose(&mut cluster, &node, lost).await;
+    stop_and_wait_unreachable(&mut cluster, &node, lost).await;
     cluster.start(cluster.options(4)).await;
     let error = cluster.join(4).await.unwrap_err();
-    let JoinError::Refused { reason, .. } = &error else {
+    let JoinError::Rejected { reason, .. } = &error else {
         panic!("{error:?}")
     };
     assert!(reason.contains(&format!("bring them back: c{lost} ")), "{reason}");
-    assert_eq!(node.members().len(), 3, "nobody knows of it");
+    assert_eq!(
+        node.members().len(),
+        3,
+        "the rejected node must not be in the membership"
+    );
     node.remove_member(lost).await.unwrap();
     cluster.join(4).await.unwrap();
-    // One that has a vote may say the same again, whoever is away.
+    // An existing voter can repeat its join request even while another member is offline.
     let other = *cluster
         .members
         .keys()
         .find(|id| ![leader, 4].contains(id))
         .unwrap();
-    lose(&mut cluster, &node, other).await;
+    stop_and_wait_unreachable(&mut cluster, &node, other).await;
     cluster.join(4).await.unwrap();
     cluster.write(set("a", "1")).await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removal_that_costs_the_majority_is_refused() {
+async fn removal_that_loses_the_majority_is_rejected() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = cluster
@@ -201,10 +209,10 @@ async fn a_removal_that_costs_the_majority_is_refused() {
         .filter(|id| *id != leader)
         .collect();
     let node = cluster.members[&leader].node.clone();
-    lose(&mut cluster, &node, others[0]).await;
+    stop_and_wait_unreachable(&mut cluster, &node, others[0]).await;
     let error = node.remove_member(others[1]).await.unwrap_err();
     assert!(
-        matches!(&error, MembershipError::Refused { reason } if reason.contains("no majority")),
+        matches!(&error, MembershipError::Rejected { reason } if reason.contains("not a majority")),
         "{error:?}"
     );
     node.remove_member(others[0]).await.unwrap();
@@ -213,7 +221,7 @@ async fn a_removal_that_costs_the_majority_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn several_join_at_once_through_any_member_or_none() {
+async fn concurrent_joins_succeed_via_follower_despite_unreachable_seed() {
     let mut cluster = Cluster::of(2).await;
     let leader = cluster.leader().await;
     let follower = cluster.members[&(3 - leader)].options.peer.peer_address.clone();

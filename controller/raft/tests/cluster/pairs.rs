@@ -1,4 +1,4 @@
-//! The application of the tests, and a cluster of it.
+//! The key-value application and the cluster fixture of these tests.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sqlx::{Row, SqliteConnection, SqlitePool};
-use stor_pki::{Authority, Credentials, Identity, Trust};
+use stor_pki::{CertificateAuthority, Credentials, Identity, Trust};
 use stor_raft::join;
 use stor_raft::{
     Application, HttpRequest, HttpResponse, Node, Options, PeerHandler, PeerInfo, ProposeError, Timing,
@@ -16,17 +16,17 @@ use stor_raft::{
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
-/// Long enough for any disk; tests end as soon as what they wait for is there.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
+/// Timeout for waits in tests. It is long enough for any disk; each wait ends as soon as its condition holds.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Debug)]
 pub(crate) struct Pairs;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Command {
-    /// Refused if the key is there.
+    /// Creates a key. Rejected if the key already exists.
     Create { key: String, value: String },
-    /// Sets or replaces.
+    /// Creates a key or replaces its value.
     Set { key: String, value: String },
 }
 
@@ -90,7 +90,7 @@ pub(crate) async fn value(pool: &SqlitePool, key: &str) -> Option<String> {
         .unwrap()
 }
 
-/// Everything that the application and SQLite know, as text.
+/// Returns the schema, all application rows and the AUTOINCREMENT counters as text.
 pub(crate) async fn dump(pool: &SqlitePool) -> Vec<String> {
     let mut lines = Vec::new();
     for statement in [
@@ -105,12 +105,12 @@ pub(crate) async fn dump(pool: &SqlitePool) -> Vec<String> {
     lines
 }
 
-/// Answers a forwarded request by proposing: body `key=value`.
-struct Front {
+/// Handler that proposes each forwarded request. The request body is `key=value`.
+struct ForwardHandler {
     node: Node<Pairs>,
 }
 
-impl PeerHandler for Front {
+impl PeerHandler for ForwardHandler {
     fn forward(self: Arc<Self>, request: HttpRequest) -> JoinHandle<HttpResponse> {
         tokio::spawn(async move {
             let body = String::from_utf8(request.body).unwrap();
@@ -120,7 +120,7 @@ impl PeerHandler for Front {
                 Err(_) => 503,
             };
             let body = match key {
-                "large" => vec![b' '; stor_raft::LARGEST_ANSWER],
+                "large" => vec![b' '; stor_raft::MAX_RESPONSE_BODY_BYTES],
                 _ => self.node.me().name.clone().into_bytes(),
             };
             HttpResponse {
@@ -142,8 +142,8 @@ impl Member {
     async fn start(options: Options) -> Self {
         let node: Node<Pairs> = Node::open(options.clone()).await.unwrap();
         let listener = node.bind().await.unwrap();
-        let front = Arc::new(Front { node: node.clone() });
-        let serving = node.clone().serve_on(listener, front);
+        let handler = Arc::new(ForwardHandler { node: node.clone() });
+        let serving = node.clone().serve_on(listener, handler);
         let server = tokio::spawn(async move { serving.await.unwrap() });
         Self {
             node,
@@ -160,7 +160,7 @@ impl Member {
 
     pub(crate) async fn wait_applied(&self, index: u64) {
         let mut applied = self.node.applied();
-        tokio::time::timeout(PATIENCE, applied.wait_for(|at| *at >= index))
+        tokio::time::timeout(WAIT_TIMEOUT, applied.wait_for(|at| *at >= index))
             .await
             .unwrap()
             .unwrap();
@@ -174,12 +174,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// `count` voters with the ids from 1 on.
+    /// Starts a cluster of `count` voters with the ids 1 to `count`.
     pub(crate) async fn of(count: u64) -> Self {
         Self::with_snapshots(count, None).await
     }
 
-    /// `snapshots`: every so many entries, keeping so many.
+    /// Like [`Cluster::of`]. `snapshots` is the pair `(snapshot_every, keep_entries)`.
     pub(crate) async fn with_snapshots(count: u64, snapshots: Option<(u64, u64)>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = Self {
@@ -237,7 +237,7 @@ impl Cluster {
         self.members.remove(&id).unwrap().stop().await
     }
 
-    /// The id of a leader that has a majority.
+    /// Waits for a leader that has a majority and returns its id.
     pub(crate) async fn leader(&self) -> u64 {
         let found = async {
             loop {
@@ -251,12 +251,13 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, found)
+        tokio::time::timeout(WAIT_TIMEOUT, found)
             .await
-            .expect("a leader is elected")
+            .expect("timed out waiting for a leader")
     }
 
-    /// Proposes on whoever leads until it is acknowledged; for commands that may be applied twice.
+    /// Proposes a command on the current leader, retrying until it is acknowledged. Use it only for commands
+    /// that can safely be applied twice.
     pub(crate) async fn write(&self, command: Command) -> Reply {
         let writing = async {
             loop {
@@ -270,12 +271,12 @@ impl Cluster {
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, writing)
+        tokio::time::timeout(WAIT_TIMEOUT, writing)
             .await
-            .expect("a majority takes the command")
+            .expect("timed out waiting for the command to be committed")
     }
 
-    /// Waits until all have applied what the leader has, and compares them.
+    /// Waits until all members have caught up with the leader, and asserts that their databases are equal.
     pub(crate) async fn assert_equal(&self) {
         let leader = &self.members[&self.leader().await];
         let index = *leader.node.applied().borrow();
@@ -298,13 +299,14 @@ impl Cluster {
     }
 }
 
-/// Credentials of a cluster that all clusters of a test process are.
-pub(crate) fn trust(who: &Identity) -> Trust {
-    static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| Authority::generate().unwrap());
-    Trust::new(Credentials::issue(&AUTHORITY, who, &[]).unwrap()).unwrap()
+/// Issues credentials from the CA that all clusters in this test process share.
+pub(crate) fn trust(identity: &Identity) -> Trust {
+    static AUTHORITY: LazyLock<CertificateAuthority> =
+        LazyLock::new(|| CertificateAuthority::generate().unwrap());
+    Trust::new(Credentials::issue(&AUTHORITY, identity, &[]).unwrap()).unwrap()
 }
 
-/// An address nobody listens on.
+/// Returns a loopback address that is not in use.
 pub(crate) fn free_address() -> SocketAddr {
     std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()

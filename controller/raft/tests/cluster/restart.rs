@@ -1,4 +1,4 @@
-//! Stopped and killed nodes come back with everything.
+//! Tests that stopped or crashed nodes restart without losing data.
 
 use sqlx::{Connection, SqliteConnection};
 use stor_raft::{Node, Options, prepare, replay};
@@ -6,7 +6,7 @@ use stor_raft::{Node, Options, prepare, replay};
 use crate::pairs::{Cluster, Command, Pairs, Reply, dump, set, value};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_whole_cluster_restarts_from_disk() {
+async fn entire_cluster_restarts_from_disk() {
     let mut cluster = Cluster::of(3).await;
     for number in 0..20 {
         cluster.write(set(format!("key-{number}"), "v")).await;
@@ -30,9 +30,10 @@ async fn a_whole_cluster_restarts_from_disk() {
     cluster.stop_all().await;
 }
 
-/// What is on disk at one moment is what a killed process leaves: the files are copied while the node writes.
+/// Simulates a crash by copying the files while the node is writing. A killed process leaves the same state
+/// on disk.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_cut_off_at_any_moment_opens_again_with_everything_acknowledged() {
+async fn node_recovers_all_acknowledged_writes_after_a_crash() {
     let mut cluster = Cluster::with_snapshots(1, Some((40, 5))).await;
     let node = cluster.members[&1].node.clone();
     for round in 0..6 {
@@ -49,10 +50,10 @@ async fn a_node_cut_off_at_any_moment_opens_again_with_everything_acknowledged()
             .await
             .unwrap();
         let acknowledged = value_count(&node).await;
-        let cut = tempfile::tempdir().unwrap();
-        copy_in_order(&cluster.path(1), cut.path());
+        let crash_dir = tempfile::tempdir().unwrap();
+        copy_in_order(&cluster.path(1), crash_dir.path());
         let mut options = cluster.options(1);
-        options.dir = cut.path().to_owned();
+        options.dir = crash_dir.path().to_owned();
         let copy: Node<Pairs> = Node::open(options).await.unwrap();
         copy.leadership().wait_for(|view| view.is_self).await.unwrap();
         copy.linearize().await.unwrap();
@@ -71,9 +72,9 @@ async fn value_count(node: &Node<Pairs>) -> i64 {
         .unwrap()
 }
 
-/// A crash leaves all files as of one moment. A copy takes time, so the order matters: what is written first
-/// (the log) is copied last, and of each database the write-ahead log after the file would tear, so the copy is
-/// SQLite's own.
+/// Copies a node's files as a crash would leave them. A crash captures all files at one instant, but copying
+/// takes time, so the file that is written first (the log) is copied after the catalogue. Each database is
+/// copied by SQLite, because copying the file and its write-ahead log separately could produce a torn copy.
 fn copy_in_order(from: &std::path::Path, to: &std::path::Path) {
     std::fs::create_dir(to.join("snapshots")).unwrap();
     for name in ["catalogue.db", "log.db"] {
@@ -97,7 +98,7 @@ fn copy_in_order(from: &std::path::Path, to: &std::path::Path) {
             .extension()
             .is_some_and(|extension| extension == "db")
         {
-            // It may be replaced meanwhile.
+            // The snapshot may be replaced during the copy.
             drop(std::fs::copy(
                 entry.path(),
                 to.join("snapshots").join(entry.file_name()),
@@ -107,7 +108,7 @@ fn copy_in_order(from: &std::path::Path, to: &std::path::Path) {
 }
 
 #[tokio::test]
-async fn commands_can_be_applied_to_a_bare_database() {
+async fn commands_can_be_replayed_without_raft() {
     let commands = [
         Command::Create {
             key: "a".to_owned(),
@@ -131,7 +132,7 @@ async fn commands_can_be_applied_to_a_bare_database() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_is_a_whole_catalogue() {
+async fn backup_is_a_complete_catalogue() {
     let mut cluster = Cluster::of(1).await;
     cluster.write(set("a", "1")).await;
     let target = cluster.path(1).join("backup.db");
@@ -143,10 +144,10 @@ async fn a_backup_is_a_whole_catalogue() {
     cluster.stop_all().await;
 }
 
-/// A leader may apply what its followers have on disk before its own disk has it; killed there, its log ends
-/// before its catalogue.
+/// A leader may apply entries that its followers have on disk before its own disk has them. If it is killed
+/// at that point, its log ends before its catalogue.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_ends_before_the_catalogue_is_continued() {
+async fn node_recovers_when_its_log_ends_before_the_catalogue() {
     let mut cluster = Cluster::of(3).await;
     for number in 0..10 {
         cluster.write(set(format!("key-{number}"), "v")).await;
@@ -156,8 +157,8 @@ async fn a_log_that_ends_before_the_catalogue_is_continued() {
     let options = cluster.stop(leader).await;
     let log = sqlx::sqlite::SqliteConnectOptions::new().filename(options.dir.join("log.db"));
     let mut conn = SqliteConnection::connect_with(&log).await.unwrap();
-    let cut = sqlx::raw_sql("DELETE FROM entry WHERE idx > (SELECT max(idx) - 2 FROM entry)");
-    assert_eq!(cut.execute(&mut conn).await.unwrap().rows_affected(), 2);
+    let truncate = sqlx::raw_sql("DELETE FROM entry WHERE idx > (SELECT max(idx) - 2 FROM entry)");
+    assert_eq!(truncate.execute(&mut conn).await.unwrap().rows_affected(), 2);
     conn.close().await.unwrap();
     cluster.start(options).await;
     cluster.write(set("after", "the cut")).await;
@@ -168,10 +169,11 @@ async fn a_log_that_ends_before_the_catalogue_is_continued() {
     cluster.stop_all().await;
 }
 
-/// Followers may have an entry on disk, and so have committed it, while the leader's own disk has not. A leader that
-/// comes back without it must not go on in its term: it would give the entry's number to another one.
+/// An entry can be committed by the followers' disks before the leader's own disk has it. A leader that
+/// restarts without that entry must not resume its term, because it would assign the same log id to a
+/// different entry.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_lost_what_it_had_not_flushed_does_not_lead_on() {
+async fn leader_that_lost_unflushed_entries_does_not_resume_its_term() {
     let mut cluster = Cluster::of(3).await;
     cluster.write(set("a", "flushed everywhere")).await;
     cluster.assert_equal().await;

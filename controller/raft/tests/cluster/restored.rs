@@ -1,4 +1,4 @@
-//! A cluster made from a copy of another one's catalogue.
+//! Tests of restoring a new cluster from another cluster's catalogue backup.
 
 use std::path::{Path, PathBuf};
 
@@ -14,19 +14,20 @@ async fn backup(cluster: &Cluster, to: &Path) -> u64 {
     index
 }
 
-fn copy(cluster: &Cluster) -> PathBuf {
+fn backup_path(cluster: &Cluster) -> PathBuf {
     cluster.path(0).with_file_name("copy.db")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_becomes_a_new_cluster_which_the_old_members_are_not_in() {
+async fn restore_creates_a_new_cluster_without_the_old_members() {
     let mut cluster = Cluster::of(3).await;
-    // Not in the first term any more: the new cluster has to elect itself in a later one.
+    // Try to move past the first term: the new cluster must elect its leader in a term after that of the
+    // backup.
     let first = cluster.leader().await;
     let options = cluster.stop(first).await;
     cluster.start(options).await;
     cluster.write(set("a", "before")).await;
-    let path = copy(&cluster);
+    let path = backup_path(&cluster);
     let index = backup(&cluster, &path).await;
     cluster.write(set("a", "after")).await;
     let origin = examine::<Pairs>(&path).await.unwrap();
@@ -37,7 +38,7 @@ async fn a_copy_becomes_a_new_cluster_which_the_old_members_are_not_in() {
     restore::<Pairs>(&options.dir, &options.peer, &path)
         .await
         .unwrap();
-    // A second time is refused and leaves it alone.
+    // A second restore is rejected and leaves the directory unchanged.
     let again = restore::<Pairs>(&options.dir, &options.peer, &path).await;
     assert!(matches!(again, Err(RestoreError::Occupied { .. })), "{again:?}");
     for id in [2, 3] {
@@ -46,22 +47,22 @@ async fn a_copy_becomes_a_new_cluster_which_the_old_members_are_not_in() {
     let old = cluster.stop(1).await;
     cluster.start(options).await;
     let node = cluster.members[&11].node.clone();
-    node.lead_alone().await.unwrap();
+    node.wait_until_leader().await.unwrap();
     assert_eq!(value(node.reader(), "a").await.as_deref(), Some("before"));
     cluster.write(set("b", "1")).await;
     assert!(
         *node.applied().borrow() > index + (1 << 31),
-        "no revision means two things"
+        "new revisions must not overlap those of the old cluster"
     );
 
-    // The ids of old members stay away; new members are filled.
-    let mut stranger = old.clone();
-    stranger.dir = cluster.path(99);
-    cluster.start(stranger).await;
-    let refused = node.add_member(old.peer).await;
+    // The ids of old members are rejected. New members can join and receive the data.
+    let mut old_member = old.clone();
+    old_member.dir = cluster.path(99);
+    cluster.start(old_member).await;
+    let result = node.add_member(old.peer).await;
     assert!(
-        matches!(refused, Err(MembershipError::Refused { .. })),
-        "{refused:?}"
+        matches!(result, Err(MembershipError::Rejected { .. })),
+        "{result:?}"
     );
     cluster.stop(1).await;
     for id in [12, 13] {
@@ -70,7 +71,7 @@ async fn a_copy_becomes_a_new_cluster_which_the_old_members_are_not_in() {
     }
     cluster.write(set("c", "1")).await;
     cluster.assert_equal().await;
-    // And all of it survives restarts.
+    // The restored cluster survives restarts.
     for id in [11, 12, 13] {
         let options = cluster.stop(id).await;
         cluster.start(options).await;
@@ -81,10 +82,10 @@ async fn a_copy_becomes_a_new_cluster_which_the_old_members_are_not_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_copy_is_refused_and_a_cut_off_restore_is_emptied() {
+async fn corrupt_backup_is_rejected_and_interrupted_restore_is_discarded() {
     let mut cluster = Cluster::of(1).await;
     cluster.write(set("a", "before")).await;
-    let path = copy(&cluster);
+    let path = backup_path(&cluster);
     backup(&cluster, &path).await;
     cluster.stop_all().await;
     let bytes = std::fs::read(&path).unwrap();
@@ -96,18 +97,18 @@ async fn a_damaged_copy_is_refused_and_a_cut_off_restore_is_emptied() {
         Vec::new(),
     ] {
         std::fs::write(&path, broken).unwrap();
-        let refused = restore::<Pairs>(&options.dir, &options.peer, &path).await;
-        assert!(refused.is_err(), "{refused:?}");
+        let result = restore::<Pairs>(&options.dir, &options.peer, &path).await;
+        assert!(result.is_err(), "{result:?}");
         discard(&options.dir).unwrap();
     }
-    // As a crash leaves it: any of the files, in any state.
-    for left in [
+    // Simulate a crash during a restore, which can leave any of these files in any state.
+    for leftover in [
         "log.db",
         "catalogue.db",
         "catalogue.restored",
         "snapshots/restored.tmp",
     ] {
-        std::fs::write(options.dir.join(left), b"half").unwrap();
+        std::fs::write(options.dir.join(leftover), b"half").unwrap();
     }
     discard(&options.dir).unwrap();
     std::fs::write(&path, bytes).unwrap();
@@ -115,7 +116,7 @@ async fn a_damaged_copy_is_refused_and_a_cut_off_restore_is_emptied() {
         .await
         .unwrap();
     let node: Node<Pairs> = Node::open(options).await.unwrap();
-    node.lead_alone().await.unwrap();
+    node.wait_until_leader().await.unwrap();
     assert_eq!(value(node.reader(), "a").await.as_deref(), Some("before"));
     node.shutdown().await;
 }

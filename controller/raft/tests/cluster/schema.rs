@@ -1,4 +1,4 @@
-//! Members of two versions in one cluster, as in the middle of an upgrade.
+//! Test of a cluster with members of two schema versions, as during a rolling upgrade.
 
 use std::sync::{Arc, LazyLock};
 
@@ -6,13 +6,13 @@ use sqlx::SqliteConnection;
 use stor_raft::join;
 use stor_raft::{Application, HttpRequest, HttpResponse, Node, PeerHandler};
 
-use crate::pairs::{Cluster, Command, PATIENCE, Pairs, Reply, set};
+use crate::pairs::{Cluster, Command, Pairs, Reply, WAIT_TIMEOUT, set};
 
-/// The next version of [`Pairs`]: one more migration.
+/// The next version of [`Pairs`], which has one more migration.
 #[derive(Debug)]
-struct Later;
+struct PairsV2;
 
-impl Application for Later {
+impl Application for PairsV2 {
     type Command = Command;
     type Reply = Reply;
 
@@ -31,31 +31,31 @@ impl Application for Later {
     }
 }
 
-struct Silent;
+struct NoopHandler;
 
-impl PeerHandler for Silent {
+impl PeerHandler for NoopHandler {
     fn forward(self: Arc<Self>, _: HttpRequest) -> tokio::task::JoinHandle<HttpResponse> {
         tokio::spawn(async { HttpResponse::default() })
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newer_member_brings_the_snapshot_of_an_older_leader_up_to_its_schema() {
+async fn newer_member_migrates_snapshot_from_older_leader() {
     let mut cluster = Cluster::with_snapshots(1, Some((50, 5))).await;
     for number in 0..130 {
         cluster.write(set(format!("key-{number}"), "v")).await;
     }
     let options = cluster.options(2);
     let trust = options.trust.clone();
-    let node: Node<Later> = Node::open(options).await.unwrap();
+    let node: Node<PairsV2> = Node::open(options).await.unwrap();
     let listener = node.bind().await.unwrap();
-    let server = tokio::spawn(node.clone().serve_on(listener, Arc::new(Silent)));
+    let server = tokio::spawn(node.clone().serve_on(listener, Arc::new(NoopHandler)));
     let seed = cluster.members[&1].options.peer.peer_address.clone();
     join(&[seed], node.me(), &trust).await.unwrap();
     cluster.write(set("last", "v")).await;
     let index = *cluster.members[&1].node.applied().borrow();
     let mut applied = node.applied();
-    tokio::time::timeout(PATIENCE, applied.wait_for(|at| *at >= index))
+    tokio::time::timeout(WAIT_TIMEOUT, applied.wait_for(|at| *at >= index))
         .await
         .unwrap()
         .unwrap();

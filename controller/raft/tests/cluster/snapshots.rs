@@ -1,4 +1,4 @@
-//! Members that are too far behind for the log.
+//! Tests of members that lag too far to catch up from the log and need a snapshot.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use futures_util::StreamExt;
 use futures_util::stream;
 use sqlx::{Connection, SqliteConnection};
 
-use crate::pairs::{Cluster, PATIENCE, Reply, set};
+use crate::pairs::{Cluster, Reply, WAIT_TIMEOUT, set};
 
 async fn first_index_in_log(dir: &Path) -> i64 {
     let options = sqlx::sqlite::SqliteConnectOptions::new()
@@ -24,7 +24,7 @@ async fn write_many(cluster: &Cluster, prefix: &str, count: usize) {
     let replies: Vec<Reply> = stream::iter(0..count)
         .map(|number| {
             let node = node.clone();
-            // Of some size, so that a snapshot has several chunks.
+            // Use large values, so that a snapshot spans several chunks.
             async move {
                 node.propose(set(format!("{prefix}-{number}"), "v".repeat(4_000)))
                     .await
@@ -43,13 +43,13 @@ async fn wait_purged(cluster: &Cluster, id: u64, beyond: i64) {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, purged)
+    tokio::time::timeout(WAIT_TIMEOUT, purged)
         .await
-        .expect("the log is purged");
+        .expect("timed out waiting for the log to be purged");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_member_is_filled_by_a_snapshot() {
+async fn new_member_is_initialized_from_a_snapshot() {
     let mut cluster = Cluster::with_snapshots(1, Some((100, 10))).await;
     write_many(&cluster, "a", 350).await;
     wait_purged(&cluster, 1, 100).await;
@@ -62,17 +62,17 @@ async fn a_new_member_is_filled_by_a_snapshot() {
             .extension()
             .is_some_and(|e| e == "db")
     });
-    assert_eq!(kept.count(), 1, "one snapshot is kept");
+    assert_eq!(kept.count(), 1, "exactly one snapshot must be kept");
 
     cluster.start(cluster.options(2)).await;
     cluster.join(2).await.unwrap();
     assert!(
         first_index_in_log(&cluster.path(2)).await > 100,
-        "it did not come through the log"
+        "the new member must have received a snapshot, not the entire log"
     );
     cluster.assert_equal().await;
 
-    // It can carry on alone from here, and restarts from what it received.
+    // The new member continues from the log, and can restart from the data that it received.
     write_many(&cluster, "b", 20).await;
     let options = cluster.stop(2).await;
     cluster.start(options).await;
@@ -81,12 +81,12 @@ async fn a_new_member_is_filled_by_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_away_for_long_is_brought_back_by_a_snapshot() {
+async fn long_offline_member_catches_up_from_a_snapshot() {
     let mut cluster = Cluster::with_snapshots(3, Some((100, 10))).await;
     let leader = cluster.leader().await;
-    let away = *cluster.members.keys().find(|id| **id != leader).unwrap();
+    let offline = *cluster.members.keys().find(|id| **id != leader).unwrap();
     write_many(&cluster, "before", 30).await;
-    let options = cluster.stop(away).await;
+    let options = cluster.stop(offline).await;
     write_many(&cluster, "meanwhile", 400).await;
     for id in cluster.members.keys() {
         wait_purged(&cluster, *id, 100).await;
@@ -99,14 +99,14 @@ async fn a_member_that_was_away_for_long_is_brought_back_by_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_catalogue_that_lost_its_end_is_restored_from_snapshot_and_log() {
+async fn lost_catalogue_is_recovered_from_snapshot_and_log() {
     let mut cluster = Cluster::with_snapshots(1, Some((100, 10))).await;
     write_many(&cluster, "a", 250).await;
     wait_purged(&cluster, 1, 100).await;
     write_many(&cluster, "b", 20).await;
     let before = crate::pairs::dump(cluster.members[&1].node.reader()).await;
     let options = cluster.stop(1).await;
-    // A power cut may take anything from it that was not synced; here: everything.
+    // A power failure can lose any unsynced part of the catalogue. This test removes all of it.
     for name in ["catalogue.db", "catalogue.db-wal", "catalogue.db-shm"] {
         let path = options.dir.join(name);
         if path.exists() {

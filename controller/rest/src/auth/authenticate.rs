@@ -1,7 +1,7 @@
-//! Authentication: who sent a request.
+//! Authentication of API requests.
 //!
 //! The controller that receives a request identifies the [`Caller`] by the local socket or by an API token
-//! ([`super::token_cache`]), and passes it on to the leader with the request.
+//! ([`super::token_cache`]), and forwards that identity to the leader with the request.
 
 use std::net::IpAddr;
 
@@ -13,149 +13,160 @@ use stor_raft::{Header, HttpRequest};
 
 use crate::problem::Failure;
 
-/// Carries the caller from controller to controller. What a client sends under this name is dropped.
-const CALLER: &str = "x-stor-caller";
+/// Header that carries the caller between controllers. A header of this name from a client is dropped.
+const CALLER_HEADER: &str = "x-stor-caller";
 
-/// The other end of a connection.
+/// The client side of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Peer {
-    /// The owner of this controller's files, or root, by its socket.
+    /// Root or the user that runs this controller, connected through the local socket.
     Local,
-    /// Another program, that nobody can listen to.
+    /// A TCP client that may send tokens: it uses TLS, runs on this machine, or plain HTTP is allowed.
     Remote(IpAddr),
-    /// One on another machine, that everybody on the network can listen to, where that is not wanted.
+    /// A client on another machine that uses plain HTTP although that is not allowed.
     Plain,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Who {
-    /// See [`Peer::Local`]; on this controller.
+pub(super) enum Principal {
+    /// A local administrator ([`Peer::Local`]) of the named controller.
     Local(String),
-    /// A controller for itself.
+    /// The named controller, sending a request on its own behalf.
     Controller(String),
-    /// The public part of a token whose secret was shown.
+    /// The id of an API token whose secret was verified.
     Token(String),
 }
 
-/// Who makes a request, and from where.
+/// The authenticated sender of a request, and its origin.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Caller {
-    pub(super) who: Who,
+    #[serde(rename = "who")]
+    pub(super) principal: Principal,
     pub(super) origin: String,
 }
 
 impl Caller {
-    /// A controller that needs to know something itself.
+    /// Returns the caller for a request that a controller sends on its own behalf.
     pub(crate) fn controller(name: &str) -> Self {
         Self {
-            who: Who::Controller(name.to_owned()),
+            principal: Principal::Controller(name.to_owned()),
             origin: name.to_owned(),
         }
     }
 
-    /// For counting what each has.
-    pub(crate) fn party(&self) -> String {
-        match &self.who {
-            Who::Local(name) | Who::Controller(name) | Who::Token(name) => name.to_owned(),
+    /// Returns the key under which per-client limits count this caller.
+    pub(crate) fn client_key(&self) -> String {
+        match &self.principal {
+            Principal::Local(name) | Principal::Controller(name) | Principal::Token(name) => name.to_owned(),
         }
     }
 
-    /// For the leader.
+    /// Encodes the caller as a header for forwarding to the leader.
     pub(crate) fn header(&self) -> Header {
         Header {
-            name: CALLER.to_owned(),
-            // Names and numbers always can be written.
+            name: CALLER_HEADER.to_owned(),
+            // Serializing strings cannot fail.
             value: serde_json::to_vec(self).unwrap_or_default(),
         }
     }
 
-    /// Who made a request that was taken by a controller.
+    /// Decodes the caller from a request that a controller has authenticated.
     pub(crate) fn of(request: &HttpRequest) -> Option<Self> {
-        let header = request.headers.iter().find(|header| header.name == CALLER)?;
+        let header = request
+            .headers
+            .iter()
+            .find(|header| header.name == CALLER_HEADER)?;
         serde_json::from_slice(&header.value).ok()
     }
 
     pub(super) fn of_headers(headers: &HeaderMap) -> Option<Self> {
-        serde_json::from_slice(headers.get(CALLER)?.as_bytes()).ok()
+        serde_json::from_slice(headers.get(CALLER_HEADER)?.as_bytes()).ok()
     }
 }
 
-/// The public part of the token with which a request was made.
+/// Returns the id of the API token that authenticated a request.
 pub(crate) fn token_of(headers: &HeaderMap) -> Option<String> {
-    match Caller::of_headers(headers)?.who {
-        Who::Token(id) => Some(id),
-        Who::Local(_) | Who::Controller(_) => None,
+    match Caller::of_headers(headers)?.principal {
+        Principal::Token(id) => Some(id),
+        Principal::Local(_) | Principal::Controller(_) => None,
     }
 }
 
-fn refused(title: &str) -> Failure {
+fn unauthorized(title: &str) -> Failure {
     Failure::new(StatusCode::UNAUTHORIZED, "unauthorized", title)
 }
 
-pub(super) fn nobody() -> Failure {
-    refused("the API wants to know who asks, and no token was shown").remedy(
-        "give the file with a token in --token-file or STOR_TOKEN_FILE; on a controller's machine root needs none: \
-         --url unix:DIR/api.sock; `storctl token create NAME --role ROLE` makes one",
+pub(super) fn missing_token() -> Failure {
+    unauthorized("authentication required: no API token was provided").remedy(
+        "pass --token-file or set STOR_TOKEN_FILE; create a token with `storctl token create NAME --role \
+         ROLE`; root on a controller's machine needs no token with --url unix:DIR/api.sock",
     )
 }
 
-/// The token is worth nothing.
-pub(crate) fn wrong() -> Response {
-    asking(not_good())
+/// Returns the 401 response for an invalid token.
+pub(crate) fn invalid_token_response() -> Response {
+    challenge(invalid_token())
 }
 
-pub(super) fn not_good() -> Failure {
-    refused("the token is not known, or not good any more").remedy(
-        "an administrator sees those there are with `storctl token list`, and makes one with `storctl token create`",
+pub(super) fn invalid_token() -> Failure {
+    unauthorized("the API token is unknown, expired or revoked").remedy(
+        "an administrator can list the tokens with `storctl token list` and create one with `storctl token \
+         create`",
     )
 }
 
-fn only_tls() -> Failure {
+fn tls_required() -> Failure {
     Failure::new(
         StatusCode::FORBIDDEN,
         "tls-only",
-        "from another machine the API is asked over TLS only",
+        "API requests from other machines require TLS",
     )
-    .remedy("write https:// instead of http://; on a network of its own, `--api-plain` lets controllers take both")
+    .remedy(
+        "use https:// instead of http://; on an isolated network, you can start the controllers with \
+         `--api-plain` to also allow plain HTTP",
+    )
 }
 
-/// Whether a path needs no token.
-pub(crate) fn is_open(path: &str) -> bool {
+/// Returns true if a path requires no authentication.
+pub(crate) fn is_public(path: &str) -> bool {
     matches!(
         path,
         "/healthz" | "/readyz" | "/metrics" | "/ca.pem" | "/api/v1/openapi.json"
     )
 }
 
-/// Identifies the sender of a request. `verify` checks the secret of a token and returns its id.
+/// Authenticates the sender of a request. `verify` checks the secret of a token and returns the token's id.
 pub(crate) async fn caller<F: Future<Output = Result<String, Response>>>(
-    me: &str,
+    controller_name: &str,
     verify: impl FnOnce(AccessToken) -> F,
     peer: Option<Peer>,
     headers: &HeaderMap,
 ) -> Result<Caller, Response> {
     let (local, origin) = match peer {
-        Some(Peer::Local) => (true, "its socket".to_owned()),
+        Some(Peer::Local) => (true, "local socket".to_owned()),
         Some(Peer::Remote(address)) => (false, address.to_string()),
-        Some(Peer::Plain) => return Err(only_tls().into_response()),
+        Some(Peer::Plain) => return Err(tls_required().into_response()),
         None => (false, "unknown".to_owned()),
     };
-    let who = match headers.get(header::AUTHORIZATION) {
-        None if local => Who::Local(me.to_owned()),
-        None => return Err(asking(nobody())),
-        Some(shown) => {
-            let token = shown.to_str().ok().and_then(|text| text.strip_prefix("Bearer "));
+    let principal = match headers.get(header::AUTHORIZATION) {
+        None if local => Principal::Local(controller_name.to_owned()),
+        None => return Err(challenge(missing_token())),
+        Some(authorization) => {
+            let token = authorization
+                .to_str()
+                .ok()
+                .and_then(|text| text.strip_prefix("Bearer "));
             let token = token.and_then(|text| text.parse::<AccessToken>().ok());
-            let token = token.ok_or_else(wrong)?;
-            Who::Token(verify(token).await?)
+            let token = token.ok_or_else(invalid_token_response)?;
+            Principal::Token(verify(token).await?)
         }
     };
-    Ok(Caller { who, origin })
+    Ok(Caller { principal, origin })
 }
 
-/// 401 has to say by which means one proves who one is (RFC 9110, 11.6.1).
-fn asking(failure: Failure) -> Response {
+/// Builds a 401 response with the mandatory `WWW-Authenticate` header (RFC 9110, 11.6.1).
+fn challenge(failure: Failure) -> Response {
     let mut response = failure.into_response();
     let bearer = HeaderValue::from_static("Bearer");
     response.headers_mut().insert(header::WWW_AUTHENTICATE, bearer);

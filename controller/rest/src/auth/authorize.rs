@@ -1,6 +1,6 @@
-//! Authorization: whether a caller may run an operation.
+//! Role-based authorization of API operations.
 //!
-//! The leader looks up the caller's token for every request, so a deleted token stops working at once. An
+//! The leader looks up the caller's token for every request, so a deleted token stops working immediately. An
 //! authorized request gets a [`Context`] with its principal; a handler cannot run without one.
 
 use std::collections::BTreeMap;
@@ -15,11 +15,11 @@ use stor_catalogue::command::By;
 use stor_cluster::cluster::{Cluster, Context, now};
 use utoipa::openapi::path::{Operation, PathItem};
 
-use super::authenticate::{Caller, Who, nobody, not_good};
+use super::authenticate::{Caller, Principal, invalid_token, missing_token};
 use crate::problem::{Failure, shortened};
 
-/// For everybody: what load balancers and monitoring ask, and what says how to ask for more.
-pub(crate) const OPEN: [&str; 5] = [
+/// Operations that need no authentication: probes, metrics, the OpenAPI document and the CA certificate.
+pub(crate) const PUBLIC_OPERATIONS: [&str; 5] = [
     "controller_alive",
     "controller_ready",
     "controller_metrics",
@@ -27,8 +27,8 @@ pub(crate) const OPEN: [&str; 5] = [
     "controller_authority",
 ];
 
-/// What each operation needs. One that is missing needs an administrator.
-const NEEDS: [(Role, &[&str]); 2] = [
+/// The minimum role for each operation. An operation that is not listed requires the admin role.
+const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
     (
         Role::Viewer,
         &[
@@ -98,8 +98,8 @@ const NEEDS: [(Role, &[&str]); 2] = [
     ),
 ];
 
-/// What tenants may do, with what is theirs.
-const TENANTS: [&str; 36] = [
+/// Operations that a tenant may run on its own objects.
+const TENANT_OPERATIONS: [&str; 36] = [
     "attachments_create",
     "attachments_delete",
     "attachments_get",
@@ -138,114 +138,121 @@ const TENANTS: [&str; 36] = [
     "volumes_scrub_cancel",
 ];
 
-/// What an operation of the API's document needs; `None`: nothing.
-pub(crate) fn needed(operation: &str) -> Option<Role> {
-    if OPEN.contains(&operation) {
+/// Returns the minimum role for an OpenAPI operation id, or `None` if the operation is public.
+pub(crate) fn required_role(operation: &str) -> Option<Role> {
+    if PUBLIC_OPERATIONS.contains(&operation) {
         return None;
     }
-    let found = NEEDS
+    let found = REQUIRED_ROLES
         .iter()
         .find(|(_, operations)| operations.contains(&operation));
     Some(found.map_or(Role::Admin, |(role, _)| *role))
 }
 
-/// What a caller needs for something.
+/// The roles that may run an operation.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Need {
-    least: Role,
-    /// Tenants may do it with what is theirs.
-    tenants: bool,
+pub(crate) struct Requirement {
+    min_role: Role,
+    /// Whether tenants may run the operation on their own objects.
+    allows_tenants: bool,
 }
 
-impl Need {
-    /// That role or one above.
-    pub(crate) fn role(least: Role) -> Self {
-        let tenants = false;
-        Self { least, tenants }
+impl Requirement {
+    /// Requires the given role or a higher one. Tenants are not allowed.
+    pub(crate) fn role(min_role: Role) -> Self {
+        let allows_tenants = false;
+        Self {
+            min_role,
+            allows_tenants,
+        }
     }
 
     fn of(operation: &str) -> Self {
         Self {
-            least: needed(operation).unwrap_or(Role::Viewer),
-            tenants: TENANTS.contains(&operation),
+            min_role: required_role(operation).unwrap_or(Role::Viewer),
+            allows_tenants: TENANT_OPERATIONS.contains(&operation),
         }
     }
 
     fn is_met(self, role: Role) -> bool {
         if role == Role::Tenant {
-            self.tenants
+            self.allows_tenants
         } else {
-            role >= self.least
+            role >= self.min_role
         }
     }
 }
 
-/// Somebody who may.
+/// A caller that passed authorization.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Admitted {
+pub(crate) struct Authorized {
     pub(crate) name: String,
-    /// He knows of nothing but what is this tenant's.
+    /// If set, the caller can see only the objects of this tenant.
     pub(crate) tenant: Option<String>,
 }
 
-/// The roles that may do an operation, as the document tells them: the least of the cluster's own, and tenants.
-pub(crate) fn told(operation: &str) -> Option<Vec<&'static str>> {
-    let least = needed(operation)?.word();
-    let tenants = TENANTS.contains(&operation).then_some(Role::Tenant.word());
-    Some([Some(least), tenants].into_iter().flatten().collect())
+/// Returns the roles that the OpenAPI document lists for an operation: the minimum cluster role, and the
+/// tenant role if tenants are allowed.
+pub(crate) fn documented_roles(operation: &str) -> Option<Vec<&'static str>> {
+    let min_role = required_role(operation)?.word();
+    let tenants = TENANT_OPERATIONS
+        .contains(&operation)
+        .then_some(Role::Tenant.word());
+    Some([Some(min_role), tenants].into_iter().flatten().collect())
 }
 
-/// Whether a caller may do what needs that, by what this controller knows.
+/// Checks that a caller meets a requirement, using this controller's copy of the catalogue.
 pub(crate) async fn admit(
     cluster: &Cluster,
     caller: Option<&Caller>,
-    need: Need,
-) -> Result<Admitted, Failure> {
-    let (name, role, tenant) = match caller.map(|caller| &caller.who) {
-        None => return Err(nobody()),
-        Some(Who::Local(controller)) => (format!("administrator on {controller}"), Role::Admin, None),
-        Some(Who::Controller(name)) => (format!("controller {name}"), Role::Viewer, None),
-        Some(Who::Token(id)) => {
-            // One that leads since a moment ago may not have applied all that its predecessor did.
-            let mut look = if cluster.leads() && !cluster.settled() {
-                cluster.look().await?
+    requirement: Requirement,
+) -> Result<Authorized, Failure> {
+    let (name, role, tenant) = match caller.map(|caller| &caller.principal) {
+        None => return Err(missing_token()),
+        Some(Principal::Local(controller)) => (format!("administrator on {controller}"), Role::Admin, None),
+        Some(Principal::Controller(name)) => (format!("controller {name}"), Role::Viewer, None),
+        Some(Principal::Token(id)) => {
+            // A newly elected leader may not have applied all entries of the previous leader yet.
+            let mut view = if cluster.is_leader() && !cluster.grace_period_over() {
+                cluster.read_view().await?
             } else {
-                cluster.look_local().await?
+                cluster.local_read_view().await?
             };
-            let found = api_token::token_by_id(look.rows(), id).await?;
-            let found = found.filter(|token| !token.is_over(&now()));
-            // A role of a newer version is none that is known here.
+            let found = api_token::token_by_id(view.rows(), id).await?;
+            let found = found.filter(|token| !token.is_expired(&now()));
+            // A role that was added by a newer version is unknown here, so the token is rejected.
             let found = found.and_then(|token| Some((Role::from_word(&token.role)?, token)));
             let Some((role, found)) = found else {
-                return Err(not_good());
+                return Err(invalid_token());
             };
-            // A tenant's token without its tenant would see everything.
+            // A tenant token without a tenant would see all objects.
             if (role == Role::Tenant) != found.tenant.is_some() {
-                return Err(not_good());
+                return Err(invalid_token());
             }
             (format!("token {}", found.name), role, found.tenant)
         }
     };
-    if need.is_met(role) {
-        return Ok(Admitted { name, tenant });
+    if requirement.is_met(role) {
+        return Ok(Authorized { name, tenant });
     }
-    let least = need.least;
+    let min_role = requirement.min_role;
     Err(Failure::new(
         StatusCode::FORBIDDEN,
         "forbidden",
         format!(
-            "{name} may not do this: it has the role {}, {} is needed",
+            "permission denied: {name} has the role {}, but this operation requires the role {}",
             role.word(),
-            least.word()
+            min_role.word()
         ),
     )
     .remedy(format!(
-        "use a token that may; an administrator makes one with `storctl token create NAME --role {}`",
-        least.word()
+        "use a token with a sufficient role; an administrator can create one with `storctl token create \
+         NAME --role {}`",
+        min_role.word()
     )))
 }
 
-/// What can be done at a path.
+/// Lists the operations of an OpenAPI path with their HTTP methods.
 pub(crate) fn operations(path: &PathItem) -> impl Iterator<Item = (Method, &Operation)> {
     let all = [
         (Method::GET, &path.get),
@@ -257,70 +264,73 @@ pub(crate) fn operations(path: &PathItem) -> impl Iterator<Item = (Method, &Oper
         .filter_map(|(method, operation)| Some((method, operation.as_ref()?)))
 }
 
-/// The leader's side: the cluster, and what is needed for each method and path.
+/// State of the leader's authorization middleware: the cluster and the requirement for each method and path.
 #[derive(Clone, Debug)]
-pub(crate) struct Gate {
+pub(crate) struct Authorizer {
     cluster: Arc<Cluster>,
-    needs: Arc<BTreeMap<(String, String), Need>>,
+    requirements: Arc<BTreeMap<(String, String), Requirement>>,
 }
 
-impl Gate {
+impl Authorizer {
     pub(crate) fn new(cluster: Arc<Cluster>, document: &utoipa::openapi::OpenApi) -> Self {
-        let mut needs = BTreeMap::new();
+        let mut requirements = BTreeMap::new();
         for (path, item) in &document.paths.paths {
             for (method, operation) in operations(item) {
                 let name = operation.operation_id.as_deref().unwrap_or_default();
-                needs.insert((method.to_string(), path.clone()), Need::of(name));
+                requirements.insert((method.to_string(), path.clone()), Requirement::of(name));
             }
         }
         Self {
             cluster,
-            needs: Arc::new(needs),
+            requirements: Arc::new(requirements),
         }
     }
 
-    fn need(&self, method: &Method, path: &str) -> Need {
+    fn requirement(&self, method: &Method, path: &str) -> Requirement {
         let method = if method == Method::HEAD {
             &Method::GET
         } else {
             method
         };
         let key = (method.to_string(), path.to_owned());
-        let known = self.needs.get(&key).copied();
-        known.unwrap_or(Need::role(Role::Admin))
+        let known = self.requirements.get(&key).copied();
+        known.unwrap_or(Requirement::role(Role::Admin))
     }
 }
 
-/// Lets a request through to its handler when its caller may; what it changes is changed on his behalf.
+/// Middleware that passes an authorized request to its handler. The caller is recorded as the principal of
+/// all changes that the request makes.
 pub(crate) async fn check(
-    State(gate): State<Gate>,
+    State(authorizer): State<Authorizer>,
     matched: MatchedPath,
     mut request: Request,
     next: Next,
 ) -> Response {
     let caller = Caller::of_headers(request.headers());
-    let need = gate.need(request.method(), matched.as_str());
-    let admitted = match admit(&gate.cluster, caller.as_ref(), need).await {
-        Ok(admitted) => admitted,
+    let requirement = authorizer.requirement(request.method(), matched.as_str());
+    let authorized = match admit(&authorizer.cluster, caller.as_ref(), requirement).await {
+        Ok(authorized) => authorized,
         Err(failure) => return failure.into_response(),
     };
-    let by = By {
-        who: admitted.name,
-        tenant: admitted.tenant,
+    let principal = By {
+        actor: authorized.name,
+        tenant: authorized.tenant,
         origin: caller.map_or_else(String::new, |caller| caller.origin),
         request: format!("{} {}", request.method(), shortened(request.uri().path())),
     };
-    request.extensions_mut().insert(Context::new(gate.cluster, by));
+    request
+        .extensions_mut()
+        .insert(Context::new(authorizer.cluster, principal));
     next.run(request).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::authenticate::is_open;
+    use crate::auth::authenticate::is_public;
 
     #[test]
-    fn every_operation_has_its_role_and_no_other_is_named() {
+    fn role_table_names_only_existing_operations() {
         let document = crate::openapi();
         let all: Vec<&str> = document
             .paths
@@ -329,24 +339,24 @@ mod tests {
             .flat_map(operations)
             .filter_map(|(_, operation)| operation.operation_id.as_deref())
             .collect();
-        let needs = NEEDS.iter().flat_map(|(_, names)| names.iter());
-        for name in needs.chain(&OPEN).chain(&TENANTS) {
-            assert!(all.contains(name), "{name} is no operation");
+        let requirements = REQUIRED_ROLES.iter().flat_map(|(_, names)| names.iter());
+        for name in requirements.chain(&PUBLIC_OPERATIONS).chain(&TENANT_OPERATIONS) {
+            assert!(all.contains(name), "{name} is not an operation");
         }
         let admin: Vec<&str> = all
             .into_iter()
-            .filter(|name| needed(name) == Some(Role::Admin))
+            .filter(|name| required_role(name) == Some(Role::Admin))
             .collect();
         insta::assert_snapshot!(admin.join("\n"));
     }
 
     #[test]
-    fn what_is_open_is_known_by_its_path() {
+    fn public_paths_match_public_operations() {
         let document = crate::openapi();
         for (path, item) in &document.paths.paths {
             for (_, operation) in operations(item) {
                 let name = operation.operation_id.as_deref().unwrap_or_default();
-                assert_eq!(is_open(path), OPEN.contains(&name), "{path}");
+                assert_eq!(is_public(path), PUBLIC_OPERATIONS.contains(&name), "{path}");
             }
         }
     }

@@ -1,7 +1,9 @@
-//! Tokens as a controller knows them, so that a right one is recognised at once and a wrong one costs next to nothing.
+//! Cache of API token hashes. A valid token is recognised immediately, and an invalid one costs very little
+//! work.
 //!
-//! Whoever comes with a token that is not known waits for the next look at the catalogue, and then for one that has heard
-//! the leader: the token may have been made a moment ago. However many wait, they share these looks.
+//! A request with an unknown token waits for the next reload from the local catalogue. If the token is still
+//! unknown, the request waits for another reload after this controller has caught up with the leader, because
+//! the token may have just been created. All waiting requests share these reloads.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,98 +14,101 @@ use stor_cluster::cluster::Cluster;
 use stor_pki::AccessToken;
 use tokio::time::Instant;
 
-/// Between two looks of a kind.
-const PAUSE: Duration = Duration::from_millis(250);
-/// How long a wrong token waits for its answer, besides.
-const PENANCE: Duration = Duration::from_millis(250);
+/// Minimum interval between two reloads of the same kind.
+const MIN_RELOAD_INTERVAL: Duration = Duration::from_millis(250);
+/// Additional delay before an invalid token is rejected.
+const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(250);
 
-/// See the module.
+/// One controller's cache of API token hashes, with shared reloads for unknown tokens.
 #[derive(Debug, Default)]
-pub(crate) struct Door {
-    /// Public part and hash of the secret. Whether a token is still good, and for what, the leader looks up each time.
-    known: Mutex<Arc<HashMap<String, String>>>,
-    here: Shared,
-    leader: Shared,
+pub(crate) struct TokenCache {
+    /// Maps each token id to the hash of its secret. The leader checks validity and role again for every
+    /// request.
+    hashes: Mutex<Arc<HashMap<String, String>>>,
+    local_reload: SharedReload,
+    leader_reload: SharedReload,
 }
 
-/// Why a token was not accepted.
+/// The reason why a token was not accepted.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Unverified {
+pub(crate) enum VerifyError {
     /// The cluster has no such token.
-    Wrong,
-    /// This controller does not know it and cannot ask the leader.
+    Invalid,
+    /// This controller does not know the token and cannot reach the leader.
     NoLeader,
 }
 
-/// Something that is done for all who wait for it.
+/// A reload that runs once for all requests that wait for it. Holds the start time and result of the last
+/// run.
 #[derive(Debug, Default)]
-struct Shared(tokio::sync::Mutex<Option<(Instant, bool)>>);
+struct SharedReload(tokio::sync::Mutex<Option<(Instant, bool)>>);
 
-impl Shared {
-    /// Answers what `work` answered that was begun after `since`, by whomever. Cancel-safe.
+impl SharedReload {
+    /// Returns the result of a run that started at or after `since`. Runs `work` only if no other task has
+    /// done such a run. Cancel-safe.
     async fn after(&self, since: Instant, work: impl Future<Output = bool>) -> bool {
         let mut last = self.0.lock().await;
-        if let Some((begun, done)) = *last {
-            if begun >= since {
-                return done;
+        if let Some((started, succeeded)) = *last {
+            if started >= since {
+                return succeeded;
             }
-            tokio::time::sleep_until(begun + PAUSE).await;
+            tokio::time::sleep_until(started + MIN_RELOAD_INTERVAL).await;
         }
-        let begun = Instant::now();
-        let done = work.await;
-        *last = Some((begun, done));
-        done
+        let started = Instant::now();
+        let succeeded = work.await;
+        *last = Some((started, succeeded));
+        succeeded
     }
 }
 
-impl Door {
-    fn knows(&self, id: &str, hash: &str) -> bool {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        known.get(id).is_some_and(|one| one == hash)
+impl TokenCache {
+    fn contains(&self, id: &str, hash: &str) -> bool {
+        let hashes = self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
+        hashes.get(id).is_some_and(|one| one == hash)
     }
 
-    /// Takes the tokens this controller has.
-    async fn look(&self, cluster: &Cluster) -> bool {
-        let looked = async {
-            let mut look = cluster.look_local().await?;
-            api_token::tokens(look.rows(), "", u64::MAX)
+    /// Reloads the cache from this controller's catalogue. Returns false if the catalogue cannot be read.
+    async fn reload(&self, cluster: &Cluster) -> bool {
+        let loading = async {
+            let mut view = cluster.local_read_view().await?;
+            api_token::tokens(view.rows(), "", u64::MAX)
                 .await
                 .map_err(Into::into)
         };
-        let tokens: Result<_, stor_cluster::cluster::Trouble> = looked.await;
+        let tokens: Result<_, stor_cluster::cluster::ClusterError> = loading.await;
         let Ok(tokens) = tokens else { return false };
-        let known = tokens.into_iter().map(|token| (token.id, token.secret)).collect();
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
+        let hashes = tokens.into_iter().map(|token| (token.id, token.secret)).collect();
+        *self.hashes.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(hashes);
         true
     }
 
-    /// The public part of a token whose secret is the right one. `catch_up` is awaited if the token may be
-    /// newer than this controller's catalogue, and tells whether the leader was reached.
-    pub(crate) async fn recognise(
+    /// Verifies the secret of a token and returns the token's id. `catch_up` is awaited if the token may be
+    /// newer than this controller's catalogue; it returns whether the leader was reached.
+    pub(crate) async fn verify(
         &self,
         cluster: &Cluster,
         token: &AccessToken,
         catch_up: impl Future<Output = bool>,
-    ) -> Result<String, Unverified> {
+    ) -> Result<String, VerifyError> {
         let (id, hash) = (token.id.to_string(), token.secret.hash());
-        if self.knows(&id, &hash) {
+        if self.contains(&id, &hash) {
             return Ok(id);
         }
         let since = Instant::now();
-        self.here.after(since, self.look(cluster)).await;
-        if self.knows(&id, &hash) {
+        self.local_reload.after(since, self.reload(cluster)).await;
+        if self.contains(&id, &hash) {
             return Ok(id);
         }
-        let heard = async { catch_up.await && self.look(cluster).await };
-        let heard = self.leader.after(since, heard).await;
-        if self.knows(&id, &hash) {
+        let caught_up = async { catch_up.await && self.reload(cluster).await };
+        let caught_up = self.leader_reload.after(since, caught_up).await;
+        if self.contains(&id, &hash) {
             return Ok(id);
         }
-        if !heard {
-            return Err(Unverified::NoLeader);
+        if !caught_up {
+            return Err(VerifyError::NoLeader);
         }
-        tokio::time::sleep(PENANCE).await;
-        Err(Unverified::Wrong)
+        tokio::time::sleep(AUTH_FAILURE_DELAY).await;
+        Err(VerifyError::Invalid)
     }
 }
 
@@ -114,15 +119,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_who_wait_share_one_look() {
-        let (shared, looks) = (Arc::new(Shared::default()), Arc::new(AtomicU32::new(0)));
+    async fn concurrent_waiters_share_one_reload() {
+        let (shared, reloads) = (Arc::new(SharedReload::default()), Arc::new(AtomicU32::new(0)));
         let since = Instant::now();
         let waiting: Vec<_> = (0..100)
             .map(|_| {
-                let (shared, looks) = (Arc::clone(&shared), Arc::clone(&looks));
+                let (shared, reloads) = (Arc::clone(&shared), Arc::clone(&reloads));
                 tokio::spawn(async move {
                     let work = async {
-                        looks.fetch_add(1, Ordering::SeqCst);
+                        reloads.fetch_add(1, Ordering::SeqCst);
                         false
                     };
                     shared.after(since, work).await
@@ -132,8 +137,8 @@ mod tests {
         for one in waiting {
             assert!(!one.await.unwrap());
         }
-        assert_eq!(looks.load(Ordering::SeqCst), 1);
-        // Who comes later has to know what is true then.
+        assert_eq!(reloads.load(Ordering::SeqCst), 1);
+        // A later request needs a new reload and does not get the old result.
         assert!(shared.after(Instant::now(), async { true }).await);
     }
 }

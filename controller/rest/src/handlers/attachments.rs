@@ -1,4 +1,4 @@
-//! Attachments: which node uses a volume, and how.
+//! Handlers for attachments, which record the nodes that use a volume.
 
 use std::time::Duration;
 
@@ -6,27 +6,27 @@ use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::{Attachment, AttachmentSpec, Page};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{Attach, GuestChange, Probe, Purpose};
-use stor_catalogue::load::{self, Which};
+use stor_catalogue::command::{Attach, Probe, Purpose, SecondaryChange};
+use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row::{Node, Volume, VolumePhase};
-use stor_catalogue::{Action, Outcome, Refused};
-use stor_cluster::cluster::{Context, Look};
-use stor_cluster::operations::lookup::need_volume;
+use stor_catalogue::{Action, Outcome, Rejected};
+use stor_cluster::cluster::{Context, ReadView};
+use stor_cluster::operations::lookup::require_volume;
 use stor_cluster::recovery;
 use stor_cluster::status;
-use stor_replication::volume_row::Refusal;
+use stor_replication::volume_row::Rejection;
 
-use crate::extract::{At, Body, List, Manner, Nothing, Params};
+use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, created, cut, done, object, plan};
+use crate::response::{HandlerResult, created, no_content, object, paginate, plan};
 
-/// Ways to serve a device, best first.
+/// Transports for serving a volume, in order of preference.
 const TRANSPORTS: [&str; 4] = ["ublk", "nbd", "fuse", "socket"];
 const NODE_OFFLINE: &str = "node-offline";
-/// Views that moved between looking and proposing before an attach is given up.
-const ATTEMPTS: u32 = 8;
-/// An attach right after a create waits this long for the volume's replicas.
-const READY_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum attempts of an attach or detach when the view changes between the read and the proposal.
+const MAX_ATTEMPTS: u32 = 8;
+/// How long an attach waits for the replicas of a volume that is still being created.
+const VOLUME_READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn check_transport(transport: &str) -> Result<(), Failure> {
     if TRANSPORTS.contains(&transport) {
@@ -34,66 +34,69 @@ pub(super) fn check_transport(transport: &str) -> Result<(), Failure> {
     }
     let given: String = transport.chars().take(40).collect();
     Err(Failure::invalid(format!(
-        "{given:?} is not a transport; there are {}",
+        "unknown transport {given:?}; valid transports: {}",
         TRANSPORTS.join(", ")
     )))
 }
 
-/// Attachments of all volumes, or of one volume or node.
-#[utoipa::path(get, path = "/api/v1/attachments", operation_id = "attachments_list", tag = "attachments", params(List),
+/// List attachments, optionally filtered by volume or node.
+#[utoipa::path(get, path = "/api/v1/attachments", operation_id = "attachments_list", tag = "attachments", params(ListParams),
     responses((status = 200, body = Page<Attachment>), (status = "default", body = Problem)))]
-pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
-    let mut look = ctx.look().await?;
+pub(super) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
     let rows = match &list.volume {
-        Some(volume) => vec![need_volume(&mut look, volume).await?],
-        None => load::volumes_which(look.rows(), Which::Attached).await?,
+        Some(volume) => vec![require_volume(&mut view, volume).await?],
+        None => load::volumes_matching(view.rows(), VolumeFilter::Attached).await?,
     };
     let mut attachments: Vec<Attachment> = rows
         .iter()
-        .filter(|row| look.may_see(row.wish.tenant.as_ref()))
-        .flat_map(|row| status::user_attachments(row, &look.seen))
+        .filter(|row| view.may_see(row.spec.tenant.as_ref()))
+        .flat_map(|row| status::user_attachments(row, &view.observations))
         .collect();
     attachments.retain(|attachment| list.node.as_ref().is_none_or(|node| *node == attachment.node));
-    Ok(cut(attachments, &list, key))
+    Ok(paginate(attachments, &list, key))
 }
 
 fn key(attachment: &Attachment) -> String {
     format!("{} {}", attachment.volume, attachment.node)
 }
 
-/// Attachments of a volume.
+/// List the attachments of a volume.
 #[utoipa::path(get, path = "/api/v1/volumes/{volume}/attachments", operation_id = "attachments_list_of", tag = "attachments",
-    params(("volume" = String, Path), List),
+    params(("volume" = String, Path), ListParams),
     responses((status = 200, body = Page<Attachment>), (status = "default", body = Problem)))]
 pub(super) async fn list_of(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(list): Params<List>,
-) -> Answer {
-    let mut look = ctx.look().await?;
-    let row = need_volume(&mut look, &name).await?;
-    let mut attachments = status::user_attachments(&row, &look.seen);
-    // Pages go by name; elsewhere the serving one comes first.
+    PathParams(name): PathParams<String>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, &name).await?;
+    let mut attachments = status::user_attachments(&row, &view.observations);
+    // Pagination needs the order by name. Other responses list the serving attachment first.
     attachments.sort_by_key(key);
-    Ok(cut(attachments, &list, key))
+    Ok(paginate(attachments, &list, key))
 }
 
-/// One attachment.
+/// Get an attachment.
 #[utoipa::path(get, path = "/api/v1/volumes/{volume}/attachments/{node}", operation_id = "attachments_get", tag = "attachments",
     params(("volume" = String, Path), ("node" = String, Path)),
     responses((status = 200, body = Attachment), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
-    At((name, node)): At<(String, String)>,
-    _: Params<Nothing>,
-) -> Answer {
-    let mut look = ctx.look().await?;
-    let row = need_volume(&mut look, &name).await?;
-    show_attachment(&row, &look, &node, StatusCode::OK)
+    PathParams((name, node)): PathParams<(String, String)>,
+    _: Params<NoParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, &name).await?;
+    show_attachment(&row, &view, &node, StatusCode::OK)
 }
 
-fn show_attachment(row: &Volume, look: &Look, node: &str, status: StatusCode) -> Answer {
-    let attachment = status::user_attachments(row, &look.seen)
+fn show_attachment(row: &Volume, view: &ReadView, node: &str, status: StatusCode) -> HandlerResult {
+    let attachment = status::user_attachments(row, &view.observations)
         .into_iter()
         .find(|attachment| attachment.node == node)
         .ok_or_else(|| not_attached(&row.name, node))?;
@@ -104,185 +107,200 @@ fn not_attached(volume: &str, node: &str) -> Failure {
     Failure::not_found(format!("attachment of volume {volume} on node {node}"))
 }
 
-/// Begin to attach a volume to a node.
+/// Start attaching a volume to a node.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/attachments", operation_id = "attachments_create", tag = "attachments",
-    params(("volume" = String, Path), Manner), request_body = AttachmentSpec,
-    responses((status = 201, body = Attachment, description = "Look at its state until it is attached or failed"),
-        (status = 200, body = Attachment, description = "The node has it already"),
+    params(("volume" = String, Path), MutationOptions), request_body = AttachmentSpec,
+    responses((status = 201, body = Attachment, description = "Poll the attachment until its state is attached or failed"),
+        (status = 200, body = Attachment, description = "The volume is already attached to the node"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<AttachmentSpec>,
-) -> Answer {
+) -> HandlerResult {
     if let Some(transport) = &spec.transport {
         check_transport(transport)?;
     }
     wait_ready(&ctx, &name).await?;
     let mut reports = ctx.cluster().observed.changes();
     let mut attempts = 0;
-    while attempts < ATTEMPTS {
-        let mut look = ctx.look().await?;
-        let row = need_volume(&mut look, &name).await?;
-        let attach = match draft(&mut look, &row, &spec, manner).await {
+    while attempts < MAX_ATTEMPTS {
+        let mut view = ctx.read_view().await?;
+        let row = require_volume(&mut view, &name).await?;
+        let attach = match build_attach(&mut view, &row, &spec, options).await {
             Ok(attach) => attach,
             Err(failure) => {
-                // A read transaction must not stay open meanwhile.
-                let seen = look.end();
-                if failure.code() == NODE_OFFLINE && ctx.cluster().may_still_come(&seen, &mut reports).await {
+                // End the read transaction before waiting.
+                let observed = view.end();
+                if failure.code() == NODE_OFFLINE
+                    && ctx
+                        .cluster()
+                        .wait_for_expected_nodes(&observed, &mut reports)
+                        .await
+                {
                     continue;
                 }
                 return Err(failure);
             }
         };
-        if manner.dry_run {
-            return dry_run(&mut look, &row, attach).await;
+        if options.dry_run {
+            return dry_run(&mut view, &row, attach).await;
         }
-        drop(look);
+        drop(view);
         match ctx.propose(Action::Attach(attach)).await? {
             Ok(outcome) => {
-                let mut look = ctx.look().await?;
-                let row = need_volume(&mut look, &name).await?;
-                return show_attachment(&row, &look, &spec.node, created(&outcome));
+                let mut view = ctx.read_view().await?;
+                let row = require_volume(&mut view, &name).await?;
+                return show_attachment(&row, &view, &spec.node, created(&outcome));
             }
-            // Its view moved since it was looked at: an engine came, went, or changed its members.
-            Err(Refused::View {
-                refusal: Refusal::ViewChanged { .. },
+            // The view changed after it was read: an engine started, stopped or changed the in-sync set.
+            Err(Rejected::View {
+                rejection: Rejection::ViewChanged { .. },
                 ..
             }) => attempts += 1,
-            Err(refused) => return Err(refused.into()),
+            Err(rejection) => return Err(rejection.into()),
         }
     }
-    Err(
-        Failure::conflict("busy", format!("the view of volume {name} changes all the time"))
-            .remedy("ask again"),
+    Err(Failure::conflict(
+        "busy",
+        format!("the state of volume {name} keeps changing concurrently"),
     )
+    .remedy("retry the request"))
 }
 
-/// Waits a little for a volume that is being made, so that creating and attaching needs no polling between.
+/// Waits briefly for a volume that is being created, so that a client can create and attach without polling
+/// in between.
 async fn wait_ready(ctx: &Context, name: &str) -> Result<(), Failure> {
     let mut applied = ctx.cluster().raft.applied();
-    let deadline = tokio::time::Instant::now() + READY_WITHIN;
+    let deadline = tokio::time::Instant::now() + VOLUME_READY_TIMEOUT;
     loop {
         applied.borrow_and_update();
-        let mut look = ctx.look().await?;
-        let row = need_volume(&mut look, name).await?;
-        // One in doubt is not made any more.
-        if row.phase != VolumePhase::Creating || row.doubt {
+        let mut view = ctx.read_view().await?;
+        let row = require_volume(&mut view, name).await?;
+        // The creation of an unverified volume does not continue, so do not wait for it.
+        if row.phase != VolumePhase::Creating || row.unverified {
             return Ok(());
         }
-        drop(look);
+        drop(view);
         if !matches!(
             tokio::time::timeout_at(deadline, applied.changed()).await,
             Ok(Ok(()))
         ) {
             return Err(
                 Failure::conflict("not-ready", format!("volume {name} is still being created"))
-                    .because("Not all of its nodes have made their replicas yet.")
-                    .remedy("look at its replicas: a node that is offline or a pool that failed holds it up"),
+                    .because("Some of its nodes have not created their replicas yet.")
+                    .remedy(
+                        "check its replicas with `storctl replica list`; an offline node or a failed pool \
+                         blocks the creation",
+                    ),
             );
         }
     }
 }
 
-/// The attach as it would be made now.
-async fn draft(
-    look: &mut Look,
+/// Validates the request and builds the attach command from the current state.
+async fn build_attach(
+    view: &mut ReadView,
     row: &Volume,
     spec: &AttachmentSpec,
-    manner: Manner,
+    options: MutationOptions,
 ) -> Result<Attach, Failure> {
-    if let Some(why) = recovery::in_short(row, &look.seen) {
-        return Err(Failure::behind(&row.name, &format!("It is known of it: {why}.")));
+    if let Some(reason) = recovery::stale_reason(row, &view.observations) {
+        return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
     }
-    let node = load::node(look.rows(), &spec.node)
+    let node = load::node(view.rows(), &spec.node)
         .await?
-        .filter(|node| look.may_see(node.tenant.as_ref()))
+        .filter(|node| view.may_see(node.tenant.as_ref()))
         .ok_or_else(|| Failure::not_found(format!("node {}", spec.node)))?;
-    let beside = row.attachment.as_ref().is_some_and(|is| is.shared && spec.shared)
-        && row.row.owner.as_ref() != Some(&spec.node);
-    if let Some(is) = status::user_attachments(row, &look.seen).first()
-        && row.attachment.as_ref().is_some_and(|is| is.detaching)
-        && !(spec.force || manner.force || beside)
-    {
-        let why = if is.reason.is_empty() {
-            "Its engine has been asked to stop and has not ended yet.".to_owned()
-        } else {
-            format!("It waits: {}.", is.reason)
-        };
-        let title = format!("volume {} is being detached from node {}", row.name, is.node);
-        return Err(Failure::conflict("detaching", title).because(why).remedy(
-            "wait until it is detached and attach it then, or attach with force, which fences its engine",
-        ));
-    }
-    let present = row
+    let is_secondary = row
         .attachment
         .as_ref()
-        .filter(|is| is.purpose == Purpose::User && row.row.owner.as_ref() == Some(&spec.node))
-        .or_else(|| row.guests.get(&spec.node));
-    let transport = match (&spec.transport, present) {
-        // Asked again without naming one: as it is.
-        (None, Some(is)) => is.transport.clone(),
-        (wanted, _) => {
-            let class = match (&wanted, &row.wish.class) {
-                (None, Some(class)) => load::class(look.rows(), class).await?,
+        .is_some_and(|existing| existing.shared && spec.shared)
+        && row.row.owner.as_ref() != Some(&spec.node);
+    if let Some(existing) = status::user_attachments(row, &view.observations).first()
+        && row.attachment.as_ref().is_some_and(|existing| existing.detaching)
+        && !(spec.force || options.force || is_secondary)
+    {
+        let reason = if existing.reason.is_empty() {
+            "Its engine was asked to stop and has not stopped yet.".to_owned()
+        } else {
+            format!("The detach is blocked: {}.", existing.reason)
+        };
+        let title = format!(
+            "volume {} is being detached from node {}",
+            row.name, existing.node
+        );
+        return Err(Failure::conflict("detaching", title).because(reason).remedy(
+            "wait for the detach to finish and retry, or attach with --force, which fences the current \
+             engine",
+        ));
+    }
+    let current = row
+        .attachment
+        .as_ref()
+        .filter(|existing| existing.purpose == Purpose::User && row.row.owner.as_ref() == Some(&spec.node))
+        .or_else(|| row.secondaries.get(&spec.node));
+    let transport = match (&spec.transport, current) {
+        // A repeated request without a transport keeps the current one.
+        (None, Some(existing)) => existing.transport.clone(),
+        (requested, _) => {
+            let class = match (&requested, &row.spec.class) {
+                (None, Some(class)) => load::class(view.rows(), class).await?,
                 _ => None,
             };
-            let wanted = wanted
+            let requested = requested
                 .clone()
-                .or_else(|| class.and_then(|class| class.wish.transport));
-            if !look.seen.online(&node.name) {
+                .or_else(|| class.and_then(|class| class.spec.transport));
+            if !view.observations.online(&node.name) {
                 return Err(
                     Failure::conflict(NODE_OFFLINE, format!("node {} is not connected", node.name))
-                        .because("Its satellite could not be told to attach the volume.")
-                        .remedy("start stor-satellite on the node and check that it reaches a controller"),
+                        .because("The attach request cannot be delivered to its satellite.")
+                        .remedy("start stor-satellite on the node and check that it can reach a controller"),
                 );
             }
-            let ublk_exhausted = look
-                .seen
+            let ublk_exhausted = view
+                .observations
                 .node(&node.name)
-                .is_some_and(|heard| heard.ublk_exhausted);
-            let wanted = wanted.or_else(|| {
-                ublk_exhausted
-                    .then(|| instead_of_ublk(&node.transports))
-                    .flatten()
-            });
-            choose_transport(&node, wanted)?
+                .is_some_and(|report| report.ublk_exhausted);
+            let requested =
+                requested.or_else(|| ublk_exhausted.then(|| ublk_fallback(&node.transports)).flatten());
+            choose_transport(&node, requested)?
         }
     };
     Ok(Attach {
         volume: row.row.volume,
         node: spec.node.clone(),
         expect: row.row.view.epoch,
-        force: spec.force || manner.force,
+        force: spec.force || options.force,
         transport,
         read_only: spec.read_only,
         purpose: Purpose::User,
         formats: spec.formats,
         shared: spec.shared,
-        most_volumes: spec.most_volumes,
+        max_volumes: spec.most_volumes,
     })
 }
 
-/// The best other transport that gives a block device. A socket is no substitute for one.
-fn instead_of_ublk(probes: &[Probe]) -> Option<String> {
+/// Returns the best other transport that provides a block device. A socket cannot replace one.
+fn ublk_fallback(probes: &[Probe]) -> Option<String> {
     let is_available = |name: &&str| probes.iter().any(|probe| probe.name == *name && probe.available);
     ["nbd", "fuse"].into_iter().find(is_available).map(str::to_owned)
 }
 
-/// The one wanted, or the best the node has.
-fn choose_transport(node: &Node, wanted: Option<String>) -> Result<String, Failure> {
+/// Returns the requested transport, or the best one that is available on the node.
+fn choose_transport(node: &Node, requested: Option<String>) -> Result<String, Failure> {
     let probe = |name: &str| node.transports.iter().find(|probe| probe.name == name);
-    if let Some(wanted) = wanted {
-        return match probe(&wanted) {
-            Some(probe) if probe.available => Ok(wanted),
+    if let Some(requested) = requested {
+        return match probe(&requested) {
+            Some(probe) if probe.available => Ok(requested),
             found => {
                 let remedy = found.map(|probe| probe.remedy.clone()).unwrap_or_default();
-                Err(
-                    Failure::invalid(format!("node {} does not have the transport {wanted}", node.name))
-                        .remedy(remedy),
-                )
+                Err(Failure::invalid(format!(
+                    "node {} does not support the transport {requested}",
+                    node.name
+                ))
+                .remedy(remedy))
             }
         };
     }
@@ -297,60 +315,57 @@ fn choose_transport(node: &Node, wanted: Option<String>) -> Result<String, Failu
         .iter()
         .map(|probe| format!("{}: {}", probe.name, probe.remedy))
         .collect();
-    Err(
-        Failure::invalid(format!("node {} has no transport that works", node.name))
-            .remedy(remedies.join("; ")),
-    )
+    Err(Failure::invalid(format!("node {} has no working transport", node.name)).remedy(remedies.join("; ")))
 }
 
-async fn dry_run(look: &mut Look, row: &Volume, attach: Attach) -> Answer {
+async fn dry_run(view: &mut ReadView, row: &Volume, attach: Attach) -> HandlerResult {
     let mut steps = Vec::new();
-    let taken = row.row.owner.as_ref().filter(|owner| **owner != attach.node);
-    if let Some(owner) = taken.filter(|_| !row.is_open_to(&attach)) {
+    let previous_owner = row.row.owner.as_ref().filter(|owner| **owner != attach.node);
+    if let Some(owner) = previous_owner.filter(|_| !row.accepts_secondary(&attach)) {
         steps.push(format!(
-            "take volume {} from node {owner}, whose engine is fenced",
+            "force-detach volume {} from node {owner} and fence its engine",
             row.name
         ));
     }
     steps.push(format!(
-        "attach volume {} on node {} by {}",
+        "attach volume {} on node {} with transport {}",
         row.name, attach.node, attach.transport
     ));
-    match look.check(&Action::Attach(attach)).await?? {
+    match view.check(&Action::Attach(attach)).await?? {
         Outcome::Unchanged => Ok(plan(Vec::new(), Vec::new())),
         Outcome::Created | Outcome::Changed | Outcome::Row(_) => Ok(plan(steps, Vec::new())),
     }
 }
 
-/// Begin to detach a volume from a node; with `force`, without asking its engine, which is fenced.
+/// Start detaching a volume from a node. With `force`, the engine is fenced instead of being asked to stop.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}/attachments/{node}", operation_id = "attachments_delete", tag = "attachments",
-    params(("volume" = String, Path), ("node" = String, Path), Manner),
-    responses((status = 202, body = Attachment, description = "Gone once the volume does not list it any more"),
-        (status = 204, description = "Gone"), (status = "default", body = Problem)))]
+    params(("volume" = String, Path), ("node" = String, Path), MutationOptions),
+    responses((status = 202, body = Attachment, description = "The detach has finished when the volume no longer lists the attachment"),
+        (status = 204, description = "Detached"), (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
-    At((name, node)): At<(String, String)>,
-    Params(manner): Params<Manner>,
-) -> Answer {
-    for _ in 0..ATTEMPTS {
-        let mut look = ctx.look().await?;
-        let row = need_volume(&mut look, &name).await?;
-        show_attachment(&row, &look, &node, StatusCode::OK)?;
-        if row.cut_off.contains_key(&node) {
-            // There is nothing left to ask for.
-            return if manner.dry_run {
+    PathParams((name, node)): PathParams<(String, String)>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    for _ in 0..MAX_ATTEMPTS {
+        let mut view = ctx.read_view().await?;
+        let row = require_volume(&mut view, &name).await?;
+        show_attachment(&row, &view, &node, StatusCode::OK)?;
+        if row.fenced.contains_key(&node) {
+            // The node is already being fenced, so there is nothing more to request.
+            return if options.dry_run {
                 Ok(plan(Vec::new(), Vec::new()))
             } else {
-                show_attachment(&row, &look, &node, StatusCode::ACCEPTED)
+                show_attachment(&row, &view, &node, StatusCode::ACCEPTED)
             };
         }
         let volume = row.row.volume;
-        let detach = |force| match row.guests.get(&node) {
-            Some(is) => Action::ChangeGuest {
+        let detach = |force| match row.secondaries.get(&node) {
+            Some(secondary) => Action::ChangeSecondary {
                 volume,
                 node: node.clone(),
-                number: is.number,
-                change: GuestChange::Detach { force },
+                number: secondary.number,
+                change: SecondaryChange::Detach { force },
             },
             None => Action::Detach {
                 volume,
@@ -358,10 +373,10 @@ pub(super) async fn delete(
                 force,
             },
         };
-        if manner.dry_run {
-            look.check(&detach(manner.force)).await??;
-            let how = if manner.force {
-                " without asking its engine, which is fenced"
+        if options.dry_run {
+            view.check(&detach(options.force)).await??;
+            let how = if options.force {
+                " and fence its engine without waiting for it"
             } else {
                 ""
             };
@@ -370,30 +385,31 @@ pub(super) async fn delete(
                 Vec::new(),
             ));
         }
-        drop(look);
-        match ctx.propose(detach(manner.force)).await? {
+        drop(view);
+        match ctx.propose(detach(options.force)).await? {
             Ok(_) => {
-                let unread = |trouble| Failure::from(trouble).after_change();
-                let mut look = ctx.look().await.map_err(unread)?;
-                let Some(row) = load::volume_named(look.rows(), &name).await? else {
-                    return Ok(done());
+                let read_failed = |error| Failure::from(error).after_change();
+                let mut view = ctx.read_view().await.map_err(read_failed)?;
+                let Some(row) = load::volume_named(view.rows(), &name).await? else {
+                    return Ok(no_content());
                 };
-                // Detached for good, or taken over by somebody else meanwhile: gone either way.
-                return Ok(
-                    show_attachment(&row, &look, &node, StatusCode::ACCEPTED).unwrap_or_else(|_| done())
-                );
+                // The attachment may already be gone, because the detach finished or another node took over.
+                // Both count as success.
+                return Ok(show_attachment(&row, &view, &node, StatusCode::ACCEPTED)
+                    .unwrap_or_else(|_| no_content()));
             }
-            Err(Refused::View {
-                refusal: Refusal::ViewChanged { .. },
+            Err(Rejected::View {
+                rejection: Rejection::ViewChanged { .. },
                 ..
             }) => {}
-            Err(refused) => return Err(refused.into()),
+            Err(rejection) => return Err(rejection.into()),
         }
     }
-    Err(
-        Failure::conflict("busy", format!("the view of volume {name} changes all the time"))
-            .remedy("ask again"),
+    Err(Failure::conflict(
+        "busy",
+        format!("the state of volume {name} keeps changing concurrently"),
     )
+    .remedy("retry the request"))
 }
 
 #[cfg(test)]
@@ -401,16 +417,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exhausted_ublk_driver_is_replaced_only_by_another_block_device() {
-        let instead = |available: &[&str]| {
-            instead_of_ublk(&TRANSPORTS.map(|name| Probe {
+    fn ublk_fallback_is_always_a_block_device() {
+        let fallback = |available: &[&str]| {
+            ublk_fallback(&TRANSPORTS.map(|name| Probe {
                 name: name.to_owned(),
                 available: available.contains(&name),
                 remedy: String::new(),
             }))
         };
-        assert_eq!(instead(&TRANSPORTS).as_deref(), Some("nbd"));
-        assert_eq!(instead(&["ublk", "fuse", "socket"]).as_deref(), Some("fuse"));
-        assert_eq!(instead(&["ublk", "socket"]), None);
+        assert_eq!(fallback(&TRANSPORTS).as_deref(), Some("nbd"));
+        assert_eq!(fallback(&["ublk", "fuse", "socket"]).as_deref(), Some("fuse"));
+        assert_eq!(fallback(&["ublk", "socket"]), None);
     }
 }

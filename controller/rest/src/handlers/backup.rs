@@ -1,4 +1,5 @@
-//! Backups of the catalogue: any controller makes one from its own copy, after it has caught up with the leader.
+//! Catalogue backups. Any controller creates one from its own copy of the catalogue, after catching up with
+//! the leader.
 
 use std::fs::File;
 use std::io::Read;
@@ -21,76 +22,88 @@ use tokio_stream::wrappers::ReceiverStream;
 use uuid::Uuid;
 
 use crate::auth::authenticate::Caller;
-use crate::auth::authorize::{self, Need};
+use crate::auth::authorize::{self, Requirement};
 use crate::extract::{Params, flag};
 use crate::problem::Failure;
-use crate::server::leader_proxy::Front;
+use crate::server::leader_proxy::LeaderProxy;
 
-const CHUNK: usize = 256 << 10;
-/// Chunks read ahead of the connection.
-const QUEUE: usize = 4;
-/// Of the drafts in a controller's directory; what a crash leaves is removed at the next start.
-const DRAFTS: &str = "backup-";
+const CHUNK_SIZE: usize = 256 << 10;
+/// Number of chunks that are read ahead of the connection.
+const READ_AHEAD_CHUNKS: usize = 4;
+/// Name prefix of temporary backup files in the controller's directory. Files left by a crash are removed at
+/// the next start.
+const TEMP_FILE_PREFIX: &str = "backup-";
 
-/// How it is made.
+/// Query parameters of a backup request.
 #[derive(Clone, Copy, Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct How {
-    /// What this controller has, without asking the others: for when they are gone.
+pub(crate) struct BackupParams {
+    /// Back up this controller's copy without contacting the leader. Use this when the other controllers are
+    /// down.
     #[serde(default, deserialize_with = "flag")]
     #[param(value_type = bool, required = false)]
     local: bool,
 }
 
-/// The file, in the form of [`stor_api::backup`].
+/// The backup file, in the format of [`stor_api::backup`].
 #[derive(utoipa::ToSchema)]
 #[schema(value_type = String, format = Binary)]
-#[expect(dead_code, reason = "stands for the stream in the API's document")]
+#[expect(dead_code, reason = "represents the stream in the OpenAPI document")]
 struct Backup(Vec<u8>);
 
-/// A backup of the catalogue, with everything that was acknowledged before.
-#[utoipa::path(get, path = "/api/v1/backup", operation_id = "controller_backup", tag = "controller", params(How),
+/// Download a backup of the catalogue. It contains every change that was acknowledged before the request.
+#[utoipa::path(get, path = "/api/v1/backup", operation_id = "controller_backup", tag = "controller", params(BackupParams),
     responses((status = 200, body = Backup, content_type = "application/octet-stream",
-        description = "For `stor-controller init --restore`; its end holds a checksum, which tells whether all has come"),
+        description = "Input for `stor-controller init --restore`. It ends with a checksum, which detects an \
+             incomplete download"),
         (status = "default", body = Problem)))]
 pub(crate) async fn download(
-    State(front): State<Arc<Front>>,
+    State(proxy): State<Arc<LeaderProxy>>,
     Extension(caller): Extension<Caller>,
-    Params(how): Params<How>,
+    Params(params): Params<BackupParams>,
 ) -> Result<Response, Response> {
-    if !how.local {
-        front.catch_up().await?;
+    if !params.local {
+        proxy.catch_up().await?;
     }
-    let may = authorize::admit(&front.cluster, Some(&caller), Need::role(Role::Admin)).await;
-    may.map_err(IntoResponse::into_response)?;
-    let draft = front
+    let authorized = authorize::admit(&proxy.cluster, Some(&caller), Requirement::role(Role::Admin)).await;
+    authorized.map_err(IntoResponse::into_response)?;
+    let temp_path = proxy
         .cluster
         .raft
         .dir()
-        .join(format!("{DRAFTS}{}.tmp", Uuid::new_v4()));
-    let made = make(&front, &draft, !how.local).await;
-    if made.is_err() {
-        discard(&draft);
+        .join(format!("{TEMP_FILE_PREFIX}{}.tmp", Uuid::new_v4()));
+    let created = create_backup(&proxy, &temp_path, !params.local).await;
+    if created.is_err() {
+        discard(&temp_path);
     }
-    let (head, file) = made.map_err(IntoResponse::into_response)?;
-    Ok(stream(head, file))
+    let (header_bytes, file) = created.map_err(IntoResponse::into_response)?;
+    Ok(stream(header_bytes, file))
 }
 
-/// The head, and the database behind an open file that has no name any more.
-async fn make(front: &Front, draft: &Path, complete: bool) -> Result<(Vec<u8>, File), Failure> {
-    let raft = &front.cluster.raft;
-    raft.backup(draft).await?;
-    let origin = stor_raft::examine::<Catalogue>(draft).await.map_err(|error| {
-        tracing::error!(%error, "the backup just made can't be used");
-        Failure::internal()
-    })?;
-    let mut conn = open(draft).await?;
+/// Creates a backup. Returns its header and the database as an open file that is already unlinked.
+async fn create_backup(
+    proxy: &LeaderProxy,
+    temp_path: &Path,
+    complete: bool,
+) -> Result<(Vec<u8>, File), Failure> {
+    let raft = &proxy.cluster.raft;
+    raft.backup(temp_path).await?;
+    let origin = stor_raft::examine::<Catalogue>(temp_path)
+        .await
+        .map_err(|error| {
+            tracing::error!(%error, "the new backup is not usable");
+            Failure::internal()
+        })?;
+    let mut conn = open(temp_path).await?;
     let (Some(cluster), Some(history)) = (
         load::cluster_id(&mut conn).await?,
-        load::history(&mut conn).await?,
+        load::timeline(&mut conn).await?,
     ) else {
-        return Err(Failure::conflict("state", "the cluster is just being made"));
+        return Err(Failure::conflict(
+            "state",
+            "the cluster is still being initialized",
+        ));
     };
     sqlx::Connection::close(conn).await?;
     let mut controllers: Vec<String> = origin.members.into_iter().map(|member| member.name).collect();
@@ -106,49 +119,49 @@ async fn make(front: &Front, draft: &Path, complete: bool) -> Result<(Vec<u8>, F
         complete,
         controllers,
     };
-    let draft = draft.to_owned();
-    let finished = tokio::task::spawn_blocking(move || finish(&description, &draft)).await;
+    let temp_path = temp_path.to_owned();
+    let finished = tokio::task::spawn_blocking(move || finish(&description, &temp_path)).await;
     finished
         .map_err(std::io::Error::other)
         .flatten()
         .map_err(|error| {
-            tracing::error!(%error, "a backup could not be made");
+            tracing::error!(%error, "cannot create a backup");
             Failure::internal()
         })
 }
 
-async fn open(draft: &Path) -> Result<sqlx::SqliteConnection, sqlx::Error> {
+async fn open(temp_path: &Path) -> Result<sqlx::SqliteConnection, sqlx::Error> {
     use sqlx::ConnectOptions;
     sqlx::sqlite::SqliteConnectOptions::new()
-        .filename(draft)
+        .filename(temp_path)
         .read_only(true)
         .immutable(true)
         .connect()
         .await
 }
 
-fn finish(description: &Description, draft: &PathBuf) -> std::io::Result<(Vec<u8>, File)> {
-    let head = backup::head(description, draft).map_err(std::io::Error::other)?;
-    let file = File::open(draft)?;
-    std::fs::remove_file(draft)?;
-    Ok((head, file))
+fn finish(description: &Description, temp_path: &PathBuf) -> std::io::Result<(Vec<u8>, File)> {
+    let header_bytes = backup::head(description, temp_path).map_err(std::io::Error::other)?;
+    let file = File::open(temp_path)?;
+    std::fs::remove_file(temp_path)?;
+    Ok((header_bytes, file))
 }
 
-fn discard(draft: &Path) {
-    if let Err(error) = std::fs::remove_file(draft)
+fn discard(temp_path: &Path) {
+    if let Err(error) = std::fs::remove_file(temp_path)
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %draft.display(), %error, "a draft could not be removed");
+        tracing::warn!(path = %temp_path.display(), %error, "cannot remove a temporary backup file");
     }
 }
 
-fn stream(head: Vec<u8>, mut file: File) -> Response {
-    let (chunks, queue) = mpsc::channel::<std::io::Result<Bytes>>(QUEUE);
+fn stream(header_bytes: Vec<u8>, mut file: File) -> Response {
+    let (chunks, queue) = mpsc::channel::<std::io::Result<Bytes>>(READ_AHEAD_CHUNKS);
     tokio::task::spawn_blocking(move || {
-        let mut next = Ok(Bytes::from(head));
-        // A failure ends the stream in its middle, and the checksum shows it.
+        let mut next = Ok(Bytes::from(header_bytes));
+        // A read error truncates the stream, which the client detects by the checksum.
         while chunks.blocking_send(next).is_ok() {
-            let mut buffer = vec![0; CHUNK];
+            let mut buffer = vec![0; CHUNK_SIZE];
             next = match file.read(&mut buffer) {
                 Ok(0) => return,
                 Ok(read) => {
@@ -167,21 +180,21 @@ fn stream(head: Vec<u8>, mut file: File) -> Response {
     response
 }
 
-/// Removes what backups that were cut off left behind.
-pub fn sweep(dir: &Path) {
+/// Removes the temporary files of interrupted backups.
+pub fn remove_temp_backups(dir: &Path) {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) => {
-            tracing::warn!(path = %dir.display(), %error, "drafts of backups can't be looked for");
+            tracing::warn!(path = %dir.display(), %error, "cannot scan the directory for temporary backup files");
             return;
         }
     };
-    // One that can't be looked at is left for the next start.
+    // An entry that cannot be read is left for the next start.
     for entry in entries.flatten() {
         if entry
             .file_name()
             .to_str()
-            .is_some_and(|name| name.starts_with(DRAFTS))
+            .is_some_and(|name| name.starts_with(TEMP_FILE_PREFIX))
         {
             discard(&entry.path());
         }

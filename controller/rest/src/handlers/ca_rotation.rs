@@ -1,4 +1,4 @@
-//! The authority that certificates are of, and how another one takes its place.
+//! Handlers for the cluster CA and its rotation.
 
 use axum::Extension;
 use axum::Json;
@@ -7,24 +7,24 @@ use axum::response::IntoResponse;
 use stor_api::objects::{Authority, AuthorityBehind, TokenRenewed};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::ca::authorities;
-use stor_cluster::cluster::{Context, Trouble};
-use stor_cluster::security::ca_rotation::{self, BeginError, FollowError, Progress};
+use stor_catalogue::ca::trusted_cas;
+use stor_cluster::cluster::{ClusterError, Context};
+use stor_cluster::security::ca_rotation::{self, BeginError, CaSyncError, Progress};
 
 use crate::auth::authenticate;
-use crate::extract::{Manner, Nothing, Params};
+use crate::extract::{MutationOptions, NoParams, Params};
 use crate::problem::Failure;
-use crate::response::{Answer, change, done, plan};
+use crate::response::{HandlerResult, change, no_content, plan};
 
-fn shown(progress: Progress) -> Authority {
-    let behind = progress.behind.into_iter().map(|behind| AuthorityBehind {
-        object: behind.object,
-        reason: behind.why,
+fn to_api(progress: Progress) -> Authority {
+    let pending = progress.pending.into_iter().map(|pending| AuthorityBehind {
+        object: pending.object,
+        reason: pending.reason,
     });
     Authority {
         fingerprint: progress.issuing,
-        former: progress.former,
-        behind: behind.collect(),
+        former: progress.previous,
+        behind: pending.collect(),
         tokens: progress.tokens,
         tenants: progress.tenants,
     }
@@ -34,128 +34,138 @@ impl From<BeginError> for Failure {
     fn from(error: BeginError) -> Self {
         let title = error.to_string();
         match error {
-            BeginError::Trouble(trouble) | BeginError::Keep(FollowError::Trouble(trouble)) => trouble.into(),
-            BeginError::Refused(refused) => refused.into(),
-            BeginError::Away { name, .. } => Self::conflict("controller-offline", title).remedy(format!(
-                "bring it back; if it is gone for good: storctl controller remove {name}"
-            )),
-            BeginError::Overtaken => Self::conflict("state", title)
-                .remedy("see how far that one is: storctl controller rotate-authority"),
-            BeginError::Authority(_) | BeginError::Keep(FollowError::Identity(_)) => {
-                tracing::error!(error = title, "another authority can't be made");
+            BeginError::Cluster(cause) | BeginError::Store(CaSyncError::Cluster(cause)) => cause.into(),
+            BeginError::Refused(rejection) => rejection.into(),
+            BeginError::Unreachable { name, .. } => {
+                Self::conflict("controller-offline", title).remedy(format!(
+                    "bring the controller back online; if it is permanently lost: storctl controller remove \
+                 {name}"
+                ))
+            }
+            BeginError::Superseded => Self::conflict("state", title)
+                .remedy("check the progress of the other rotation: storctl controller rotate-authority"),
+            BeginError::Authority(_) | BeginError::Store(CaSyncError::Identity(_)) => {
+                tracing::error!(error = title, "cannot create a new CA");
                 Self::internal()
             }
         }
     }
 }
 
-/// The authority that certificates are of; while it takes the place of another one, who does not have a new one yet.
+/// Get the cluster CA. During a CA rotation, the response also lists the nodes and controllers without a new
+/// certificate.
 #[utoipa::path(get, path = "/api/v1/authority", operation_id = "authority_get", tag = "cluster",
     responses((status = 200, body = Authority), (status = "default", body = Problem)))]
-pub(super) async fn get(Extension(ctx): Extension<Context>, _: Params<Nothing>) -> Answer {
-    let mut look = ctx.look().await?;
-    let progress = ca_rotation::progress(ctx.cluster(), &mut look).await?;
-    Ok(Json(shown(progress)).into_response())
+pub(super) async fn get(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let progress = ca_rotation::progress(ctx.cluster(), &mut view).await?;
+    Ok(Json(to_api(progress)).into_response())
 }
 
-/// Have another authority issue all certificates from now on; the one before is believed until it is dropped.
-#[utoipa::path(post, path = "/api/v1/authority/succeed", operation_id = "authority_succeed", tag = "cluster", params(Manner),
+/// Start a CA rotation. A new CA issues all further certificates; the previous CA stays trusted until it is
+/// dropped.
+#[utoipa::path(post, path = "/api/v1/authority/succeed", operation_id = "authority_succeed", tag = "cluster", params(MutationOptions),
     responses((status = 204), (status = "default", body = Problem)))]
-pub(super) async fn succeed(Extension(ctx): Extension<Context>, Params(manner): Params<Manner>) -> Answer {
-    let mut look = ctx.look().await?;
-    let progress = ca_rotation::progress(ctx.cluster(), &mut look).await?;
-    drop(look);
-    if progress.former.is_some() {
-        // Asked again.
-        return Ok(if manner.dry_run {
+pub(super) async fn succeed(
+    Extension(ctx): Extension<Context>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let progress = ca_rotation::progress(ctx.cluster(), &mut view).await?;
+    drop(view);
+    if progress.previous.is_some() {
+        // A rotation is already in progress, so this is a repeated request.
+        return Ok(if options.dry_run {
             plan(Vec::new(), Vec::new())
         } else {
-            done()
+            no_content()
         });
     }
-    if !manner.dry_run {
+    if !options.dry_run {
         ca_rotation::begin(&ctx).await?;
-        return Ok(done());
+        return Ok(no_content());
     }
     let steps = [
-        "make a new authority, and give its key to every controller",
-        "have every controller and node get a certificate of the new authority; connections go on",
-        "go on believing the present one until `--finish`",
+        "create a new CA and distribute its key to every controller",
+        "issue a certificate from the new CA to every controller and node; connections stay open",
+        "keep trusting the current CA until `--finish`",
     ];
     let steps = steps.map(str::to_owned).to_vec();
     Ok(plan(steps, Vec::new()))
 }
 
-/// What is lost by not believing the former authority any more.
-fn lost(progress: &Progress) -> Vec<String> {
-    let behind = progress.behind.iter().map(|behind| {
-        let name = behind.object.replace('/', " ");
-        format!("{name} {}: it would have to join again", behind.why)
+/// Describes everything that stops working when the previous CA is no longer trusted.
+fn dependents(progress: &Progress) -> Vec<String> {
+    let pending = progress.pending.iter().map(|pending| {
+        let name = pending.object.replace('/', " ");
+        format!("{name} {}: it would have to join again", pending.reason)
     });
     let tokens = progress.tokens.iter().map(|name| {
         format!(
-            "token {name} names the former authority: `storctl token renew` where it is used, or make another"
+            "token {name} is pinned to the previous CA: run `storctl token renew` where it is used, or \
+             create a new token"
         )
     });
     let tenants = progress.tenants.iter().map(|name| {
-        format!("nodes of tenant {name} could not join any more: storctl tenant join-token {name}")
+        format!("nodes of tenant {name} could no longer join: run `storctl tenant join-token {name}`")
     });
-    behind.chain(tokens).chain(tenants).collect()
+    pending.chain(tokens).chain(tenants).collect()
 }
 
-/// Believe only the authority that issues certificates now.
+/// Finish a CA rotation. Only the current CA is trusted afterwards.
 #[utoipa::path(post, path = "/api/v1/authority/drop-former", operation_id = "authority_drop_former", tag = "cluster",
-    params(Manner), responses((status = 204), (status = "default", body = Problem)))]
+    params(MutationOptions), responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn drop_former(
     Extension(ctx): Extension<Context>,
-    Params(manner): Params<Manner>,
-) -> Answer {
-    let mut look = ctx.look().await?;
-    let progress = ca_rotation::progress(ctx.cluster(), &mut look).await?;
-    let known = authorities(look.rows()).await.map_err(Trouble::from)?;
-    drop(look);
-    let lost = lost(&progress);
-    if progress.former.is_some() && !lost.is_empty() && !manner.force && !manner.dry_run {
-        return Err(
-            Failure::conflict("in-use", "the former authority is still needed")
-                .because(format!("{}.", lost.join("; ")))
-                .remedy("see to these first; with --force they are given up"),
-        );
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let progress = ca_rotation::progress(ctx.cluster(), &mut view).await?;
+    let known = trusted_cas(view.rows()).await.map_err(ClusterError::from)?;
+    drop(view);
+    let affected = dependents(&progress);
+    if progress.previous.is_some() && !affected.is_empty() && !options.force && !options.dry_run {
+        return Err(Failure::conflict("in-use", "the previous CA is still needed")
+            .because(format!("{}.", affected.join("; ")))
+            .remedy("resolve these first, or use --force to finish anyway"));
     }
-    if manner.dry_run && progress.former.is_some() {
-        let mut steps = vec!["stop believing the former authority: its key is worth nothing then".to_owned()];
-        steps.extend(lost.into_iter().map(|one| format!("give this up: {one}")));
+    if options.dry_run && progress.previous.is_some() {
+        let mut steps = vec!["stop trusting the previous CA; its certificates become invalid".to_owned()];
+        steps.extend(affected.into_iter().map(|one| format!("proceed although {one}")));
         return Ok(plan(steps, Vec::new()));
     }
-    let step = "stop believing the former authority".to_owned();
-    let stays = known.into_iter().next().map(|one| one.certificate);
-    let action = Action::DropAuthority {
-        stays: stays.unwrap_or_default(),
+    let step = "stop trusting the previous CA".to_owned();
+    let current_ca = known.into_iter().next().map(|one| one.certificate);
+    let action = Action::DropPreviousCa {
+        current: current_ca.unwrap_or_default(),
     };
-    change(&ctx, manner, action, step, |_| async { Ok(done()) }).await
+    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
 }
 
-/// Know the cluster by its present authority from now on: for whoever shows the token, which stays the same but for the
-/// fingerprint at its end.
-#[utoipa::path(post, path = "/api/v1/own-token/renew", operation_id = "tokens_renew", tag = "tokens", params(Manner),
+/// Pin the caller's API token to the current CA. Only the fingerprint at the end of the token changes.
+#[utoipa::path(post, path = "/api/v1/own-token/renew", operation_id = "tokens_renew", tag = "tokens", params(MutationOptions),
     responses((status = 200, body = TokenRenewed), (status = "default", body = Problem)))]
 pub(super) async fn renew_token(
     Extension(ctx): Extension<Context>,
     headers: HeaderMap,
-    Params(manner): Params<Manner>,
-) -> Answer {
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
     let Some(id) = authenticate::token_of(&headers) else {
-        return Err(Failure::invalid("no token was shown that could be renewed"));
+        return Err(Failure::invalid(
+            "cannot renew the token: the request was not authenticated with an API token",
+        ));
     };
-    let mut look = ctx.look().await?;
-    let fingerprint = ca_rotation::present(ctx.cluster(), &mut look).await?.to_string();
-    drop(look);
+    let mut view = ctx.read_view().await?;
+    let fingerprint = ca_rotation::issuing_ca(ctx.cluster(), &mut view)
+        .await?
+        .to_string();
+    drop(view);
     let action = Action::RenewApiToken {
         id,
-        authority: fingerprint.clone(),
+        ca_fingerprint: fingerprint.clone(),
     };
-    let step = "note that the token names the cluster's present authority".to_owned();
-    change(&ctx, manner, action, step, |_| async {
+    let step = "record that the token is pinned to the current CA".to_owned();
+    change(&ctx, options, action, step, |_| async {
         Ok(Json(TokenRenewed { fingerprint }).into_response())
     })
     .await

@@ -1,11 +1,11 @@
-//! Classes.
+//! Handlers for volume classes.
 
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Class, ClassSpec, Page};
 use stor_api::problem::Problem;
-use stor_catalogue::command::ClassWish;
+use stor_catalogue::command::StoredClassSpec;
 use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::volume_create::check_replicas;
@@ -13,16 +13,19 @@ use stor_cluster::placement::DEFAULT_REPLICAS;
 use stor_cluster::status;
 
 use super::attachments::check_transport;
-use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
+use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, change, created, done, object, page};
+use crate::response::{HandlerResult, change, created, no_content, object, page};
 
-/// Classes, by name.
-#[utoipa::path(get, path = "/api/v1/classes", operation_id = "classes_list", tag = "classes", params(List),
+/// List classes, sorted by name.
+#[utoipa::path(get, path = "/api/v1/classes", operation_id = "classes_list", tag = "classes", params(ListParams),
     responses((status = 200, body = Page<Class>), (status = "default", body = Problem)))]
-pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
-    let mut look = ctx.look().await?;
-    let rows = load::classes_page(look.rows(), &list.after, list.limit() + 1).await?;
+pub(super) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let rows = load::classes_page(view.rows(), &list.after, list.limit() + 1).await?;
     Ok(page(
         rows.iter().map(status::class).collect(),
         &list,
@@ -30,34 +33,34 @@ pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Param
     ))
 }
 
-/// One class.
+/// Get a class.
 #[utoipa::path(get, path = "/api/v1/classes/{class}", operation_id = "classes_get", tag = "classes", params(("class" = String, Path)),
     responses((status = 200, body = Class), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    _: Params<Nothing>,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+    _: Params<NoParams>,
+) -> HandlerResult {
     show_class(&ctx, &name, StatusCode::OK).await
 }
 
-async fn show_class(ctx: &Context, name: &str, status: StatusCode) -> Answer {
-    let mut look = ctx.look().await?;
-    let row = load::class(look.rows(), name)
+async fn show_class(ctx: &Context, name: &str, status: StatusCode) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = load::class(view.rows(), name)
         .await?
         .ok_or_else(|| Failure::not_found(format!("class {name}")))?;
     Ok(object(status, row.revision, &status::class(&row)))
 }
 
-/// Make a class.
-#[utoipa::path(post, path = "/api/v1/classes", operation_id = "classes_create", tag = "classes", params(Manner), request_body = ClassSpec,
-    responses((status = 201, body = Class), (status = 200, body = Class, description = "It was there already"),
+/// Create a class.
+#[utoipa::path(post, path = "/api/v1/classes", operation_id = "classes_create", tag = "classes", params(MutationOptions), request_body = ClassSpec,
+    responses((status = 201, body = Class), (status = 200, body = Class, description = "The class already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
-    Params(manner): Params<Manner>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<ClassSpec>,
-) -> Answer {
+) -> HandlerResult {
     name::check(name::Kind::Class, &spec.name).map_err(Failure::invalid)?;
     if let Some(pool) = &spec.pool {
         name::check(name::Kind::Pool, pool).map_err(Failure::invalid)?;
@@ -76,39 +79,39 @@ pub(super) async fn create(
     };
     let mut tags = spec.tags;
     tags.sort();
-    let wish = ClassWish {
+    let class_spec = StoredClassSpec {
         name: spec.name.clone(),
         replicas,
         pool: spec.pool,
         tags,
         transport: spec.transport,
-        spread: spec.spread,
-        together: spec.together,
+        anti_affinity: spec.spread,
+        affinity: spec.together,
         scrub_days: spec.scrub_days,
     };
-    let step = format!("make class {}", spec.name);
-    change(&ctx, manner, Action::CreateClass(wish), step, |outcome| {
+    let step = format!("create class {}", spec.name);
+    change(&ctx, options, Action::CreateClass(class_spec), step, |outcome| {
         show_class(&ctx, &spec.name, created(&outcome))
     })
     .await
 }
 
-/// Take a class away; volumes made from it stay as they are.
-#[utoipa::path(delete, path = "/api/v1/classes/{class}", operation_id = "classes_delete", tag = "classes", params(("class" = String, Path), Manner),
+/// Delete a class. Volumes that were created from it are not changed.
+#[utoipa::path(delete, path = "/api/v1/classes/{class}", operation_id = "classes_delete", tag = "classes", params(("class" = String, Path), MutationOptions),
     responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
-) -> Answer {
-    let step = format!("take class {name} away");
+) -> HandlerResult {
+    let step = format!("delete class {name}");
     change(
         &ctx,
-        manner,
+        options,
         Action::DeleteClass { name, expect },
         step,
-        |_| async { Ok(done()) },
+        |_| async { Ok(no_content()) },
     )
     .await
 }

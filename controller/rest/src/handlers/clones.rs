@@ -1,4 +1,4 @@
-//! Volumes made of what another volume holds.
+//! Handler for cloning a volume.
 
 use axum::Extension;
 use axum::http::StatusCode;
@@ -6,50 +6,52 @@ use stor_api::name;
 use stor_api::objects::{RestoreSpec, Snapshot};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
-use stor_catalogue::command::{CloneWish, NewSnapshot};
+use stor_catalogue::command::{CloneSpec, NewSnapshot};
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::lookup::{class_of, need_volume};
-use stor_cluster::operations::restore::wish_of;
+use stor_cluster::operations::lookup::{class_of, require_volume};
+use stor_cluster::operations::restore::volume_spec;
 use stor_cluster::recovery;
 use stor_replication::ids::{Lineage, SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use super::snapshots::show_one;
-use crate::extract::{At, Body, Manner, Params};
+use super::snapshots::show_snapshot;
+use crate::extract::{Body, MutationOptions, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, change, done};
+use crate::response::{HandlerResult, change, no_content};
 
-/// Make a volume of what another one holds at this moment. A snapshot is made for it, which goes when the volume is
-/// there; until then it says how far it is, and for a minute what went wrong.
+/// Clone a volume from its current contents.
+///
+/// The clone uses a temporary snapshot, which is deleted when the new volume is ready. Until then, the
+/// snapshot shows the progress. After a failure, it shows the error for one minute.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/clone", operation_id = "volumes_clone", tag = "volumes",
-    params(("volume" = String, Path), Manner), request_body = RestoreSpec,
-    responses((status = 202, body = Snapshot, description = "Done when the new volume is not in state creating any more"),
-        (status = 204, description = "It was there already"), (status = "default", body = Problem)))]
+    params(("volume" = String, Path), MutationOptions), request_body = RestoreSpec,
+    responses((status = 202, body = Snapshot, description = "The clone has finished when the new volume leaves the state creating"),
+        (status = 204, description = "The clone already exists"), (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
-    At(volume): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(volume): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<RestoreSpec>,
-) -> Answer {
+) -> HandlerResult {
     name::check(name::Kind::Volume, &spec.name).map_err(Failure::invalid)?;
-    let mut look = ctx.look().await?;
-    let row = need_volume(&mut look, &volume).await?;
-    if let Some(why) = recovery::in_short(&row, &look.seen) {
-        return Err(Failure::behind(&row.name, &format!("It is known of it: {why}.")));
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, &volume).await?;
+    if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
+        return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
     }
-    let wish = wish_of(&spec, row.row.size, None)?;
-    class_of(&mut look, &wish).await?;
-    drop(look);
-    let of_it = name::of_clone(&spec.name);
-    let step = format!("make volume {} of what volume {volume} holds then", spec.name);
+    let wish = volume_spec(&spec, row.row.size, None)?;
+    class_of(&mut view, &wish).await?;
+    drop(view);
+    let snapshot_name = name::of_clone(&spec.name);
+    let step = format!("create volume {} as a clone of volume {volume}", spec.name);
     let action = Action::CloneVolume {
-        batch: Uuid::now_v7(),
+        group: Uuid::now_v7(),
         snapshot: NewSnapshot {
             id: SnapshotId(Uuid::now_v7()),
             volume: volume.clone(),
-            name: of_it.clone(),
+            name: snapshot_name.clone(),
         },
-        into: CloneWish {
+        into: CloneSpec {
             id: VolumeId(Uuid::now_v7()),
             name: spec.name,
             lineage: Lineage(Uuid::new_v4()),
@@ -59,14 +61,14 @@ pub(super) async fn create(
             class: wish.class,
             pool: wish.pool,
             tags: wish.tags,
-            spread: wish.spread,
-            together: wish.together,
+            anti_affinity: wish.anti_affinity,
+            affinity: wish.affinity,
         },
     };
-    change(&ctx, manner, action, step, async |_| {
-        // It may be done with by now.
-        let shown = show_one(&ctx, &volume, &of_it, StatusCode::ACCEPTED).await;
-        Ok(shown.unwrap_or_else(|_| done()))
+    change(&ctx, options, action, step, async |_| {
+        // The clone may already have finished, and its snapshot may be deleted.
+        let response = show_snapshot(&ctx, &volume, &snapshot_name, StatusCode::ACCEPTED).await;
+        Ok(response.unwrap_or_else(|_| no_content()))
     })
     .await
 }

@@ -1,4 +1,4 @@
-//! Controllers: the list, removal and transfer of leadership.
+//! Handlers for listing and removing controllers and for transferring leadership.
 
 use axum::Extension;
 use axum::Json;
@@ -10,11 +10,11 @@ use stor_cluster::cluster::https;
 use stor_cluster::cluster::{Cluster, Context};
 use stor_raft::{MemberInfo, MembershipError};
 
-use crate::extract::{At, List, Manner, Nothing, Params};
+use crate::extract::{ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, cut, done, plan};
+use crate::response::{HandlerResult, no_content, paginate, plan};
 
-/// The controllers as the leader sees them, by name.
+/// Returns the controllers as the leader sees them, sorted by name.
 pub(crate) fn controllers(cluster: &Cluster) -> Vec<Controller> {
     let applied = *cluster.raft.applied().borrow();
     let show = |member: MemberInfo| Controller {
@@ -27,7 +27,7 @@ pub(crate) fn controllers(cluster: &Cluster) -> Vec<Controller> {
             (false, true) => ControllerRole::Follower,
             (false, false) => ControllerRole::Learner,
         },
-        online: member.leader || member.heard == Some(true),
+        online: member.leader || member.reachable == Some(true),
         lag: if member.leader {
             Some(0)
         } else {
@@ -39,13 +39,16 @@ pub(crate) fn controllers(cluster: &Cluster) -> Vec<Controller> {
     controllers
 }
 
-/// All controllers.
-#[utoipa::path(get, path = "/api/v1/controllers", operation_id = "controllers_list", tag = "controllers", params(List),
+/// List controllers.
+#[utoipa::path(get, path = "/api/v1/controllers", operation_id = "controllers_list", tag = "controllers", params(ListParams),
     responses((status = 200, body = Page<Controller>), (status = "default", body = Problem)))]
-pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
-    // Only a leader that still leads knows who is there.
-    ctx.look().await?;
-    Ok(cut(
+pub(super) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    // Confirm leadership first: only the current leader knows which controllers are online.
+    ctx.read_view().await?;
+    Ok(paginate(
         controllers(ctx.cluster()),
         &list,
         |controller: &Controller| controller.name.clone(),
@@ -53,22 +56,22 @@ pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Param
 }
 
 async fn find(ctx: &Context, name: &str) -> Result<Controller, Failure> {
-    ctx.look().await?;
+    ctx.read_view().await?;
     controllers(ctx.cluster())
         .into_iter()
         .find(|controller| controller.name == name)
         .ok_or_else(|| Failure::not_found(format!("controller {name}")))
 }
 
-/// One controller.
+/// Get a controller.
 #[utoipa::path(get, path = "/api/v1/controllers/{controller}", operation_id = "controllers_get", tag = "controllers",
     params(("controller" = String, Path)),
     responses((status = 200, body = Controller), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    _: Params<Nothing>,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+    _: Params<NoParams>,
+) -> HandlerResult {
     Ok(Json(find(&ctx, &name).await?).into_response())
 }
 
@@ -76,93 +79,99 @@ impl From<MembershipError> for Failure {
     fn from(error: MembershipError) -> Self {
         match error {
             MembershipError::NotLeader { .. } => Self::no_leader(),
-            MembershipError::Refused { reason } | MembershipError::Postponed { reason } => {
+            MembershipError::Rejected { reason } | MembershipError::Postponed { reason } => {
                 Self::conflict("refused", reason)
             }
             MembershipError::Timeout { .. } | MembershipError::Stopped { .. } => {
-                Self::undecided(error.to_string())
+                Self::outcome_unknown(error.to_string())
             }
         }
     }
 }
 
-/// Answers what became of a change that was noted before it began: that it failed is noted, too.
-async fn ended(ctx: &Context, change: &str, result: Result<(), MembershipError>) -> Answer {
+/// Builds the response for a change whose start is already in the audit log. A failure is recorded there too.
+async fn finish_audited(ctx: &Context, change: &str, result: Result<(), MembershipError>) -> HandlerResult {
     match &result {
-        // The next leader gets the request, and notes it anew.
+        // After a leader change, the new leader receives the request and records it again.
         Ok(()) | Err(MembershipError::NotLeader { .. }) => {}
-        Err(error) => ctx.note_failure(change, &error.to_string()).await,
+        Err(error) => ctx.audit_failure(change, &error.to_string()).await,
     }
     result?;
-    Ok(done())
+    Ok(no_content())
 }
 
-/// Take a controller out of the cluster for good.
+/// Remove a controller from the cluster permanently.
 #[utoipa::path(delete, path = "/api/v1/controllers/{controller}", operation_id = "controllers_delete", tag = "controllers",
-    params(("controller" = String, Path), Manner),
+    params(("controller" = String, Path), MutationOptions),
     responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
     let controller = find(&ctx, &name).await?;
-    // Before the leadership moves, and before anything is noted or ends.
+    // Check this before leadership is transferred, the audit log is written or tokens are revoked.
     ctx.cluster().raft.check_removable(controller.id).await?;
-    if manner.dry_run {
+    if options.dry_run {
         let steps = vec![format!(
-            "take controller {name} out of the cluster; it can't come back under its id"
+            "remove controller {name} from the cluster; it cannot rejoin with the same id"
         )];
         return Ok(plan(steps, Vec::new()));
     }
     if controller.id == ctx.cluster().raft.me().id {
-        // A leader does not remove itself: the next one does it, when the request gets there.
-        let heirs = controllers(ctx.cluster());
-        let heir = heirs
+        // A leader does not remove itself. It transfers leadership, and the new leader handles the retried
+        // request.
+        let candidates = controllers(ctx.cluster());
+        let successor = candidates
             .iter()
             .find(|other| other.id != controller.id && other.online && other.role == ControllerRole::Follower)
-            .ok_or_else(|| Failure::conflict("refused", "no other controller is there to lead"))?;
-        ctx.cluster().raft.transfer_leader(heir.id).await?;
+            .ok_or_else(|| {
+                Failure::conflict(
+                    "refused",
+                    "no other controller is available to take over leadership",
+                )
+            })?;
+        ctx.cluster().raft.transfer_leader(successor.id).await?;
         return Err(Failure::no_leader());
     }
-    let change = format!("take controller {name} out");
-    ctx.note(&change).await?;
-    // Whoever has a token for its name could come back with it.
+    let change = format!("remove controller {name}");
+    ctx.audit(&change).await?;
+    // Revoke the join tokens for this name, which would otherwise let the controller rejoin.
     let role = "controller".to_owned();
-    if let Err(refused) = ctx.propose(Action::EndTokens { role, name }).await? {
-        ctx.note_failure(&change, &refused.to_string()).await;
-        return Err(refused.into());
+    if let Err(rejection) = ctx.propose(Action::RevokeJoinTokens { role, name }).await? {
+        ctx.audit_failure(&change, &rejection.to_string()).await;
+        return Err(rejection.into());
     }
     let removed = ctx.cluster().raft.remove_member(controller.id).await;
-    ended(&ctx, &change, removed).await
+    finish_audited(&ctx, &change, removed).await
 }
 
-/// Make a controller the leader.
+/// Transfer leadership to a controller.
 #[utoipa::path(post, path = "/api/v1/controllers/{controller}/transfer-leader", operation_id = "controllers_transfer_leader", tag = "controllers",
-    params(("controller" = String, Path), Manner),
+    params(("controller" = String, Path), MutationOptions),
     responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn transfer_leader(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
     let controller = find(&ctx, &name).await?;
-    ctx.cluster().raft.check_heir(controller.id).await?;
-    if manner.dry_run {
-        let leads = controller.role == ControllerRole::Leader;
-        let steps = if leads {
+    ctx.cluster().raft.check_transfer_target(controller.id).await?;
+    if options.dry_run {
+        let is_leader = controller.role == ControllerRole::Leader;
+        let steps = if is_leader {
             Vec::new()
         } else {
-            vec![format!("make controller {name} the leader")]
+            vec![format!("transfer leadership to controller {name}")]
         };
         return Ok(plan(steps, Vec::new()));
     }
-    // Asked again: what came before was done, or nothing is to be done.
+    // The controller already leads, possibly because of an earlier attempt of this request.
     if controller.role == ControllerRole::Leader {
-        return Ok(done());
+        return Ok(no_content());
     }
-    let change = format!("make controller {name} the leader");
-    ctx.note(&change).await?;
+    let change = format!("transfer leadership to controller {name}");
+    ctx.audit(&change).await?;
     let moved = ctx.cluster().raft.transfer_leader(controller.id).await;
-    ended(&ctx, &change, moved).await
+    finish_audited(&ctx, &change, moved).await
 }

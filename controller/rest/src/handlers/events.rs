@@ -1,4 +1,4 @@
-//! The event log.
+//! Handler for the event log.
 
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
@@ -10,33 +10,37 @@ use stor_cluster::cluster::Context;
 use stor_cluster::status;
 
 use crate::extract::Params;
-use crate::response::Answer;
+use crate::response::HandlerResult;
 
-/// Events of a page, unless the caller wants another number.
-const EVENTS: u64 = 500;
+/// Page size if the request has no `limit`.
+const DEFAULT_PAGE_SIZE: u64 = 500;
 
-/// Which events.
+/// Pagination parameters of the event list.
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
-pub(super) struct After {
-    /// Only those with a higher number.
+pub(super) struct EventParams {
+    /// Return only events with a higher sequence number.
     #[serde(default)]
     #[param(required = false)]
     after: u64,
-    /// At most this many, up to 1000.
+    /// Maximum number of events to return, up to 1000.
     #[serde(default, deserialize_with = "crate::extract::limit")]
     #[param(value_type = u64, minimum = 1, maximum = 1000, required = false)]
     limit: Option<u64>,
 }
 
-/// Events, oldest first; `?watch=1` streams them as they happen (server-sent events). The newest 10,000 are kept.
-#[utoipa::path(get, path = "/api/v1/events", operation_id = "controllers_events", tag = "cluster", params(After),
+/// List events, oldest first. `?watch=1` streams new events (server-sent events). The newest 10,000 events
+/// are kept.
+#[utoipa::path(get, path = "/api/v1/events", operation_id = "controllers_events", tag = "cluster", params(EventParams),
     responses((status = 200, body = Page<Event>), (status = "default", body = Problem)))]
-pub(super) async fn events(Extension(ctx): Extension<Context>, Params(query): Params<After>) -> Answer {
-    let limit = query.limit.unwrap_or(EVENTS);
-    let mut look = ctx.look().await?;
-    let rows = load::events(look.rows(), query.after, limit + 1).await?;
+pub(super) async fn events(
+    Extension(ctx): Extension<Context>,
+    Params(query): Params<EventParams>,
+) -> HandlerResult {
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE);
+    let mut view = ctx.read_view().await?;
+    let rows = load::events(view.rows(), query.after, limit + 1).await?;
     let mut items: Vec<Event> = rows.iter().map(status::event).collect();
     let more = items.len() as u64 > limit;
     items.truncate(usize::try_from(limit).unwrap_or(usize::MAX));

@@ -1,4 +1,4 @@
-//! Tokens to join the cluster with.
+//! Handler for join tokens, with which nodes and controllers enroll in the cluster.
 
 use axum::Extension;
 use axum::Json;
@@ -13,12 +13,12 @@ use stor_catalogue::command::NewToken;
 use stor_cluster::cluster::Context;
 use stor_pki::TokenError;
 
-use crate::extract::{Body, Manner, Params};
+use crate::extract::{Body, MutationOptions, Params};
 use crate::problem::Failure;
-use crate::response::{Answer, change};
+use crate::response::{HandlerResult, change};
 
-/// How long a token is good: whoever installs a machine has the day for it.
-const GOOD_FOR: SignedDuration = SignedDuration::from_hours(24);
+/// Validity period of a join token. One day is enough to install a machine.
+const JOIN_TOKEN_LIFETIME: SignedDuration = SignedDuration::from_hours(24);
 
 impl From<TokenError> for Failure {
     fn from(error: TokenError) -> Self {
@@ -26,42 +26,42 @@ impl From<TokenError> for Failure {
     }
 }
 
-/// Make a token with which one node or controller can join, once.
-#[utoipa::path(post, path = "/api/v1/join-tokens", operation_id = "join_tokens_create", tag = "cluster", params(Manner),
+/// Create a single-use join token for one node or controller.
+#[utoipa::path(post, path = "/api/v1/join-tokens", operation_id = "join_tokens_create", tag = "cluster", params(MutationOptions),
     request_body = JoinTokenSpec,
-    responses((status = 201, body = JoinToken, description = "The token is shown only now"),
+    responses((status = 201, body = JoinToken, description = "The token is returned only in this response"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
-    Params(manner): Params<Manner>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<JoinTokenSpec>,
-) -> Answer {
+) -> HandlerResult {
     let (kind, role) = match spec.role {
         MemberRole::Node => (name::Kind::Node, "node"),
         MemberRole::Controller => (name::Kind::Controller, "controller"),
     };
     name::check(kind, &spec.name).map_err(Failure::invalid)?;
-    let pin = ctx.cluster().papers.authority().pin();
+    let pin = ctx.cluster().credentials.authority().pin();
     let token = stor_pki::JoinToken::generate(pin)?;
-    let expires = format!("{:.3}", Timestamp::now() + GOOD_FOR);
+    let expires = format!("{:.3}", Timestamp::now() + JOIN_TOKEN_LIFETIME);
     let action = Action::AddToken(NewToken {
         id: token.id.to_string(),
         secret: token.secret.hash(),
-        authority: Some(pin.to_string()),
+        ca_fingerprint: Some(pin.to_string()),
         role: role.to_owned(),
         name: spec.name.clone(),
         expires: expires.clone(),
         tenant: None,
     });
-    let step = format!("make a token for {role} {}", spec.name);
-    change(&ctx, manner, action, step, |_| async {
-        let made = JoinToken {
+    let step = format!("create a join token for {role} {}", spec.name);
+    change(&ctx, options, action, step, |_| async {
+        let created = JoinToken {
             role: spec.role,
             name: spec.name.clone(),
             token: token.reveal(),
             expires_at: expires,
         };
-        Ok((StatusCode::CREATED, Json(made)).into_response())
+        Ok((StatusCode::CREATED, Json(created)).into_response())
     })
     .await
 }

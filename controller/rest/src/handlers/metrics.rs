@@ -1,6 +1,8 @@
-//! Metrics in Prometheus' text format. `/metrics` is for everybody and tells of the controller, the cluster's own nodes and
-//! pools, and numbers; `/api/v1/metrics` wants a token and tells of each volume. The leader alone has heard the nodes.
-//! docs/metrics.md lists them all; a test compares.
+//! Metrics in the Prometheus text format.
+//!
+//! `/metrics` is public and covers the controller, the cluster's own nodes and pools, and object counts.
+//! `/api/v1/metrics` requires a token and covers each volume. Only the leader has the nodes' reports.
+//! docs/metrics.md lists all metrics, and a test checks that list.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -14,33 +16,37 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use stor_api::objects::{ReplicaState, Volume, VolumeState};
 use stor_api::problem::Problem;
-use stor_catalogue::load::{self, Which};
-use stor_cluster::cluster::{Context, Trouble};
+use stor_catalogue::load::{self, VolumeFilter};
+use stor_cluster::cluster::{ClusterError, Context};
 use stor_cluster::status;
 
-use crate::extract::{Nothing, Params};
+use crate::extract::{NoParams, Params};
 use crate::problem::Failure;
-use crate::response::Answer;
-use crate::server::leader_proxy::Front;
+use crate::response::HandlerResult;
+use crate::server::leader_proxy::LeaderProxy;
 
-/// As long the open ones are the same for everybody.
-const FOR: Duration = Duration::from_millis(500);
-const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+/// How long the public metrics page is cached.
+const CACHE_TTL: Duration = Duration::from_millis(500);
+const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Name, kind, and what it is.
+/// The name, type and help text of a metric.
 type Metric = (&'static str, &'static str, &'static str);
 
 const IS_LEADER: Metric = (
     "stor_controller_is_leader",
     "gauge",
-    "1 on the leading controller.",
+    "1 if this controller is the leader.",
 );
 const HAS_LEADER: Metric = (
     "stor_controller_has_leader",
     "gauge",
-    "1 when a leader is heard and has a majority.",
+    "1 if this controller is in contact with a leader that has a majority.",
 );
-const TERM: Metric = ("stor_raft_terms_total", "counter", "Elections so far.");
+const TERM: Metric = (
+    "stor_raft_terms_total",
+    "counter",
+    "Current Raft term; increases with each election.",
+);
 const APPLIED: Metric = (
     "stor_raft_applied_entries_total",
     "counter",
@@ -54,94 +60,111 @@ const SESSIONS: Metric = (
 );
 const VOLUMES: Metric = ("stor_volumes", "gauge", "Volumes in the catalogue.");
 const REPLICAS: Metric = ("stor_replicas", "gauge", "Replicas in the catalogue.");
-const LAST_EVENT: Metric = ("stor_events_total", "counter", "Number of the newest event.");
-const ANSWERS: Metric = (
+const LAST_EVENT: Metric = (
+    "stor_events_total",
+    "counter",
+    "Sequence number of the newest event.",
+);
+const RESPONSES: Metric = (
     "stor_api_answers_total",
     "counter",
-    "Answers of this controller's API, by class of status.",
+    "API responses sent by this controller, by HTTP status class.",
 );
 const NODE_ONLINE: Metric = (
     "stor_node_online",
     "gauge",
-    "Leader only: 1 while the node's satellite is heard.",
+    "Leader only: 1 if the node's satellite is online.",
 );
 const POOL_CAPACITY: Metric = (
     "stor_pool_capacity_bytes",
     "gauge",
-    "Leader only: size of the pool.",
+    "Leader only: capacity of the pool.",
 );
-const POOL_FREE: Metric = ("stor_pool_free_bytes", "gauge", "Leader only: room in the pool.");
+const POOL_FREE: Metric = (
+    "stor_pool_free_bytes",
+    "gauge",
+    "Leader only: free space in the pool.",
+);
 const POOL_USABLE: Metric = (
     "stor_pool_usable",
     "gauge",
-    "Leader only: 1 while the pool's node finds nothing wrong with it.",
+    "Leader only: 1 if the pool's node reports no error for the pool.",
 );
 const METADATA_CAPACITY: Metric = (
     "stor_pool_metadata_capacity_bytes",
     "gauge",
-    "Leader only: size of a thin pool's metadata.",
+    "Leader only: metadata capacity of a thin pool.",
 );
 const METADATA_USED: Metric = (
     "stor_pool_metadata_used_bytes",
     "gauge",
-    "Leader only: what is used of a thin pool's metadata.",
+    "Leader only: used metadata space of a thin pool.",
 );
-const VOLUMES_IN: Metric = ("stor_volumes_in_state", "gauge", "Leader only: volumes by state.");
-const SYNCING: Metric = (
+const VOLUMES_IN_STATE: Metric = ("stor_volumes_in_state", "gauge", "Leader only: volumes by state.");
+const RESYNC_REMAINING: Metric = (
     "stor_resync_left_bytes",
     "gauge",
-    "Leader only: what is still to be copied to replicas that are not in sync.",
+    "Leader only: bytes that remain to be copied to out-of-sync replicas.",
 );
-const OF_VOLUME: [Metric; 12] = [
-    ("stor_volume_size_bytes", "gauge", "Size."),
+const VOLUME_METRICS: [Metric; 12] = [
+    ("stor_volume_size_bytes", "gauge", "Size of the volume."),
     (
         "stor_volume_allocated_bytes",
         "gauge",
-        "What its replicas take, all together.",
+        "Space allocated by all replicas of the volume together.",
     ),
-    ("stor_volume_replicas", "gauge", "Replicas."),
-    ("stor_volume_in_sync_replicas", "gauge", "Replicas in sync."),
+    ("stor_volume_replicas", "gauge", "Number of replicas."),
+    (
+        "stor_volume_in_sync_replicas",
+        "gauge",
+        "Number of in-sync replicas.",
+    ),
     (
         "stor_volume_healthy",
         "gauge",
-        "1 while every replica is in sync and reached.",
+        "1 if every replica is in sync and online.",
     ),
-    ("stor_volume_attached", "gauge", "1 while a node uses it."),
+    (
+        "stor_volume_attached",
+        "gauge",
+        "1 if the volume is attached to a node.",
+    ),
     (
         "stor_volume_resync_left_bytes",
         "gauge",
-        "What is still to be copied to its replicas.",
+        "Bytes that remain to be copied to the volume's replicas.",
     ),
     (
         "stor_volume_reads_total",
         "counter",
-        "Reads since its engine started.",
+        "Read requests since the volume's engine started.",
     ),
     ("stor_volume_read_bytes_total", "counter", "Bytes read."),
-    ("stor_volume_writes_total", "counter", "Writes."),
+    ("stor_volume_writes_total", "counter", "Write requests."),
     ("stor_volume_written_bytes_total", "counter", "Bytes written."),
-    ("stor_volume_flushes_total", "counter", "Flushes."),
+    ("stor_volume_flushes_total", "counter", "Flush requests."),
 ];
-/// How long snapshots held a volume's writes: the last time, at the 99th percentile, and at most.
-const HELD: [Metric; 3] = [
+/// How long snapshots paused a volume's writes: the last pause, the 99th percentile and the maximum.
+const WRITE_PAUSES: [Metric; 3] = [
     (
         "stor_volume_held_last_seconds",
         "gauge",
-        "How long writes were held for the last snapshot.",
+        "How long writes were paused for the last snapshot.",
     ),
     (
         "stor_volume_held_p99_seconds",
         "gauge",
-        "How long writes were held for snapshots, at the 99th percentile of the last 128.",
+        "99th percentile of the write pauses for the last 128 snapshots.",
     ),
     (
         "stor_volume_held_longest_seconds",
         "gauge",
-        "How long writes were held for a snapshot at most, since its engine started.",
+        "Longest write pause for a snapshot since the volume's engine started.",
     ),
 ];
 
-/// Names of release 0.1.0 that break the Prometheus conventions, each with its successor. Both are served.
+/// Metric names of release 0.1.0 that break the Prometheus conventions, keyed by their replacement. Both
+/// names are served.
 const ALIASES: [(&str, Metric); 6] = [
     (
         TERM.0,
@@ -160,7 +183,7 @@ const ALIASES: [(&str, Metric); 6] = [
         ("stor_last_event", "counter", "Alias of stor_events_total."),
     ),
     (
-        HELD[0].0,
+        WRITE_PAUSES[0].0,
         (
             "stor_volume_held_last_microseconds",
             "gauge",
@@ -168,7 +191,7 @@ const ALIASES: [(&str, Metric); 6] = [
         ),
     ),
     (
-        HELD[1].0,
+        WRITE_PAUSES[1].0,
         (
             "stor_volume_held_p99_microseconds",
             "gauge",
@@ -176,7 +199,7 @@ const ALIASES: [(&str, Metric); 6] = [
         ),
     ),
     (
-        HELD[2].0,
+        WRITE_PAUSES[2].0,
         (
             "stor_volume_held_longest_microseconds",
             "gauge",
@@ -185,7 +208,7 @@ const ALIASES: [(&str, Metric); 6] = [
     ),
 ];
 
-/// Every state has a series, also while no volume is in it.
+/// All volume states. Each has a series, even if no volume is in that state.
 const STATES: [VolumeState; 8] = [
     VolumeState::Creating,
     VolumeState::Healthy,
@@ -197,7 +220,7 @@ const STATES: [VolumeState; 8] = [
     VolumeState::Deleting,
 ];
 
-/// Lines by metric, as the format wants them.
+/// A metrics page under construction. Samples are grouped by metric, as the text format requires.
 #[derive(Default)]
 struct Page(BTreeMap<&'static str, (Metric, String)>);
 
@@ -207,7 +230,7 @@ impl Page {
         self.put_alias(metric, labels, value);
     }
 
-    /// Adds a duration in seconds. Its alias has microseconds.
+    /// Adds a duration in seconds, and in microseconds under its alias.
     fn put_duration(&mut self, metric: Metric, labels: &[(&str, &str)], microseconds: u64) {
         let seconds = format_args!("{}.{:06}", microseconds / 1_000_000, microseconds % 1_000_000);
         self.sample(metric, labels, seconds);
@@ -244,7 +267,8 @@ impl Page {
     }
 }
 
-/// As the format has it; nodes say what their pools are called.
+/// Escapes a label value for the text format. Pool names come from node reports and may contain any
+/// character.
 fn escaped(value: &str) -> String {
     value
         .replace('\\', "\\\\")
@@ -252,39 +276,39 @@ fn escaped(value: &str) -> String {
         .replace('\n', "\\n")
 }
 
-fn answered(text: Bytes) -> Response {
-    ([(header::CONTENT_TYPE, TEXT)], text).into_response()
+fn text_response(text: Bytes) -> Response {
+    ([(header::CONTENT_TYPE, PROMETHEUS_CONTENT_TYPE)], text).into_response()
 }
 
-/// Prometheus text format.
+/// Get the controller and cluster metrics in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", operation_id = "controller_metrics", tag = "controller",
     responses((status = 200, body = String, content_type = "text/plain"),
         (status = "default", body = Problem)))]
-pub(super) async fn of_controller(State(front): State<Arc<Front>>) -> Result<Response, Failure> {
-    // For all who ask at the same time: anybody may, as often as he likes.
-    let mut last = front.metrics.lock().await;
+pub(super) async fn of_controller(State(proxy): State<Arc<LeaderProxy>>) -> Result<Response, Failure> {
+    // The endpoint is public and can be scraped at any rate, so concurrent requests share one cached page.
+    let mut last = proxy.metrics.lock().await;
     let text = match last.as_ref() {
-        Some((at, text)) if at.elapsed() < FOR => text.clone(),
+        Some((at, text)) if at.elapsed() < CACHE_TTL => text.clone(),
         _ => {
-            let text = Bytes::from(gather(&front).await?.text());
+            let text = Bytes::from(gather(&proxy).await?.text());
             *last = Some((Instant::now(), text.clone()));
             text
         }
     };
     drop(last);
-    Ok(answered(text))
+    Ok(text_response(text))
 }
 
-async fn gather(front: &Front) -> Result<Page, Trouble> {
-    let cluster = &front.cluster;
+async fn gather(proxy: &LeaderProxy) -> Result<Page, ClusterError> {
+    let cluster = &proxy.cluster;
     let leadership = cluster.raft.leadership().borrow().clone();
     let applied = *cluster.raft.applied().borrow();
-    let mut look = cluster.look_local().await?;
-    let (volumes, replicas) = load::counts(look.rows()).await?;
-    let event = load::last_event(look.rows()).await?;
+    let mut view = cluster.local_read_view().await?;
+    let (volumes, replicas) = load::counts(view.rows()).await?;
+    let event = load::last_event(view.rows()).await?;
     let mut page = Page::default();
     page.put(IS_LEADER, &[], u64::from(leadership.is_self));
-    page.put(HAS_LEADER, &[], u64::from(cluster.raft.is_led()));
+    page.put(HAS_LEADER, &[], u64::from(cluster.raft.has_live_leader()));
     page.put(TERM, &[], leadership.term);
     page.put(APPLIED, &[], applied);
     page.put(CONTROLLERS, &[], cluster.raft.members().len() as u64);
@@ -292,25 +316,32 @@ async fn gather(front: &Front) -> Result<Page, Trouble> {
     page.put(VOLUMES, &[], volumes);
     page.put(REPLICAS, &[], replicas);
     page.put(LAST_EVENT, &[], event);
-    for (class, count) in front.answers.counts() {
-        page.put(ANSWERS, &[("status", class)], count);
+    for (class, count) in proxy.response_counts.counts() {
+        page.put(RESPONSES, &[("status", class)], count);
     }
     if !leadership.is_self {
         return Ok(page);
     }
-    let nodes = load::nodes(look.rows()).await?;
-    // The nodes come from the catalogue, because a new leader never hears from one that is down. Everybody may read
-    // this page, so the nodes of tenants are left out.
+    let nodes = load::nodes(view.rows()).await?;
+    // List the nodes from the catalogue, because a new leader has no report from a node that is down. This
+    // page is public, so the nodes of tenants are omitted.
     for row in nodes.iter().filter(|row| row.tenant.is_none()) {
         let node = row.name.as_str();
-        // Right after an election, the satellites that were online have not connected yet.
-        let is_expected = row.online == Some(true) && look.seen.last(node).is_none() && !cluster.settled();
+        // Right after an election, the satellites that were online have not reconnected yet.
+        let is_expected = row.online == Some(true)
+            && view.observations.last(node).is_none()
+            && !cluster.grace_period_over();
         page.put(
             NODE_ONLINE,
             &[("node", node)],
-            u64::from(look.seen.online(node) || is_expected),
+            u64::from(view.observations.online(node) || is_expected),
         );
-        for (pool, report) in look.seen.last(node).iter().flat_map(|heard| &heard.pools) {
+        for (pool, report) in view
+            .observations
+            .last(node)
+            .iter()
+            .flat_map(|node_report| &node_report.pools)
+        {
             let labels = [("node", node), ("pool", pool.as_str())];
             page.put(POOL_CAPACITY, &labels, report.capacity_bytes);
             page.put(POOL_FREE, &labels, report.free_bytes);
@@ -321,45 +352,45 @@ async fn gather(front: &Front) -> Result<Page, Trouble> {
             }
         }
     }
-    let rows = load::volumes_which(look.rows(), Which::All).await?;
-    let mut states = BTreeMap::from(STATES.map(|state| (status::volume_word(state), 0_u64)));
-    let mut left = 0;
+    let rows = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
+    let mut states = BTreeMap::from(STATES.map(|state| (status::volume_state_name(state), 0_u64)));
+    let mut remaining = 0;
     for row in &rows {
-        let volume = status::volume(row, &look.seen);
-        *states.entry(status::volume_word(volume.state)).or_default() += 1;
-        left += still_to_copy(&volume);
+        let volume = status::volume(row, &view.observations);
+        *states.entry(status::volume_state_name(volume.state)).or_default() += 1;
+        remaining += resync_remaining(&volume);
     }
     for (state, count) in &states {
-        page.put(VOLUMES_IN, &[("state", state)], *count);
+        page.put(VOLUMES_IN_STATE, &[("state", state)], *count);
     }
-    page.put(SYNCING, &[], left);
+    page.put(RESYNC_REMAINING, &[], remaining);
     Ok(page)
 }
 
-fn still_to_copy(volume: &Volume) -> u64 {
-    let left = volume
+fn resync_remaining(volume: &Volume) -> u64 {
+    let remaining = volume
         .replicas
         .iter()
         .filter_map(|replica| replica.resync_left_bytes);
-    left.sum()
+    remaining.sum()
 }
 
-/// Metrics of each volume that whoever asks may see, in Prometheus' text format.
+/// Get the metrics of each volume that the caller can access, in the Prometheus text format.
 #[utoipa::path(get, path = "/api/v1/metrics", operation_id = "volumes_metrics", tag = "volumes",
     responses((status = 200, body = String, content_type = "text/plain"),
         (status = "default", body = Problem)))]
-pub(super) async fn of_volumes(Extension(ctx): Extension<Context>, _: Params<Nothing>) -> Answer {
-    let mut look = ctx.look().await?;
-    let mut rows = load::volumes_which(look.rows(), Which::All).await?;
-    rows.retain(|row| look.may_see(row.wish.tenant.as_ref()));
+pub(super) async fn of_volumes(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let mut rows = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
+    rows.retain(|row| view.may_see(row.spec.tenant.as_ref()));
     let mut page = Page::default();
     for row in &rows {
-        let volume = status::volume(row, &look.seen);
+        let volume = status::volume(row, &view.observations);
         let mut labels = vec![("volume", volume.name.as_str())];
         if let Some(tenant) = &volume.tenant {
             labels.push(("tenant", tenant));
         }
-        for (metric, value) in OF_VOLUME.into_iter().zip(values(&volume)) {
+        for (metric, value) in VOLUME_METRICS.into_iter().zip(values(&volume)) {
             page.put(metric, &labels, value);
         }
         let counters = volume
@@ -367,25 +398,29 @@ pub(super) async fn of_volumes(Extension(ctx): Extension<Context>, _: Params<Not
             .first()
             .map(|first| first.counters)
             .unwrap_or_default();
-        let held = [
+        let pauses = [
             counters.held_last_us,
             counters.held_p99_us,
             counters.held_longest_us,
         ];
-        for (metric, microseconds) in HELD.into_iter().zip(held) {
+        for (metric, microseconds) in WRITE_PAUSES.into_iter().zip(pauses) {
             page.put_duration(metric, &labels, microseconds);
         }
     }
-    Ok(answered(page.text().into()))
+    Ok(text_response(page.text().into()))
 }
 
-/// In the order of [`OF_VOLUME`].
+/// Returns the values of a volume's metrics, in the order of [`VOLUME_METRICS`].
 fn values(volume: &Volume) -> [u64; 12] {
-    let count = |is: fn(&stor_api::objects::Replica) -> bool| {
-        volume.replicas.iter().filter(|replica| is(replica)).count() as u64
+    let count = |predicate: fn(&stor_api::objects::Replica) -> bool| {
+        volume
+            .replicas
+            .iter()
+            .filter(|replica| predicate(replica))
+            .count() as u64
     };
     let replicas = volume.replicas.len() as u64;
-    let well = count(|replica| replica.state == ReplicaState::InSync);
+    let healthy = count(|replica| replica.state == ReplicaState::InSync);
     let attachment = volume.attachments.first();
     let counters = attachment
         .map(|attachment| attachment.counters)
@@ -399,9 +434,9 @@ fn values(volume: &Volume) -> [u64; 12] {
             .sum(),
         replicas,
         count(|replica| replica.in_sync),
-        u64::from(well == replicas && replicas > 0),
+        u64::from(healthy == replicas && replicas > 0),
         u64::from(attachment.is_some()),
-        still_to_copy(volume),
+        resync_remaining(volume),
         counters.reads,
         counters.read_bytes,
         counters.writes,
@@ -416,7 +451,7 @@ mod tests {
 
     use super::*;
 
-    const OPEN: [Metric; 18] = [
+    const PUBLIC_METRICS: [Metric; 18] = [
         IS_LEADER,
         HAS_LEADER,
         TERM,
@@ -426,44 +461,44 @@ mod tests {
         VOLUMES,
         REPLICAS,
         LAST_EVENT,
-        ANSWERS,
+        RESPONSES,
         NODE_ONLINE,
         POOL_CAPACITY,
         POOL_FREE,
         POOL_USABLE,
         METADATA_CAPACITY,
         METADATA_USED,
-        VOLUMES_IN,
-        SYNCING,
+        VOLUMES_IN_STATE,
+        RESYNC_REMAINING,
     ];
 
     #[test]
-    fn the_documentation_lists_them_all_and_no_others() {
+    fn documentation_lists_exactly_the_exported_metrics() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
         let text = std::fs::read_to_string(path).unwrap();
-        let told: BTreeSet<&str> = text
+        let documented: BTreeSet<&str> = text
             .lines()
             .filter_map(|line| line.strip_prefix("| `stor_")?.split('`').next())
             .collect();
-        let all = OPEN.iter().chain(&OF_VOLUME).chain(&HELD);
+        let all = PUBLIC_METRICS.iter().chain(&VOLUME_METRICS).chain(&WRITE_PAUSES);
         let all = all.chain(ALIASES.iter().map(|(_, alias)| alias));
-        let made: BTreeSet<&str> = all.map(|metric| metric.0.trim_start_matches("stor_")).collect();
-        assert_eq!(told, made);
+        let exported: BTreeSet<&str> = all.map(|metric| metric.0.trim_start_matches("stor_")).collect();
+        assert_eq!(documented, exported);
     }
 
     #[test]
     fn names_follow_the_prometheus_conventions() {
-        for (name, kind, _) in OPEN.iter().chain(&OF_VOLUME).chain(&HELD) {
+        for (name, kind, _) in PUBLIC_METRICS.iter().chain(&VOLUME_METRICS).chain(&WRITE_PAUSES) {
             assert_eq!(name.ends_with("_total"), *kind == "counter", "{name}");
             assert!(!name.contains("microseconds"), "{name}");
         }
     }
 
     #[test]
-    fn an_alias_has_the_same_value_in_its_own_unit() {
+    fn alias_has_the_same_value_in_its_own_unit() {
         let mut page = Page::default();
         page.put(TERM, &[], 7);
-        page.put_duration(HELD[0], &[("volume", "db1")], 2_000_450);
+        page.put_duration(WRITE_PAUSES[0], &[("volume", "db1")], 2_000_450);
         let text = page.text();
         let samples: Vec<_> = text.lines().filter(|line| !line.starts_with('#')).collect();
         let expected = [
@@ -476,13 +511,16 @@ mod tests {
     }
 
     #[test]
-    fn every_state_of_the_api_has_a_series() {
+    fn every_volume_state_has_a_series() {
         let schema = serde_json::to_value(<VolumeState as utoipa::PartialSchema>::schema()).unwrap();
-        assert_eq!(schema["enum"], serde_json::json!(STATES.map(status::volume_word)));
+        assert_eq!(
+            schema["enum"],
+            serde_json::json!(STATES.map(status::volume_state_name))
+        );
     }
 
     #[test]
-    fn one_head_for_each_and_no_label_breaks_out() {
+    fn metrics_have_one_header_and_escaped_labels() {
         let mut page = Page::default();
         page.put(NODE_ONLINE, &[("node", "s1")], 1);
         page.put(POOL_FREE, &[("node", "s1"), ("pool", "a\"} 1\nevil")], 2);

@@ -1,4 +1,4 @@
-//! One handler for each operation of the API, and the table of routes. Add a new operation to `documented`.
+//! The handlers of all API operations, and the route table. Add a new operation to [`leader_routes`].
 
 mod attachments;
 pub(crate) mod backup;
@@ -43,25 +43,27 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::auth::authorize;
-use crate::server::leader_proxy::Front;
+use crate::server::leader_proxy::LeaderProxy;
 
-/// What proves who asks, as the document names it; with the role that is needed.
-const TOKEN: &str = "token";
+/// Name of the security scheme in the OpenAPI document. Each operation lists its required roles under this
+/// name.
+const SECURITY_SCHEME: &str = "token";
 
 #[derive(OpenApi)]
 #[openapi(
     components(schemas(Plan)),
     info(
         title = "Stor",
-        description = "Replicated block storage. Sizes are bytes, times RFC 3339 in UTC. Creates are idempotent by \
-        name, every request may be repeated. Failures are application/problem+json. `?watch=1` on any GET \
-        streams the answer whenever it changes (server-sent events)."
+        description = "Replicated block storage. Sizes are in bytes, and times are RFC 3339 in UTC. Create requests \
+             are idempotent by name, and every request is safe to retry. Errors are returned as \
+             application/problem+json. With `?watch=1`, any GET streams a new response whenever the result \
+             changes (server-sent events)."
     )
 )]
 struct Document;
 
-/// The handlers of everything that the leader answers, and their OpenAPI document.
-pub(crate) fn documented() -> OpenApiRouter {
+/// Returns the routes that the leader handles, with their OpenAPI document.
+pub(crate) fn leader_routes() -> OpenApiRouter {
     OpenApiRouter::with_openapi(Document::openapi())
         .routes(routes!(nodes::list, nodes::create))
         .routes(routes!(nodes::get, nodes::set, nodes::delete))
@@ -123,8 +125,8 @@ pub(crate) fn documented() -> OpenApiRouter {
         .routes(routes!(events::events))
 }
 
-/// The handlers of what a controller answers by itself, and their OpenAPI document.
-pub(crate) fn own() -> OpenApiRouter<Arc<Front>> {
+/// Returns the routes that every controller handles locally, with their OpenAPI document.
+pub(crate) fn local_routes() -> OpenApiRouter<Arc<LeaderProxy>> {
     OpenApiRouter::new()
         .routes(routes!(probes::alive))
         .routes(routes!(probes::ready))
@@ -134,29 +136,30 @@ pub(crate) fn own() -> OpenApiRouter<Arc<Front>> {
         .routes(routes!(backup::download))
 }
 
-/// The OpenAPI document: of everything that is served on the API's address.
+/// Returns the OpenAPI document of all routes on the API address.
 pub fn openapi() -> utoipa::openapi::OpenApi {
-    let mut document = documented().into_openapi();
-    document.merge(own().into_openapi());
+    let mut document = leader_routes().into_openapi();
+    document.merge(local_routes().into_openapi());
     for path in document.paths.paths.values_mut() {
         let operations = [&mut path.get, &mut path.post, &mut path.patch, &mut path.delete];
         for operation in operations.into_iter().flatten() {
-            fail_by_problem(operation);
+            set_problem_content_type(operation);
             let name = operation.operation_id.as_deref().unwrap_or_default();
-            operation.security =
-                authorize::told(name).map(|roles| vec![SecurityRequirement::new(TOKEN, roles)]);
+            operation.security = authorize::documented_roles(name)
+                .map(|roles| vec![SecurityRequirement::new(SECURITY_SCHEME, roles)]);
         }
     }
     let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
     let components = document.components.get_or_insert_default();
     components
         .security_schemes
-        .insert(TOKEN.to_owned(), RefOr::T(bearer));
+        .insert(SECURITY_SCHEME.to_owned(), RefOr::T(bearer));
     document
 }
 
-/// Failures have a content type of their own, which the attributes of the handlers need not repeat.
-fn fail_by_problem(operation: &mut Operation) {
+/// Sets the problem content type on an operation's error response, so that the handler attributes need not
+/// repeat it.
+fn set_problem_content_type(operation: &mut Operation) {
     if let Some(RefOr::T(failed)) = operation.responses.responses.get_mut("default")
         && let Some(content) = failed.content.shift_remove("application/json")
     {

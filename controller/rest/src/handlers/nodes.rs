@@ -1,4 +1,4 @@
-//! Nodes and their disks.
+//! Handlers for nodes and their disks.
 
 use std::collections::BTreeMap;
 
@@ -7,64 +7,77 @@ use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Disk, Node, NodeKind, NodeSpec, NodeUpdate, Page};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{self, NodeWish};
+use stor_catalogue::command::{self, StoredNodeSpec};
 use stor_catalogue::feature_version::FAULT_RECOVERY;
 use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::status;
 
-use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
+use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, change, created, cut, done, object, page};
+use crate::response::{HandlerResult, change, created, no_content, object, page, paginate};
 
-/// All nodes, by name.
-#[utoipa::path(get, path = "/api/v1/nodes", operation_id = "nodes_list", tag = "nodes", params(List),
+/// List nodes, sorted by name.
+#[utoipa::path(get, path = "/api/v1/nodes", operation_id = "nodes_list", tag = "nodes", params(ListParams),
     responses((status = 200, body = Page<Node>), (status = "default", body = Problem)))]
-pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
-    let mut look = ctx.look().await?;
-    if look.tenant().is_some() {
-        let mut rows = load::nodes(look.rows()).await?;
-        rows.retain(|row| look.may_see(row.tenant.as_ref()));
-        let nodes = rows.iter().map(|row| status::node(row, &look.seen)).collect();
-        return Ok(cut(nodes, &list, |node: &Node| node.name.clone()));
+pub(super) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    if view.tenant().is_some() {
+        let mut rows = load::nodes(view.rows()).await?;
+        rows.retain(|row| view.may_see(row.tenant.as_ref()));
+        let nodes = rows
+            .iter()
+            .map(|row| status::node(row, &view.observations))
+            .collect();
+        return Ok(paginate(nodes, &list, |node: &Node| node.name.clone()));
     }
-    let rows = load::nodes_page(look.rows(), &list.after, list.limit() + 1).await?;
-    let nodes = rows.iter().map(|row| status::node(row, &look.seen)).collect();
+    let rows = load::nodes_page(view.rows(), &list.after, list.limit() + 1).await?;
+    let nodes = rows
+        .iter()
+        .map(|row| status::node(row, &view.observations))
+        .collect();
     Ok(page(nodes, &list, |node: &Node| node.name.clone()))
 }
 
-/// One node.
+/// Get a node.
 #[utoipa::path(get, path = "/api/v1/nodes/{node}", operation_id = "nodes_get", tag = "nodes", params(("node" = String, Path)),
     responses((status = 200, body = Node), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    _: Params<Nothing>,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+    _: Params<NoParams>,
+) -> HandlerResult {
     show_node(&ctx, &name, StatusCode::OK).await
 }
 
-pub(super) async fn show_node(ctx: &Context, name: &str, status: StatusCode) -> Answer {
-    let mut look = ctx.look().await?;
-    let row = load::node(look.rows(), name)
+pub(super) async fn show_node(ctx: &Context, name: &str, status: StatusCode) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = load::node(view.rows(), name)
         .await?
-        .filter(|row| look.may_see(row.tenant.as_ref()))
+        .filter(|row| view.may_see(row.tenant.as_ref()))
         .ok_or_else(|| Failure::not_found(format!("node {name}")))?;
-    Ok(object(status, row.revision, &status::node(&row, &look.seen)))
+    Ok(object(
+        status,
+        row.revision,
+        &status::node(&row, &view.observations),
+    ))
 }
 
 /// Register a node.
-#[utoipa::path(post, path = "/api/v1/nodes", operation_id = "nodes_create", tag = "nodes", params(Manner), request_body = NodeSpec,
-    responses((status = 201, body = Node), (status = 200, body = Node, description = "It was registered already"),
+#[utoipa::path(post, path = "/api/v1/nodes", operation_id = "nodes_create", tag = "nodes", params(MutationOptions), request_body = NodeSpec,
+    responses((status = 201, body = Node), (status = 200, body = Node, description = "The node is already registered"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
-    Params(manner): Params<Manner>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<NodeSpec>,
-) -> Answer {
+) -> HandlerResult {
     name::check(name::Kind::Node, &spec.name).map_err(Failure::invalid)?;
     let properties = node_properties(&spec.properties)?;
-    let wish = NodeWish {
+    let node_spec = StoredNodeSpec {
         name: spec.name.clone(),
         address: node_host(&spec.address)?,
         kind: match spec.kind {
@@ -77,8 +90,8 @@ pub(super) async fn create(
             .collect(),
         tenant: spec.tenant,
     };
-    let step = format!("register node {} at {}", wish.name, wish.address);
-    change(&ctx, manner, Action::RegisterNode(wish), step, |outcome| {
+    let step = format!("register node {} at {}", node_spec.name, node_spec.address);
+    change(&ctx, options, Action::RegisterNode(node_spec), step, |outcome| {
         show_node(&ctx, &spec.name, created(&outcome))
     })
     .await
@@ -100,22 +113,22 @@ fn node_properties(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, 
 }
 
 /// Change a node's address or properties.
-#[utoipa::path(patch, path = "/api/v1/nodes/{node}", operation_id = "nodes_set", tag = "nodes", params(("node" = String, Path), Manner),
+#[utoipa::path(patch, path = "/api/v1/nodes/{node}", operation_id = "nodes_set", tag = "nodes", params(("node" = String, Path), MutationOptions),
     request_body = NodeUpdate, responses((status = 200, body = Node), (status = "default", body = Problem)))]
 pub(super) async fn set(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
-    Body(wanted): Body<NodeUpdate>,
-) -> Answer {
-    let properties = node_properties(&wanted.properties)?;
-    let address = wanted.address.as_deref().map(node_host).transpose()?;
+    Body(update): Body<NodeUpdate>,
+) -> HandlerResult {
+    let properties = node_properties(&update.properties)?;
+    let address = update.address.as_deref().map(node_host).transpose()?;
     let count = properties.len();
     let mut step = format!("set {count} properties of node {name}");
     if let Some(address) = &address {
-        if load::level(ctx.look().await?.rows()).await? < FAULT_RECOVERY {
-            let title = "the address of a node can't be changed while a controller runs an older version";
+        if load::feature_version(ctx.read_view().await?.rows()).await? < FAULT_RECOVERY {
+            let title = "cannot change the address of a node while a controller runs an older version";
             return Err(Failure::conflict("state", title).remedy("upgrade all controllers first"));
         }
         step = match count {
@@ -129,28 +142,28 @@ pub(super) async fn set(
         properties,
         address,
     };
-    change(&ctx, manner, action, step, |_| {
+    change(&ctx, options, action, step, |_| {
         show_node(&ctx, &name, StatusCode::OK)
     })
     .await
 }
 
-/// Forget a node that holds nothing; with `force` also its pools without replicas, and what it still has to remove of
-/// deleted volumes.
-#[utoipa::path(delete, path = "/api/v1/nodes/{node}", operation_id = "nodes_delete", tag = "nodes", params(("node" = String, Path), Manner),
+/// Delete an empty node. With `force`, an offline node is deleted together with its empty pools and its
+/// pending cleanup of deleted volumes.
+#[utoipa::path(delete, path = "/api/v1/nodes/{node}", operation_id = "nodes_delete", tag = "nodes", params(("node" = String, Path), MutationOptions),
     responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
-) -> Answer {
-    let step = format!("forget node {name}");
-    // Force is for nodes that are gone. One that is there can do its work, and be asked about.
-    let force = manner.force && !ctx.look().await?.end().online(&name);
+) -> HandlerResult {
+    let step = format!("delete node {name}");
+    // Force applies only to offline nodes. An online node can finish its cleanup and report the result.
+    let force = options.force && !ctx.read_view().await?.end().online(&name);
     change(
         &ctx,
-        manner,
+        options,
         Action::DeleteNode {
             name: name.clone(),
             expect,
@@ -160,24 +173,27 @@ pub(super) async fn delete(
         |_| async {
             ctx.cluster().sessions.close(&name);
             ctx.cluster().observed.forget(&name);
-            Ok(done())
+            Ok(no_content())
         },
     )
     .await
 }
 
-/// Block devices of the nodes that are online.
-#[utoipa::path(get, path = "/api/v1/disks", operation_id = "nodes_disks", tag = "nodes", params(List),
+/// List the block devices of the online nodes.
+#[utoipa::path(get, path = "/api/v1/disks", operation_id = "nodes_disks", tag = "nodes", params(ListParams),
     responses((status = 200, body = Page<Disk>), (status = "default", body = Problem)))]
-pub(super) async fn disks(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
-    let mut look = ctx.look().await?;
+pub(super) async fn disks(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
     if let Some(node) = &list.node
-        && load::node(look.rows(), node).await?.is_none()
+        && load::node(view.rows(), node).await?.is_none()
     {
         return Err(Failure::not_found(format!("node {node}")));
     }
-    let disks = status::disks(&look.seen, list.node.as_deref());
-    Ok(cut(disks, &list, |disk: &Disk| {
+    let disks = status::disks(&view.observations, list.node.as_deref());
+    Ok(paginate(disks, &list, |disk: &Disk| {
         format!("{} {}", disk.node, disk.path)
     }))
 }

@@ -1,7 +1,8 @@
-//! Where a new pool is to be: the three ways to say it, and whether the disks named may be taken.
+//! Validation of a new pool's backing storage: a directory, an existing LVM thin pool, or disks that must be
+//! free or confirmed for wiping.
 
 use stor_api::objects::PoolSpec;
-use stor_catalogue::command::{Consent, Device, DiskIdentity, PoolKind, PoolWish};
+use stor_catalogue::command::{Device, DiskIdentity, PoolKind, StoredPoolSpec, WipeConfirmation};
 use stor_catalogue::load;
 use stor_cluster::cluster::Context;
 use stor_cluster::status;
@@ -9,63 +10,69 @@ use stor_proto::satellite::Disk;
 
 use crate::problem::Failure;
 
-/// Disks of one pool; LVM could do more.
-const MOST_DEVICES: usize = 64;
-/// Bytes of a volume group's and a thin pool's name, hyphens counted twice: with the name of a volume in it, the device
-/// mapper takes 127, and a snapshot's has up to 84.
-const MOST_NAME: usize = 40;
-/// The thin pool in a volume group that is made for it.
-const THIN: &str = "thin";
+/// Maximum number of disks in one pool. LVM itself allows more.
+const MAX_DEVICES: usize = 64;
+/// Maximum length in bytes of a volume group or thin pool name, with hyphens counted twice. A device-mapper
+/// name has at most 127 bytes and also contains the logical volume's name, which has up to 84 bytes for a
+/// snapshot.
+const MAX_LVM_NAME_LEN: usize = 40;
+/// Name of the thin pool in a volume group that Stor creates.
+const THIN_POOL_NAME: &str = "thin";
 
-/// A pool's place as it is stored.
+/// A pool's backing storage, in the form that the catalogue stores.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Backing {
     pub(super) kind: PoolKind,
     pub(super) dir: String,
     pub(super) devices: Vec<Device>,
 }
 
-/// What a disk path means that the pool already has.
+/// How to interpret a disk path that the pool already uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Disks {
-    /// The pool's own disk: the request is repeated.
+    /// The path means the recorded disk, because the request is a retry.
     AsRecorded,
-    /// The disk that is there now: a new disk often gets the path of the dead one.
+    /// The path means the disk that currently has that path. A replacement disk often gets the path of the
+    /// failed one.
     Current,
 }
 
-/// The thin pool for replacement disks. Its volume group gets a new name, because the dead one's name may stay in
-/// use by LVM and the device mapper until the node is restarted.
+/// Returns the thin pool name for replacement disks. The volume group gets a new name, because LVM and the
+/// device mapper may keep the failed group's name in use until the node restarts.
 pub(super) fn replacement_thin_pool(pool: &str, node: &str, revision: u64) -> String {
-    format!("{}/{THIN}", group_of(pool, &format!("{node}-{revision}")))
+    format!(
+        "{}/{THIN_POOL_NAME}",
+        volume_group_name(pool, &format!("{node}-{revision}"))
+    )
 }
 
-/// Reads the place out of what was asked for.
-pub(super) async fn place(ctx: &Context, spec: &PoolSpec, disks: Disks) -> Result<Place, Failure> {
+/// Determines and validates the backing storage of a pool request.
+pub(super) async fn resolve(ctx: &Context, spec: &PoolSpec, disks: Disks) -> Result<Backing, Failure> {
     let thin = !spec.lvm_thin.is_empty() || !spec.devices.is_empty();
     match (spec.dir.is_empty(), thin) {
         (false, true) => Err(Failure::invalid(
-            "a pool is in a directory or in an LVM thin pool, not in both",
+            "specify either a directory or an LVM thin pool for the pool, not both",
         )),
         (true, false) => Err(Failure::invalid(
-            "a pool needs a place: a directory, an LVM thin pool, or disks to make one of",
+            "a pool needs backing storage: specify a directory, an LVM thin pool, or disks for a new thin \
+             pool",
         )),
         (false, false) if spec.adopt || spec.wipe => Err(Failure::invalid(
-            "only an LVM thin pool has volume groups to adopt and disks to wipe",
+            "--adopt and --wipe apply only to LVM thin pools",
         )),
-        (false, false) => Ok(Place {
+        (false, false) => Ok(Backing {
             kind: PoolKind::File,
             dir: directory(&spec.dir)?,
             devices: Vec::new(),
         }),
         (true, true) => {
-            let (devices, there) = devices(ctx, spec, disks).await?;
-            let dir = match there {
-                // Pools of earlier versions have other names.
+            let (devices, existing) = devices(ctx, spec, disks).await?;
+            let dir = match existing {
+                // Keep the recorded name: pools created by earlier versions use a different naming scheme.
                 Some(dir) if spec.lvm_thin.is_empty() => dir,
                 _ => thin_pool(spec)?,
             };
-            Ok(Place {
+            Ok(Backing {
                 kind: PoolKind::LvmThin,
                 dir,
                 devices,
@@ -74,95 +81,106 @@ pub(super) async fn place(ctx: &Context, spec: &PoolSpec, disks: Disks) -> Resul
     }
 }
 
-/// What making the pool means, in a plan.
-pub(super) fn step(wish: &PoolWish) -> String {
-    let PoolWish { name, node, dir, .. } = wish;
-    let paths: Vec<_> = wish.devices.iter().map(|device| device.path.as_str()).collect();
-    match wish.kind {
-        PoolKind::File => format!("make pool {name} on node {node} in {dir}"),
+/// Describes the creation of the pool as a step of a dry-run plan.
+pub(super) fn step(spec: &StoredPoolSpec) -> String {
+    let StoredPoolSpec { name, node, dir, .. } = spec;
+    let paths: Vec<_> = spec.devices.iter().map(|device| device.path.as_str()).collect();
+    match spec.kind {
+        PoolKind::File => format!("create pool {name} on node {node} in {dir}"),
         PoolKind::LvmThin if paths.is_empty() => {
-            format!("make pool {name} on node {node} of the LVM thin pool {dir}")
+            format!("create pool {name} on node {node} from the LVM thin pool {dir}")
         }
         PoolKind::LvmThin => {
-            let lost = wish.devices.iter().filter(|device| device.consent.is_some());
-            let lost: Vec<_> = lost.map(|device| device.path.as_str()).collect();
-            let wipe = if lost.is_empty() {
+            let wiped = spec
+                .devices
+                .iter()
+                .filter(|device| device.wipe_confirmation.is_some());
+            let wiped: Vec<_> = wiped.map(|device| device.path.as_str()).collect();
+            let wipe = if wiped.is_empty() {
                 String::new()
             } else {
-                format!(", overwriting what is on {}", lost.join(", "))
+                format!(", erasing the data on {}", wiped.join(", "))
             };
             let paths = paths.join(", ");
-            format!("make pool {name} on node {node}: the LVM thin pool {dir} of {paths}{wipe}")
+            format!("create pool {name} on node {node} with the new LVM thin pool {dir} on {paths}{wipe}")
         }
     }
 }
 
-/// Absolute, without `.` and `..`, so that one directory has one spelling.
+/// Validates a pool directory. It must be absolute and free of `.` and `..`, so that each directory has
+/// exactly one spelling.
 fn directory(dir: &str) -> Result<String, Failure> {
     let trimmed = dir.trim_end_matches('/');
-    let plain = trimmed.starts_with('/')
+    let is_valid = trimmed.starts_with('/')
         && dir.len() <= 1024
         && !dir.chars().any(char::is_control)
         && !trimmed
             .split('/')
             .skip(1)
             .any(|part| matches!(part, "" | "." | ".."));
-    if !plain {
+    if !is_valid {
         return Err(Failure::invalid(format!(
-            "{:?} is not a directory for a pool; give an absolute path without . and .., not the root",
+            "invalid pool directory {:?}: use an absolute path other than /, without . or .. components",
             dir.chars().take(200).collect::<String>()
         )));
     }
     Ok(trimmed.to_owned())
 }
 
-/// The volume group that is made for a pool. It has the node's name in it: once the machine is dead, its disks may come into
-/// another one with a pool of the same name, and LVM does nothing with two groups of one name. A name that is too long is the
-/// beginning of it, and a hash.
-fn group_of(pool: &str, node: &str) -> String {
-    let whole = format!("stor-{pool}-{node}");
-    if mapped_length(&whole) <= MOST_NAME {
-        return whole;
+/// Returns the name of the volume group that is created for a pool.
+///
+/// The name includes the node, because the disks of a failed machine may be moved to another machine with a
+/// pool of the same name, and LVM cannot use two groups with the same name. A name that is too long is
+/// truncated and gets a hash suffix.
+fn volume_group_name(pool: &str, node: &str) -> String {
+    let full_name = format!("stor-{pool}-{node}");
+    if mapped_length(&full_name) <= MAX_LVM_NAME_LEN {
+        return full_name;
     }
-    let hash = blake3::hash(whole.as_bytes()).to_hex();
-    let end: String = ['-'].into_iter().chain(hash.chars().take(8)).collect();
-    let mut begin = whole;
-    while mapped_length(&begin) + mapped_length(&end) > MOST_NAME || begin.ends_with(['-', '.']) {
-        begin.pop();
+    let hash = blake3::hash(full_name.as_bytes()).to_hex();
+    let suffix: String = ['-'].into_iter().chain(hash.chars().take(8)).collect();
+    let mut prefix = full_name;
+    while mapped_length(&prefix) + mapped_length(&suffix) > MAX_LVM_NAME_LEN || prefix.ends_with(['-', '.']) {
+        prefix.pop();
     }
-    begin + &end
+    prefix + &suffix
 }
 
-/// Bytes of a name as the device mapper has it.
+/// Returns the length in bytes of a name in the device mapper, which doubles hyphens.
 fn mapped_length(name: &str) -> usize {
     name.len() + name.bytes().filter(|byte| *byte == b'-').count()
 }
 
-/// `VG/POOL`, as LVM takes names.
+/// Returns the pool's `VG/POOL` name, validated against LVM's naming rules.
 fn thin_pool(spec: &PoolSpec) -> Result<String, Failure> {
     let text = if spec.lvm_thin.is_empty() {
-        format!("{}/{THIN}", group_of(&spec.name, &spec.node))
+        format!("{}/{THIN_POOL_NAME}", volume_group_name(&spec.name, &spec.node))
     } else {
         spec.lvm_thin.clone()
     };
-    let good = |name: &str| {
+    let is_valid = |name: &str| {
         let bytes = |byte: u8| byte.is_ascii_alphanumeric() || b"+_.-".contains(&byte);
-        let long = mapped_length(name);
-        !name.is_empty() && long <= MOST_NAME && name.bytes().all(bytes) && !name.starts_with(['-', '.'])
+        let length = mapped_length(name);
+        !name.is_empty()
+            && length <= MAX_LVM_NAME_LEN
+            && name.bytes().all(bytes)
+            && !name.starts_with(['-', '.'])
     };
     match text.split_once('/') {
-        Some((group, pool)) if good(group) && good(pool) => Ok(text),
+        Some((group, pool)) if is_valid(group) && is_valid(pool) => Ok(text),
         _ => Err(Failure::invalid(format!(
-            "{:?} does not name an LVM thin pool",
+            "invalid LVM thin pool name {:?}",
             text.chars().take(200).collect::<String>()
         ))
         .remedy(format!(
-            "write VG/POOL, each of letters, digits and + _ . -, and of at most {MOST_NAME} bytes, hyphens counted twice"
+            "use the form VG/POOL; each part may contain letters, digits and + _ . -, and may have at most \
+             {MAX_LVM_NAME_LEN} bytes, with hyphens counted twice"
         ))),
     }
 }
 
-/// The disks as their node sees them now. Of a pool that is there already, as they were, and the thin pool that was made of them.
+/// Returns the requested disks as their node currently reports them. For a pool that already exists, returns
+/// the recorded disks and the name of its thin pool instead.
 async fn devices(
     ctx: &Context,
     spec: &PoolSpec,
@@ -170,45 +188,45 @@ async fn devices(
 ) -> Result<(Vec<Device>, Option<String>), Failure> {
     if spec.devices.is_empty() {
         if spec.wipe {
-            return Err(Failure::invalid("there are no disks to wipe: none is given"));
+            return Err(Failure::invalid("--wipe requires at least one disk"));
         }
         return Ok((Vec::new(), None));
     }
     let mut paths = spec.devices.clone();
     paths.sort();
     paths.dedup();
-    if paths.len() != spec.devices.len() || paths.len() > MOST_DEVICES {
+    if paths.len() != spec.devices.len() || paths.len() > MAX_DEVICES {
         return Err(Failure::invalid(format!(
-            "a pool has at most {MOST_DEVICES} disks, each given once"
+            "a pool can have at most {MAX_DEVICES} disks, and each may be listed only once"
         )));
     }
-    let mut look = ctx.look().await?;
+    let mut view = ctx.read_view().await?;
     if disks == Disks::AsRecorded
-        && let Some(row) = load::pool(look.rows(), &spec.name, &spec.node).await?
-        && row.wish.devices.iter().map(|device| &device.path).eq(&paths)
+        && let Some(row) = load::pool(view.rows(), &spec.name, &spec.node).await?
+        && row.spec.devices.iter().map(|device| &device.path).eq(&paths)
     {
-        return Ok((row.wish.devices, Some(row.wish.dir)));
+        return Ok((row.spec.devices, Some(row.spec.dir)));
     }
     let node = &spec.node;
-    if load::node(look.rows(), node).await?.is_none() {
+    if load::node(view.rows(), node).await?.is_none() {
         return Err(Failure::not_found(format!("node {node}")));
     }
-    let seen = look.end();
-    let Some(heard) = seen.node(node) else {
+    let observed = view.end();
+    let Some(report) = observed.node(node) else {
         return Err(Failure::conflict(
             "offline",
-            format!("node {node} is not connected: what is on its disks is not known"),
+            format!("cannot check the disks of node {node}: the node is not connected"),
         )
         .remedy("start its satellite"));
     };
     let devices = paths
         .into_iter()
         .map(|path| {
-            let Some(disk) = heard.disks.iter().find(|disk| disk.path == path) else {
+            let Some(disk) = report.disks.iter().find(|disk| disk.path == path) else {
                 let path: String = path.chars().take(200).collect();
                 return Err(
                     Failure::not_found(format!("disk {path} on node {node}")).remedy(format!(
-                        "`storctl disk list --node {node}` shows the disks it has"
+                        "list the node's disks with `storctl disk list --node {node}`"
                     )),
                 );
             };
@@ -222,40 +240,42 @@ async fn devices(
                     boot_id: identity.boot_id.clone(),
                     number: identity.number,
                 }),
-                consent: consent(spec, disk)?,
+                wipe_confirmation: wipe_confirmation(spec, disk)?,
             })
         })
         .collect::<Result<_, Failure>>()?;
     Ok((devices, None))
 }
 
-/// To lose what is on a disk; `None` if nothing is. Refused where somebody uses it, or nobody agreed.
-fn consent(spec: &PoolSpec, disk: &Disk) -> Result<Option<Consent>, Failure> {
+/// Returns the confirmation to wipe a disk, or `None` if the disk is blank. Fails if the disk is in use or
+/// the user has not confirmed the wipe.
+fn wipe_confirmation(spec: &PoolSpec, disk: &Disk) -> Result<Option<WipeConfirmation>, Failure> {
     if disk.in_use.is_empty() {
         return Ok(None);
     }
     let (path, node) = (&disk.path, &spec.node);
-    let refused = |code| Failure::conflict(code, format!("{path} on node {node} {}", disk.in_use));
+    let reject = |code| Failure::conflict(code, format!("{path} on node {node} {}", disk.in_use));
     if !disk.wipeable {
-        return Err(refused("disk-in-use").remedy("choose another disk, or free this one"));
+        return Err(reject("disk-in-use").remedy("choose another disk, or stop using this disk first"));
     }
     if !spec.wipe {
-        return Err(refused("disk-in-use")
-            .remedy("choose another disk; if what is on this one can go for good: --wipe"));
+        return Err(reject("disk-in-use")
+            .remedy("choose another disk, or use --wipe to permanently erase the data on this disk"));
     }
-    if disk.content.is_empty() {
-        return Err(refused("disk-unknown").remedy(format!(
-            "the satellite of {node} is too old to know that disk again: upgrade it"
+    if disk.fingerprint.is_empty() {
+        return Err(reject("disk-unknown").remedy(format!(
+            "upgrade the satellite on {node}: its version cannot verify a disk's contents before wiping it"
         )));
     }
     if !spec.shown.is_empty() && !spec.shown.contains(&status::disk_version(disk)) {
-        return Err(refused("disk-changed").remedy(format!(
-            "that is not what was shown: look at `storctl disk list --node {node}`, and say the command again"
+        return Err(reject("disk-changed").remedy(format!(
+            "the disk has changed since it was listed: check `storctl disk list --node {node}` and run the \
+             command again"
         )));
     }
-    Ok(Some(Consent {
-        shown: disk.in_use.clone(),
-        content: disk.content.clone(),
+    Ok(Some(WipeConfirmation {
+        in_use_reason: disk.in_use.clone(),
+        fingerprint: disk.fingerprint.clone(),
     }))
 }
 
@@ -264,13 +284,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_has_its_nodes_name_and_one_that_lvm_takes() {
-        assert_eq!(group_of("sp01", "s1"), "stor-sp01-s1");
+    fn volume_group_name_includes_the_node_and_is_valid() {
+        assert_eq!(volume_group_name("sp01", "s1"), "stor-sp01-s1");
         let (long, other) = (
             "ip-10-0-12-34.eu-central-1.compute.internal",
             "ip-10-0-12-34.eu-west-1.compute.internal",
         );
-        assert_ne!(group_of("fast", long), group_of("fast", other));
+        assert_ne!(volume_group_name("fast", long), volume_group_name("fast", other));
         let pools = ["p".repeat(63), "p-".repeat(31)];
         for (pool, node) in [
             ("fast", long),
@@ -282,9 +302,15 @@ mod tests {
                 node: node.to_owned(),
                 ..PoolSpec::default()
             };
-            let place = thin_pool(&spec).ok();
-            assert_eq!(place, Some(format!("{}/{THIN}", group_of(pool, node))));
-            assert!(group_of(pool, node).starts_with(&format!("stor-{}", pool.get(..4).unwrap_or_default())));
+            let name = thin_pool(&spec).ok();
+            assert_eq!(
+                name,
+                Some(format!("{}/{THIN_POOL_NAME}", volume_group_name(pool, node)))
+            );
+            assert!(
+                volume_group_name(pool, node)
+                    .starts_with(&format!("stor-{}", pool.get(..4).unwrap_or_default()))
+            );
         }
     }
 }

@@ -1,51 +1,55 @@
-//! Pools: one object for each pool on each node.
+//! Handlers for pools. The API has one object for each pool on each node.
 
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Page, Pool, PoolChange, PoolSpec};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{PoolKind, PoolWish};
+use stor_catalogue::command::{PoolKind, StoredPoolSpec};
 use stor_catalogue::{Action, load, row};
-use stor_cluster::cluster::{Context, Look};
+use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::status;
 
 use super::pool_backing;
-use super::tenants::need_tenant;
-use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
+use super::tenants::require_tenant;
+use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, change, created, cut, done, object};
+use crate::response::{HandlerResult, change, created, no_content, object, paginate};
 
-/// Thin volumes are promised more than there is; this much, unless another limit is given.
-const OVERPROVISION_MILLI: u64 = 20_000;
-/// No limit above this: it would be none.
-const MOST_OVERPROVISION: f64 = 1_000.0;
+/// Default over-provisioning limit, in thousandths: a pool may provision 20 times its capacity.
+const DEFAULT_OVERPROVISION_MILLI: u64 = 20_000;
+/// Highest accepted over-provisioning limit. A higher value would be no limit in practice.
+const MAX_OVERPROVISION: f64 = 1_000.0;
 
-/// Pools, by name and node.
-#[utoipa::path(get, path = "/api/v1/pools", operation_id = "pools_list", tag = "pools", params(List),
+/// List pools, sorted by name and node.
+#[utoipa::path(get, path = "/api/v1/pools", operation_id = "pools_list", tag = "pools", params(ListParams),
     responses((status = 200, body = Page<Pool>), (status = "default", body = Problem)))]
-pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
-    let mut look = ctx.look().await?;
-    let mut rows = load::pools(look.rows()).await?;
-    let own = own_pools(&mut look).await?;
-    rows.retain(|row| own.is_empty() || own.contains(&row.wish.name));
-    let nodes = load::nodes(look.rows()).await?;
+pub(super) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let mut rows = load::pools(view.rows()).await?;
+    let allowed = allowed_pools(&mut view).await?;
+    rows.retain(|row| allowed.is_empty() || allowed.contains(&row.spec.name));
+    let nodes = load::nodes(view.rows()).await?;
     let mut pools: Vec<Pool> = rows
         .iter()
-        .filter(|row| list.node.as_ref().is_none_or(|node| *node == row.wish.node))
-        .map(|row| shown(row, &nodes, &look))
+        .filter(|row| list.node.as_ref().is_none_or(|node| *node == row.spec.node))
+        .map(|row| to_api(row, &nodes, &view))
         .collect();
     pools.sort_by_key(key);
-    Ok(cut(pools, &list, key))
+    Ok(paginate(pools, &list, key))
 }
 
-/// To tenants without what others have in it, and of what it is made.
-fn shown(row: &row::Pool, nodes: &[row::Node], look: &Look) -> Pool {
-    let mut pool = status::pool(row, &look.seen);
+/// Builds the API object for a pool. Tenants see neither its backing storage nor its provisioned bytes and
+/// replica count.
+fn to_api(row: &row::Pool, nodes: &[row::Node], view: &ReadView) -> Pool {
+    let mut pool = status::pool(row, &view.observations);
     if let Some(node) = nodes.iter().find(|node| node.name == pool.node) {
         pool.node_properties.clone_from(&node.properties);
     }
-    if look.tenant().is_some() {
+    if view.tenant().is_some() {
         pool.dir.clear();
         pool.devices.clear();
         (pool.promised_bytes, pool.replicas) = (0, 0);
@@ -53,10 +57,10 @@ fn shown(row: &row::Pool, nodes: &[row::Node], look: &Look) -> Pool {
     pool
 }
 
-/// The pools that whoever asks may use; empty: all.
-async fn own_pools(look: &mut Look) -> Result<Vec<String>, Failure> {
-    match look.tenant().map(str::to_owned) {
-        Some(tenant) => Ok(need_tenant(look, &tenant).await?.wish.pools),
+/// Returns the names of the pools that the caller may use. An empty list means all pools.
+async fn allowed_pools(view: &mut ReadView) -> Result<Vec<String>, Failure> {
+    match view.tenant().map(str::to_owned) {
+        Some(tenant) => Ok(require_tenant(view, &tenant).await?.spec.pools),
         None => Ok(Vec::new()),
     }
 }
@@ -65,58 +69,62 @@ fn key(pool: &Pool) -> String {
     format!("{} {}", pool.name, pool.node)
 }
 
-/// A pool on one node.
+/// Get a pool on one node.
 #[utoipa::path(get, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_get", tag = "pools",
     params(("pool" = String, Path), ("node" = String, Path)),
     responses((status = 200, body = Pool), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
-    At((name, node)): At<(String, String)>,
-    _: Params<Nothing>,
-) -> Answer {
+    PathParams((name, node)): PathParams<(String, String)>,
+    _: Params<NoParams>,
+) -> HandlerResult {
     show_pool(&ctx, &name, &node, StatusCode::OK).await
 }
 
-pub(super) async fn show_pool(ctx: &Context, name: &str, node: &str, status: StatusCode) -> Answer {
-    let mut look = ctx.look().await?;
-    let own = own_pools(&mut look).await?;
-    let row = load::pool(look.rows(), name, node)
+pub(super) async fn show_pool(ctx: &Context, name: &str, node: &str, status: StatusCode) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let allowed = allowed_pools(&mut view).await?;
+    let row = load::pool(view.rows(), name, node)
         .await?
-        .filter(|row| own.is_empty() || own.contains(&row.wish.name))
+        .filter(|row| allowed.is_empty() || allowed.contains(&row.spec.name))
         .ok_or_else(|| Failure::not_found(format!("pool {name} on {node}")))?;
-    let of = load::node(look.rows(), node).await?;
-    Ok(object(status, row.revision, &shown(&row, of.as_slice(), &look)))
+    let node_row = load::node(view.rows(), node).await?;
+    Ok(object(
+        status,
+        row.revision,
+        &to_api(&row, node_row.as_slice(), &view),
+    ))
 }
 
-/// Make a pool on a node.
-#[utoipa::path(post, path = "/api/v1/pools", operation_id = "pools_create", tag = "pools", params(Manner), request_body = PoolSpec,
-    responses((status = 201, body = Pool), (status = 200, body = Pool, description = "It was there already"),
+/// Create a pool on a node.
+#[utoipa::path(post, path = "/api/v1/pools", operation_id = "pools_create", tag = "pools", params(MutationOptions), request_body = PoolSpec,
+    responses((status = 201, body = Pool), (status = 200, body = Pool, description = "The pool already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
-    Params(manner): Params<Manner>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<PoolSpec>,
-) -> Answer {
+) -> HandlerResult {
     name::check(name::Kind::Pool, &spec.name).map_err(Failure::invalid)?;
     name::check_tags(&spec.tags).map_err(Failure::invalid)?;
-    let place = pool_backing::place(&ctx, &spec, pool_backing::Disks::AsRecorded).await?;
-    let wish = PoolWish {
+    let backing = pool_backing::resolve(&ctx, &spec, pool_backing::Disks::AsRecorded).await?;
+    let pool_spec = StoredPoolSpec {
         name: spec.name,
         node: spec.node,
-        kind: place.kind,
-        dir: place.dir,
-        devices: place.devices,
+        kind: backing.kind,
+        dir: backing.dir,
+        devices: backing.devices,
         adopt: spec.adopt,
         tags: sorted(spec.tags),
         overprovision_milli: if spec.overprovision == 0.0 {
-            OVERPROVISION_MILLI
+            DEFAULT_OVERPROVISION_MILLI
         } else {
             thousandths(spec.overprovision)?
         },
     };
-    let (name, node) = (wish.name.clone(), wish.node.clone());
-    let step = pool_backing::step(&wish);
-    change(&ctx, manner, Action::CreatePool(wish), step, |outcome| {
+    let (name, node) = (pool_spec.name.clone(), pool_spec.node.clone());
+    let step = pool_backing::step(&pool_spec);
+    change(&ctx, options, Action::CreatePool(pool_spec), step, |outcome| {
         show_pool(&ctx, &name, &node, created(&outcome))
     })
     .await
@@ -127,45 +135,45 @@ fn sorted(mut tags: Vec<String>) -> Vec<String> {
     tags
 }
 
-/// The limit as it is stored.
+/// Validates an over-provisioning limit and converts it to thousandths for the catalogue.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "the range is checked before"
+    reason = "the range is checked first"
 )]
 fn thousandths(limit: f64) -> Result<u64, Failure> {
-    if !(1.0..=MOST_OVERPROVISION).contains(&limit) {
+    if !(1.0..=MAX_OVERPROVISION).contains(&limit) {
         return Err(Failure::invalid(format!(
-            "{limit} is not an over-provisioning limit; allowed are 1 to {MOST_OVERPROVISION}"
+            "invalid over-provisioning limit {limit}: it must be between 1 and {MAX_OVERPROVISION}"
         )));
     }
     Ok((limit * 1000.0).round() as u64)
 }
 
-/// Change a pool on a node.
+/// Change the tags or the over-provisioning limit of a pool on a node.
 #[utoipa::path(patch, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_set", tag = "pools",
-    params(("pool" = String, Path), ("node" = String, Path), Manner), request_body = PoolChange,
+    params(("pool" = String, Path), ("node" = String, Path), MutationOptions), request_body = PoolChange,
     responses((status = 200, body = Pool), (status = "default", body = Problem)))]
 pub(super) async fn set(
     Extension(ctx): Extension<Context>,
-    At((name, node)): At<(String, String)>,
-    Params(manner): Params<Manner>,
+    PathParams((name, node)): PathParams<(String, String)>,
+    Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
-    Body(wanted): Body<PoolChange>,
-) -> Answer {
-    if let Some(tags) = &wanted.tags {
+    Body(update): Body<PoolChange>,
+) -> HandlerResult {
+    if let Some(tags) = &update.tags {
         name::check_tags(tags).map_err(Failure::invalid)?;
     }
     let action = Action::ChangePool {
         name: name.clone(),
         node: node.clone(),
         expect,
-        tags: wanted.tags.map(sorted),
-        overprovision_milli: wanted.overprovision.map(thousandths).transpose()?,
+        tags: update.tags.map(sorted),
+        overprovision_milli: update.overprovision.map(thousandths).transpose()?,
     };
     change(
         &ctx,
-        manner,
+        options,
         action,
         format!("change pool {name} on node {node}"),
         |_| show_pool(&ctx, &name, &node, StatusCode::OK),
@@ -173,63 +181,70 @@ pub(super) async fn set(
     .await
 }
 
-/// Take an empty pool away from a node; its directory stays, a thin pool that Stor made is removed. With `force` also when the node still has to remove
-/// something there of deleted volumes, or it holds what belongs to nothing, or others' volumes are on its disks: that is left behind, and a thin pool with it.
+/// Delete an empty pool from a node.
+///
+/// A pool's directory is kept; a thin pool that Stor created is removed. With `force`, the pool is deleted
+/// even if it has pending cleanup of deleted volumes, orphans, or foreign logical volumes on its disks. That
+/// data then stays on the node, and so does the thin pool.
 #[utoipa::path(delete, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_delete", tag = "pools",
-    params(("pool" = String, Path), ("node" = String, Path), Manner),
+    params(("pool" = String, Path), ("node" = String, Path), MutationOptions),
     responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
-    At((name, node)): At<(String, String)>,
-    Params(manner): Params<Manner>,
+    PathParams((name, node)): PathParams<(String, String)>,
+    Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
-) -> Answer {
-    let mut look = ctx.look().await?;
-    let row = load::pool(look.rows(), &name, &node).await?;
-    let left = match row.map_or(PoolKind::File, |row| row.wish.kind) {
-        PoolKind::File => "its directory stays",
-        PoolKind::LvmThin => "the node gives its thin pool back",
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = load::pool(view.rows(), &name, &node).await?;
+    let storage_effect = match row.map_or(PoolKind::File, |row| row.spec.kind) {
+        PoolKind::File => "its directory is kept",
+        PoolKind::LvmThin => "the node releases its thin pool",
     };
-    let step = format!("take pool {name} away from node {node}; {left}");
-    let seen = look.end();
-    let report = seen.node(&node).and_then(|heard| heard.pools.get(&name));
-    if let Some(report) = report.filter(|_| !manner.force)
+    let step = format!("delete pool {name} from node {node}; {storage_effect}");
+    let observed = view.end();
+    let report = observed
+        .node(&node)
+        .and_then(|node_report| node_report.pools.get(&name));
+    if let Some(report) = report.filter(|_| !options.force)
         && let Some(first) = report.orphans.first()
     {
-        let holds = format!(
-            "pool {name} on {node} holds {} that belong to nothing, such as {}",
+        let title = format!(
+            "pool {name} on {node} contains orphaned data (entries: {}, for example {})",
             report.orphans.len(),
             first.name
         );
-        return Err(Failure::conflict("in-use", holds).remedy(
-            "`storctl pool check` lists them, `storctl pool check --remove` removes them; then delete the pool",
+        return Err(Failure::conflict("in-use", title).remedy(
+            "list the orphans with `storctl pool check`, remove them with `storctl pool check --remove`, \
+             then delete the pool",
         ));
     }
-    if let Some(report) = report.filter(|report| !manner.force && !report.occupant.is_empty()) {
+    if let Some(report) = report.filter(|report| !options.force && !report.occupant.is_empty()) {
         let (group, volume) = report.occupant.split_once('/').unwrap_or_default();
-        let holds = format!(
-            "Stor made the volume group {group} of the disks of pool {name} on {node}, and by now it holds {volume} too, which is not the pool's"
+        let title = format!(
+            "volume group {group}, which Stor created for pool {name} on {node}, also contains the logical \
+             volume {volume}, which does not belong to the pool"
         );
-        return Err(Failure::conflict("in-use", holds).remedy(format!(
-            "once nobody needs it, `lvremove {}` on {node}; then delete the pool",
+        return Err(Failure::conflict("in-use", title).remedy(format!(
+            "if it is no longer needed, run `lvremove {}` on {node}, then delete the pool",
             report.occupant
         )));
     }
-    let refused = report
+    let pool_error = report
         .map(|report| report.error.clone())
         .filter(|error| !error.is_empty());
     change(
         &ctx,
-        manner,
+        options,
         Action::DeletePool {
             name,
             node,
             expect,
-            force: manner.force,
-            refused,
+            force: options.force,
+            unusable_reason: pool_error,
         },
         step,
-        |_| async { Ok(done()) },
+        |_| async { Ok(no_content()) },
     )
     .await
 }

@@ -1,4 +1,5 @@
-//! What a controller answers about itself, leader or not: liveness, readiness, the API's document.
+//! Public endpoints that every controller serves locally: liveness, readiness, the OpenAPI document and the
+//! CA certificate.
 
 use std::sync::{Arc, LazyLock};
 
@@ -7,51 +8,52 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-use crate::server::leader_proxy::Front;
+use crate::server::leader_proxy::LeaderProxy;
 
-/// The process runs.
+/// Check that the controller process is running.
 #[utoipa::path(get, path = "/healthz", operation_id = "controller_alive", tag = "controller",
     responses((status = 200, body = String, content_type = "text/plain")))]
 pub(crate) async fn alive() -> &'static str {
     "ok\n"
 }
 
-/// It hears a leader, so that requests sent here are answered.
+/// Check that the controller is in contact with a leader and can serve requests.
 #[utoipa::path(get, path = "/readyz", operation_id = "controller_ready", tag = "controller",
     responses((status = 200, body = String, content_type = "text/plain"),
-        (status = 503, body = String, content_type = "text/plain", description = "Why it is not")))]
-pub(crate) async fn ready(State(front): State<Arc<Front>>) -> Response {
-    if let Some(failure) = front.no_quorum().await {
+        (status = 503, body = String, content_type = "text/plain", description = "The reason why the controller is not ready")))]
+pub(crate) async fn ready(State(proxy): State<Arc<LeaderProxy>>) -> Response {
+    if let Some(failure) = proxy.no_quorum().await {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", failure.title())).into_response();
     }
-    if front.cluster.raft.is_led() {
+    if proxy.cluster.raft.has_live_leader() {
         "ok\n".into_response()
     } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "no leader is heard\n").into_response()
+        (StatusCode::SERVICE_UNAVAILABLE, "no contact with a leader\n").into_response()
     }
 }
 
-/// The document as text: it never changes.
+/// The serialized OpenAPI document, which never changes.
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
-    // What is made of constants always can be written.
+    // The document is built from constants, so serializing it cannot fail.
     serde_json::to_vec(&super::openapi()).unwrap_or_default().into()
 });
 
-/// The OpenAPI document.
+/// Get the OpenAPI document.
 #[utoipa::path(get, path = "/api/v1/openapi.json", operation_id = "controller_openapi", tag = "controller",
     responses((status = 200, body = Object, description = "This document")))]
 pub(crate) async fn openapi() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], DOCUMENT.clone()).into_response()
 }
 
-/// The certificate of the cluster's authority, or of both while one takes the other's place: what clients without a token's
-/// fingerprint know its controllers by.
+/// Get the certificate of the cluster CA, or of both CAs during a rotation.
+///
+/// Clients that have no CA fingerprint from a token use it to verify the controllers.
 #[utoipa::path(get, path = "/ca.pem", operation_id = "controller_authority", tag = "controller",
     responses((status = 200, body = String, content_type = "application/x-pem-file")))]
-pub(crate) async fn authority(State(front): State<Arc<Front>>) -> Response {
-    let believed = front.cluster.papers.issuing().believed;
-    let texts = believed
-        .authorities
+pub(crate) async fn authority(State(proxy): State<Arc<LeaderProxy>>) -> Response {
+    let trust_bundle = proxy.cluster.credentials.issuing().trust_bundle;
+    let texts = trust_bundle
+        .ca_certificates
         .iter()
         .map(|one| stor_pki::certificate_pem(one));
     let text: String = texts.collect();

@@ -1,4 +1,4 @@
-//! Rebalancing: its plan, and starting and cancelling it.
+//! Handlers for planning, starting and cancelling a rebalance.
 
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
@@ -11,46 +11,47 @@ use stor_cluster::cluster::Context;
 use stor_cluster::placement::rebalance::Move;
 use stor_cluster::reconcile;
 
-use crate::extract::{Body, Manner, Nothing, Params};
+use crate::extract::{Body, MutationOptions, NoParams, Params};
 use crate::problem::Failure;
-use crate::response::{Answer, change, plan};
+use crate::response::{HandlerResult, change, plan};
 
-/// Replicas that move at a time, unless the request says otherwise.
+/// Default number of concurrent replica moves.
 const DEFAULT_MAX_MOVES: u32 = 4;
-/// The most that a request may ask for: as many as a drain moves.
+/// Maximum number of concurrent moves that a request may set. A drain uses the same number.
 const MAX_MOVES: u32 = 16;
-/// A plan shows at most this many moves.
-const MAX_SHOWN: usize = 1000;
+/// Maximum number of moves listed in a plan.
+const MAX_LISTED_MOVES: usize = 1000;
 
-/// The moves that would even out the pools, and whether a rebalance is running.
+/// Get the moves that would balance the pools, and whether a rebalance is running.
 #[utoipa::path(get, path = "/api/v1/rebalance", operation_id = "rebalance_get", tag = "pools",
     responses((status = 200, body = Rebalance), (status = "default", body = Problem)))]
-pub(super) async fn get(Extension(ctx): Extension<Context>, _: Params<Nothing>) -> Answer {
+pub(super) async fn get(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
     Ok(Json(state(&ctx).await?).into_response())
 }
 
-/// Even out the pools by moving replicas, a few at a time. The number of replicas in sync never falls.
+/// Start a rebalance, which evens out pool usage by moving a few replicas at a time. The number of in-sync
+/// replicas never decreases.
 #[utoipa::path(post, path = "/api/v1/rebalance", operation_id = "rebalance_start", tag = "pools",
-    params(Manner), request_body = RebalanceSpec,
-    responses((status = 202, body = Rebalance, description = "Done when it is not running any more"),
-        (status = 200, body = Rebalance, description = "The pools are even already"),
+    params(MutationOptions), request_body = RebalanceSpec,
+    responses((status = 202, body = Rebalance, description = "The rebalance has finished when it is no longer running"),
+        (status = 200, body = Rebalance, description = "The pools are already balanced"),
         (status = "default", body = Problem)))]
 pub(super) async fn start(
     Extension(ctx): Extension<Context>,
-    Params(manner): Params<Manner>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<RebalanceSpec>,
-) -> Answer {
+) -> HandlerResult {
     let max_moves = spec.max_moves.unwrap_or(DEFAULT_MAX_MOVES);
     if !(1..=MAX_MOVES).contains(&max_moves) {
         return Err(Failure::invalid(format!(
-            "{max_moves} moves at a time are not possible; allowed are 1 to {MAX_MOVES}"
+            "invalid number of concurrent moves {max_moves}: it must be between 1 and {MAX_MOVES}"
         )));
     }
     let action = Action::StartRebalance { max_moves };
-    // Keeps the command out of the log while an older controller could not decode it.
-    ctx.look().await?.check(&action).await??;
+    // Keeps the command out of the log while an older controller cannot decode it.
+    ctx.read_view().await?.check(&action).await??;
     let state = state(&ctx).await?;
-    if manner.dry_run {
+    if options.dry_run {
         return Ok(plan(state.planned.iter().map(step).collect(), Vec::new()));
     }
     if state.planned.is_empty() && !state.running {
@@ -65,14 +66,17 @@ pub(super) async fn start(
 }
 
 /// Stop the rebalance. Moves that have started are completed.
-#[utoipa::path(delete, path = "/api/v1/rebalance", operation_id = "rebalance_cancel", tag = "pools", params(Manner),
+#[utoipa::path(delete, path = "/api/v1/rebalance", operation_id = "rebalance_cancel", tag = "pools", params(MutationOptions),
     responses((status = 200, body = Rebalance), (status = "default", body = Problem)))]
-pub(super) async fn cancel(Extension(ctx): Extension<Context>, Params(manner): Params<Manner>) -> Answer {
+pub(super) async fn cancel(
+    Extension(ctx): Extension<Context>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
     let action = Action::EndRebalance { finished: false };
-    ctx.look().await?.check(&action).await??;
+    ctx.read_view().await?.check(&action).await??;
     change(
         &ctx,
-        manner,
+        options,
         action,
         "stop the rebalance".to_owned(),
         async |_| Ok(Json(state(&ctx).await?).into_response()),
@@ -81,16 +85,16 @@ pub(super) async fn cancel(Extension(ctx): Extension<Context>, Params(manner): P
 }
 
 async fn state(ctx: &Context) -> Result<Rebalance, Failure> {
-    let mut look = ctx.look().await?;
-    let plan = reconcile::plan_rebalance(&mut look, MAX_SHOWN).await?;
+    let mut view = ctx.read_view().await?;
+    let plan = reconcile::plan_rebalance(&mut view, MAX_LISTED_MOVES).await?;
     Ok(Rebalance {
-        running: load::rebalance(look.rows()).await?.is_some(),
-        moving: plan.moving.into_iter().map(shown).collect(),
-        planned: plan.planned.into_iter().map(|(one, _)| shown(one)).collect(),
+        running: load::rebalance(view.rows()).await?.is_some(),
+        moving: plan.moving.into_iter().map(to_api).collect(),
+        planned: plan.planned.into_iter().map(|(one, _)| to_api(one)).collect(),
     })
 }
 
-fn shown(one: Move) -> ReplicaMove {
+fn to_api(one: Move) -> ReplicaMove {
     ReplicaMove {
         volume: one.name,
         from_node: one.from.0,

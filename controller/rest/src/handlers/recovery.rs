@@ -1,4 +1,4 @@
-//! The catalogue's own state, and volumes whose data is later than it.
+//! Handlers for the catalogue's metadata and for adopting volumes whose data is newer than the catalogue.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -11,31 +11,31 @@ use stor_api::name;
 use stor_api::objects::{CatalogueInfo, Volume, VolumeAdoption};
 use stor_api::problem::Problem;
 use stor_catalogue::{Action, load, row};
-use stor_cluster::cluster::{Context, Look};
+use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::accept_rollback::accept_rollback;
-use stor_cluster::operations::lookup::need_volume;
-use stor_cluster::recovery::{self, Adopting, Cannot, Findings, Standing};
+use stor_cluster::operations::lookup::require_volume;
+use stor_cluster::recovery::{self, AdoptError, AdoptionPlan, Findings, RecoveryStatus};
 use stor_cluster::status;
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
-use crate::extract::{At, Body, Manner, Nothing, Params};
+use crate::extract::{Body, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, object, plan};
+use crate::response::{HandlerResult, object, plan};
 
-/// A volume that was just locked: its nodes are given this long to say what its replicas hold.
-const TOLD_WITHIN: Duration = Duration::from_secs(10);
-/// Between looks meanwhile.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+/// How long an adoption waits for the nodes to report the replicas of a volume that was just locked.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Poll interval while waiting for those reports.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The catalogue as the leader has it.
+/// Get the identity and the last applied log index of the leader's catalogue.
 #[utoipa::path(get, path = "/api/v1/catalogue", operation_id = "catalogue_get", tag = "cluster",
     responses((status = 200, body = CatalogueInfo), (status = "default", body = Problem)))]
-pub(super) async fn catalogue(Extension(ctx): Extension<Context>, _: Params<Nothing>) -> Answer {
-    let mut look = ctx.look().await?;
+pub(super) async fn catalogue(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
     let (Some(id), Some(history)) = (
-        load::cluster_id(look.rows()).await?,
-        load::history(look.rows()).await?,
+        load::cluster_id(view.rows()).await?,
+        load::timeline(view.rows()).await?,
     ) else {
         return Err(Failure::no_leader());
     };
@@ -44,210 +44,231 @@ pub(super) async fn catalogue(Extension(ctx): Extension<Context>, _: Params<Noth
         history: history.id.to_string(),
         generation: history.generation,
         restored: history.restored,
-        // Not behind the rows: announced once they can be read.
+        // The index is published once its rows are readable, so it is not older than the rows that were read.
         applied: *ctx.cluster().raft.applied().borrow(),
     };
     Ok(Json(info).into_response())
 }
 
-/// What nodes say, for the history that the catalogue is in.
+/// Collects the nodes' reports for the catalogue's current timeline.
 async fn findings<'a>(
-    look: &mut Look,
+    view: &mut ReadView,
     nodes: &'a mut Vec<row::Node>,
-    seen: &'a stor_cluster::observed::Observations,
+    observed: &'a stor_cluster::observed::Observations,
 ) -> Result<Findings<'a>, Failure> {
-    *nodes = load::nodes(look.rows()).await?;
-    let history = load::history(look.rows()).await?;
-    let id = history.map(|history| history.id.to_string()).unwrap_or_default();
-    Ok(Findings::of(nodes, seen, &id))
+    *nodes = load::nodes(view.rows()).await?;
+    let timeline = load::timeline(view.rows()).await?;
+    let id = timeline
+        .map(|timeline| timeline.id.to_string())
+        .unwrap_or_default();
+    Ok(Findings::of(nodes, observed, &id))
 }
 
-/// Whether a volume in doubt has nothing left that could be lost.
-pub(super) async fn is_gone(look: &mut Look, row: &row::Volume) -> Result<bool, Failure> {
-    if !row.doubt {
+/// Returns true if an unverified volume has no data left that could be lost.
+pub(super) async fn has_no_data(view: &mut ReadView, row: &row::Volume) -> Result<bool, Failure> {
+    if !row.unverified {
         return Ok(false);
     }
-    let (seen, mut nodes) = (look.seen.clone(), Vec::new());
-    let findings = findings(look, &mut nodes, &seen).await?;
-    Ok(recovery::standing(row, &findings) == Standing::Gone)
+    let (observed, mut nodes) = (view.observations.clone(), Vec::new());
+    let findings = findings(view, &mut nodes, &observed).await?;
+    Ok(recovery::recovery_status(row, &findings) == RecoveryStatus::Deleted)
 }
 
-/// Make the catalogue say of a volume what its replicas say.
+/// Adopt a volume: update the catalogue to match the state that the volume's replicas report.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/adopt", operation_id = "volumes_adopt", tag = "volumes",
-    params(("volume" = String, Path), Manner), request_body = VolumeAdoption,
+    params(("volume" = String, Path), MutationOptions), request_body = VolumeAdoption,
     responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn adopt(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<VolumeAdoption>,
-) -> Answer {
-    let force = spec.force || manner.force;
-    let deadline = tokio::time::Instant::now() + TOLD_WITHIN;
+) -> HandlerResult {
+    let force = spec.force || options.force;
+    let deadline = tokio::time::Instant::now() + REPORT_TIMEOUT;
     loop {
-        let mut look = ctx.look().await?;
-        let (id, row) = chosen(&mut look, &name, spec.id.as_deref()).await?;
-        if let Some(row) = row.as_ref().filter(|row| !row.doubt) {
-            if let Some((action, node)) = accept_rollback(row, &look.seen) {
+        let mut view = ctx.read_view().await?;
+        let (id, row) = resolve_volume(&mut view, &name, spec.id.as_deref()).await?;
+        if let Some(row) = row.as_ref().filter(|row| !row.unverified) {
+            if let Some((action, node)) = accept_rollback(row, &view.observations) {
                 // Keeps the command out of the log while an older controller could not decode it.
-                look.check(&action).await??;
-                drop(look);
-                return adopt_rolled_back(&ctx, &name, (action, node), force, manner.dry_run).await;
+                view.check(&action).await??;
+                drop(view);
+                return adopt_rolled_back(&ctx, &name, (action, node), force, options.dry_run).await;
             }
-            lock(&ctx, row, look.end()).await?;
+            lock(&ctx, row, view.end()).await?;
             continue;
         }
-        let (seen, mut nodes) = (look.seen.clone(), Vec::new());
-        let findings = findings(&mut look, &mut nodes, &seen).await?;
+        let (observed, mut nodes) = (view.observations.clone(), Vec::new());
+        let findings = findings(&mut view, &mut nodes, &observed).await?;
         let planned = recovery::adoption(id, &name, row.as_ref(), &findings);
-        let waits = match &planned {
-            Ok(adopting) => !adopting.risks.is_empty() && !ctx.cluster().settled(),
+        let should_wait = match &planned {
+            Ok(adopting) => !adopting.risks.is_empty() && !ctx.cluster().grace_period_over(),
             Err(_) => !findings
                 .replicas(id)
                 .iter()
                 .any(|found| found.report.stored.is_some()),
         };
-        drop(look);
-        if waits && tokio::time::Instant::now() < deadline {
-            tokio::time::sleep(LOOK_AGAIN).await;
+        drop(view);
+        if should_wait && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
-        let mut adopting = planned.map_err(|cannot| impossible(&name, row.as_ref(), &cannot))?;
+        let mut adopting = planned.map_err(|error| adoption_failure(&name, row.as_ref(), &error))?;
         adopting.adoption.tenant.clone_from(&spec.tenant);
-        return carry_out(&ctx, &name, adopting, force, manner.dry_run).await;
+        return apply_adoption(&ctx, &name, adopting, force, options.dry_run).await;
     }
 }
 
-/// Continues a volume from a rolled-back replica.
+/// Adopts a volume from a rolled-back replica, accepting the loss of the later writes.
 async fn adopt_rolled_back(
     ctx: &Context,
     name: &str,
     (action, node): (Action, &str),
     force: bool,
     dry_run: bool,
-) -> Answer {
-    let loss = format!("the replica on {node} is an earlier copy and lacks acknowledged writes");
+) -> HandlerResult {
+    let loss = format!("the replica on {node} was rolled back and is missing acknowledged writes");
     if dry_run {
-        let refused = if force {
+        let force_note = if force {
             ""
         } else {
-            "be refused without --force, or "
+            "be rejected without --force, or "
         };
         let steps = vec![
-            format!("continue volume {name} from its replica on {node}, and rebuild the others from it"),
-            format!("{refused}risk the loss of data: {loss}"),
+            format!("adopt volume {name} from its replica on {node}, and rebuild the other replicas from it"),
+            format!("{force_note}risk data loss: {loss}"),
         ];
         return Ok(plan(steps, Vec::new()));
     }
     if !force {
         return Err(
-            Failure::conflict("state", format!("volume {name} would lose data: {loss}"))
-                .remedy("bring back a current replica; with --force, the later writes are lost"),
+            Failure::conflict("state", format!("volume {name} would lose data: {loss}")).remedy(
+                "bring an up-to-date replica online, or use --force to adopt the older data (the later \
+                     writes are lost)",
+            ),
         );
     }
     ctx.propose(action).await??;
-    let mut look = ctx.look().await?;
-    let row = need_volume(&mut look, name).await?;
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, name).await?;
     Ok(object(
         StatusCode::OK,
         row.row.revision,
-        &status::volume(&row, &look.seen),
+        &status::volume(&row, &view.observations),
     ))
 }
 
-/// The volume meant, and its row where there is one.
-async fn chosen(
-    look: &mut Look,
+/// Resolves the request to a volume id, and returns the volume's catalogue row if it has one.
+async fn resolve_volume(
+    view: &mut ReadView,
     name: &str,
     id: Option<&str>,
 ) -> Result<(VolumeId, Option<row::Volume>), Failure> {
     let Some(id) = id else {
-        let row = need_volume(look, name).await?;
+        let row = require_volume(view, name).await?;
         return Ok((row.row.volume, Some(row)));
     };
     name::check(name::Kind::Volume, name).map_err(Failure::invalid)?;
-    let id = Uuid::from_str(id).map_err(|_| Failure::invalid("the id is not that of a volume"))?;
-    let row = load::volume(look.rows(), VolumeId(id)).await?;
+    let id = Uuid::from_str(id).map_err(|_| Failure::invalid("the id is not a valid volume id"))?;
+    let row = load::volume(view.rows(), VolumeId(id)).await?;
     if let Some(known) = row.as_ref().filter(|row| row.name != name) {
-        let title = format!("volume {id} is in the catalogue, as {}", known.name);
+        let title = format!(
+            "volume {id} is already in the catalogue under the name {}",
+            known.name
+        );
         return Err(Failure::conflict("exists", title).remedy(format!("storctl volume adopt {}", known.name)));
     }
     Ok((VolumeId(id), row))
 }
 
-/// Locks a volume whose replicas were seen to be later, so that its nodes say more of them.
+/// Locks a volume whose replicas are newer than the catalogue, so that its nodes report their full replica
+/// metadata.
 async fn lock(
     ctx: &Context,
     row: &row::Volume,
-    seen: stor_cluster::observed::Observations,
+    observed: stor_cluster::observed::Observations,
 ) -> Result<(), Failure> {
-    let Some((_, view)) = seen.ahead_of(&row.row) else {
+    let Some((_, view)) = observed.ahead_of(&row.row) else {
         let title = format!("volume {} is not locked; there is nothing to adopt", row.name);
         return Err(Failure::conflict("state", title));
     };
-    let action = Action::DoubtVolumes {
-        seen: vec![(row.row.volume, view)],
+    let action = Action::MarkUnverified {
+        reported: vec![(row.row.volume, view)],
     };
     ctx.propose(action).await??;
     Ok(())
 }
 
-fn impossible(name: &str, row: Option<&row::Volume>, cannot: &Cannot) -> Failure {
-    let remedy = match (cannot, row) {
-        (Cannot::NoMember, Some(_)) => format!(
-            "bring the nodes and pools with its replicas back; if it was deleted after the backup: storctl volume delete {name}"
+fn adoption_failure(name: &str, row: Option<&row::Volume>, error: &AdoptError) -> Failure {
+    let remedy = match (error, row) {
+        (AdoptError::NoInSyncReplica, Some(_)) => format!(
+            "bring the nodes and pools that hold its replicas online; if the volume was deleted after the \
+             backup: storctl volume delete {name}"
         ),
-        (Cannot::NoMember, None) => {
+        (AdoptError::NoInSyncReplica, None) => {
             "register the nodes and create the pools that hold its replicas, and upgrade \
              older satellites; storctl pool check lists the volumes that were found"
                 .to_owned()
         }
-        (Cannot::Twice { .. }, _) => {
-            "one of them was copied behind the cluster's back: take that one's directory out of its pool"
+        (AdoptError::DuplicateReplica { .. }, _) => {
+            "one of the two replicas was copied outside of Stor: move the directory of that duplicate out \
+             of its pool"
                 .to_owned()
         }
-        (Cannot::TooMany(_), _) => "take the directories of those not needed out of their pools".to_owned(),
+        (AdoptError::TooManyReplicas(_), _) => {
+            "move the directories of the replicas that are not needed out of their pools".to_owned()
+        }
     };
-    Failure::conflict("catalogue-behind", format!("volume {name} can't be adopted"))
-        .because(format!("{cannot}."))
+    Failure::conflict("catalogue-behind", format!("cannot adopt volume {name}"))
+        .because(format!("{error}."))
         .remedy(remedy)
 }
 
-async fn carry_out(ctx: &Context, name: &str, adopting: Adopting, force: bool, dry_run: bool) -> Answer {
-    let Adopting {
+async fn apply_adoption(
+    ctx: &Context,
+    name: &str,
+    planned: AdoptionPlan,
+    force: bool,
+    dry_run: bool,
+) -> HandlerResult {
+    let AdoptionPlan {
         adoption,
         mut steps,
         risks,
-    } = adopting;
+    } = planned;
     if dry_run {
         steps.extend(risks.iter().map(|risk| {
-            let refused = if force {
+            let force_note = if force {
                 ""
             } else {
-                "be refused without --force, or "
+                "be rejected without --force, or "
             };
-            format!("{refused}risk what only others have: {risk}")
+            format!("{force_note}risk losing writes that are stored only on other replicas: {risk}")
         }));
         return Ok(plan(steps, Vec::new()));
     }
     if !risks.is_empty() && !force {
-        let why = format!(
-            "Later data than what was found may be where nobody has looked: {}.",
+        let detail = format!(
+            "Newer data may exist in locations that could not be checked: {}.",
             risks.join("; ")
         );
         return Err(Failure::conflict(
             "catalogue-behind",
-            format!("not everything was heard that may know more of volume {name}"),
+            format!("cannot adopt volume {name}: not all nodes that may hold newer data have reported"),
         )
-        .because(why)
-        .remedy("bring it back first, with its pools; with --force, what only it has is lost"));
+        .because(detail)
+        .remedy(
+            "bring those nodes and their pools online and retry, or use --force to adopt without them \
+             (writes stored only there are lost)",
+        ));
     }
     ctx.propose(Action::AdoptVolume(adoption)).await??;
-    let mut look = ctx.look().await?;
-    let row = need_volume(&mut look, name).await?;
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, name).await?;
     Ok(object(
         StatusCode::OK,
         row.row.revision,
-        &status::volume(&row, &look.seen),
+        &status::volume(&row, &view.observations),
     ))
 }

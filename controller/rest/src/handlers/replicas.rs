@@ -1,4 +1,4 @@
-//! Replicas that are added to a volume, taken away, or moved.
+//! Handlers for adding, moving and removing replicas.
 
 use axum::Extension;
 use axum::http::StatusCode;
@@ -9,36 +9,39 @@ use stor_cluster::operations::replicas;
 use stor_replication::ids::ReplicaId;
 
 use super::volumes::respond;
-use crate::extract::{At, Body, Manner, Params};
-use crate::response::{Answer, created};
+use crate::extract::{Body, MutationOptions, Params, PathParams};
+use crate::response::{HandlerResult, created};
 
-/// Give a volume one more replica; with `replaces` it takes the place of that one, which leaves when the new one is in
-/// sync: the number of copies in sync never falls. The volume may be in use.
+/// Add a replica to a volume, which may be in use.
+///
+/// With `replaces`, the given replica is removed once the new one is in sync, so the number of in-sync
+/// replicas never decreases.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/replicas", operation_id = "replicas_create", tag = "volumes",
-    params(("volume" = String, Path), Manner), request_body = ReplicaSpec,
-    responses((status = 201, body = Volume, description = "Look at its replicas until it is in sync"),
-        (status = 200, body = Volume, description = "It is being replaced already"),
+    params(("volume" = String, Path), MutationOptions), request_body = ReplicaSpec,
+    responses((status = 201, body = Volume, description = "Poll the volume until the new replica is in sync"),
+        (status = 200, body = Volume, description = "The replica is already being replaced"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<ReplicaSpec>,
-) -> Answer {
-    let done = replicas::add(&ctx, &name, &spec, manner.into()).await?;
-    respond(&ctx, &name, done, created).await
+) -> HandlerResult {
+    let result = replicas::add(&ctx, &name, &spec, options.into()).await?;
+    respond(&ctx, &name, result, created).await
 }
 
-/// Take a replica away from a volume, which may be in use: its engine lets it go when nothing is lost by it.
+/// Remove a replica from a volume, which may be in use. The engine removes the replica once no data can be
+/// lost.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}/replicas/{replica}", operation_id = "replicas_delete", tag = "volumes",
-    params(("volume" = String, Path), ("replica" = u32, Path), Manner),
-    responses((status = 202, body = Volume, description = "Gone once the volume does not list it any more"),
+    params(("volume" = String, Path), ("replica" = u32, Path), MutationOptions),
+    responses((status = 202, body = Volume, description = "The removal has finished when the volume no longer lists the replica"),
         (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
-    At((name, replica)): At<(String, u32)>,
-    Params(manner): Params<Manner>,
-) -> Answer {
-    let done = replicas::remove(&ctx, &name, ReplicaId(replica), manner.into()).await?;
-    respond(&ctx, &name, done, |_| StatusCode::ACCEPTED).await
+    PathParams((name, replica)): PathParams<(String, u32)>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    let result = replicas::remove(&ctx, &name, ReplicaId(replica), options.into()).await?;
+    respond(&ctx, &name, result, |_| StatusCode::ACCEPTED).await
 }

@@ -1,4 +1,4 @@
-//! Volumes that go back to a snapshot, and those that give that up.
+//! Handlers for rolling a volume back to a snapshot and for cancelling a rollback.
 
 use std::collections::BTreeMap;
 
@@ -8,135 +8,151 @@ use stor_api::objects::Volume;
 use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::command::RollBack;
-use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot};
+use stor_catalogue::snapshot::{Snapshot, SnapshotReplica, SnapshotReplicaPhase};
 use stor_catalogue::{Action, load, row};
-use stor_cluster::cluster::{Context, Look};
+use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::observed::Observations;
-use stor_cluster::operations::lookup::need_snapshot;
-use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::operations::lookup::require_snapshot;
+use stor_cluster::operations::lookup::require_volume;
 use stor_cluster::recovery;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::{Lineage, ReplicaId};
 use uuid::Uuid;
 
 use super::volumes::show_volume;
-use crate::extract::{At, Manner, Params};
+use crate::extract::{MutationOptions, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, change};
+use crate::response::{HandlerResult, change};
 
-/// Make a detached volume what a snapshot of it holds. What it held is lost once that is done; snapshots stay.
+/// Roll a detached volume back to a snapshot. Its current data is lost when the rollback finishes; its
+/// snapshots are kept.
 #[utoipa::path(post, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback",
-    tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), Manner),
-    responses((status = 202, body = Volume, description = "Done when it is not in state creating any more"),
+    tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
+    responses((status = 202, body = Volume, description = "The rollback has finished when the volume leaves the state creating"),
         (status = "default", body = Problem)))]
 pub(super) async fn begin(
     Extension(ctx): Extension<Context>,
-    At((volume, name)): At<(String, String)>,
-    Params(manner): Params<Manner>,
-) -> Answer {
-    let mut look = ctx.look().await?;
-    let row = need_volume(&mut look, &volume).await?;
-    let one = need_snapshot(&mut look, &volume, &name).await?;
-    if let Some(why) = recovery::in_short(&row, &look.seen) {
-        return Err(Failure::behind(&row.name, &format!("It is known of it: {why}.")));
+    PathParams((volume, name)): PathParams<(String, String)>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, &volume).await?;
+    let snapshot = require_snapshot(&mut view, &volume, &name).await?;
+    if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
+        return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
     }
-    let copies = usable(&row, &one, &look.seen);
-    need_room(&mut look, &row, &one, &copies).await?;
+    let sources = usable_sources(&row, &snapshot, &view.observations);
+    check_free_space(&mut view, &row, &snapshot, &sources).await?;
     let action = Action::RollBack(RollBack {
         volume: row.row.volume,
-        snapshot: one.id,
+        snapshot: snapshot.id,
         expect: row.row.view.epoch,
         lineage: Lineage(Uuid::new_v4()),
-        copies: copies.into_keys().collect(),
-        keeps: true,
+        sources: sources.into_keys().collect(),
+        keep_previous: true,
     });
-    drop(look);
-    let step = format!("make volume {volume} what snapshot {volume}@{name} holds; what it holds now is lost");
-    change(&ctx, manner, action, step, async |_| {
+    drop(view);
+    let step = format!("roll volume {volume} back to snapshot {volume}@{name}; its current data is lost");
+    change(&ctx, options, action, step, async |_| {
         show_volume(&ctx, &volume, StatusCode::ACCEPTED).await
     })
     .await
 }
 
-/// Have a volume that is on its way back to a snapshot be what it was before. Refused when it is there.
+/// Cancel a rollback in progress and return the volume to its previous state. A finished rollback cannot be
+/// cancelled.
 #[utoipa::path(delete, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback_undo",
-    tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), Manner),
+    tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
     responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn undo(
     Extension(ctx): Extension<Context>,
-    At((volume, name)): At<(String, String)>,
-    Params(manner): Params<Manner>,
-) -> Answer {
-    let mut look = ctx.look().await?;
-    let row = need_volume(&mut look, &volume).await?;
-    need_snapshot(&mut look, &volume, &name).await?;
-    drop(look);
+    PathParams((volume, name)): PathParams<(String, String)>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, &volume).await?;
+    require_snapshot(&mut view, &volume, &name).await?;
+    drop(view);
     let action = Action::UndoRollBack {
         volume: row.row.volume,
         expect: row.row.view.epoch,
     };
-    let step = format!("make volume {volume} what it was before it went back");
-    change(&ctx, manner, action, step, async |_| {
+    let step = format!("cancel the rollback of volume {volume} and restore its previous state");
+    change(&ctx, options, action, step, async |_| {
         show_volume(&ctx, &volume, StatusCode::OK).await
     })
     .await
 }
 
-/// Copies on nodes that are there. One beside a replica that its node can't make or use is left out, while there are others:
-/// the same disk would fail again.
-fn usable<'a>(volume: &row::Volume, one: &'a Snapshot, seen: &Observations) -> BTreeMap<ReplicaId, &'a Copy> {
-    let failed = |copy: &Copy| {
+/// Returns the ready snapshot replicas on online nodes. One that shares a pool with a failed volume replica
+/// is omitted if there are others, because the same disk would fail again.
+fn usable_sources<'a>(
+    volume: &row::Volume,
+    snapshot: &'a Snapshot,
+    observed: &Observations,
+) -> BTreeMap<ReplicaId, &'a SnapshotReplica> {
+    let failed = |copy: &SnapshotReplica| {
         volume.row.replicas.iter().any(|(id, member)| {
-            let here = volume.places.get(id).is_some_and(|place| place.pool == copy.pool);
-            let report = seen.replica(&member.node, volume.row.volume, *id);
-            here && member.node == copy.node
+            let same_pool = volume
+                .locations
+                .get(id)
+                .is_some_and(|location| location.pool == copy.pool);
+            let report = observed.replica(&member.node, volume.row.volume, *id);
+            same_pool
+                && member.node == copy.node
                 && report.is_some_and(|report| report.state() == ReplicaState::Failed)
         })
     };
-    let ready = one
-        .copies
+    let ready = snapshot
+        .replicas
         .iter()
-        .filter(|(_, copy)| copy.phase == CopyPhase::Ready);
-    let there: BTreeMap<ReplicaId, &Copy> = ready
-        .filter(|(_, copy)| seen.online(&copy.node))
+        .filter(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready);
+    let online: BTreeMap<ReplicaId, &SnapshotReplica> = ready
+        .filter(|(_, copy)| observed.online(&copy.node))
         .map(|(replica, copy)| (*replica, copy))
         .collect();
-    let mut well = there.clone();
-    well.retain(|_, copy| !failed(copy));
-    if well.is_empty() { there } else { well }
+    let mut healthy = online.clone();
+    healthy.retain(|_, copy| !failed(copy));
+    if healthy.is_empty() { online } else { healthy }
 }
 
-/// What the volume holds stays until the new replicas are there: a pool that can't share blocks needs room for both.
-async fn need_room(
-    look: &mut Look,
+/// Checks the free space for a rollback. The current data is kept until the new replicas are ready, so a pool
+/// that cannot share blocks needs space for both.
+async fn check_free_space(
+    view: &mut ReadView,
     volume: &row::Volume,
-    one: &Snapshot,
-    copies: &BTreeMap<ReplicaId, &Copy>,
+    snapshot: &Snapshot,
+    sources: &BTreeMap<ReplicaId, &SnapshotReplica>,
 ) -> Result<(), Failure> {
-    for (replica, copy) in copies {
-        let Some(pool) = load::pool(look.rows(), &copy.pool, &copy.node).await? else {
+    for (replica, copy) in sources {
+        let Some(pool) = load::pool(view.rows(), &copy.pool, &copy.node).await? else {
             continue;
         };
-        let heard = look.seen.node(&copy.node).and_then(|heard| heard.pool(&pool));
-        let Some(told) = heard.filter(|told| told.snapshots == "copy") else {
+        let report = view
+            .observations
+            .node(&copy.node)
+            .and_then(|report| report.pool(&pool));
+        let Some(pool_report) = report.filter(|pool_report| pool_report.snapshots == "copy") else {
             continue;
         };
-        let copied = look.seen.copy(&copy.node, one.id, *replica);
+        let copied = view
+            .observations
+            .snapshot_replica(&copy.node, snapshot.id, *replica);
         let needed = copied.map_or(0, |copied| copied.allocated_bytes);
-        if needed > told.free_bytes {
-            let (needed, free) = (size::format(needed), size::format(told.free_bytes));
+        if needed > pool_report.free_bytes {
+            let (needed, free) = (size::format(needed), size::format(pool_report.free_bytes));
             let title = format!(
-                "there is no room to make volume {} what snapshot {} holds",
+                "not enough free space to roll volume {} back to snapshot {}",
                 volume.name,
-                one.title()
+                snapshot.full_name()
             );
             return Err(Failure::conflict("no-room", title)
                 .because(format!(
-                    "Pool {} on {} can't share blocks: it has {free} free, the copy takes {needed}, and what the volume holds \
-                     stays until that is made.",
+                    "Pool {} on {} cannot share blocks. It has {free} free, but copying the snapshot needs \
+                     {needed}, and the volume's current data is kept until the copy is complete.",
                     copy.pool, copy.node
                 ))
-                .remedy("make room there, or move the replica to another pool"));
+                .remedy("free up space in that pool, or move the replica to another pool"));
         }
     }
     Ok(())

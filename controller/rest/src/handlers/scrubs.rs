@@ -1,4 +1,4 @@
-//! Scrubs of volumes: begun, looked at, ended, acknowledged.
+//! Handlers for starting, cancelling and acknowledging scrubs.
 
 use axum::Extension;
 use axum::http::StatusCode;
@@ -6,95 +6,97 @@ use stor_api::objects::{ScrubSpec, Volume};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::operations::lookup::require_volume;
 use stor_cluster::recovery;
 
 use super::volumes::show_volume;
-use crate::extract::{At, Body, Manner, Params};
+use crate::extract::{Body, MutationOptions, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, change};
+use crate::response::{HandlerResult, change};
 
-/// Less would never end, more is as good as none.
-const RATES: std::ops::RangeInclusive<u64> = (64 << 10)..=(64 << 30);
+/// Allowed scrub rates in bytes per second. A slower scrub would never finish, and a higher limit has no
+/// effect.
+const ALLOWED_RATES: std::ops::RangeInclusive<u64> = (64 << 10)..=(64 << 30);
 
-/// Begin to compare all copies of a volume. One that is under way goes on, in the manner asked for now.
+/// Start a scrub, which compares all replicas of a volume. A scrub in progress continues with the new
+/// options.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub", operation_id = "volumes_scrub", tag = "volumes",
-    params(("volume" = String, Path), Manner), request_body = ScrubSpec,
-    responses((status = 202, body = Volume, description = "Its scrub is under way until it says otherwise"),
+    params(("volume" = String, Path), MutationOptions), request_body = ScrubSpec,
+    responses((status = 202, body = Volume, description = "Poll the volume until its scrub is no longer running"),
         (status = "default", body = Problem)))]
 pub(super) async fn start(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<ScrubSpec>,
-) -> Answer {
+) -> HandlerResult {
     if spec.check_only && spec.prefer.is_some() {
         return Err(Failure::invalid(
-            "a scrub that only tells what differs takes no copy for right: leave out check_only or prefer",
+            "check_only and prefer cannot be combined: a check-only scrub repairs nothing",
         ));
     }
     let rate = spec.bytes_per_second.unwrap_or(ctx.cluster().policy.scrub_rate);
-    if !RATES.contains(&rate) {
+    if !ALLOWED_RATES.contains(&rate) {
         return Err(Failure::invalid(format!(
-            "{rate} bytes a second are not possible; allowed are {} to {}",
-            RATES.start(),
-            RATES.end()
+            "invalid scrub rate {rate}: it must be between {} and {} bytes per second",
+            ALLOWED_RATES.start(),
+            ALLOWED_RATES.end()
         )));
     }
-    let mut look = ctx.look().await?;
-    let row = need_volume(&mut look, &name).await?;
-    if let Some(why) = recovery::in_short(&row, &look.seen) {
-        return Err(Failure::behind(&row.name, &format!("It is known of it: {why}.")));
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, &name).await?;
+    if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
+        return Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}.")));
     }
-    drop(look);
+    drop(view);
     let action = Action::StartScrub {
         volume: name.clone(),
         scheduled: false,
-        mend: !spec.check_only,
+        repair: !spec.check_only,
         prefer: spec.prefer,
         rate,
     };
-    let then = if spec.check_only { "tell" } else { "mend" };
-    let step = format!("compare all copies of volume {name} and {then} what differs");
-    change(&ctx, manner, action, step, async |_| {
+    let verb = if spec.check_only { "report" } else { "repair" };
+    let step = format!("compare all replicas of volume {name} and {verb} mismatches");
+    change(&ctx, options, action, step, async |_| {
         show_volume(&ctx, &name, StatusCode::ACCEPTED).await
     })
     .await
 }
 
-/// End the scrub under way. What it has mended stays so.
+/// Cancel the scrub in progress. Repairs that it has already made are kept.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}/scrub", operation_id = "volumes_scrub_cancel", tag = "volumes",
-    params(("volume" = String, Path), Manner),
+    params(("volume" = String, Path), MutationOptions),
     responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn cancel(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
     let action = Action::EndScrub {
         volume: name.clone(),
         run: None,
         overdue: false,
     };
-    let step = format!("end the scrub of volume {name}");
-    change(&ctx, manner, action, step, async |_| {
+    let step = format!("cancel the scrub of volume {name}");
+    change(&ctx, options, action, step, async |_| {
         show_volume(&ctx, &name, StatusCode::OK).await
     })
     .await
 }
 
-/// Say that what scrubs found was seen: the health check about it ends.
+/// Acknowledge the scrub findings of a volume. This clears their health check.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub/acknowledge", operation_id = "volumes_scrub_acknowledge",
-    tag = "volumes", params(("volume" = String, Path), Manner),
+    tag = "volumes", params(("volume" = String, Path), MutationOptions),
     responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn acknowledge(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
     let action = Action::AcknowledgeScrub { volume: name.clone() };
-    let step = format!("take what scrubs found in volume {name} for seen");
-    change(&ctx, manner, action, step, async |_| {
+    let step = format!("acknowledge the scrub findings of volume {name}");
+    change(&ctx, options, action, step, async |_| {
         show_volume(&ctx, &name, StatusCode::OK).await
     })
     .await

@@ -1,120 +1,124 @@
-//! What is on a snapshot, and what differs between two of a volume: for backups that copy no more than that.
+//! Changed-block tracking for incremental backups: the allocated extents of a snapshot, or the extents that
+//! differ between two snapshots of a volume.
 
 use axum::Extension;
 use axum::http::StatusCode;
 use serde::Deserialize;
 use stor_api::objects::{SnapshotBlocks, SnapshotPart};
 use stor_api::problem::Problem;
-use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot, SnapshotPhase};
+use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::lookup::need_snapshot;
-use stor_proto::satellite::FindChanges;
+use stor_cluster::operations::lookup::require_snapshot;
+use stor_proto::satellite::FindChangedBlocks;
 use stor_replication::ids::ReplicaId;
 
-use crate::extract::{At, Params};
+use crate::extract::{Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, object};
+use crate::response::{HandlerResult, object};
 
-/// Since when, and from where on.
+/// Query parameters of a block list request: the base snapshot and the start offset.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Which {
-    /// Name of an earlier snapshot of the volume: only what differs from it. Absent: all that is no hole.
+pub(super) struct BlockParams {
+    /// Name of an earlier snapshot of the volume. Only extents that differ from it are listed. If absent, all
+    /// allocated extents are listed.
     #[param(required = false)]
     since: Option<String>,
-    /// Offset in bytes: `next` of the answer before.
+    /// Start offset in bytes. Pass `next` from the previous response.
     #[serde(default)]
     #[param(required = false)]
     from: u64,
 }
 
-/// The blocks of a snapshot that hold data, or that differ from an earlier one. Found by a node that has copies, some seconds at a time: ask
-/// again with `from` until `next` is absent.
+/// List the extents of a snapshot that contain data, or that differ from an earlier snapshot.
+///
+/// A node that holds the snapshots scans them for a few seconds per request. Repeat the request with `from`
+/// until `next` is absent.
 #[utoipa::path(get, path = "/api/v1/snapshots/{volume}/{name}/blocks", operation_id = "snapshots_blocks", tag = "snapshots",
-    params(("volume" = String, Path), ("name" = String, Path), Which),
+    params(("volume" = String, Path), ("name" = String, Path), BlockParams),
     responses((status = 200, body = SnapshotBlocks), (status = "default", body = Problem)))]
 pub(super) async fn blocks(
     Extension(ctx): Extension<Context>,
-    At((volume, name)): At<(String, String)>,
-    Params(which): Params<Which>,
-) -> Answer {
-    let mut look = ctx.look().await?;
-    let one = need_snapshot(&mut look, &volume, &name).await?;
-    let base = match &which.since {
-        Some(since) => Some(need_snapshot(&mut look, &volume, since).await?),
+    PathParams((volume, name)): PathParams<(String, String)>,
+    Params(params): Params<BlockParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let snapshot = require_snapshot(&mut view, &volume, &name).await?;
+    let base = match &params.since {
+        Some(since) => Some(require_snapshot(&mut view, &volume, since).await?),
         None => None,
     };
-    let seen = look.end();
-    for one in std::iter::once(&one).chain(&base) {
-        if one.phase != SnapshotPhase::Ready {
-            let title = format!("snapshot {} is not ready", one.title());
+    let observed = view.end();
+    for snapshot in std::iter::once(&snapshot).chain(&base) {
+        if snapshot.phase != SnapshotPhase::Ready {
+            let title = format!("snapshot {} is not ready", snapshot.full_name());
             return Err(Failure::conflict("not-ready", title));
         }
     }
-    if which.from > one.size {
+    if params.from > snapshot.size {
         return Err(Failure::invalid(format!(
-            "snapshot {} has {} bytes",
-            one.title(),
-            one.size
+            "the start offset is beyond the end of snapshot {}, which has {} bytes",
+            snapshot.full_name(),
+            snapshot.size
         )));
     }
-    let places = places(&one, base.as_ref(), |node| seen.online(node));
-    let mut why = "No node that is connected has copies of it.".to_owned();
-    for (node, replica, base_replica) in places {
-        let ask = FindChanges {
+    let locations = scan_locations(&snapshot, base.as_ref(), |node| observed.online(node));
+    let mut detail = "No online node has a replica of the snapshot.".to_owned();
+    for (node, replica, base_replica) in locations {
+        let request = FindChangedBlocks {
             id: 0,
-            volume_id: one.volume.to_string(),
-            snapshot_id: one.id.to_string(),
+            volume_id: snapshot.volume.to_string(),
+            snapshot_id: snapshot.id.to_string(),
             replica: replica.0,
             base_snapshot_id: base.as_ref().map(|base| base.id.to_string()).unwrap_or_default(),
             base_replica: base_replica.map_or(0, |replica| replica.0),
-            from: which.from,
+            from: params.from,
         };
-        match ctx.cluster().sessions.find_changes(node, ask).await {
+        match ctx.cluster().sessions.find_changes(node, request).await {
             Ok(found) => {
-                let part = |part: &stor_proto::satellite::Part| SnapshotPart {
+                let part = |part: &stor_proto::satellite::Extent| SnapshotPart {
                     offset: part.offset,
                     length: part.length,
                 };
                 let blocks = SnapshotBlocks {
-                    size_bytes: one.size,
-                    parts: found.parts.iter().map(part).collect(),
-                    next: (found.next < one.size).then_some(found.next),
+                    size_bytes: snapshot.size,
+                    parts: found.extents.iter().map(part).collect(),
+                    next: (found.next < snapshot.size).then_some(found.next),
                 };
-                return Ok(object(StatusCode::OK, one.revision, &blocks));
+                return Ok(object(StatusCode::OK, snapshot.revision, &blocks));
             }
-            Err(error) => why = format!("On node {node}: {error}."),
+            Err(error) => detail = format!("On node {node}: {error}."),
         }
     }
-    let title = format!("nobody can tell what is on snapshot {}", one.title());
+    let title = format!("cannot list the blocks of snapshot {}", snapshot.full_name());
     Err(Failure::new(StatusCode::SERVICE_UNAVAILABLE, "no-copy", title)
-        .because(why)
-        .remedy("bring back a node that has copies"))
+        .because(detail)
+        .remedy("bring a node with a replica of the snapshot online"))
 }
 
-/// Where copies of both lie beside each other.
-fn places<'a>(
-    one: &'a Snapshot,
+/// Returns the locations on online nodes where one pool has ready replicas of both the snapshot and its base.
+fn scan_locations<'a>(
+    snapshot: &'a Snapshot,
     base: Option<&'a Snapshot>,
     online: impl Fn(&str) -> bool,
 ) -> Vec<(&'a str, ReplicaId, Option<ReplicaId>)> {
-    let ready = |copy: &&Copy| copy.phase == CopyPhase::Ready && online(&copy.node);
-    let mut places = Vec::new();
-    for (replica, copy) in one.copies.iter().filter(|(_, copy)| ready(copy)) {
-        let beside = |other: &&Copy| other.node == copy.node && other.pool == copy.pool;
-        let of_base = match base {
+    let ready = |copy: &&SnapshotReplica| copy.phase == SnapshotReplicaPhase::Ready && online(&copy.node);
+    let mut locations = Vec::new();
+    for (replica, copy) in snapshot.replicas.iter().filter(|(_, copy)| ready(copy)) {
+        let same_pool = |other: &&SnapshotReplica| other.node == copy.node && other.pool == copy.pool;
+        let base_replica = match base {
             None => None,
             Some(base) => {
                 let found = base
-                    .copies
+                    .replicas
                     .iter()
-                    .find(|(_, other)| ready(other) && beside(other));
+                    .find(|(_, other)| ready(other) && same_pool(other));
                 let Some((replica, _)) = found else { continue };
                 Some(*replica)
             }
         };
-        places.push((copy.node.as_str(), *replica, of_base));
+        locations.push((copy.node.as_str(), *replica, base_replica));
     }
-    places
+    locations
 }

@@ -1,4 +1,4 @@
-//! Volumes made of snapshots.
+//! Handler for restoring a snapshot to a new volume.
 
 use axum::Extension;
 use stor_api::objects::{RestoreSpec, Volume};
@@ -7,20 +7,21 @@ use stor_cluster::cluster::Context;
 use stor_cluster::operations::restore;
 
 use super::volumes::respond;
-use crate::extract::{At, Body, Manner, Params};
-use crate::response::{Answer, created};
+use crate::extract::{Body, MutationOptions, Params, PathParams};
+use crate::response::{HandlerResult, created};
 
-/// Make a volume of a snapshot. It shares blocks with the snapshot and needs neither it nor its volume.
+/// Create a volume from a snapshot. The new volume shares blocks with the snapshot, but depends on neither
+/// the snapshot nor its source volume.
 #[utoipa::path(post, path = "/api/v1/snapshots/{volume}/{name}/restore", operation_id = "snapshots_restore",
-    tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), Manner), request_body = RestoreSpec,
-    responses((status = 201, body = Volume), (status = 200, body = Volume, description = "It was there already"),
+    tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions), request_body = RestoreSpec,
+    responses((status = 201, body = Volume), (status = 200, body = Volume, description = "The volume already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn restore(
     Extension(ctx): Extension<Context>,
-    At((volume, name)): At<(String, String)>,
-    Params(manner): Params<Manner>,
+    PathParams((volume, name)): PathParams<(String, String)>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<RestoreSpec>,
-) -> Answer {
-    let done = restore::restore(&ctx, &volume, &name, &spec, manner.into()).await?;
-    respond(&ctx, &spec.name, done, created).await
+) -> HandlerResult {
+    let result = restore::restore(&ctx, &volume, &name, &spec, options.into()).await?;
+    respond(&ctx, &spec.name, result, created).await
 }

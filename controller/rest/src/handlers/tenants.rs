@@ -1,4 +1,4 @@
-//! Tenants: who they are, what they may have, and the token their nodes join with.
+//! Handlers for tenants, their quotas and the join token for their nodes.
 
 use axum::Extension;
 use axum::Json;
@@ -9,25 +9,25 @@ use stor_api::objects::{JoinToken, MemberRole, Page, Tenant, TenantChange, Tenan
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::command::NewToken;
-use stor_catalogue::tenant::{self, TenantWish};
-use stor_cluster::cluster::{Context, Look};
+use stor_catalogue::tenant::{self, StoredTenantSpec};
+use stor_cluster::cluster::{Context, ReadView};
 
-use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
+use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, change, created, done, object, page};
+use crate::response::{HandlerResult, change, created, no_content, object, page};
 
-/// Pools of one tenant.
-const MOST_POOLS: usize = 256;
-/// A token that is good until another takes its place.
-const FOR_EVER: &str = "9999-12-31T23:59:59.999Z";
+/// Maximum number of pools that can be assigned to one tenant.
+const MAX_POOLS: usize = 256;
+/// Expiry time of a token that stays valid until it is replaced.
+const NEVER_EXPIRES: &str = "9999-12-31T23:59:59.999Z";
 
-fn shown(row: tenant::Tenant) -> Tenant {
+fn to_api(row: tenant::Tenant) -> Tenant {
     Tenant {
-        name: row.wish.name,
-        pools: row.wish.pools,
-        quota_bytes: row.wish.most_bytes,
-        quota_volumes: row.wish.most_volumes,
-        quota_snapshots: row.wish.most_snapshots,
+        name: row.spec.name,
+        pools: row.spec.pools,
+        quota_bytes: row.spec.max_bytes,
+        quota_volumes: row.spec.max_volumes,
+        quota_snapshots: row.spec.max_snapshots,
         bytes: row.bytes,
         volumes: row.volumes,
         snapshots: row.snapshots,
@@ -37,38 +37,41 @@ fn shown(row: tenant::Tenant) -> Tenant {
     }
 }
 
-pub(super) async fn need_tenant(look: &mut Look, name: &str) -> Result<tenant::Tenant, Failure> {
-    let found = tenant::tenant(look.rows(), name).await?;
-    let found = found.filter(|row| look.may_see(Some(&row.wish.name)));
+pub(super) async fn require_tenant(view: &mut ReadView, name: &str) -> Result<tenant::Tenant, Failure> {
+    let found = tenant::tenant(view.rows(), name).await?;
+    let found = found.filter(|row| view.may_see(Some(&row.spec.name)));
     found.ok_or_else(|| Failure::not_found(format!("tenant {name}")))
 }
 
-/// Tenants, by name.
-#[utoipa::path(get, path = "/api/v1/tenants", operation_id = "tenants_list", tag = "tenants", params(List),
+/// List tenants, sorted by name.
+#[utoipa::path(get, path = "/api/v1/tenants", operation_id = "tenants_list", tag = "tenants", params(ListParams),
     responses((status = 200, body = Page<Tenant>), (status = "default", body = Problem)))]
-pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
-    let mut look = ctx.look().await?;
-    let rows = tenant::tenants(look.rows(), &list.after, list.limit() + 1).await?;
-    let tenants = rows.into_iter().map(shown).collect();
+pub(super) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let rows = tenant::tenants(view.rows(), &list.after, list.limit() + 1).await?;
+    let tenants = rows.into_iter().map(to_api).collect();
     Ok(page(tenants, &list, |tenant: &Tenant| tenant.name.clone()))
 }
 
-/// One tenant, and what it has.
+/// Get a tenant with its quotas and usage.
 #[utoipa::path(get, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_get", tag = "tenants",
     params(("tenant" = String, Path)),
     responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    _: Params<Nothing>,
-) -> Answer {
+    PathParams(name): PathParams<String>,
+    _: Params<NoParams>,
+) -> HandlerResult {
     show(&ctx, &name, StatusCode::OK).await
 }
 
-async fn show(ctx: &Context, name: &str, status: StatusCode) -> Answer {
-    let mut look = ctx.look().await?;
-    let row = need_tenant(&mut look, name).await?;
-    Ok(object(status, row.revision, &shown(row)))
+async fn show(ctx: &Context, name: &str, status: StatusCode) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = require_tenant(&mut view, name).await?;
+    Ok(object(status, row.revision, &to_api(row)))
 }
 
 fn pools(mut pools: Vec<String>) -> Result<Vec<String>, Failure> {
@@ -77,119 +80,130 @@ fn pools(mut pools: Vec<String>) -> Result<Vec<String>, Failure> {
     }
     pools.sort();
     pools.dedup();
-    if pools.len() > MOST_POOLS {
+    if pools.len() > MAX_POOLS {
         return Err(Failure::invalid(format!(
-            "a tenant has at most {MOST_POOLS} pools"
+            "a tenant can have at most {MAX_POOLS} pools"
         )));
     }
     Ok(pools)
 }
 
-/// Make a tenant.
-#[utoipa::path(post, path = "/api/v1/tenants", operation_id = "tenants_create", tag = "tenants", params(Manner),
+/// Create a tenant.
+#[utoipa::path(post, path = "/api/v1/tenants", operation_id = "tenants_create", tag = "tenants", params(MutationOptions),
     request_body = TenantSpec,
-    responses((status = 201, body = Tenant), (status = 200, body = Tenant, description = "It was there already"),
+    responses((status = 201, body = Tenant), (status = 200, body = Tenant, description = "The tenant already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
-    Params(manner): Params<Manner>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<TenantSpec>,
-) -> Answer {
+) -> HandlerResult {
     name::check(name::Kind::Tenant, &spec.name).map_err(Failure::invalid)?;
-    let wish = TenantWish {
+    let tenant_spec = StoredTenantSpec {
         name: spec.name.clone(),
         pools: pools(spec.pools)?,
-        most_bytes: spec.quota_bytes,
-        most_volumes: spec.quota_volumes,
-        most_snapshots: spec.quota_snapshots,
+        max_bytes: spec.quota_bytes,
+        max_volumes: spec.quota_volumes,
+        max_snapshots: spec.quota_snapshots,
     };
-    let step = format!("make tenant {}", spec.name);
-    change(&ctx, manner, Action::CreateTenant(wish), step, |outcome| {
-        show(&ctx, &spec.name, created(&outcome))
-    })
+    let step = format!("create tenant {}", spec.name);
+    change(
+        &ctx,
+        options,
+        Action::CreateTenant(tenant_spec),
+        step,
+        |outcome| show(&ctx, &spec.name, created(&outcome)),
+    )
     .await
 }
 
-/// Change what a tenant may have. What it has already stays.
+/// Change the quotas and pools of a tenant. Its existing objects are not affected.
 #[utoipa::path(patch, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_set", tag = "tenants",
-    params(("tenant" = String, Path), Manner), request_body = TenantChange,
+    params(("tenant" = String, Path), MutationOptions), request_body = TenantChange,
     responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
 pub(super) async fn set(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
-    Body(wanted): Body<TenantChange>,
-) -> Answer {
-    let mut look = ctx.look().await?;
-    let now = need_tenant(&mut look, &name).await?;
-    drop(look);
-    // Zero takes a limit away.
-    let limit = |wanted: Option<u64>, now: Option<u64>| match wanted {
-        None => now,
+    Body(update): Body<TenantChange>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let current = require_tenant(&mut view, &name).await?;
+    drop(view);
+    // Zero removes a limit.
+    let limit = |update: Option<u64>, current: Option<u64>| match update {
+        None => current,
         Some(limit) => (limit > 0).then_some(limit),
     };
-    let wish = TenantWish {
+    let tenant_spec = StoredTenantSpec {
         name: name.clone(),
-        pools: wanted.pools.map_or(Ok(now.wish.pools), pools)?,
-        most_bytes: limit(wanted.quota_bytes, now.wish.most_bytes),
-        most_volumes: limit(wanted.quota_volumes, now.wish.most_volumes),
-        most_snapshots: limit(wanted.quota_snapshots, now.wish.most_snapshots),
+        pools: update.pools.map_or(Ok(current.spec.pools), pools)?,
+        max_bytes: limit(update.quota_bytes, current.spec.max_bytes),
+        max_volumes: limit(update.quota_volumes, current.spec.max_volumes),
+        max_snapshots: limit(update.quota_snapshots, current.spec.max_snapshots),
     };
-    // What was not named stays as it was looked at.
-    let expect = expect.or(Some(now.revision));
-    let step = format!("change what tenant {name} may have");
-    change(&ctx, manner, Action::ChangeTenant { wish, expect }, step, |_| {
-        show(&ctx, &name, StatusCode::OK)
-    })
+    // Omitted fields keep the values that were just read, so the change requires that revision.
+    let expect = expect.or(Some(current.revision));
+    let step = format!("change the quotas and pools of tenant {name}");
+    change(
+        &ctx,
+        options,
+        Action::ChangeTenant {
+            spec: tenant_spec,
+            expect,
+        },
+        step,
+        |_| show(&ctx, &name, StatusCode::OK),
+    )
     .await
 }
 
-/// Forget a tenant that has nothing; its tokens end.
+/// Delete a tenant that owns no objects. Its tokens are revoked.
 #[utoipa::path(delete, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_delete", tag = "tenants",
-    params(("tenant" = String, Path), Manner),
+    params(("tenant" = String, Path), MutationOptions),
     responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
-) -> Answer {
-    let step = format!("forget tenant {name}; its tokens end");
+) -> HandlerResult {
+    let step = format!("delete tenant {name} and revoke its tokens");
     let action = Action::DeleteTenant { name, expect };
-    change(&ctx, manner, action, step, |_| async { Ok(done()) }).await
+    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
 }
 
-/// Make the token with which the tenant's diskless nodes join, as many as there are; the one before ends.
+/// Create a reusable join token for the tenant's diskless nodes. The previous token is revoked.
 #[utoipa::path(post, path = "/api/v1/tenants/{tenant}/join-token", operation_id = "tenants_join_token", tag = "tenants",
-    params(("tenant" = String, Path), Manner),
-    responses((status = 201, body = JoinToken, description = "The token is shown only now"),
+    params(("tenant" = String, Path), MutationOptions),
+    responses((status = 201, body = JoinToken, description = "The token is returned only in this response"),
         (status = "default", body = Problem)))]
 pub(super) async fn join_token(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
-) -> Answer {
-    let pin = ctx.cluster().papers.authority().pin();
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    let pin = ctx.cluster().credentials.authority().pin();
     let token = stor_pki::JoinToken::generate(pin)?;
     let action = Action::AddToken(NewToken {
         id: token.id.to_string(),
         secret: token.secret.hash(),
-        authority: Some(pin.to_string()),
+        ca_fingerprint: Some(pin.to_string()),
         role: "node".to_owned(),
         name: String::new(),
-        expires: FOR_EVER.to_owned(),
+        expires: NEVER_EXPIRES.to_owned(),
         tenant: Some(name.clone()),
     });
-    let step = format!("make a token for the nodes of tenant {name}; the one before ends");
-    change(&ctx, manner, action, step, |_| async {
-        let made = JoinToken {
+    let step = format!("create a join token for the nodes of tenant {name} and revoke the previous token");
+    change(&ctx, options, action, step, |_| async {
+        let created = JoinToken {
             role: MemberRole::Node,
             name: name.clone(),
             token: token.reveal(),
-            expires_at: FOR_EVER.to_owned(),
+            expires_at: NEVER_EXPIRES.to_owned(),
         };
-        Ok((StatusCode::CREATED, Json(made)).into_response())
+        Ok((StatusCode::CREATED, Json(created)).into_response())
     })
     .await
 }

@@ -1,4 +1,4 @@
-//! Tokens for the API, and the log of what was changed with them.
+//! Handlers for API tokens and the audit log.
 
 use axum::Extension;
 use axum::Json;
@@ -14,16 +14,16 @@ use stor_catalogue::audit;
 use stor_cluster::cluster::Context;
 use stor_pki::AccessToken;
 
-use crate::extract::{At, Body, IfMatch, List, Manner, Params};
+use crate::extract::{Body, IfMatch, ListParams, MutationOptions, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{Answer, change, done, page};
+use crate::response::{HandlerResult, change, no_content, page};
 
-/// Longest life of a token that has an end, days.
-const LONGEST: u32 = 3650;
-/// Characters of a nonce.
-const NONCE: std::ops::RangeInclusive<usize> = 32..=128;
+/// Maximum lifetime of an expiring token, in days.
+const MAX_LIFETIME_DAYS: u32 = 3650;
+/// Allowed length of a nonce.
+const NONCE_LENGTH: std::ops::RangeInclusive<usize> = 32..=128;
 
-fn shown_role(role: &str) -> TokenRole {
+fn role_to_api(role: &str) -> TokenRole {
     match Role::from_word(role) {
         Some(Role::Admin) => TokenRole::Admin,
         Some(Role::Operator) => TokenRole::Operator,
@@ -32,9 +32,9 @@ fn shown_role(role: &str) -> TokenRole {
     }
 }
 
-fn shown(token: ApiToken) -> Token {
+fn to_api(token: ApiToken) -> Token {
     Token {
-        role: shown_role(&token.role),
+        role: role_to_api(&token.role),
         name: token.name,
         created: token.created,
         expires_at: token.expires,
@@ -43,36 +43,39 @@ fn shown(token: ApiToken) -> Token {
     }
 }
 
-/// The tokens there are; not their secrets.
-#[utoipa::path(get, path = "/api/v1/tokens", operation_id = "tokens_list", tag = "tokens", params(List),
+/// List API tokens, without their secrets.
+#[utoipa::path(get, path = "/api/v1/tokens", operation_id = "tokens_list", tag = "tokens", params(ListParams),
     responses((status = 200, body = Page<Token>), (status = "default", body = Problem)))]
-pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
-    let mut look = ctx.look().await?;
-    let tokens = api_token::tokens(look.rows(), &list.after, list.limit() + 1).await?;
-    let tokens = tokens.into_iter().map(shown).collect();
+pub(super) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let tokens = api_token::tokens(view.rows(), &list.after, list.limit() + 1).await?;
+    let tokens = tokens.into_iter().map(to_api).collect();
     Ok(page(tokens, &list, |token: &Token| token.name.clone()))
 }
 
-/// Make a token for the API.
-#[utoipa::path(post, path = "/api/v1/tokens", operation_id = "tokens_create", tag = "tokens", params(Manner),
+/// Create an API token.
+#[utoipa::path(post, path = "/api/v1/tokens", operation_id = "tokens_create", tag = "tokens", params(MutationOptions),
     request_body = TokenSpec,
-    responses((status = 201, body = NewToken, description = "Its text is shown only now"),
+    responses((status = 201, body = NewToken, description = "The token is returned only in this response"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
-    Params(manner): Params<Manner>,
+    Params(options): Params<MutationOptions>,
     Body(spec): Body<TokenSpec>,
-) -> Answer {
+) -> HandlerResult {
     name::check(name::Kind::Token, &spec.name).map_err(Failure::invalid)?;
     let expires = match spec.days {
         None => None,
-        Some(days @ 1..=LONGEST) => {
+        Some(days @ 1..=MAX_LIFETIME_DAYS) => {
             let end = Timestamp::now() + SignedDuration::from_hours(24 * i64::from(days));
             Some(format!("{end:.3}"))
         }
         Some(days) => {
             return Err(Failure::invalid(format!(
-                "days: {days} is not between 1 and {LONGEST}; without it a token is good until it is deleted"
+                "days: {days} is not between 1 and {MAX_LIFETIME_DAYS}; omit it for a token that does not expire"
             )));
         }
     };
@@ -84,66 +87,69 @@ pub(super) async fn create(
     };
     if (role == Role::Tenant) != spec.tenant.is_some() {
         return Err(Failure::invalid(
-            "tenant: a token with the role tenant names one, and no other does",
+            "tenant: required for the role tenant, and not allowed for other roles",
         ));
     }
     let nonce = match spec.nonce {
-        Some(nonce) if NONCE.contains(&nonce.len()) => nonce,
-        Some(_) => return Err(Failure::invalid("nonce: 32 to 128 characters are taken")),
+        Some(nonce) if NONCE_LENGTH.contains(&nonce.len()) => nonce,
+        Some(_) => return Err(Failure::invalid("nonce: must have 32 to 128 characters")),
         None => stor_pki::nonce()?,
     };
-    let pin = ctx.cluster().papers.authority().pin();
+    let pin = ctx.cluster().credentials.authority().pin();
     let token = AccessToken::of(pin, &spec.name, &nonce);
     let action = Action::AddApiToken(NewApiToken {
         name: spec.name.clone(),
         id: token.id.to_string(),
         secret: token.secret.hash(),
-        authority: Some(pin.to_string()),
+        ca_fingerprint: Some(pin.to_string()),
         role,
         expires: expires.clone(),
         tenant: spec.tenant.clone(),
     });
-    let step = format!("make token {} with the role {}", spec.name, role.word());
-    change(&ctx, manner, action, step, |_| async {
-        let made = NewToken {
+    let step = format!("create token {} with the role {}", spec.name, role.word());
+    change(&ctx, options, action, step, |_| async {
+        let created = NewToken {
             name: spec.name.clone(),
             role: spec.role,
             token: token.reveal(),
             expires_at: expires,
         };
-        Ok((StatusCode::CREATED, Json(made)).into_response())
+        Ok((StatusCode::CREATED, Json(created)).into_response())
     })
     .await
 }
 
-/// Make a token worthless, at once.
+/// Revoke an API token immediately.
 #[utoipa::path(delete, path = "/api/v1/tokens/{token}", operation_id = "tokens_delete", tag = "tokens",
-    params(("token" = String, Path), Manner),
+    params(("token" = String, Path), MutationOptions),
     responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
-) -> Answer {
-    let step = format!("make token {name} worthless");
+) -> HandlerResult {
+    let step = format!("revoke token {name}");
     let action = Action::DeleteApiToken { name, expect };
-    change(&ctx, manner, action, step, |_| async { Ok(done()) }).await
+    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
 }
 
-/// Who changed what, oldest first.
-#[utoipa::path(get, path = "/api/v1/audit", operation_id = "audit_list", tag = "tokens", params(List),
+/// List the entries of the audit log, oldest first.
+#[utoipa::path(get, path = "/api/v1/audit", operation_id = "audit_list", tag = "tokens", params(ListParams),
     responses((status = 200, body = Page<Audited>), (status = "default", body = Problem)))]
-pub(super) async fn audit(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+pub(super) async fn audit(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
     let after = match list.after.as_str() {
         "" => 0,
         text => text
             .parse()
-            .map_err(|_| Failure::invalid("after: expected the number of an entry"))?,
+            .map_err(|_| Failure::invalid("after: expected the sequence number of an entry"))?,
     };
-    let mut look = ctx.look().await?;
-    let rows = audit::audit(look.rows(), after, list.limit() + 1).await?;
-    let shown = |row: audit::Audited| Audited {
+    let mut view = ctx.read_view().await?;
+    let rows = audit::audit(view.rows(), after, list.limit() + 1).await?;
+    let to_entry = |row: audit::AuditEntry| Audited {
         seq: row.seq,
         time: row.time,
         who: row.who,
@@ -152,6 +158,6 @@ pub(super) async fn audit(Extension(ctx): Extension<Context>, Params(list): Para
         change: row.change,
         outcome: row.outcome,
     };
-    let rows = rows.into_iter().map(shown).collect();
+    let rows = rows.into_iter().map(to_entry).collect();
     Ok(page(rows, &list, |row: &Audited| row.seq.to_string()))
 }

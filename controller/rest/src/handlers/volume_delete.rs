@@ -1,7 +1,7 @@
-//! The end of volumes, and what is left of them.
+//! Handlers for deleting volumes and listing their tombstones.
 //!
-//! Without force a volume is gone when all its nodes have removed their replicas. With force it is gone at once, its
-//! name is free, and tombstones keep what each node still has to remove.
+//! Without force, a volume disappears when all its nodes have removed their replicas. With force, it
+//! disappears immediately and its name becomes free; tombstones record what each node still has to remove.
 
 use axum::Extension;
 use axum::Json;
@@ -12,52 +12,54 @@ use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::command::ForcedDelete;
 use stor_catalogue::load;
-use stor_catalogue::{Action, Refused, row};
-use stor_cluster::cluster::{Context, Look};
-use stor_cluster::operations::lookup::need_volume;
+use stor_catalogue::{Action, Rejected, row};
+use stor_cluster::cluster::{Context, ReadView};
+use stor_cluster::operations::lookup::require_volume;
 use stor_cluster::recovery;
 use stor_cluster::status;
-use stor_replication::volume_row::Refusal;
+use stor_replication::volume_row::Rejection;
 
 use super::volumes::show_volume;
-use crate::extract::{At, IfMatch, List, Manner, Params};
+use crate::extract::{IfMatch, ListParams, MutationOptions, Params, PathParams};
 use crate::problem::{Failure, NOT_FOUND};
-use crate::response::{Answer, change, cut, done, plan};
+use crate::response::{HandlerResult, change, no_content, paginate, plan};
 
-/// Views that moved between looking and proposing before a forced delete is given up.
-const ATTEMPTS: u32 = 8;
+/// Maximum attempts of a forced delete when the view changes between the read and the proposal.
+const MAX_ATTEMPTS: u32 = 8;
 
-/// Delete a detached volume; with `force` at once, whatever its nodes can do about it, and also one attached on a
-/// node that is not connected, whose engine is fenced.
-#[utoipa::path(delete, path = "/api/v1/volumes/{volume}", operation_id = "volumes_delete", tag = "volumes", params(("volume" = String, Path), Manner),
-    responses((status = 202, body = Volume, description = "Gone once it is not found any more"),
-        (status = 200, body = Deletion, description = "Gone, by force"), (status = 204, description = "Gone"),
+/// Delete a detached volume.
+///
+/// With `force`, the volume is deleted immediately, without waiting for its nodes. It may then also be
+/// attached on an offline node, whose engine is fenced.
+#[utoipa::path(delete, path = "/api/v1/volumes/{volume}", operation_id = "volumes_delete", tag = "volumes", params(("volume" = String, Path), MutationOptions),
+    responses((status = 202, body = Volume, description = "The deletion has finished when the volume is no longer found"),
+        (status = 200, body = Deletion, description = "Deleted with force"), (status = 204, description = "Deleted"),
         (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
-) -> Answer {
-    if manner.force {
-        return delete_now(&ctx, name, manner, expect).await;
+) -> HandlerResult {
+    if options.force {
+        return force_delete(&ctx, name, options, expect).await;
     }
-    let mut look = ctx.look().await?;
-    let row = need_volume(&mut look, &name).await?;
-    let gone = super::recovery::is_gone(&mut look, &row).await?;
-    if !gone {
-        refuse_behind(&row, &look)?;
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, &name).await?;
+    let no_data = super::recovery::has_no_data(&mut view, &row).await?;
+    if !no_data {
+        reject_if_catalogue_stale(&row, &view)?;
     }
     let action = Action::DeleteVolume {
         name: name.clone(),
         expect,
-        gone,
+        absent: no_data,
         force: None,
     };
-    if manner.dry_run {
-        look.check(&action).await??;
+    if options.dry_run {
+        view.check(&action).await??;
         let steps = row.row.replicas.values().map(|member| {
-            let wait = if look.seen.online(&member.node) {
+            let wait = if view.observations.online(&member.node) {
                 ""
             } else {
                 ", as soon as it is connected"
@@ -66,120 +68,131 @@ pub(super) async fn delete(
         });
         return Ok(plan(steps.collect(), Vec::new()));
     }
-    drop(look);
+    drop(view);
     ctx.propose(action).await??;
-    // It may be gone by now.
+    // The volume may already be deleted.
     match show_volume(&ctx, &name, StatusCode::ACCEPTED).await {
-        Err(failure) if failure.code() == NOT_FOUND => Ok(done()),
-        shown => shown.map_err(Failure::after_change),
+        Err(failure) if failure.code() == NOT_FOUND => Ok(no_content()),
+        response => response.map_err(Failure::after_change),
     }
 }
 
-/// Delete a detached volume, its snapshots not: nobody gets it any more, and it goes with the last of them. Its name is taken
-/// until then.
+/// Delete a detached volume but keep its snapshots.
+///
+/// The volume can no longer be attached and is removed with its last snapshot. Its name stays in use until
+/// then.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/retire", operation_id = "volumes_retire", tag = "volumes",
-    params(("volume" = String, Path), Manner),
-    responses((status = 204, description = "It has snapshots, or its replicas are being removed"),
+    params(("volume" = String, Path), MutationOptions),
+    responses((status = 204, description = "The volume is kept for its snapshots, or its replicas are being removed"),
         (status = "default", body = Problem)))]
 pub(super) async fn retire(
     Extension(ctx): Extension<Context>,
-    At(name): At<String>,
-    Params(manner): Params<Manner>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
     IfMatch(expect): IfMatch,
-) -> Answer {
-    let mut look = ctx.look().await?;
-    let row = need_volume(&mut look, &name).await?;
-    let gone = super::recovery::is_gone(&mut look, &row).await?;
-    if !gone {
-        refuse_behind(&row, &look)?;
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = require_volume(&mut view, &name).await?;
+    let no_data = super::recovery::has_no_data(&mut view, &row).await?;
+    if !no_data {
+        reject_if_catalogue_stale(&row, &view)?;
     }
-    drop(look);
-    let step = format!("delete volume {name} as soon as it has no snapshot");
-    let action = if gone {
+    drop(view);
+    let step = format!("delete volume {name} as soon as it has no snapshots");
+    let action = if no_data {
         let force = None;
         Action::DeleteVolume {
             name,
             expect,
-            gone,
+            absent: no_data,
             force,
         }
     } else {
-        Action::RetireVolume { name, expect }
+        Action::DeferVolumeDeletion { name, expect }
     };
-    change(&ctx, manner, action, step, async |_| Ok(done())).await
+    change(&ctx, options, action, step, async |_| Ok(no_content())).await
 }
 
-async fn delete_now(ctx: &Context, name: String, manner: Manner, expect: Option<u64>) -> Answer {
-    for _ in 0..ATTEMPTS {
-        let mut look = ctx.look().await?;
-        let row = need_volume(&mut look, &name).await?;
-        refuse_behind(&row, &look)?;
-        refuse_in_use(&row, &look)?;
+async fn force_delete(
+    ctx: &Context,
+    name: String,
+    options: MutationOptions,
+    expect: Option<u64>,
+) -> HandlerResult {
+    for _ in 0..MAX_ATTEMPTS {
+        let mut view = ctx.read_view().await?;
+        let row = require_volume(&mut view, &name).await?;
+        reject_if_catalogue_stale(&row, &view)?;
+        reject_if_attached(&row, &view)?;
         let action = Action::DeleteVolume {
             name: name.clone(),
             expect,
-            gone: false,
-            force: Some(forced(&row, &look)),
+            absent: false,
+            force: Some(forced(&row, &view)),
         };
-        if manner.dry_run {
-            look.check(&action).await??;
-            return Ok(plan(steps(&row, &look), Vec::new()));
+        if options.dry_run {
+            view.check(&action).await??;
+            return Ok(plan(steps(&row, &view), Vec::new()));
         }
-        drop(look);
+        drop(view);
         match ctx.propose(action).await? {
             Ok(_) => {
-                let mut look = ctx.look().await?;
-                let left = load::tombstones(look.rows(), None).await?;
+                let mut view = ctx.read_view().await?;
+                let pending = load::tombstones(view.rows(), None).await?;
                 let deletion = Deletion {
                     name,
                     id: row.row.volume.to_string(),
-                    left_behind: left
+                    left_behind: pending
                         .iter()
                         .filter(|tombstone| tombstone.volume == row.row.volume)
-                        .map(|tombstone| status::tombstone(tombstone, &look.seen))
+                        .map(|tombstone| status::tombstone(tombstone, &view.observations))
                         .collect(),
                 };
                 return Ok(Json(deletion).into_response());
             }
-            Err(Refused::View {
-                refusal: Refusal::ViewChanged { .. },
+            Err(Rejected::View {
+                rejection: Rejection::ViewChanged { .. },
                 ..
             }) => {}
-            Err(refused) => return Err(refused.into()),
+            Err(rejection) => return Err(rejection.into()),
         }
     }
-    Err(
-        Failure::conflict("busy", format!("the view of volume {name} changes all the time"))
-            .remedy("ask again"),
+    Err(Failure::conflict(
+        "busy",
+        format!("the state of volume {name} keeps changing concurrently"),
     )
+    .remedy("retry the request"))
 }
 
-/// What is later than the catalogue is not deleted by it, by force or not.
-fn refuse_behind(row: &row::Volume, look: &Look) -> Result<(), Failure> {
-    match recovery::in_short(row, &look.seen) {
-        Some(why) => Err(Failure::behind(&row.name, &format!("It is known of it: {why}."))),
+/// Rejects the deletion, even with force, of a volume whose data may be newer than the catalogue.
+fn reject_if_catalogue_stale(row: &row::Volume, view: &ReadView) -> Result<(), Failure> {
+    match recovery::stale_reason(row, &view.observations) {
+        Some(reason) => Err(Failure::stale_catalogue(&row.name, &format!("Reason: {reason}."))),
         None => Ok(()),
     }
 }
 
-/// Force is for nodes that are away. What is in use on one that is there is detached first, by its user.
-fn refuse_in_use(row: &row::Volume, look: &Look) -> Result<(), Failure> {
-    let mut attachments = status::user_attachments(row, &look.seen).into_iter();
-    let is_used = |node: &str| look.seen.online(node) && !row.cut_off.contains_key(node);
+/// Rejects a forced delete of a volume that is attached on an online node. Force only overrides offline
+/// nodes; the user must detach first.
+fn reject_if_attached(row: &row::Volume, view: &ReadView) -> Result<(), Failure> {
+    let mut attachments = status::user_attachments(row, &view.observations).into_iter();
+    let is_used = |node: &str| view.observations.online(node) && !row.fenced.contains_key(node);
     let Some(attachment) = attachments.find(|attachment| is_used(&attachment.node)) else {
         return Ok(());
     };
     let (name, node) = (&row.name, attachment.node);
     let title = format!("volume {name} is attached on node {node}, which is connected");
     Err(Failure::conflict("attached", title)
-        .because("Force does without nodes that are away, not without the users of a volume.")
+        .because(
+            "--force does not wait for offline nodes, but it does not detach a volume from an online node.",
+        )
         .remedy(format!("detach it from {node} first")))
 }
 
-fn forced(row: &row::Volume, look: &Look) -> ForcedDelete {
+fn forced(row: &row::Volume, view: &ReadView) -> ForcedDelete {
     let allocated = row.row.replicas.iter().filter_map(|(replica, member)| {
-        let heard = look.seen.last(&member.node)?;
-        let report = heard.replicas.get(&(row.row.volume, *replica))?;
+        let node_report = view.observations.last(&member.node)?;
+        let report = node_report.replicas.get(&(row.row.volume, *replica))?;
         Some((*replica, report.allocated_bytes))
     });
     ForcedDelete {
@@ -188,42 +201,47 @@ fn forced(row: &row::Volume, look: &Look) -> ForcedDelete {
     }
 }
 
-/// What a forced delete would do.
-fn steps(row: &row::Volume, look: &Look) -> Vec<String> {
+/// Returns the dry-run steps of a forced delete.
+fn steps(row: &row::Volume, view: &ReadView) -> Vec<String> {
     let mut steps = Vec::new();
-    for attachment in status::user_attachments(row, &look.seen) {
+    for attachment in status::user_attachments(row, &view.observations) {
         steps.push(format!(
-            "detach it from node {}, whose engine is fenced",
+            "detach the volume from node {} and fence its engine",
             attachment.node
         ));
     }
-    for replica in status::replicas(row, &look.seen) {
+    for replica in status::replicas(row, &view.observations) {
         let node = &replica.node;
-        if look.seen.online(node) {
+        if view.observations.online(node) {
             steps.push(format!("remove the replica on node {node}"));
         } else {
             let pool = &replica.pool;
             let size = size::format(replica.allocated_bytes);
             steps.push(format!(
-                "leave the replica on node {node} behind (pool {pool}, {size}) until the node is back"
+                "leave the replica on node {node} (pool {pool}, {size}) to be removed when the node \
+                 reconnects"
             ));
         }
     }
     steps
 }
 
-/// What is left of deleted volumes; with `volume`, of those that had this name.
-#[utoipa::path(get, path = "/api/v1/tombstones", operation_id = "volumes_tombstones", tag = "volumes", params(List),
+/// List tombstones: replicas of deleted volumes that await removal. With `volume`, lists only those of
+/// volumes that had this name.
+#[utoipa::path(get, path = "/api/v1/tombstones", operation_id = "volumes_tombstones", tag = "volumes", params(ListParams),
     responses((status = 200, body = Page<Tombstone>), (status = "default", body = Problem)))]
-pub(super) async fn tombstones(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
-    let mut look = ctx.look().await?;
-    let rows = load::tombstones(look.rows(), list.node.as_deref()).await?;
-    let left = rows
+pub(super) async fn tombstones(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let rows = load::tombstones(view.rows(), list.node.as_deref()).await?;
+    let pending = rows
         .iter()
         .filter(|row| list.volume.as_ref().is_none_or(|name| *name == row.name))
-        .map(|row| status::tombstone(row, &look.seen))
+        .map(|row| status::tombstone(row, &view.observations))
         .collect();
-    Ok(cut(left, &list, |one: &Tombstone| {
+    Ok(paginate(pending, &list, |one: &Tombstone| {
         format!("{} {:010}", one.volume_id, one.replica)
     }))
 }

@@ -1,5 +1,5 @@
-//! How much clients of the API may have a controller hold for them, whatever they do: requests in work, bodies that come
-//! slowly, answers that are taken slowly.
+//! Admission control. Limits the memory that API clients can tie up in a controller with concurrent requests,
+//! slowly sent request bodies and slowly read responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,123 +16,137 @@ use crate::extract::MAX_BODY;
 use crate::problem::Failure;
 use crate::response::unpacked;
 
-/// Requests handled at the same time; more wait their turn.
-const AT_ONCE: usize = 512;
-/// Bodies and answers up to this size need no room: connections are counted.
-const SMALL: usize = 16 << 10;
-/// Larger bodies that are received at the same time.
-const BODIES: usize = 64;
-/// For all of a body to come.
-const BODY: Duration = Duration::from_secs(30);
-/// KiB of larger answers that are being sent.
-const ANSWERS: u32 = 128 << 10;
-/// Longest wait for room.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum number of requests that are handled concurrently. Further requests wait.
+const MAX_CONCURRENT_REQUESTS: usize = 512;
+/// Bodies and responses up to this size need no permit, because the connection limit already bounds their
+/// memory.
+const SMALL_BODY_BYTES: usize = 16 << 10;
+/// Maximum number of large request bodies that are buffered at the same time.
+const MAX_LARGE_BODIES: usize = 64;
+/// Time limit for receiving a complete request body.
+const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum total size of the large responses that are being sent, in KiB.
+const MAX_RESPONSE_KIB: u32 = 128 << 10;
+/// Time limit for acquiring a permit.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// Semaphores that limit concurrent requests, large request bodies and buffered response bytes.
 #[derive(Debug)]
-pub(crate) struct Room {
-    places: Semaphore,
+pub(crate) struct AdmissionControl {
+    requests: Semaphore,
     bodies: Semaphore,
-    answers: Arc<Semaphore>,
-    /// Longest wait for room.
-    patience: Duration,
-    /// For all of a body to come.
-    body: Duration,
+    responses: Arc<Semaphore>,
+    /// Time limit for acquiring a permit.
+    permit_timeout: Duration,
+    /// Time limit for receiving a complete request body.
+    body_timeout: Duration,
 }
 
-impl Default for Room {
+impl Default for AdmissionControl {
     fn default() -> Self {
         Self {
-            places: Semaphore::new(AT_ONCE),
-            bodies: Semaphore::new(BODIES),
-            answers: Arc::new(Semaphore::new(ANSWERS as usize)),
-            patience: PATIENCE,
-            body: BODY,
+            requests: Semaphore::new(MAX_CONCURRENT_REQUESTS),
+            bodies: Semaphore::new(MAX_LARGE_BODIES),
+            responses: Arc::new(Semaphore::new(MAX_RESPONSE_KIB as usize)),
+            permit_timeout: PERMIT_TIMEOUT,
+            body_timeout: REQUEST_BODY_TIMEOUT,
         }
     }
 }
 
-/// An answer that gives its room back once it is sent.
-struct Sent {
+/// A response body that releases its permit once it has been sent.
+struct ResponseBody {
     body: Vec<u8>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Sent {
+impl AsRef<[u8]> for ResponseBody {
     fn as_ref(&self) -> &[u8] {
         &self.body
     }
 }
 
-/// The controller does not get to it.
+/// Returns the 503 error of an overloaded controller.
 pub(crate) fn busy() -> Failure {
     Failure::new(
         StatusCode::SERVICE_UNAVAILABLE,
         "busy",
-        "this controller has as much to do as it takes",
+        "the controller is overloaded",
     )
-    .remedy("ask again, or ask another controller")
+    .remedy("retry later, or use another controller")
 }
 
-impl Room {
-    /// All of a request's body, and its room: to be kept as long as the request is.
-    pub(crate) async fn body(&self, body: Body) -> Result<(Bytes, Option<SemaphorePermit<'_>>), Failure> {
-        let small = body.size_hint().upper().is_some_and(|size| size <= SMALL as u64);
-        let room = if small {
+impl AdmissionControl {
+    /// Reads a complete request body. A large body comes with a permit, which the caller must keep until the
+    /// request is finished.
+    pub(crate) async fn read_body(
+        &self,
+        body: Body,
+    ) -> Result<(Bytes, Option<SemaphorePermit<'_>>), Failure> {
+        let small = body
+            .size_hint()
+            .upper()
+            .is_some_and(|size| size <= SMALL_BODY_BYTES as u64);
+        let permit = if small {
             None
         } else {
-            let room = timeout(self.patience, self.bodies.acquire()).await;
-            // It is never closed.
-            room.map_err(|_| busy())?.ok()
+            let permit = timeout(self.permit_timeout, self.bodies.acquire()).await;
+            // The semaphore is never closed.
+            permit.map_err(|_| busy())?.ok()
         };
-        match timeout(self.body, axum::body::to_bytes(body, MAX_BODY)).await {
-            Ok(Ok(body)) => Ok((body, room)),
+        match timeout(self.body_timeout, axum::body::to_bytes(body, MAX_BODY)).await {
+            Ok(Ok(body)) => Ok((body, permit)),
             Ok(Err(_)) => Err(Failure::too_large()),
             Err(_) => Err(Failure::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "too-slow",
                 format!(
-                    "the body of the request did not come within {} s",
-                    self.body.as_secs()
+                    "the request body was not received within {} s",
+                    self.body_timeout.as_secs()
                 ),
             )),
         }
     }
 
-    /// A place among the requests that are handled.
-    pub(crate) async fn place(&self) -> Result<SemaphorePermit<'_>, Failure> {
-        match timeout(self.patience, self.places.acquire()).await {
-            Ok(Ok(place)) => Ok(place),
+    /// Acquires a permit to handle one request.
+    pub(crate) async fn admit_request(&self) -> Result<SemaphorePermit<'_>, Failure> {
+        match timeout(self.permit_timeout, self.requests.acquire()).await {
+            Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => Err(busy()),
         }
     }
 
-    /// What is sent to a client.
-    pub(crate) async fn answer(&self, mut packed: HttpResponse) -> Result<Response, Failure> {
+    /// Converts a packed response for the client. A large body holds a permit until it has been sent.
+    pub(crate) async fn admit_response(&self, mut packed: HttpResponse) -> Result<Response, Failure> {
         let body = std::mem::take(&mut packed.body);
         let mut response = unpacked(packed);
-        let Some(room) = self.sent(body.len(), self.patience).await? else {
+        let Some(permit) = self.reserve_response(body.len(), self.permit_timeout).await? else {
             *response.body_mut() = Body::from(body);
             return Ok(response);
         };
-        *response.body_mut() = Body::from(Bytes::from_owner(Sent { body, _room: room }));
+        *response.body_mut() = Body::from(Bytes::from_owner(ResponseBody {
+            body,
+            _permit: permit,
+        }));
         Ok(response)
     }
 
-    /// Room for so many bytes that are being sent, to be kept until they are; little needs none. Waits for it no longer than that.
-    pub(crate) async fn sent(
+    /// Reserves `bytes` of the response budget, waiting at most `max_wait`. The caller must keep the permit
+    /// until the bytes are sent. A small response needs no permit.
+    pub(crate) async fn reserve_response(
         &self,
         bytes: usize,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<Option<OwnedSemaphorePermit>, Failure> {
-        if bytes <= SMALL {
+        if bytes <= SMALL_BODY_BYTES {
             return Ok(None);
         }
-        let weight = u32::try_from(bytes >> 10).unwrap_or(ANSWERS).min(ANSWERS);
-        let room = Arc::clone(&self.answers).acquire_many_owned(weight);
-        match timeout(patience, room).await {
-            Ok(Ok(room)) => Ok(Some(room)),
+        let weight = u32::try_from(bytes >> 10)
+            .unwrap_or(MAX_RESPONSE_KIB)
+            .min(MAX_RESPONSE_KIB);
+        let permit = Arc::clone(&self.responses).acquire_many_owned(weight);
+        match timeout(max_wait, permit).await {
+            Ok(Ok(permit)) => Ok(Some(permit)),
             Ok(Err(_)) | Err(_) => Err(busy()),
         }
     }
@@ -142,15 +156,15 @@ impl Room {
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) fn impatient() -> Room {
-        Room {
-            patience: Duration::from_millis(1),
-            body: Duration::from_millis(1),
-            ..Room::default()
+    pub(crate) fn with_short_timeouts() -> AdmissionControl {
+        AdmissionControl {
+            permit_timeout: Duration::from_millis(1),
+            body_timeout: Duration::from_millis(1),
+            ..AdmissionControl::default()
         }
     }
 
-    pub(crate) fn answer(size: usize) -> HttpResponse {
+    pub(crate) fn response_of_size(size: usize) -> HttpResponse {
         HttpResponse {
             status: 200,
             headers: Vec::new(),
@@ -159,25 +173,38 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn answers_that_nobody_takes_are_bounded() {
-        let room = impatient();
-        let half = (ANSWERS as usize / 2) << 10;
-        let first = room.answer(answer(half)).await.unwrap();
-        let second = room.answer(answer(half)).await.unwrap();
-        assert!(room.answer(answer(SMALL + 1024)).await.is_err());
-        assert!(room.answer(answer(SMALL)).await.is_ok());
+    async fn unsent_responses_are_limited_in_total_size() {
+        let admission = with_short_timeouts();
+        let half = (MAX_RESPONSE_KIB as usize / 2) << 10;
+        let first = admission.admit_response(response_of_size(half)).await.unwrap();
+        let second = admission.admit_response(response_of_size(half)).await.unwrap();
+        assert!(
+            admission
+                .admit_response(response_of_size(SMALL_BODY_BYTES + 1024))
+                .await
+                .is_err()
+        );
+        assert!(
+            admission
+                .admit_response(response_of_size(SMALL_BODY_BYTES))
+                .await
+                .is_ok()
+        );
         drop(first);
-        assert!(room.answer(answer(half)).await.is_ok());
+        assert!(admission.admit_response(response_of_size(half)).await.is_ok());
         drop(second);
     }
 
     #[tokio::test]
-    async fn a_body_that_never_comes_is_given_up() {
-        let room = impatient();
+    async fn stalled_or_oversized_request_body_is_rejected() {
+        let admission = with_short_timeouts();
         let never = Body::from_stream(tokio_stream::pending::<std::io::Result<Bytes>>());
-        let refused = room.body(never).await.unwrap_err();
-        assert_eq!(refused.code(), "too-slow");
-        let much = Body::from(vec![0; MAX_BODY + 1]);
-        assert_eq!(room.body(much).await.unwrap_err().code(), "too-large");
+        let error = admission.read_body(never).await.unwrap_err();
+        assert_eq!(error.code(), "too-slow");
+        let oversized = Body::from(vec![0; MAX_BODY + 1]);
+        assert_eq!(
+            admission.read_body(oversized).await.unwrap_err().code(),
+            "too-large"
+        );
     }
 }

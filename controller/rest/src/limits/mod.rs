@@ -1,4 +1,5 @@
-//! Limits on what API clients can make a controller hold: requests, bytes, connections and streams.
+//! Limits on the resources that API clients can use in a controller: requests, bytes, connections and
+//! streams.
 
 pub(crate) mod admission;
 pub(crate) mod per_client;

@@ -1,54 +1,54 @@
-//! How much of something each party has, so that nobody has all of it.
+//! Per-client limit on a shared resource, so that no single client can use all of it.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Counts for each party.
+/// Counts the permits that each client holds.
 #[derive(Debug)]
-pub(crate) struct Guests<K>(Arc<Mutex<HashMap<K, usize>>>);
+pub(crate) struct PerClientLimit<K>(Arc<Mutex<HashMap<K, usize>>>);
 
-impl<K> Clone for Guests<K> {
+impl<K> Clone for PerClientLimit<K> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<K> Default for Guests<K> {
+impl<K> Default for PerClientLimit<K> {
     fn default() -> Self {
         Self(Arc::default())
     }
 }
 
-/// One of them, given back when it is dropped.
-pub(crate) struct Guest<K: Eq + Hash> {
-    guests: Guests<K>,
-    party: K,
+/// One unit of the limited resource, released on drop.
+pub(crate) struct ClientPermit<K: Eq + Hash> {
+    limit: PerClientLimit<K>,
+    client: K,
 }
 
-impl<K: Eq + Hash + Clone> Guests<K> {
-    /// `None` when it has too many.
-    pub(crate) fn enter(&self, party: K, most: usize) -> Option<Guest<K>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = all.entry(party.clone()).or_default();
-        if *count >= most {
+impl<K: Eq + Hash + Clone> PerClientLimit<K> {
+    /// Acquires a permit, or returns `None` if the client already holds `max` permits.
+    pub(crate) fn try_acquire(&self, client: K, max: usize) -> Option<ClientPermit<K>> {
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.entry(client.clone()).or_default();
+        if *count >= max {
             return None;
         }
         *count += 1;
-        Some(Guest {
-            guests: self.clone(),
-            party,
+        Some(ClientPermit {
+            limit: self.clone(),
+            client,
         })
     }
 }
 
-impl<K: Eq + Hash> Drop for Guest<K> {
+impl<K: Eq + Hash> Drop for ClientPermit<K> {
     fn drop(&mut self) {
-        let mut all = self.guests.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = all.get_mut(&self.party) {
+        let mut counts = self.limit.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = counts.get_mut(&self.client) {
             *count -= 1;
             if *count == 0 {
-                all.remove(&self.party);
+                counts.remove(&self.client);
             }
         }
     }
@@ -59,14 +59,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_party_leaves_places_for_others() {
-        let guests = Guests::default();
-        let mut inside: Vec<Guest<&str>> = (0..9).filter_map(|_| guests.enter("one", 9)).collect();
-        assert_eq!(inside.len(), 9);
-        assert!(guests.enter("one", 9).is_none() && guests.enter("other", 9).is_some());
-        inside.pop();
-        assert!(guests.enter("one", 9).is_some());
-        drop(inside);
-        assert!(guests.0.lock().unwrap().is_empty());
+    fn client_at_its_limit_does_not_block_others() {
+        let limit = PerClientLimit::default();
+        let mut permits: Vec<ClientPermit<&str>> =
+            (0..9).filter_map(|_| limit.try_acquire("one", 9)).collect();
+        assert_eq!(permits.len(), 9);
+        assert!(limit.try_acquire("one", 9).is_none() && limit.try_acquire("other", 9).is_some());
+        permits.pop();
+        assert!(limit.try_acquire("one", 9).is_some());
+        drop(permits);
+        assert!(limit.0.lock().unwrap().is_empty());
     }
 }

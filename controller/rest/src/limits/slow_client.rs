@@ -1,4 +1,5 @@
-//! A connection that ends when its client takes next to nothing of what it is sent: what waits for it takes memory.
+//! Slow-client protection. Closes the connection if the client reads less than 32 KiB in 30 s while output is
+//! pending, because the buffered response holds memory.
 
 use std::io;
 use std::pin::Pin;
@@ -8,59 +9,64 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Bytes that have to be taken in [`PERIOD`] while more waits: any line does that.
-const LEAST: usize = 32 << 10;
-const PERIOD: Duration = Duration::from_secs(30);
+/// Bytes that the client must read per [`THROUGHPUT_PERIOD`] while output is pending. Any working network
+/// link is fast enough.
+const MIN_BYTES_PER_PERIOD: usize = 32 << 10;
+const THROUGHPUT_PERIOD: Duration = Duration::from_secs(30);
 
-/// See the module.
-pub(crate) struct Brisk<S> {
+/// A stream wrapper whose writes time out when the client reads too slowly.
+pub(crate) struct SlowClientGuard<S> {
     stream: S,
-    /// In which enough has to be taken.
+    /// Time in which the client must read the minimum number of bytes.
     period: Duration,
-    /// Until when enough has to be taken, while something waits.
-    end: Pin<Box<Sleep>>,
-    waits: bool,
-    taken: usize,
+    /// End of the current period. Applies only while a write is blocked.
+    deadline: Pin<Box<Sleep>>,
+    blocked: bool,
+    written: usize,
 }
 
-impl<S> Brisk<S> {
+impl<S> SlowClientGuard<S> {
     pub(crate) fn new(stream: S) -> Self {
         Self {
             stream,
-            period: PERIOD,
-            end: Box::pin(sleep(PERIOD)),
-            waits: false,
-            taken: 0,
+            period: THROUGHPUT_PERIOD,
+            deadline: Box::pin(sleep(THROUGHPUT_PERIOD)),
+            blocked: false,
+            written: 0,
         }
     }
 
-    fn judge(&mut self, cx: &mut Context<'_>, wrote: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        match wrote {
+    fn track_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        result: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        match result {
             Poll::Ready(Ok(count)) => {
-                self.taken += count;
-                if self.taken >= LEAST {
-                    self.waits = false;
+                self.written += count;
+                if self.written >= MIN_BYTES_PER_PERIOD {
+                    self.blocked = false;
                 }
                 Poll::Ready(Ok(count))
             }
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             Poll::Pending => {
-                if !self.waits {
-                    (self.waits, self.taken) = (true, 0);
-                    let end = Instant::now() + self.period;
-                    self.end.as_mut().reset(end);
+                if !self.blocked {
+                    (self.blocked, self.written) = (true, 0);
+                    let deadline = Instant::now() + self.period;
+                    self.deadline.as_mut().reset(deadline);
                 }
-                ready!(self.end.as_mut().poll(cx));
+                ready!(self.deadline.as_mut().poll(cx));
                 Poll::Ready(Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    "the client does not take its answer",
+                    "the client reads the response too slowly",
                 )))
             }
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Brisk<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for SlowClientGuard<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -70,10 +76,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Brisk<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Brisk<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for SlowClientGuard<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let wrote = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.judge(cx, wrote)
+        let result = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.track_write(cx, result)
     }
 
     fn poll_write_vectored(
@@ -81,17 +87,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Brisk<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let wrote = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.judge(cx, wrote)
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.track_write(cx, result)
     }
 
     fn is_write_vectored(&self) -> bool {
         self.stream.is_write_vectored()
     }
 
-    /// Comes when all is written: nothing waits any more.
+    /// A flush follows the last write, so no output is pending.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.waits = false;
+        self.blocked = false;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
@@ -107,22 +113,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_that_takes_next_to_nothing_is_left() {
-        let (near, mut far) = duplex(1024);
-        let mut brisk = Brisk {
+    async fn slow_client_times_out() {
+        let (server, mut client) = duplex(1024);
+        let mut guard = SlowClientGuard {
             period: Duration::from_millis(50),
-            ..Brisk::new(near)
+            ..SlowClientGuard::new(server)
         };
         let reading = tokio::spawn(async move {
-            // A trickle is no silence.
-            while far.read(&mut [0; 8]).await.is_ok_and(|count| count > 0) {
+            // The client keeps reading, but below the minimum rate.
+            while client.read(&mut [0; 8]).await.is_ok_and(|count| count > 0) {
                 sleep(Duration::from_millis(5)).await;
             }
         });
-        let answer = vec![0; 4 * LEAST];
-        let ended = tokio::time::timeout(Duration::from_mins(1), brisk.write_all(&answer));
-        let ended = ended.await.unwrap().unwrap_err();
-        assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
+        let response = vec![0; 4 * MIN_BYTES_PER_PERIOD];
+        let result = tokio::time::timeout(Duration::from_mins(1), guard.write_all(&response));
+        let result = result.await.unwrap().unwrap_err();
+        assert_eq!(result.kind(), io::ErrorKind::TimedOut);
         reading.abort();
     }
 }

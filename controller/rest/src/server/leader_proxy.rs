@@ -1,4 +1,4 @@
-//! Takes a request on any controller and sees to it that the leader answers it.
+//! Leader proxy. Accepts a request on any controller and handles it locally or forwards it to the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,127 +10,130 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use stor_api::objects::CatalogueInfo;
 use stor_cluster::cluster::Cluster;
-use stor_raft::{ForwardError, Header, HttpRequest, HttpResponse, LARGEST_ANSWER, PeerHandler};
+use stor_raft::{ForwardError, Header, HttpRequest, HttpResponse, MAX_RESPONSE_BODY_BYTES, PeerHandler};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tower::ServiceExt;
 
-use super::response_counts::Answers;
+use super::response_counts::ResponseCounts;
 use super::watch;
 use crate::auth::authenticate::Caller;
-use crate::auth::token_cache::Door;
-use crate::limits::admission::{self, Room};
-use crate::limits::per_client::Guests;
-use crate::problem::{Failure, OUTCOME, Outcome};
+use crate::auth::token_cache::TokenCache;
+use crate::limits::admission::{self, AdmissionControl};
+use crate::limits::per_client::PerClientLimit;
+use crate::problem::{Failure, OUTCOME_HEADER, Outcome};
 use crate::response::unpacked;
 
-/// A request without an outcome by then fails: long enough for an election and the retry after it. It fails sooner
-/// when no election can succeed.
-const DEADLINE: Duration = Duration::from_secs(15);
-/// A controller that is further behind is not a good one to ask.
-const CATCH_UP: Duration = Duration::from_secs(15);
-/// Two heartbeats: by then everybody who is there was heard.
-const MOMENT: Duration = Duration::from_millis(500);
-/// Between attempts that had no outcome.
-const PAUSE: Duration = Duration::from_millis(100);
-const NO_LEADER_SINCE: &str =
-    "The leading controller went while it had the request, and there is no new one.";
-/// Streams open at the same time on one controller.
-const WATCHERS: usize = 256;
-/// Of these, for one token.
-pub(crate) const WATCHERS_OF_ONE: usize = WATCHERS / 4;
-/// What of a request's headers the handlers look at.
-const PASSED: [HeaderName; 3] = [header::CONTENT_TYPE, header::IF_MATCH, header::ACCEPT];
+/// Time limit for a request, long enough for an election and a retry. A request fails sooner if no election
+/// can succeed.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time limit for catching up with the leader. If a controller lags further behind, the client should use
+/// another one.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay before a lost quorum is confirmed. Within two heartbeats, every reachable peer has responded.
+const QUORUM_RECHECK_DELAY: Duration = Duration::from_millis(500);
+/// Delay between attempts that had no definite outcome.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const LEADER_LOST_DETAIL: &str =
+    "The leader was lost while it was handling the request, and no new leader has been elected.";
+/// Maximum number of open watch streams on one controller.
+const MAX_WATCHERS: usize = 256;
+/// Maximum number of open watch streams for one token on one controller.
+pub(crate) const MAX_WATCHERS_PER_CLIENT: usize = MAX_WATCHERS / 4;
+/// The request headers that are passed on to the handlers.
+const FORWARDED_HEADERS: [HeaderName; 3] = [header::CONTENT_TYPE, header::IF_MATCH, header::ACCEPT];
 
-/// The entrance of the API.
-pub struct Front {
+/// Routes API requests to the leader and holds the per-controller state of the API: limits, caches and
+/// counters.
+pub struct LeaderProxy {
     pub(crate) cluster: Arc<Cluster>,
     router: Router,
-    /// Where requests of other controllers are handled, too.
-    threads: Handle,
+    /// The API runtime, which also handles requests that other controllers forward.
+    runtime: Handle,
     pub(crate) watchers: Arc<Semaphore>,
-    /// By token.
-    pub(crate) watching: Guests<String>,
-    pub(crate) door: Door,
-    pub(crate) room: Room,
-    pub(crate) answers: Answers,
-    /// As they were told last.
+    /// Open watch streams for each token.
+    pub(crate) watchers_per_client: PerClientLimit<String>,
+    pub(crate) token_cache: TokenCache,
+    pub(crate) admission: AdmissionControl,
+    pub(crate) response_counts: ResponseCounts,
+    /// The cached public metrics page and the time when it was built.
     pub(crate) metrics: tokio::sync::Mutex<Option<(std::time::Instant, Bytes)>>,
 }
 
-impl std::fmt::Debug for Front {
+impl std::fmt::Debug for LeaderProxy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Front").finish_non_exhaustive()
+        f.debug_struct("LeaderProxy").finish_non_exhaustive()
     }
 }
 
-impl Front {
-    /// In front of a cluster; what it does is done on `threads`.
-    pub(crate) fn new(cluster: Arc<Cluster>, router: Router, threads: Handle) -> Self {
+impl LeaderProxy {
+    /// Creates the proxy for a cluster. Forwarded requests run on `runtime`.
+    pub(crate) fn new(cluster: Arc<Cluster>, router: Router, runtime: Handle) -> Self {
         Self {
             cluster,
             router,
-            threads,
-            watchers: Arc::new(Semaphore::new(WATCHERS)),
-            watching: Guests::default(),
-            door: Door::default(),
-            room: Room::default(),
-            answers: Answers::default(),
+            runtime,
+            watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
+            watchers_per_client: PerClientLimit::default(),
+            token_cache: TokenCache::default(),
+            admission: AdmissionControl::default(),
+            response_counts: ResponseCounts::default(),
             metrics: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Waits until this controller has all that was acknowledged before the call. Cancel-safe.
+    /// Waits until this controller has applied everything that was acknowledged before the call. Cancel-safe.
     pub(crate) async fn catch_up(&self) -> Result<(), Response> {
-        let me = &self.cluster.raft.me().name;
+        let controller_name = &self.cluster.raft.me().name;
         let request = HttpRequest {
             method: "GET".into(),
             path_and_query: "/api/v1/catalogue".into(),
-            headers: vec![Caller::controller(me).header()],
+            headers: vec![Caller::controller(controller_name).header()],
             body: Vec::new(),
         };
-        let response = self.answer(request).await;
+        let response = self.dispatch(request).await;
         if response.status != u32::from(StatusCode::OK.as_u16()) {
             return Err(unpacked(response));
         }
         let info: CatalogueInfo = serde_json::from_slice(&response.body).map_err(|error| {
-            tracing::error!(%error, "the leader's word on the catalogue can't be read");
+            tracing::error!(%error, "cannot decode the leader's catalogue information");
             Failure::internal().into_response()
         })?;
         let mut applied = self.cluster.raft.applied();
         let caught_up = applied.wait_for(|at| *at >= info.applied);
-        match tokio::time::timeout(CATCH_UP, caught_up).await {
+        match tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Failure::no_leader().into_response()),
         }
     }
 
-    /// Answers a request, here or by the leader. Cancel-safe: what was begun may be done.
-    pub(crate) async fn answer(&self, request: HttpRequest) -> HttpResponse {
-        let deadline = Instant::now() + DEADLINE;
-        // Set once an attempt may have been carried out.
+    /// Handles a request locally or through the leader, with retries. Cancel-safe, but a cancelled change may
+    /// still be applied.
+    pub(crate) async fn dispatch(&self, request: HttpRequest) -> HttpResponse {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        // Set once an attempt may have been applied.
         let mut ambiguous = false;
         loop {
             let mut response = self.attempt_while_led(&request, deadline).await;
             let outcome = take_outcome(&mut response);
             ambiguous |= outcome == Some(Outcome::Unknown);
-            let lost = match outcome {
+            let quorum_error = match outcome {
                 Some(_) => self.no_quorum().await,
                 None => None,
             };
-            let again = match outcome {
+            let retry = match outcome {
                 None => false,
                 Some(_) => {
                     repeatable(&request, ambiguous)
                         && !self.cluster.stopping.is_cancelled()
-                        && Instant::now() + PAUSE < deadline
-                        && lost.is_none()
+                        && Instant::now() + RETRY_INTERVAL < deadline
+                        && quorum_error.is_none()
                 }
             };
-            if !again {
-                // The object an earlier attempt may have removed is gone: that is what was asked for.
+            if !retry {
+                // An earlier attempt may have deleted the object, so "not found" counts as success.
                 if ambiguous && request.method == Method::DELETE.as_str() && response.status == 404 {
                     return HttpResponse {
                         status: 204,
@@ -139,47 +142,51 @@ impl Front {
                     };
                 }
                 if ambiguous && outcome == Some(Outcome::NotDone) {
-                    // Not this time; an attempt before may have been.
-                    let mut undecided = packed(Failure::undecided(NO_LEADER_SINCE).into_response()).await;
-                    take_outcome(&mut undecided);
-                    return undecided;
+                    // This attempt had no effect, but an earlier one may have been applied.
+                    let mut unknown =
+                        packed(Failure::outcome_unknown(LEADER_LOST_DETAIL).into_response()).await;
+                    take_outcome(&mut unknown);
+                    return unknown;
                 }
                 if outcome == Some(Outcome::NotDone)
-                    && let Some(failure) = lost
+                    && let Some(failure) = quorum_error
                 {
                     response = packed(failure.into_response()).await;
                     take_outcome(&mut response);
                 }
                 return response;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// [`Front::answer`] for who asks by himself, and waits his turn like those who ask from outside.
-    pub(crate) async fn answer_in_turn(&self, request: HttpRequest) -> HttpResponse {
-        match self.room.place().await {
-            Ok(_place) => self.answer(request).await,
+    /// Like [`LeaderProxy::dispatch`], for internal requests that must pass admission control like client
+    /// requests.
+    pub(crate) async fn dispatch_admitted(&self, request: HttpRequest) -> HttpResponse {
+        match self.admission.admit_request().await {
+            Ok(_permit) => self.dispatch(request).await,
             Err(failure) => packed(failure.into_response()).await,
         }
     }
 
-    /// Why no leader can be elected, once that is clear. Looked at twice: a controller that stood still itself has heard nobody
-    /// either, and hears them a moment later.
+    /// Returns the "no quorum" error once it is certain that no leader can be elected. Checks twice, because
+    /// a controller that was itself stalled has had no contact with its peers and regains it shortly
+    /// afterwards.
     pub(crate) async fn no_quorum(&self) -> Option<Failure> {
-        self.cluster.raft.cut_off()?;
-        tokio::time::sleep(MOMENT).await;
-        let silent = self.cluster.raft.cut_off()?;
-        Some(Failure::no_quorum(&self.cluster.raft.me().name, &silent))
+        self.cluster.raft.quorum_lost()?;
+        tokio::time::sleep(QUORUM_RECHECK_DELAY).await;
+        let unreachable = self.cluster.raft.quorum_lost()?;
+        Some(Failure::no_quorum(&self.cluster.raft.me().name, &unreachable))
     }
 
-    /// One attempt. A read is not waited for once it is clear that there is no leader; a change may be under way.
+    /// Makes one attempt. A read is abandoned as soon as the quorum is lost. A change is awaited, because it
+    /// may be in progress.
     async fn attempt_while_led(&self, request: &HttpRequest, deadline: Instant) -> HttpResponse {
-        let cut_off = async {
+        let quorum_lost = async {
             loop {
                 match self.no_quorum().await {
                     Some(failure) => return failure,
-                    None => tokio::time::sleep(PAUSE).await,
+                    None => tokio::time::sleep(RETRY_INTERVAL).await,
                 }
             }
         };
@@ -192,31 +199,31 @@ impl Front {
         }
         tokio::select! {
             response = attempt => response,
-            failure = cut_off => packed(failure.into_response()).await,
+            failure = quorum_lost => packed(failure.into_response()).await,
         }
     }
 
     async fn attempt(&self, request: HttpRequest, deadline: Instant) -> HttpResponse {
-        // A read has nothing to be undecided about.
+        // A read changes nothing, so its outcome is never unknown.
         let is_read = request.method == Method::GET.as_str();
-        if self.cluster.leads() {
+        if self.cluster.is_leader() {
             return match tokio::time::timeout_at(deadline, self.handle(request)).await {
                 Ok(response) => response,
                 Err(_) if is_read => packed(admission::busy().into_response()).await,
-                Err(_) => packed(Failure::undecided("It took too long.").into_response()).await,
+                Err(_) => packed(Failure::outcome_unknown("The request timed out.").into_response()).await,
             };
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        match self.cluster.raft.forward_within(request, left).await {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        match self.cluster.raft.forward_within(request, remaining).await {
             Ok(response) => response,
-            Err(ForwardError::LeadsItself | ForwardError::NoLeader { .. }) => {
+            Err(ForwardError::LocalIsLeader | ForwardError::NoLeader { .. }) => {
                 packed(Failure::no_leader().into_response()).await
             }
             Err(ForwardError::Interrupted { .. }) if is_read => {
                 packed(Failure::no_leader().into_response()).await
             }
             Err(error @ ForwardError::Interrupted { .. }) => {
-                packed(Failure::undecided(error.to_string()).into_response()).await
+                packed(Failure::outcome_unknown(error.to_string()).into_response()).await
             }
         }
     }
@@ -240,15 +247,15 @@ impl Front {
     }
 }
 
-impl PeerHandler for Front {
+impl PeerHandler for LeaderProxy {
     fn forward(self: Arc<Self>, request: HttpRequest) -> JoinHandle<HttpResponse> {
-        let threads = self.threads.clone();
-        threads.spawn(async move { self.handle(request).await })
+        let runtime = self.runtime.clone();
+        runtime.spawn(async move { self.handle(request).await })
     }
 }
 
-/// A change that depends on a revision must not be repeated when it may have been done: it would be refused
-/// because of itself.
+/// Returns whether a request may be retried. A conditional change that may have been applied must not be: the
+/// retry would fail on the revision that the change itself created.
 fn repeatable(request: &HttpRequest, ambiguous: bool) -> bool {
     let conditional = request
         .headers
@@ -257,19 +264,19 @@ fn repeatable(request: &HttpRequest, ambiguous: bool) -> bool {
     !(ambiguous && conditional)
 }
 
-/// What an answer without outcome has done; the header stays inside.
+/// Removes the internal outcome header from a response and returns its value.
 fn take_outcome(response: &mut HttpResponse) -> Option<Outcome> {
     let at = response
         .headers
         .iter()
-        .position(|header| header.name == OUTCOME)?;
-    Outcome::from_word(&response.headers.swap_remove(at).value)
+        .position(|header| header.name == OUTCOME_HEADER)?;
+    Outcome::from_bytes(&response.headers.swap_remove(at).value)
 }
 
 async fn packed(response: Response) -> HttpResponse {
     let (parts, body) = response.into_parts();
-    let Ok(body) = axum::body::to_bytes(body, LARGEST_ANSWER).await else {
-        tracing::error!("an answer was larger than {LARGEST_ANSWER} bytes");
+    let Ok(body) = axum::body::to_bytes(body, MAX_RESPONSE_BODY_BYTES).await else {
+        tracing::error!("a response exceeded the limit of {MAX_RESPONSE_BODY_BYTES} bytes");
         return HttpResponse {
             status: 500,
             headers: Vec::new(),
@@ -291,26 +298,26 @@ async fn packed(response: Response) -> HttpResponse {
     }
 }
 
-/// Takes any request below `/api/v1/`.
-pub(crate) async fn take(
-    State(front): State<Arc<Front>>,
+/// Handler for all requests below `/api/v1/` that the leader serves.
+pub(crate) async fn proxy_request(
+    State(proxy): State<Arc<LeaderProxy>>,
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Response {
     let (parts, body) = request.into_parts();
-    let (body, _room) = match front.room.body(body).await {
+    let (body, _body_permit) = match proxy.admission.read_body(body).await {
         Ok(body) => body,
         Err(failure) => return failure.into_response(),
     };
-    let place = match front.room.place().await {
-        Ok(place) => place,
+    let permit = match proxy.admission.admit_request().await {
+        Ok(permit) => permit,
         Err(failure) => return failure.into_response(),
     };
     let mut path_and_query = parts.uri.path().to_owned();
     if let Some(query) = parts.uri.query() {
         path_and_query = format!("{path_and_query}?{query}");
     }
-    let mut headers: Vec<Header> = PASSED
+    let mut headers: Vec<Header> = FORWARDED_HEADERS
         .iter()
         .filter_map(|name| {
             let value = parts.headers.get(name)?.as_bytes().to_vec();
@@ -328,13 +335,13 @@ pub(crate) async fn take(
         body: body.to_vec(),
     };
     if parts.method == Method::GET
-        && let Some(request) = watch::wanted(&request)
+        && let Some(request) = watch::strip_watch(&request)
     {
-        return watch::stream(Arc::clone(&front), request).await;
+        return watch::stream(Arc::clone(&proxy), request).await;
     }
-    let answer = front.answer(request).await;
-    drop(place);
-    match front.room.answer(answer).await {
+    let packed_response = proxy.dispatch(request).await;
+    drop(permit);
+    match proxy.admission.admit_response(packed_response).await {
         Ok(response) => response,
         Err(failure) => failure.into_response(),
     }

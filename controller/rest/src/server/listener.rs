@@ -1,8 +1,8 @@
-//! Connections of the API's clients: TLS and plain HTTP on one port, told apart by the first byte, and a socket in the
-//! controller's directory for whoever owns that.
+//! API listeners: TLS and plain HTTP on one TCP port, distinguished by the first byte, and a unix socket in
+//! the controller's directory for its owner.
 //!
-//! Everything has a limit: connections, of all and of one address; the time for a handshake and for the head of a
-//! request; and the time in which a client takes nothing of its answer.
+//! Limits apply to the number of connections (in total and per address), to the time for the handshake and
+//! the request header, and to the time for which a client may stop reading a response.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -26,154 +26,161 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::auth::authenticate::Peer;
-use crate::limits::per_client::Guests;
-use crate::limits::slow_client::Brisk;
+use crate::limits::per_client::PerClientLimit;
+use crate::limits::slow_client::SlowClientGuard;
 
-/// Connections at the same time; a controller needs files for other things, too.
-const MOST: u32 = 4096;
-/// Of the local socket, besides.
-const MOST_LOCAL: usize = 256;
-/// For the first byte and a handshake.
-const HANDSHAKE: Duration = Duration::from_secs(10);
-/// For the head of a request; also how long a connection may be idle.
-const HEAD: Duration = Duration::from_secs(30);
-/// Of a connection, for the head of a request and for what is sent.
-const BUFFER: usize = 32 << 10;
-/// Bytes of an answer that the kernel takes ahead of the line. Left to itself it took 3 MB for each client that read nothing; and
-/// one that read 30 KB a second was taken for stuck, for there was no room for more within [`crate::limits::slow_client`]'s time.
-const AHEAD: u32 = 32 << 10;
-/// A client that takes nothing of its answer for so long is gone, or means harm.
-const STUCK: Duration = Duration::from_secs(30);
-/// A connection that is silent for so long is asked whether it is still there.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// After an error of the system, such as too many open files.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Maximum number of concurrent connections. The controller also needs file descriptors for other work.
+const MAX_CONNECTIONS: u32 = 4096;
+/// Maximum number of additional connections on the local socket.
+const MAX_LOCAL_CONNECTIONS: usize = 256;
+/// Time limit for the first byte, and again for the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for receiving a request header. Also the idle timeout of a connection.
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// Size of a connection's buffers for the request header and for output.
+const BUFFER_SIZE: usize = 32 << 10;
+/// Maximum unsent bytes that the kernel buffers for a connection (`TCP_NOTSENT_LOWAT`).
+///
+/// Without this limit, the kernel buffers 3 MB for each client that reads nothing. A client that reads 30 KB
+/// per second would also be treated as stalled, because the socket would not become writable within the
+/// period of [`crate::limits::slow_client`].
+const MAX_UNSENT_BYTES: u32 = 32 << 10;
+/// A client that accepts no response data for this long is dead or malicious, and is disconnected.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+/// Idle time after which TCP keepalive probes start.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(15);
+/// Delay after a failed `accept`, for example because of too many open files.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// First byte of a TLS connection: a handshake record (RFC 8446, 5.1).
-const TLS: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
-/// See the module.
+/// The API's HTTP server, which accepts connections on the TCP port and the local socket.
 #[derive(Debug)]
-pub struct Entrance {
-    /// What is served.
+pub struct ApiListener {
+    /// The router to serve.
     pub app: Router,
-    /// What is shown to clients.
+    /// The TLS credentials that are presented to clients.
     pub trust: Trust,
-    /// Plain HTTP from other machines, too.
-    pub plain: bool,
-    /// Ends it.
+    /// Whether to accept plain HTTP from other machines.
+    pub allow_plaintext: bool,
+    /// Stops the server when cancelled.
     pub stop: CancellationToken,
 }
 
-impl Entrance {
-    /// Serves until told to stop, then until the requests under way have ended.
+impl ApiListener {
+    /// Serves until `stop` is cancelled, then waits for the requests in progress.
     pub async fn serve(self, listener: TcpListener, local: Option<Socket>) {
-        let entrance = Arc::new(self);
+        let server = Arc::new(self);
         let tracker = TaskTracker::new();
         tokio::join!(
-            serve_remote(Arc::clone(&entrance), listener, tracker.clone()),
-            serve_local(Arc::clone(&entrance), local, tracker.clone()),
+            serve_remote(Arc::clone(&server), listener, tracker.clone()),
+            serve_local(Arc::clone(&server), local, tracker.clone()),
         );
         tracker.close();
         tracker.wait().await;
     }
 
-    async fn welcome(&self, stream: TcpStream, address: IpAddr) -> io::Result<()> {
+    async fn serve_tcp(&self, stream: TcpStream, address: IpAddr) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let socket = SockRef::from(&stream);
-        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE))?;
-        socket.set_tcp_user_timeout(Some(STUCK))?;
-        socket.set_tcp_notsent_lowat(AHEAD)?;
+        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME))?;
+        socket.set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
+        socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
         let peer = Peer::Remote(address);
         let mut first = [0];
-        if timeout(HANDSHAKE, stream.peek(&mut first)).await?? == 0 {
+        if timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await?? == 0 {
             return Ok(());
         }
-        if first == [TLS] {
-            let stream = timeout(HANDSHAKE, self.trust.accept_client(stream)).await??;
-            self.converse(Brisk::new(stream), peer).await;
+        if first == [TLS_HANDSHAKE_BYTE] {
+            let stream = timeout(HANDSHAKE_TIMEOUT, self.trust.accept_client(stream)).await??;
+            self.serve_http(SlowClientGuard::new(stream), peer).await;
         } else {
-            let open = self.plain || is_here(address, stream.local_addr()?.ip());
-            let peer = if open { peer } else { Peer::Plain };
-            self.converse(Brisk::new(stream), peer).await;
+            let allowed = self.allow_plaintext || is_same_host(address, stream.local_addr()?.ip());
+            let peer = if allowed { peer } else { Peer::Plain };
+            self.serve_http(SlowClientGuard::new(stream), peer).await;
         }
         Ok(())
     }
 
-    async fn converse<S>(&self, stream: S, peer: Peer)
+    async fn serve_http<S>(&self, stream: S, peer: Peer)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let mut http = auto::Builder::new(TokioExecutor::new()).http1_only();
         http.http1()
             .timer(TokioTimer::new())
-            .header_read_timeout(HEAD)
-            .max_buf_size(BUFFER);
+            .header_read_timeout(HEADER_READ_TIMEOUT)
+            .max_buf_size(BUFFER_SIZE);
         let service = TowerToHyperService::new(self.app.clone().layer(Extension(peer)));
-        let mut talk = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
-        let ended = tokio::select! {
-            ended = talk.as_mut() => ended,
+        let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
+        let result = tokio::select! {
+            result = connection.as_mut() => result,
             () = self.stop.cancelled() => {
-                talk.as_mut().graceful_shutdown();
-                talk.await
+                connection.as_mut().graceful_shutdown();
+                connection.await
             }
         };
-        if let Err(error) = ended {
-            tracing::debug!(?peer, %error, "a connection of the API ended");
+        if let Err(error) = result {
+            tracing::debug!(?peer, %error, "API connection closed with an error");
         }
     }
 }
 
-/// Whether a connection never left this machine: an address of its own is on both ends.
-fn is_here(from: IpAddr, to: IpAddr) -> bool {
+/// Returns true if a connection comes from this machine: the source is a loopback address or equals the
+/// destination.
+fn is_same_host(from: IpAddr, to: IpAddr) -> bool {
     from.is_loopback() || from == to.to_canonical()
 }
 
-async fn serve_remote(entrance: Arc<Entrance>, listener: TcpListener, tracker: TaskTracker) {
-    // How many connections each address has.
-    let guests = Guests::default();
-    let places = usize::try_from(places()).unwrap_or(usize::MAX);
-    while let Some(accepted) = entrance.stop.run_until_cancelled(listener.accept()).await {
+async fn serve_remote(server: Arc<ApiListener>, listener: TcpListener, tracker: TaskTracker) {
+    // Counts the connections of each source address.
+    let per_address = PerClientLimit::default();
+    let max_connections = usize::try_from(connection_limit()).unwrap_or(usize::MAX);
+    while let Some(accepted) = server.stop.run_until_cancelled(listener.accept()).await {
         let (stream, address) = match accepted {
             Ok((stream, address)) => (stream, address.ip().to_canonical()),
             Err(error) => {
-                tracing::warn!(%error, "a connection of the API could not be taken");
-                tokio::time::sleep(PAUSE).await;
+                tracing::warn!(%error, "cannot accept an API connection");
+                tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                 continue;
             }
         };
-        // Closed at once, so that the client asks another controller.
-        if tracker.len() >= places {
-            tracing::debug!(%address, "the API has as many connections as it takes");
+        // Close the connection immediately, so that the client tries another controller.
+        if tracker.len() >= max_connections {
+            tracing::debug!(%address, "API connection rejected: the connection limit is reached");
             continue;
         }
-        let Some(guest) = guests.enter(address, places / 2) else {
-            tracing::debug!(%address, "this address has as many connections to the API as one may have");
+        let Some(permit) = per_address.try_acquire(address, max_connections / 2) else {
+            tracing::debug!(%address, "API connection rejected: the per-address connection limit is reached");
             continue;
         };
-        let entrance = Arc::clone(&entrance);
+        let server = Arc::clone(&server);
         tracker.spawn(async move {
-            if let Err(error) = entrance.welcome(stream, address).await {
-                tracing::debug!(%address, %error, "a connection of the API ended before it began");
+            if let Err(error) = server.serve_tcp(stream, address).await {
+                tracing::debug!(%address, %error, "API connection failed during setup");
             }
-            drop(guest);
+            drop(permit);
         });
     }
 }
 
-/// Connections this process has files for: as many again stay for everything else. The usual 1024 are soon used up.
-fn places() -> u64 {
+/// Raises the open-file limit, because the usual 1024 is soon exhausted, and returns the connection limit. At
+/// least half of the file descriptors are left for other uses.
+fn connection_limit() -> u64 {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!(%error, "the limit of open files could not be raised");
+        tracing::warn!(%error, "cannot raise the open-file limit");
     }
     let files = getrlimit(Resource::Nofile).current;
-    files.map_or(MOST.into(), |files| u64::from(MOST).min(files / 2))
+    files.map_or(MAX_CONNECTIONS.into(), |files| {
+        u64::from(MAX_CONNECTIONS).min(files / 2)
+    })
 }
 
-/// As many can wait in the kernel as are taken. With its usual 1,024, a controller that stands still for some seconds had the
-/// kernel break off connections that their clients took for made.
+/// Binds the API port with a backlog as large as the connection limit. With the usual backlog of 1,024, a
+/// stall of a few seconds makes the kernel reset connections that their clients consider established.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()?
@@ -182,47 +189,50 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     };
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(MOST)
+    socket.listen(MAX_CONNECTIONS)
 }
 
-async fn serve_local(entrance: Arc<Entrance>, socket: Option<Socket>, tracker: TaskTracker) {
+async fn serve_local(server: Arc<ApiListener>, socket: Option<Socket>, tracker: TaskTracker) {
     let Some(socket) = socket else { return };
-    let places = Arc::new(tokio::sync::Semaphore::new(MOST_LOCAL));
+    let permits = Arc::new(tokio::sync::Semaphore::new(MAX_LOCAL_CONNECTIONS));
     loop {
-        let Some(Ok(place)) = entrance
+        let Some(Ok(permit)) = server
             .stop
-            .run_until_cancelled(Arc::clone(&places).acquire_owned())
+            .run_until_cancelled(Arc::clone(&permits).acquire_owned())
             .await
         else {
             return;
         };
-        match entrance.stop.run_until_cancelled(socket.listener.accept()).await {
+        match server.stop.run_until_cancelled(socket.listener.accept()).await {
             None => return,
             Some(Ok((stream, _))) if is_owner(&stream) => {
-                let entrance = Arc::clone(&entrance);
+                let server = Arc::clone(&server);
                 tracker.spawn(async move {
-                    entrance.converse(stream, Peer::Local).await;
-                    drop(place);
+                    server.serve_http(stream, Peer::Local).await;
+                    drop(permit);
                 });
             }
-            Some(Ok(_)) => tracing::warn!("somebody else than its owner came to the controller's socket"),
+            Some(Ok(_)) => tracing::warn!(
+                "local socket connection rejected: the client is neither root nor the controller's user"
+            ),
             Some(Err(error)) => {
-                tracing::warn!(%error, "a connection to the controller's socket could not be taken");
-                tokio::time::sleep(PAUSE).await;
+                tracing::warn!(%error, "cannot accept a connection on the controller's local socket");
+                tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
             }
         }
     }
 }
 
-/// Root, or whoever runs this controller: both can read all it has anyway.
+/// Returns true if the peer is root or the user that runs this controller. Both can read all of its files
+/// anyway.
 fn is_owner(stream: &UnixStream) -> bool {
-    let me = rustix::process::geteuid().as_raw();
+    let own_uid = rustix::process::geteuid().as_raw();
     stream
         .peer_cred()
-        .is_ok_and(|who| who.uid() == 0 || who.uid() == me)
+        .is_ok_and(|credentials| credentials.uid() == 0 || credentials.uid() == own_uid)
 }
 
-/// The socket in a controller's directory, which goes with this.
+/// The unix socket in a controller's directory. The socket file is removed on drop.
 #[derive(Debug)]
 pub struct Socket {
     listener: UnixListener,
@@ -232,22 +242,23 @@ pub struct Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.path) {
-            tracing::debug!(%error, "the controller's socket could not be removed");
+            tracing::debug!(%error, "cannot remove the controller's local socket");
         }
     }
 }
 
-/// Makes the socket. The caller has the directory's lock.
-pub fn local(dir: &Path) -> io::Result<Socket> {
+/// Creates the local socket. The caller must hold the directory's lock.
+pub fn listen_local(dir: &Path) -> io::Result<Socket> {
     let path = dir.join(LOCAL_SOCKET);
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    // The path of a socket has at most 107 bytes; a directory's may have more.
+    // A socket path has at most 107 bytes. The directory's path may be longer, so bind through its file
+    // descriptor.
     let directory = std::fs::File::open(dir)?;
-    let near = format!("/proc/self/fd/{}/{LOCAL_SOCKET}", directory.as_raw_fd());
-    let listener = UnixListener::bind(near)?;
+    let short_path = format!("/proc/self/fd/{}/{LOCAL_SOCKET}", directory.as_raw_fd());
+    let listener = UnixListener::bind(short_path)?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
     Ok(Socket { listener, path })
 }
@@ -255,13 +266,13 @@ pub fn local(dir: &Path) -> io::Result<Socket> {
 #[cfg(test)]
 mod tests {
     use axum::routing::get;
-    use stor_pki::{Authority, Credentials, Identity};
+    use stor_pki::{CertificateAuthority, Credentials, Identity};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
 
     #[tokio::test]
-    async fn one_address_has_half_of_the_places_and_is_turned_away_above() {
+    async fn one_address_is_limited_to_half_of_the_connections() {
         let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
         let to = listener.local_addr().unwrap();
         let connect = async |from: [u8; 4]| {
@@ -269,42 +280,42 @@ mod tests {
             socket.bind((from, 0).into()).unwrap();
             socket.connect(to).await.unwrap()
         };
-        // All of them can wait, though nobody takes them yet.
-        let mut inside = Vec::new();
-        for _ in 0..places() / 2 {
-            inside.push(connect([127, 0, 0, 1]).await);
+        // All connections fit into the backlog, although nothing accepts them yet.
+        let mut connections = Vec::new();
+        for _ in 0..connection_limit() / 2 {
+            connections.push(connect([127, 0, 0, 1]).await);
         }
-        let authority = Authority::generate().unwrap();
-        let credentials = Credentials::issue(&authority, &Identity::controller("c1"), &[]).unwrap();
-        let entrance = Entrance {
+        let ca = CertificateAuthority::generate().unwrap();
+        let credentials = Credentials::issue(&ca, &Identity::controller("c1"), &[]).unwrap();
+        let server = ApiListener {
             app: Router::new().route("/", get(async || "here")),
             trust: Trust::new(credentials).unwrap(),
-            plain: false,
+            allow_plaintext: false,
             stop: CancellationToken::new(),
         };
-        let serving = tokio::spawn(entrance.serve(listener, None));
-        let ask = async |from: [u8; 4]| {
+        let serving = tokio::spawn(server.serve(listener, None));
+        let request = async |from: [u8; 4]| {
             let mut stream = connect(from).await;
-            let mut answer = Vec::new();
-            // Whoever is turned away hears nothing, or that the connection was reset.
+            let mut response = Vec::new();
+            // A rejected client receives either nothing or a connection reset.
             _ = stream
                 .write_all(b"GET / HTTP/1.1\r\nHost: c\r\nConnection: close\r\n\r\n")
                 .await;
-            _ = stream.read_to_end(&mut answer).await;
-            String::from_utf8(answer).unwrap()
+            _ = stream.read_to_end(&mut response).await;
+            String::from_utf8(response).unwrap()
         };
-        assert_eq!(ask([127, 0, 0, 1]).await, "");
-        assert!(ask([127, 0, 0, 2]).await.starts_with("HTTP/1.1 200"));
-        inside.truncate(1);
-        while ask([127, 0, 0, 1]).await.is_empty() {
+        assert_eq!(request([127, 0, 0, 1]).await, "");
+        assert!(request([127, 0, 0, 2]).await.starts_with("HTTP/1.1 200"));
+        connections.truncate(1);
+        while request([127, 0, 0, 1]).await.is_empty() {
             tokio::task::yield_now().await;
         }
         serving.abort();
     }
 
     #[test]
-    fn plain_http_is_for_this_machine_by_whichever_address() {
-        let local = |from: &str, to: &str| is_here(from.parse().unwrap(), to.parse().unwrap());
+    fn same_host_is_detected_for_any_local_address() {
+        let local = |from: &str, to: &str| is_same_host(from.parse().unwrap(), to.parse().unwrap());
         assert!(local("127.0.0.1", "127.0.0.1"));
         assert!(local("10.0.0.11", "10.0.0.11"));
         assert!(local("10.0.0.11", "::ffff:10.0.0.11"));
@@ -312,12 +323,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_socket_is_its_owners_however_deep_its_directory_is() {
+    async fn local_socket_is_private_and_supports_long_paths() {
         let dir = tempfile::tempdir().unwrap();
         let deep = dir.path().join("d".repeat(100)).join("e".repeat(100));
         std::fs::create_dir_all(&deep).unwrap();
         std::fs::write(deep.join(LOCAL_SOCKET), "left by one that was killed").unwrap();
-        let socket = local(&deep).unwrap();
+        let socket = listen_local(&deep).unwrap();
         let mode = std::fs::metadata(deep.join(LOCAL_SOCKET))
             .unwrap()
             .permissions()

@@ -4,22 +4,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::http::StatusCode;
 
-/// How many answers there were, by class of their status.
+/// Numbers of API responses, by HTTP status class.
 #[derive(Debug, Default)]
-pub(crate) struct Answers {
-    good: AtomicU64,
-    refused: AtomicU64,
-    failed: AtomicU64,
+pub(crate) struct ResponseCounts {
+    success: AtomicU64,
+    client_error: AtomicU64,
+    server_error: AtomicU64,
 }
 
-impl Answers {
+impl ResponseCounts {
     pub(crate) fn count(&self, status: StatusCode) {
         let class = if status.is_server_error() {
-            &self.failed
+            &self.server_error
         } else if status.is_client_error() {
-            &self.refused
+            &self.client_error
         } else {
-            &self.good
+            &self.success
         };
         class.fetch_add(1, Ordering::Relaxed);
     }
@@ -27,9 +27,9 @@ impl Answers {
     pub(crate) fn counts(&self) -> [(&'static str, u64); 3] {
         let load = |class: &AtomicU64| class.load(Ordering::Relaxed);
         [
-            ("2xx", load(&self.good)),
-            ("4xx", load(&self.refused)),
-            ("5xx", load(&self.failed)),
+            ("2xx", load(&self.success)),
+            ("4xx", load(&self.client_error)),
+            ("5xx", load(&self.server_error)),
         ]
     }
 }

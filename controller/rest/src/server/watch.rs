@@ -1,5 +1,5 @@
-//! `?watch=1`: the answer to a GET again whenever it changes, as server-sent events. Events themselves are streamed
-//! one by one, from this controller's own catalogue.
+//! Watch streams. With `?watch=1`, the response to a GET is sent again as a server-sent event whenever it
+//! changes. The event log is streamed event by event from this controller's own catalogue.
 
 use std::convert::Infallible;
 use std::hash::{BuildHasher as _, RandomState};
@@ -17,25 +17,26 @@ use stor_cluster::status;
 use stor_raft::{HttpRequest, HttpResponse};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::leader_proxy::{Front, WATCHERS_OF_ONE};
+use super::leader_proxy::{LeaderProxy, MAX_WATCHERS_PER_CLIENT};
 use crate::auth::authenticate::Caller;
-use crate::auth::authorize::{self, Need};
+use crate::auth::authorize::{self, Requirement};
 use crate::extract::query;
-use crate::limits::admission::Room;
-use crate::limits::per_client::Guest;
+use crate::limits::admission::AdmissionControl;
+use crate::limits::per_client::ClientPermit;
 use crate::problem::Failure;
 
-/// What satellites report moves answers without moving the catalogue, and is known to the leader only.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// Changes that come together are one look.
-const GATHER: Duration = Duration::from_millis(50);
-/// Comments on a silent stream, so that both ends know that the other is there.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// Events read at once.
-const EVENTS: u64 = 256;
+/// Poll interval of a watch. Satellite reports change responses without changing the catalogue, and only the
+/// leader receives them.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay that merges a burst of changes into one poll.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
+/// Interval of keepalive comments on an idle stream, so that both ends detect a dead connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of events that are read at once.
+const EVENT_BATCH_SIZE: u64 = 256;
 
-/// The request without `watch`, when it has it.
-pub(crate) fn wanted(request: &HttpRequest) -> Option<HttpRequest> {
+/// If the request has the `watch` parameter, returns the request without it.
+pub(crate) fn strip_watch(request: &HttpRequest) -> Option<HttpRequest> {
     let (path, query) = request.path_and_query.split_once('?')?;
     let is_watch = |part: &str| matches!(part, "watch" | "watch=1" | "watch=true");
     if !query.split('&').any(is_watch) {
@@ -53,187 +54,207 @@ pub(crate) fn wanted(request: &HttpRequest) -> Option<HttpRequest> {
     })
 }
 
-/// A stream's place, and that of who watches.
-struct Place {
+/// A stream's permits under the total limit and the per-client limit.
+struct StreamPermit {
     _permit: OwnedSemaphorePermit,
-    _guest: Guest<String>,
+    _client_permit: ClientPermit<String>,
 }
 
-fn place(front: &Front, request: &HttpRequest) -> Result<Place, Failure> {
+fn acquire_permit(proxy: &LeaderProxy, request: &HttpRequest) -> Result<StreamPermit, Failure> {
     let full = |title: &str, remedy: &str| {
         let status = axum::http::StatusCode::SERVICE_UNAVAILABLE;
         Failure::new(status, "too-many-watchers", title).remedy(remedy)
     };
-    let who = Caller::of(request)
-        .map(|caller| caller.party())
+    let client = Caller::of(request)
+        .map(|caller| caller.client_key())
         .unwrap_or_default();
-    let guest = front.watching.enter(who, WATCHERS_OF_ONE).ok_or_else(|| {
-        let remedy = "end some of them, or watch with another token";
-        full("this token has as many open streams as one may have here", remedy)
+    let client_permit = proxy
+        .watchers_per_client
+        .try_acquire(client, MAX_WATCHERS_PER_CLIENT)
+        .ok_or_else(|| {
+            let remedy = "close some of the streams, or use another token";
+            full(
+                "this token has reached its limit of open watch streams on this controller",
+                remedy,
+            )
+        })?;
+    let permit = Arc::clone(&proxy.watchers).try_acquire_owned().map_err(|_| {
+        let remedy = "use another controller";
+        full(
+            "this controller has reached its limit of open watch streams",
+            remedy,
+        )
     })?;
-    let permit = Arc::clone(&front.watchers).try_acquire_owned().map_err(|_| {
-        let remedy = "ask another controller";
-        full("this controller has as many open streams as it takes", remedy)
-    })?;
-    Ok(Place {
+    Ok(StreamPermit {
         _permit: permit,
-        _guest: guest,
+        _client_permit: client_permit,
     })
 }
 
-/// The stream, or why there is none. Cancel-safe.
-pub(crate) async fn stream(front: Arc<Front>, request: HttpRequest) -> Response {
-    let permit = match place(&front, &request) {
+/// Opens a watch stream, or returns the error response. Cancel-safe.
+pub(crate) async fn stream(proxy: Arc<LeaderProxy>, request: HttpRequest) -> Response {
+    let permit = match acquire_permit(&proxy, &request) {
         Ok(permit) => permit,
         Err(failure) => return failure.into_response(),
     };
-    let applied = front.cluster.raft.applied();
-    let keep_alive = KeepAlive::new().interval(KEEP_ALIVE);
+    let applied = proxy.cluster.raft.applied();
+    let keep_alive = KeepAlive::new().interval(KEEPALIVE_INTERVAL);
     let Ok(uri) = request.path_and_query.parse::<Uri>() else {
-        return Failure::invalid("the path is not understood").into_response();
+        return Failure::invalid("invalid request path").into_response();
     };
     if uri.path() == "/api/v1/events" {
         let caller = Caller::of(&request);
         if let Err(failure) =
-            authorize::admit(&front.cluster, caller.as_ref(), Need::role(Role::Viewer)).await
+            authorize::admit(&proxy.cluster, caller.as_ref(), Requirement::role(Role::Viewer)).await
         {
             return failure.into_response();
         }
-        return match query::<Since>(&uri) {
-            Ok(Since { after }) => {
-                let follow = Follow {
-                    front,
+        return match query::<EventStreamParams>(&uri) {
+            Ok(EventStreamParams { after }) => {
+                let state = EventStream {
+                    proxy,
                     caller,
                     after,
                     applied,
                     _permit: permit,
                 };
-                Sse::new(events(follow)).keep_alive(keep_alive).into_response()
+                Sse::new(events(state)).keep_alive(keep_alive).into_response()
             }
             Err(failure) => failure.into_response(),
         };
     }
-    // What can't be answered can't be watched either. Without a leader the first answer is waited for.
-    let first = front.answer(request.clone()).await;
+    // A request that fails cannot be watched. If there is no leader, the stream opens and waits for the first
+    // response.
+    let first = proxy.dispatch(request.clone()).await;
     if first.status != 200 && !is_leaderless(first.status) {
         return crate::response::unpacked(first);
     }
-    let mut told = Told::default();
-    let first = match told.news(&front.room, first).await {
+    let mut last_sent = LastSent::default();
+    let first = match last_sent.if_changed(&proxy.admission, first).await {
         Ok(first) => first,
         Err(failure) => return failure.into_response(),
     };
     let watch = Watch {
-        front,
+        proxy,
         request,
         applied,
         first,
-        told,
+        last_sent,
         ended: false,
         _permit: permit,
     };
-    Sse::new(answers(watch)).keep_alive(keep_alive).into_response()
+    Sse::new(responses(watch)).keep_alive(keep_alive).into_response()
 }
 
-/// What a stream of events takes: it has no pages, and so no limit.
+/// Query parameters of an event stream. A stream has no pages, so there is no `limit`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Since {
+struct EventStreamParams {
     #[serde(default)]
     after: u64,
 }
 
-struct Follow {
-    front: Arc<Front>,
+struct EventStream {
+    proxy: Arc<LeaderProxy>,
     caller: Option<Caller>,
     after: u64,
     applied: watch::Receiver<u64>,
-    _permit: Place,
+    _permit: StreamPermit,
 }
 
-fn events(follow: Follow) -> impl Stream<Item = Result<Event, Infallible>> {
-    let pages = stream::unfold(follow, |mut follow| async move {
+fn events(state: EventStream) -> impl Stream<Item = Result<Event, Infallible>> {
+    let pages = stream::unfold(state, |mut state| async move {
         loop {
-            follow.applied.borrow_and_update();
-            match page(&follow).await {
+            state.applied.borrow_and_update();
+            match page(&state).await {
                 Ok(page) if page.is_empty() => {}
                 Ok(page) => {
-                    follow.after = page.last().map_or(follow.after, |event| event.seq);
-                    return Some((page, follow));
+                    state.after = page.last().map_or(state.after, |event| event.seq);
+                    return Some((page, state));
                 }
                 Err(failure) => {
-                    tracing::warn!(?failure, "a stream of events ends");
+                    tracing::warn!(?failure, "closing an event stream after an error");
                     return None;
                 }
             }
-            let stopping = follow.front.cluster.stopping.clone();
+            let stopping = state.proxy.cluster.stopping.clone();
             tokio::select! {
-                changed = follow.applied.changed() => changed.ok()?,
+                changed = state.applied.changed() => changed.ok()?,
                 () = stopping.cancelled() => return None,
             }
         }
     });
     futures_util::StreamExt::flat_map(pages, |page| {
         stream::iter(page.into_iter().filter_map(|event| {
-            // Text and numbers always can be written.
+            // Serializing strings and numbers cannot fail.
             let data = serde_json::to_string(&event).ok()?;
             Some(Ok(Event::default().id(event.seq.to_string()).data(data)))
         }))
     })
 }
 
-async fn page(follow: &Follow) -> Result<Vec<stor_api::objects::Event>, Failure> {
-    // This controller answers by itself, each time anew: a token may have ended.
+async fn page(state: &EventStream) -> Result<Vec<stor_api::objects::Event>, Failure> {
+    // This controller serves the events locally, so it authorizes every batch: the token may have expired or
+    // been revoked.
     authorize::admit(
-        &follow.front.cluster,
-        follow.caller.as_ref(),
-        Need::role(Role::Viewer),
+        &state.proxy.cluster,
+        state.caller.as_ref(),
+        Requirement::role(Role::Viewer),
     )
     .await?;
-    let mut look = follow.front.cluster.look_local().await?;
-    let rows = load::events(look.rows(), follow.after, EVENTS).await?;
+    let mut view = state.proxy.cluster.local_read_view().await?;
+    let rows = load::events(view.rows(), state.after, EVENT_BATCH_SIZE).await?;
     Ok(rows.iter().map(status::event).collect())
 }
 
 struct Watch {
-    front: Arc<Front>,
+    proxy: Arc<LeaderProxy>,
     request: HttpRequest,
     applied: watch::Receiver<u64>,
     first: Option<String>,
-    told: Told,
+    last_sent: LastSent,
     ended: bool,
-    _permit: Place,
+    _permit: StreamPermit,
 }
 
-/// What a client was told last: not the answer itself, which may be large, and there are many who watch.
+/// Tracks the last response that was sent to a watcher. Stores only a hash, because responses can be large
+/// and watchers numerous.
 #[derive(Default)]
-struct Told {
+struct LastSent {
     digests: RandomState,
     last: Option<u64>,
-    /// Of what is being sent.
-    room: Option<OwnedSemaphorePermit>,
+    /// Admission permit for the response that is being sent.
+    permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Told {
-    /// The text of an answer that is another one than the last. An error while there is no room for it: it is still to be told then.
-    async fn news(&mut self, room: &Room, answer: HttpResponse) -> Result<Option<String>, Failure> {
-        let digest = Some(self.digests.hash_one(&answer.body));
-        if answer.status != 200 || self.last == digest {
+impl LastSent {
+    /// Returns the response body if it differs from the last one sent. Fails if the response budget is
+    /// exhausted; the body then still counts as unsent.
+    async fn if_changed(
+        &mut self,
+        admission: &AdmissionControl,
+        response: HttpResponse,
+    ) -> Result<Option<String>, Failure> {
+        let digest = Some(self.digests.hash_one(&response.body));
+        if response.status != 200 || self.last == digest {
             return Ok(None);
         }
-        // Who waited would hold it meanwhile.
-        self.room = room.sent(answer.body.len(), Duration::ZERO).await?;
+        // Do not wait for a permit, because the body would stay in memory during the wait.
+        self.permit = admission
+            .reserve_response(response.body.len(), Duration::ZERO)
+            .await?;
         self.last = digest;
-        Ok(Some(text(answer.body)))
+        Ok(Some(text(response.body)))
     }
 
-    /// The next one is asked for only when all before it was taken.
+    /// Releases the permit. The stream is polled for its next item only after all earlier output was
+    /// consumed.
     fn sent(&mut self) {
-        self.room = None;
+        self.permit = None;
     }
 }
 
-/// Of JSON, as all answers are.
+/// Converts a response body to text. All responses are JSON, so they are valid UTF-8.
 fn text(body: Vec<u8>) -> String {
     String::from_utf8(body).unwrap_or_default()
 }
@@ -242,39 +263,39 @@ fn is_leaderless(status: u32) -> bool {
     matches!(status, 503 | 504)
 }
 
-fn answers(watch: Watch) -> impl Stream<Item = Result<Event, Infallible>> {
+fn responses(watch: Watch) -> impl Stream<Item = Result<Event, Infallible>> {
     stream::unfold(watch, |mut watch| async move {
         if let Some(first) = watch.first.take() {
             return Some((Ok(Event::default().data(first)), watch));
         }
-        watch.told.sent();
+        watch.last_sent.sent();
         if watch.ended {
             return None;
         }
         loop {
             watch.applied.borrow_and_update();
-            let answer = watch.front.answer_in_turn(watch.request.clone()).await;
-            // Without a leader there is no news; anything else that is no answer ends the stream.
-            if answer.status != 200 && !is_leaderless(answer.status) {
+            let response = watch.proxy.dispatch_admitted(watch.request.clone()).await;
+            // Without a leader there is nothing to send yet. Any other error ends the stream.
+            if response.status != 200 && !is_leaderless(response.status) {
                 watch.ended = true;
                 return Some((
-                    Ok(Event::default().event("problem").data(text(answer.body))),
+                    Ok(Event::default().event("problem").data(text(response.body))),
                     watch,
                 ));
             }
-            if let Ok(Some(news)) = watch.told.news(&watch.front.room, answer).await {
-                return Some((Ok(Event::default().data(news)), watch));
+            if let Ok(Some(body)) = watch.last_sent.if_changed(&watch.proxy.admission, response).await {
+                return Some((Ok(Event::default().data(body)), watch));
             }
-            let stopping = watch.front.cluster.stopping.clone();
+            let stopping = watch.proxy.cluster.stopping.clone();
             let ended = tokio::select! {
                 changed = watch.applied.changed() => changed.is_err(),
                 () = stopping.cancelled() => true,
-                () = tokio::time::sleep(LOOK_AGAIN) => false,
+                () = tokio::time::sleep(POLL_INTERVAL) => false,
             };
             if ended {
                 return None;
             }
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(DEBOUNCE_DELAY).await;
         }
     })
 }
@@ -282,25 +303,31 @@ fn answers(watch: Watch) -> impl Stream<Item = Result<Event, Infallible>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::admission::tests::{answer, impatient};
+    use crate::limits::admission::tests::{response_of_size, with_short_timeouts};
 
     #[tokio::test]
-    async fn many_who_watch_what_is_large_share_the_room_of_answers() {
-        let (room, large) = (impatient(), 50 << 20);
-        let mut all: Vec<Told> = (0..3).map(|_| Told::default()).collect();
-        let mut told = Vec::new();
+    async fn watchers_of_large_responses_share_the_response_budget() {
+        let (admission, large) = (with_short_timeouts(), 50 << 20);
+        let mut all: Vec<LastSent> = (0..3).map(|_| LastSent::default()).collect();
+        let mut admitted = Vec::new();
         for one in &mut all {
-            told.push(
-                one.news(&room, answer(large))
+            admitted.push(
+                one.if_changed(&admission, response_of_size(large))
                     .await
-                    .is_ok_and(|news| news.is_some()),
+                    .is_ok_and(|body| body.is_some()),
             );
         }
-        assert_eq!(told, [true, true, false], "128 MiB is all there is");
+        assert_eq!(admitted, [true, true, false], "the response budget is 128 MiB");
         all[0].sent();
-        let again = all[0].news(&room, answer(large)).await.unwrap();
-        assert!(again.is_none(), "it knows it");
-        let late = all[2].news(&room, answer(large)).await.unwrap();
+        let again = all[0]
+            .if_changed(&admission, response_of_size(large))
+            .await
+            .unwrap();
+        assert!(again.is_none(), "an unchanged response is not sent again");
+        let late = all[2]
+            .if_changed(&admission, response_of_size(large))
+            .await
+            .unwrap();
         assert_eq!(late.map(|text| text.len()), Some(large));
     }
 }

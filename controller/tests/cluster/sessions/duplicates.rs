@@ -1,4 +1,4 @@
-//! Two machines with the identity of one node.
+//! Tests of duplicate node detection: two machines that use the identity of one node.
 
 use stor_api::client::Client;
 use stor_api::objects::{Check, Health, NodeKind, NodeState};
@@ -11,7 +11,7 @@ use crate::satellite::{Satellite, hello};
 const ORIGINAL: &str = "10.0.0.11:3371";
 const CLONE: &str = "10.0.0.21:3371";
 
-/// An empty `process` is a satellite of release 0.1.0.
+/// Builds the `Hello` of a machine. An empty `process` simulates a satellite of release 0.1.0.
 fn machine(address: &str, boot: &str, process: &str) -> Hello {
     Hello {
         data_address: address.into(),
@@ -22,7 +22,7 @@ fn machine(address: &str, boot: &str, process: &str) -> Hello {
 }
 
 fn peers(controllers: &[Controller]) -> Vec<std::net::SocketAddr> {
-    controllers.iter().map(|one| one.peer).collect()
+    controllers.iter().map(|controller| controller.peer).collect()
 }
 
 async fn enrolled(controllers: &[Controller], hello: Hello) -> Satellite {
@@ -30,26 +30,26 @@ async fn enrolled(controllers: &[Controller], hello: Hello) -> Satellite {
     client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
     let trust = trust(&client, &peers(controllers), "s1").await;
     let satellite = Satellite::start_as(hello, peers(controllers), trust);
-    admitted(&satellite).await;
+    wait_until_admitted(&satellite).await;
     satellite
 }
 
-/// Waits for a desired state, which only an admitted satellite gets.
-async fn admitted(satellite: &Satellite) {
-    until("it is admitted", async || {
-        satellite.inside.lock().unwrap().desired.take().is_some()
+/// Waits for a desired state, which only an admitted satellite receives.
+async fn wait_until_admitted(satellite: &Satellite) {
+    until("the satellite is admitted", async || {
+        satellite.state.lock().unwrap().desired.take().is_some()
     })
     .await;
 }
 
-/// Waits for a further refusal, and checks that it was never admitted.
-async fn refused(satellite: &Satellite, code: Code) {
-    satellite.inside.lock().unwrap().refused = None;
-    until("it is refused", async || {
-        let inside = satellite.inside.lock().unwrap();
-        assert!(inside.revisions.is_empty(), "it was admitted");
+/// Waits for the next rejection, and checks that the satellite was never admitted.
+async fn wait_until_rejected(satellite: &Satellite, code: Code) {
+    satellite.state.lock().unwrap().rejection = None;
+    until("the satellite is rejected", async || {
+        let inside = satellite.state.lock().unwrap();
+        assert!(inside.revisions.is_empty(), "the satellite was admitted");
         inside
-            .refused
+            .rejection
             .as_ref()
             .is_some_and(|status| status.code() == code)
     })
@@ -66,8 +66,8 @@ async fn duplicate_check(client: &Client) -> Option<Check> {
     Some(check)
 }
 
-async fn reported(client: &Client) -> Check {
-    until("status reports it", async || {
+async fn wait_for_duplicate_check(client: &Client) -> Check {
+    until("status reports the duplicate", async || {
         duplicate_check(client).await.is_some()
     })
     .await;
@@ -85,10 +85,10 @@ async fn stop(controllers: Vec<Controller>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clone_gets_neither_the_session_nor_the_address_and_is_reported() {
+async fn clone_is_rejected_and_reported_without_changing_the_address() {
     for (first, second) in [
         (machine(ORIGINAL, "a", "1"), machine(CLONE, "b", "2")),
-        // Memory snapshots.
+        // A clone made from a memory snapshot has the same boot id and process id.
         (machine(ORIGINAL, "a", "1"), machine(CLONE, "a", "1")),
         (machine(ORIGINAL, "a", "1"), machine(ORIGINAL, "a", "1")),
         (machine(ORIGINAL, "a", ""), machine(CLONE, "b", "")),
@@ -97,22 +97,22 @@ async fn a_clone_gets_neither_the_session_nor_the_address_and_is_reported() {
         let (_root, controllers) = cluster(1).await;
         let client = controllers[0].client();
         let original = enrolled(&controllers, first).await;
-        let sessions = original.inside.lock().unwrap().sessions;
+        let sessions = original.state.lock().unwrap().sessions;
         let clone = Satellite::start_as(second.clone(), peers(&controllers), original.trust.clone());
-        refused(&clone, Code::AlreadyExists).await;
-        let check = reported(&client).await;
-        for named in [ORIGINAL, &second.data_address, "127.0.0.1"] {
-            assert!(check.message.contains(named), "{check:?}");
+        wait_until_rejected(&clone, Code::AlreadyExists).await;
+        let check = wait_for_duplicate_check(&client).await;
+        for address in [ORIGINAL, &second.data_address, "127.0.0.1"] {
+            assert!(check.message.contains(address), "{check:?}");
         }
         assert!(check.remedy.contains("storctl node token s1"), "{check:?}");
         assert_eq!(data_address(&client).await, ORIGINAL);
-        assert_eq!(original.inside.lock().unwrap().sessions, sessions);
+        assert_eq!(original.state.lock().unwrap().sessions, sessions);
         stop(controllers).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_original_wins_after_an_outage_and_under_a_new_leader() {
+async fn original_keeps_its_identity_after_outage_and_leader_change() {
     for (first, second) in [
         (machine(ORIGINAL, "a", "1"), machine(ORIGINAL, "a", "1")),
         (machine(ORIGINAL, "a", ""), machine(CLONE, "b", "")),
@@ -122,36 +122,37 @@ async fn the_original_wins_after_an_outage_and_under_a_new_leader() {
         let original = enrolled(&controllers, first).await;
         let is_old = second.process.is_empty();
         let clone = Satellite::start_as(second, peers(&controllers), original.trust.clone());
-        reported(&client).await;
+        wait_for_duplicate_check(&client).await;
 
-        original.inside.lock().unwrap().away = true;
+        original.state.lock().unwrap().offline = true;
         until("the node is offline", async || {
             client.node("s1").await.unwrap().state == NodeState::Offline
         })
         .await;
-        refused(&clone, Code::AlreadyExists).await;
+        wait_until_rejected(&clone, Code::AlreadyExists).await;
         client.transfer_leader("c2").await.unwrap();
-        // A new leader does not know an old satellite as a duplicate, and lets it wait.
+        // A new leader cannot yet tell that a 0.1.0 satellite is a duplicate, so it makes the satellite
+        // retry.
         let code = if is_old {
             Code::Unavailable
         } else {
             Code::AlreadyExists
         };
-        refused(&clone, code).await;
-        refused(&clone, code).await;
+        wait_until_rejected(&clone, code).await;
+        wait_until_rejected(&clone, code).await;
 
-        original.inside.lock().unwrap().desired = None;
-        original.inside.lock().unwrap().away = false;
-        admitted(&original).await;
-        refused(&clone, Code::AlreadyExists).await;
-        reported(&client).await;
+        original.state.lock().unwrap().desired = None;
+        original.state.lock().unwrap().offline = false;
+        wait_until_admitted(&original).await;
+        wait_until_rejected(&clone, Code::AlreadyExists).await;
+        wait_for_duplicate_check(&client).await;
         assert_eq!(data_address(&client).await, ORIGINAL);
         stop(controllers).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_or_reboot_is_no_duplicate_though_the_old_session_is_still_open() {
+async fn restart_or_reboot_with_stale_session_is_not_a_duplicate() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let mut before = enrolled(&controllers, machine(ORIGINAL, "a", "1")).await;
@@ -161,11 +162,11 @@ async fn a_restart_or_reboot_is_no_duplicate_though_the_old_session_is_still_ope
         machine(ORIGINAL, "c", ""),
         machine(CLONE, "c", "3"),
     ] {
-        before.inside.lock().unwrap().frozen = true;
-        // Longer than a turn of its loop: it must not answer any more.
+        before.state.lock().unwrap().frozen = true;
+        // Wait longer than one iteration of the satellite's loop, so that it has stopped responding.
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
         let after = Satellite::start_as(next.clone(), peers(&controllers), before.trust.clone());
-        admitted(&after).await;
+        wait_until_admitted(&after).await;
         assert_eq!(duplicate_check(&client).await, None);
         assert_eq!(data_address(&client).await, next.data_address);
         before = after;
@@ -174,7 +175,7 @@ async fn a_restart_or_reboot_is_no_duplicate_though_the_old_session_is_still_ope
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_join_token_makes_the_clone_the_node() {
+async fn new_join_token_transfers_the_node_identity_to_the_clone() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let original = enrolled(&controllers, machine(ORIGINAL, "a", "")).await;
@@ -183,11 +184,11 @@ async fn a_new_join_token_makes_the_clone_the_node() {
         peers(&controllers),
         original.trust.clone(),
     );
-    reported(&client).await;
+    wait_for_duplicate_check(&client).await;
     drop(clone);
     let joined = trust(&client, &peers(&controllers), "s1").await;
     let chosen = Satellite::start_as(machine(CLONE, "b", ""), peers(&controllers), joined);
-    admitted(&chosen).await;
+    wait_until_admitted(&chosen).await;
     assert_eq!(data_address(&client).await, CLONE);
     assert_eq!(duplicate_check(&client).await, None);
     stop(controllers).await;

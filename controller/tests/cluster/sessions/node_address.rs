@@ -1,18 +1,18 @@
-//! The registered address of a node.
+//! Tests of the registered address of a node.
 
 use stor_api::client::Error;
 use stor_api::objects::{NodeKind, NodeSpec, NodeUpdate};
 
 use crate::controllers::{cluster, node};
 
-fn to(address: &str) -> NodeUpdate {
+fn address_update(address: &str) -> NodeUpdate {
     let mut update = NodeUpdate::default();
     update.address = Some(address.to_owned());
     update
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_can_be_changed_and_is_always_one_host_without_a_port() {
+async fn address_can_be_changed_and_must_be_a_host_without_port() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let mut spec = node("s1", NodeKind::Storage);
@@ -30,22 +30,34 @@ async fn it_can_be_changed_and_is_always_one_host_without_a_port() {
             address: bad.into(),
             ..node("s4", NodeKind::Storage)
         };
-        for refused in [
+        for result in [
             client.create_node(&spec).await,
-            client.update_node("s1", &to(bad)).await,
+            client.update_node("s1", &address_update(bad)).await,
         ] {
-            assert!(matches!(refused, Err(Error::Invalid(_))), "{bad}: {refused:?}");
+            assert!(matches!(result, Err(Error::Invalid(_))), "{bad}: {result:?}");
         }
     }
-    let plan = client.plan_node_update("s1", &to("10.1.0.11")).await.unwrap();
+    let plan = client
+        .plan_node_update("s1", &address_update("10.1.0.11"))
+        .await
+        .unwrap();
     assert_eq!(plan.steps, ["set the address of node s1 to 10.1.0.11"]);
     assert_eq!(client.node("s1").await.unwrap(), created);
-    let changed = client.update_node("s1", &to("10.1.0.11")).await.unwrap();
+    let changed = client
+        .update_node("s1", &address_update("10.1.0.11"))
+        .await
+        .unwrap();
     assert_eq!(
         (changed.address.as_str(), &changed.properties),
         ("10.1.0.11", &spec.properties)
     );
-    assert_eq!(client.update_node("s1", &to("10.1.0.11")).await.unwrap(), changed);
+    assert_eq!(
+        client
+            .update_node("s1", &address_update("10.1.0.11"))
+            .await
+            .unwrap(),
+        changed
+    );
     for controller in controllers {
         controller.running.stop().await;
     }

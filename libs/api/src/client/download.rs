@@ -3,33 +3,34 @@
 use std::io::Write;
 use std::time::Duration;
 
-use super::{Answer, Client, Error, Tried};
+use super::{Client, Error, Response, Tried};
 
-/// A stream that stands still for so long has lost its controller.
-const SILENCE: Duration = Duration::from_secs(30);
+/// The download fails if the controller sends no data for this long.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A backup was not downloaded.
+/// An error while downloading a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
-    /// No controller gave one.
+    /// No controller returned a backup.
     #[error(transparent)]
     Call(#[from] Error),
-    /// The stream broke off.
-    #[error("the connection to {url} was lost in the middle: {why}")]
+    /// The connection was lost during the download.
+    #[error("lost the connection to {url} during the download: {why}")]
     Lost {
-        /// Controller.
+        /// URL of the controller.
         url: String,
-        /// What happened.
+        /// The cause.
         why: String,
     },
-    /// It could not be kept.
+    /// Writing the backup failed.
     #[error("cannot write the backup: {0}")]
     Write(#[source] std::io::Error),
 }
 
 impl Client {
-    /// Writes a backup of the catalogue into `out`, from the first controller that gives one; with `local`, what that
-    /// one has without asking the others. The caller checks it (see [`crate::backup::check`]).
+    /// Downloads a catalogue backup into `out` from the first controller that returns one. With `local`, the
+    /// controller returns its local state without consulting the others. The caller must verify the result
+    /// with [`crate::backup::check`].
     pub async fn backup(&self, local: bool, out: &mut impl Write) -> Result<(), DownloadError> {
         let path = if local {
             "/api/v1/backup?local=true"
@@ -37,8 +38,8 @@ impl Client {
             "/api/v1/backup"
         };
         let mut tried = Vec::new();
-        let mut refusal = None;
-        for (url, endpoint) in self.each() {
+        let mut rejection = None;
+        for (url, endpoint) in self.urls_and_endpoints() {
             let request = endpoint.request(reqwest::Method::GET, path).send();
             let mut response = match tokio::time::timeout(self.timeout, request).await {
                 Ok(Ok(response)) => response,
@@ -47,38 +48,38 @@ impl Client {
                     continue;
                 }
                 Err(_) => {
-                    tried.push(Tried::silent(url));
+                    tried.push(Tried::timed_out(url));
                     continue;
                 }
             };
             if !response.status().is_success() {
                 let status = response.status().as_u16();
-                let content = tokio::time::timeout(SILENCE, response.bytes()).await;
-                // Without its text the status alone says what it is.
+                let content = tokio::time::timeout(READ_TIMEOUT, response.bytes()).await;
+                // If the body cannot be read, the status code alone determines the error.
                 let content = content.ok().and_then(Result::ok).map(|bytes| bytes.to_vec());
-                let answer = Answer {
+                let error_response = Response {
                     status,
                     content: content.unwrap_or_default(),
                 };
-                refusal = answer.check(false).err();
+                rejection = error_response.check(false).err();
                 continue;
             }
-            let lost = |why: String| DownloadError::Lost {
+            let lost = |reason: String| DownloadError::Lost {
                 url: url.clone(),
-                why,
+                why: reason,
             };
             loop {
-                let chunk = tokio::time::timeout(SILENCE, response.chunk()).await;
+                let chunk = tokio::time::timeout(READ_TIMEOUT, response.chunk()).await;
                 match chunk {
-                    Err(_) => return Err(lost("it is silent".to_owned())),
+                    Err(_) => return Err(lost("read timed out".to_owned())),
                     Ok(Err(error)) => return Err(lost(error.to_string())),
                     Ok(Ok(None)) => return Ok(()),
                     Ok(Ok(Some(chunk))) => out.write_all(&chunk).map_err(DownloadError::Write)?,
                 }
             }
         }
-        Err(refusal
-            .unwrap_or_else(|| Error::ended(path, self.timeout, tried))
+        Err(rejection
+            .unwrap_or_else(|| Error::from_attempts(path, self.timeout, tried))
             .into())
     }
 }

@@ -1,5 +1,5 @@
-//! One controller as it is reached, and what is shown to it: `http://HOST:PORT`, `https://HOST:PORT`, or `unix:PATH` for
-//! the socket in its directory.
+//! HTTP connection to one controller, with its credentials. The URL is `http://HOST:PORT`,
+//! `https://HOST:PORT`, or `unix:PATH` for the socket in the controller's directory.
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
@@ -15,58 +15,58 @@ use stor_pki::AccessToken;
 
 use super::{Options, SetupError};
 
-/// A controller that does not take the connection in this time is passed over.
+/// A controller that does not accept the connection within this time is skipped.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Less than after which a controller closes a connection on which nothing is asked.
-const IDLE: Duration = Duration::from_secs(15);
-const FORM: &str = "it does not begin with http://, https:// or unix:";
-/// Longest path of a unix socket: `sun_path` less its terminator.
+/// How long an idle connection is kept for reuse. Shorter than the controller's idle timeout.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const INVALID_SCHEME: &str = "it must begin with http://, https:// or unix:";
+/// Maximum length of a unix socket path: the size of `sun_path` minus the terminating NUL.
 const MAX_SOCKET_PATH: usize = 107;
 
-/// See the module. Cheap to clone.
+/// The base URL and HTTP client for one controller. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Endpoint {
     base: String,
     http: reqwest::Client,
-    /// Keeps a short way to a socket with a long path.
-    _way: Option<Arc<File>>,
+    /// The socket's directory, kept open so that a long socket path can be reached through `/proc/self/fd`.
+    _socket_dir: Option<Arc<File>>,
 }
 
 impl Endpoint {
-    /// A request that shows who asks.
+    /// Builds a request. It carries the API token, if one is configured.
     pub(super) fn request(&self, method: Method, path: &str) -> RequestBuilder {
         self.http.request(method, format!("{}{path}", self.base))
     }
 }
 
-/// What is shown to controllers, and by what they are known.
-pub(super) struct Access {
+/// The API token and TLS settings that all endpoints of a client share.
+pub(super) struct EndpointConfig {
     headers: HeaderMap,
     has_token: bool,
     tls: rustls::ClientConfig,
 }
 
-impl Access {
-    /// Reads the files.
+impl EndpointConfig {
+    /// Reads the token file and the CA file.
     pub(super) fn new(options: &Options) -> Result<Self, SetupError> {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
         let mut pin = None;
         if let Some(path) = &options.token_file {
-            let token = token(path)?;
+            let token = read_token(path)?;
             let value = HeaderValue::from_str(&format!("Bearer {}", token.reveal()));
-            // Digits and letters always are one.
+            // A token contains only ASCII letters, digits and hyphens, so it is always a valid header value.
             if let Ok(mut value) = value {
                 value.set_sensitive(true);
                 headers.insert(AUTHORIZATION, value);
             }
             pin = Some(token.pin);
         }
-        let authorities = match &options.ca_file {
-            Some(path) => authorities(path)?,
+        let ca_certificates = match &options.ca_file {
+            Some(path) => read_ca_certificates(path)?,
             None => Vec::new(),
         };
-        let tls = stor_pki::api_client(&authorities, pin).map_err(|source| SetupError::Tls { source })?;
+        let tls = stor_pki::api_client(&ca_certificates, pin).map_err(|source| SetupError::Tls { source })?;
         Ok(Self {
             headers,
             has_token: pin.is_some(),
@@ -74,28 +74,29 @@ impl Access {
         })
     }
 
-    /// The way to one controller. Sends nothing yet.
-    pub(super) fn to(&self, given: &str) -> Result<(String, Endpoint), SetupError> {
-        // No proxy: a proxy from the environment would be asked for addresses only the cluster's network knows.
+    /// Returns the normalized URL and the endpoint for one controller. Does not connect.
+    pub(super) fn endpoint(&self, raw_url: &str) -> Result<(String, Endpoint), SetupError> {
+        // Ignore proxy settings from the environment: controller addresses resolve only in the cluster's
+        // network.
         let mut builder = reqwest::Client::builder()
             .default_headers(self.headers.clone())
             .tls_backend_preconfigured(self.tls.clone())
             .connect_timeout(CONNECT_TIMEOUT)
-            .pool_idle_timeout(IDLE)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .user_agent(concat!("stor/", env!("CARGO_PKG_VERSION")))
             .no_proxy();
-        let url = given.trim().trim_end_matches('/').to_owned();
-        let mut way = None;
+        let url = raw_url.trim().trim_end_matches('/').to_owned();
+        let mut socket_dir = None;
         let base = if let Some(path) = url.strip_prefix("unix:") {
-            let (path, through) = near(Path::new(path.trim_start_matches("//")));
+            let (path, dir) = shorten_socket_path(Path::new(path.trim_start_matches("//")));
             builder = builder.unix_socket(path);
-            way = through;
+            socket_dir = dir;
             "http://controller".to_owned()
         } else {
-            let parsed = check(given, &url)?;
-            // Whoever hears the network would have the token.
-            if self.has_token && parsed.scheme() == "http" && !is_here(&parsed) {
+            let parsed = parse_url(raw_url, &url)?;
+            // Plaintext HTTP to another machine would expose the token to eavesdroppers.
+            if self.has_token && parsed.scheme() == "http" && !is_loopback(&parsed) {
                 return Err(SetupError::Plain { url });
             }
             url.clone()
@@ -104,7 +105,7 @@ impl Access {
         let endpoint = Endpoint {
             base,
             http,
-            _way: way,
+            _socket_dir: socket_dir,
         };
         Ok((url, endpoint))
     }
@@ -133,56 +134,58 @@ pub(super) fn candidates(given: &str) -> Vec<String> {
     }
 }
 
-/// A path that is short enough for a socket, and what has to stay open for it.
-fn near(path: &Path) -> (PathBuf, Option<Arc<File>>) {
-    let short = || (path.to_owned(), None);
+/// Returns a path that fits into `sun_path`, and the directory that must stay open while the path is used.
+fn shorten_socket_path(path: &Path) -> (PathBuf, Option<Arc<File>>) {
+    let unchanged = || (path.to_owned(), None);
     if path.as_os_str().len() <= MAX_SOCKET_PATH {
-        return short();
+        return unchanged();
     }
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
-        return short();
+        return unchanged();
     };
-    // One that can't be opened fails when it is used, with its path.
+    // If the directory cannot be opened, connecting fails later with an error that names the original path.
     let Ok(dir) = File::open(dir) else {
-        return short();
+        return unchanged();
     };
-    let near = Path::new("/proc/self/fd")
+    let short_path = Path::new("/proc/self/fd")
         .join(dir.as_raw_fd().to_string())
         .join(name);
-    (near, Some(Arc::new(dir)))
+    (short_path, Some(Arc::new(dir)))
 }
 
-/// Whether a URL leads to this machine.
-fn is_here(url: &reqwest::Url) -> bool {
+/// Whether the host of a URL is `localhost` or a loopback address.
+fn is_loopback(url: &reqwest::Url) -> bool {
     let host = url.host_str().unwrap_or_default();
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let address = host.parse::<std::net::IpAddr>();
     address.map_or(host == "localhost", |address| address.is_loopback())
 }
 
-fn check(given: &str, url: &str) -> Result<reqwest::Url, SetupError> {
-    let refused = |why: String| SetupError::Url {
-        url: given.to_owned(),
-        why,
+fn parse_url(raw_url: &str, url: &str) -> Result<reqwest::Url, SetupError> {
+    let invalid = |reason: String| SetupError::Url {
+        url: raw_url.to_owned(),
+        why: reason,
     };
     let parsed = reqwest::Url::parse(url).map_err(|source| {
-        // "relative URL without a base" helps nobody who left it out.
-        refused(if url.contains("://") {
+        // The parser's message "relative URL without a base" does not help a user who omitted the scheme.
+        invalid(if url.contains("://") {
             source.to_string()
         } else {
-            FORM.to_owned()
+            INVALID_SCHEME.to_owned()
         })
     })?;
     if !matches!(parsed.scheme(), "http" | "https") {
-        return Err(refused(FORM.to_owned()));
+        return Err(invalid(INVALID_SCHEME.to_owned()));
     }
     if parsed.path() != "/" || parsed.query().is_some() || parsed.fragment().is_some() {
-        return Err(refused("it has more than https://HOST:PORT".to_owned()));
+        return Err(invalid(
+            "expected https://HOST:PORT without a path, query or fragment".to_owned(),
+        ));
     }
     Ok(parsed)
 }
 
-fn token(path: &Path) -> Result<AccessToken, SetupError> {
+fn read_token(path: &Path) -> Result<AccessToken, SetupError> {
     let text = text::read(path).map_err(|source| SetupError::TokenFile {
         path: path.to_owned(),
         source,
@@ -193,7 +196,7 @@ fn token(path: &Path) -> Result<AccessToken, SetupError> {
     })
 }
 
-fn authorities(path: &Path) -> Result<Vec<rustls::pki_types::CertificateDer<'static>>, SetupError> {
+fn read_ca_certificates(path: &Path) -> Result<Vec<rustls::pki_types::CertificateDer<'static>>, SetupError> {
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject as _;
     let content = File::open(path).and_then(text::read_bytes);
@@ -246,16 +249,16 @@ mod tests {
     #[test]
     fn token_and_ca_files_are_read_in_any_encoding() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let pem = stor_pki::Authority::generate().unwrap().certificate_pem();
+        let pem = stor_pki::CertificateAuthority::generate().unwrap().certificate_pem();
         let der = stor_pki::certificate_from_pem(&pem).unwrap();
         for content in variants(&pem).into_iter().chain([der.to_vec()]) {
             std::fs::write(file.path(), content).unwrap();
-            assert_eq!(authorities(file.path()).unwrap(), std::slice::from_ref(&der));
+            assert_eq!(read_ca_certificates(file.path()).unwrap(), std::slice::from_ref(&der));
         }
         let expected = AccessToken::of(stor_pki::fingerprint(&der), "name", "nonce").reveal();
         for content in variants(&format!("{expected}\n")) {
             std::fs::write(file.path(), content).unwrap();
-            assert_eq!(token(file.path()).unwrap().reveal(), expected);
+            assert_eq!(read_token(file.path()).unwrap().reveal(), expected);
         }
     }
 }

@@ -1,113 +1,113 @@
-//! Why a call did not do what was asked: typed, because callers act on the difference (exit statuses of
-//! `storctl`, gRPC codes of the Kubernetes bridge).
+//! Client errors. They are typed because callers map them to `storctl` exit statuses and to the CSI driver's
+//! gRPC codes.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use thiserror::Error as ThisError;
 
-use super::Answer;
+use super::Response;
 use crate::problem::Problem;
 
-/// A client could not be made.
+/// An error while creating a client.
 #[derive(Debug, ThisError)]
 pub enum SetupError {
-    /// No URL given.
-    #[error("no URL of a controller is given")]
+    /// The list of URLs is empty.
+    #[error("no controller URL was specified")]
     NoUrl,
-    /// Not a URL of a controller.
-    #[error("{url:?} is not the URL of a controller: {why}")]
+    /// A controller URL is invalid.
+    #[error("invalid controller URL {url:?}: {why}")]
     Url {
-        /// What was given.
+        /// The URL as it was specified.
         url: String,
-        /// What is wrong with it.
+        /// Why the URL is invalid.
         why: String,
     },
-    /// The token would be sent for everybody to read.
-    #[error("{url} is another machine, and not asked over TLS: whoever listens would have the token")]
+    /// The token would be sent to another machine in plaintext.
+    #[error("cannot send the API token to {url} without TLS: it could be intercepted; use https://")]
     Plain {
         /// The URL.
         url: String,
     },
-    /// TLS can't be spoken with what was given.
-    #[error("connections can't be secured: {source}")]
+    /// The TLS configuration is invalid.
+    #[error("cannot configure TLS: {source}")]
     Tls {
-        /// Why.
+        /// The underlying error.
         source: stor_pki::TrustError,
     },
-    /// The CA file holds something else.
-    #[error("the CA file {} holds no certificate", path.display())]
+    /// The CA file contains no valid certificate.
+    #[error("the CA file {} contains no valid certificate", path.display())]
     NoCertificate {
         /// The file.
         path: PathBuf,
     },
-    /// The CA file can't be read.
-    #[error("the CA file {} can't be read: {source}", path.display())]
+    /// The CA file cannot be read.
+    #[error("cannot read the CA file {}: {source}", path.display())]
     CaFile {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The token file can't be read.
-    #[error("the token file {} can't be read: {source}", path.display())]
+    /// The token file cannot be read.
+    #[error("cannot read the token file {}: {source}", path.display())]
     TokenFile {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The token file holds something else.
-    #[error("the token file {}: {source}", path.display())]
+    /// The token file does not contain a valid API token.
+    #[error("cannot parse the token file {}: {source}", path.display())]
     Token {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse error.
         source: stor_pki::TokenError,
     },
-    /// The HTTP client could not start.
-    #[error("the HTTP client can't start: {source}")]
+    /// The HTTP client cannot be created.
+    #[error("cannot create the HTTP client: {source}")]
     Http {
-        /// Why.
+        /// The underlying error.
         source: reqwest::Error,
     },
 }
 
-/// What one URL did in the last round.
+/// The result of the last attempt on one URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tried {
     /// The base URL.
     pub url: String,
-    /// What happened, in words.
+    /// Human-readable description of the result.
     pub outcome: String,
-    /// Nobody listens there, or whoever does has found out that there is no quorum.
-    pub(super) refused: bool,
-    /// Somebody took the request, or was too slow to.
+    /// The connection failed, or the controller reported that there is no quorum.
+    pub(super) unavailable: bool,
+    /// A controller received the request, or the attempt timed out.
     pub(super) slow: bool,
 }
 
 impl Tried {
-    pub(super) fn silent(url: &str) -> Self {
+    pub(super) fn timed_out(url: &str) -> Self {
         Self {
             url: url.to_owned(),
-            outcome: "no answer in time".to_owned(),
-            refused: false,
+            outcome: "request timed out".to_owned(),
+            unavailable: false,
             slow: true,
         }
     }
 
     pub(super) fn failed(url: &str, error: &reqwest::Error) -> Self {
-        let refused = error.is_connect() && !error.is_timeout();
+        let unavailable = error.is_connect() && !error.is_timeout();
         Self {
             url: url.to_owned(),
-            outcome: innermost(error),
-            refused,
+            outcome: root_cause(error),
+            unavailable,
             slow: error.is_timeout(),
         }
     }
 
-    pub(super) fn busy(url: &str, answer: &Answer) -> Self {
-        let problem = answer.problem();
+    pub(super) fn busy(url: &str, response: &Response) -> Self {
+        let problem = response.problem();
         let no_quorum = problem.code() == "no-quorum";
         let outcome = if problem.detail.is_empty() {
             problem.title
@@ -117,69 +117,69 @@ impl Tried {
         Self {
             url: url.to_owned(),
             outcome,
-            refused: no_quorum,
+            unavailable: no_quorum,
             slow: true,
         }
     }
 }
 
-/// A call that failed.
+/// An error from an API call.
 #[derive(Debug, ThisError)]
 pub enum Error {
-    /// No such object (404).
-    #[error("{}", told(problem))]
+    /// The object was not found (404).
+    #[error("{}", problem_message(problem))]
     NotFound {
-        /// What the controller said.
+        /// The controller's error response.
         problem: Box<Problem>,
-        /// An earlier attempt of the same call may have been done.
+        /// Whether an earlier attempt of the same call may have been applied.
         retried: bool,
     },
-    /// The state of the cluster forbids it (409, 412).
-    #[error("{}", told(.0))]
+    /// The request conflicts with the state of the cluster (409, 412).
+    #[error("{}", problem_message(.0))]
     Conflict(Box<Problem>),
-    /// The request is wrong in itself (400, 413, 422).
-    #[error("{}", told(.0))]
+    /// The request is invalid (400, 413, 422).
+    #[error("{}", problem_message(.0))]
     Invalid(Box<Problem>),
-    /// The token is missing, wrong or not allowed this (401, 403).
-    #[error("{}", told(.0))]
+    /// The token is missing, invalid or not authorized for this request (401, 403).
+    #[error("{}", problem_message(.0))]
     Unauthorized(Box<Problem>),
-    /// The controller failed, or answered something unexpected.
-    #[error("{}", told(.0))]
+    /// The controller failed or returned an unexpected status.
+    #[error("{}", problem_message(.0))]
     Failed(Box<Problem>),
     /// No controller could be reached.
-    #[error("no controller could be reached ({})", list(tried))]
+    #[error("cannot reach any controller ({})", format_attempts(tried))]
     Unreachable {
-        /// What each URL did last.
+        /// The last result for each URL.
         tried: Vec<Tried>,
     },
-    /// A controller was there, and no answer came in time.
-    #[error("no answer to {path} within {} s ({})", after.as_secs(), list(tried))]
+    /// A controller was reachable, but the request did not complete in time.
+    #[error("request to {path} timed out after {} s ({})", after.as_secs(), format_attempts(tried))]
     TimedOut {
-        /// What was asked.
+        /// The request path.
         path: String,
-        /// The time limit.
+        /// The timeout.
         after: Duration,
-        /// What each URL did last.
+        /// The last result for each URL.
         tried: Vec<Tried>,
     },
-    /// The answer is not what this version understands.
-    #[error("the answer to {path} is not understood: {source}")]
+    /// This version of the client cannot parse the response.
+    #[error("cannot parse the response to {path}: {source}")]
     Answer {
-        /// What was asked.
+        /// The request path.
         path: String,
-        /// Why.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// A list that never came to its end.
-    #[error("the list {path} has no end")]
+    /// A list exceeded the maximum number of pages.
+    #[error("cannot list {path}: the server returned too many pages")]
     Endless {
-        /// What was asked.
+        /// The request path.
         path: String,
     },
 }
 
 impl Error {
-    /// What the controller said, where it was one that refused.
+    /// The controller's error response, if one was received.
     pub fn problem(&self) -> Option<&Problem> {
         match self {
             Self::NotFound { problem, .. }
@@ -204,7 +204,7 @@ impl Error {
         }
     }
 
-    pub(super) fn ended(path: &str, after: Duration, tried: Vec<Tried>) -> Self {
+    pub(super) fn from_attempts(path: &str, after: Duration, tried: Vec<Tried>) -> Self {
         if tried.iter().any(|t| t.slow) || tried.is_empty() {
             Self::TimedOut {
                 path: path.to_owned(),
@@ -217,7 +217,7 @@ impl Error {
     }
 }
 
-fn told(problem: &Problem) -> String {
+fn problem_message(problem: &Problem) -> String {
     if problem.detail.is_empty() {
         problem.title.clone()
     } else {
@@ -225,26 +225,26 @@ fn told(problem: &Problem) -> String {
     }
 }
 
-fn list(tried: &[Tried]) -> String {
-    let each: Vec<String> = tried
+fn format_attempts(tried: &[Tried]) -> String {
+    let results: Vec<String> = tried
         .iter()
         .map(|t| format!("{}: {}", t.url, t.outcome))
         .collect();
-    if each.is_empty() {
-        "the time was over before one was asked".to_owned()
+    if results.is_empty() {
+        "the deadline passed before the first attempt".to_owned()
     } else {
-        each.join("; ")
+        results.join("; ")
     }
 }
 
-/// reqwest's own text repeats the URL and says "error sending request"; the cause is at the bottom.
-fn innermost(error: &reqwest::Error) -> String {
+/// Returns the root cause. reqwest's own message only repeats the URL and says "error sending request".
+fn root_cause(error: &reqwest::Error) -> String {
     if error.is_timeout() {
-        return "no answer in time".to_owned();
+        return "request timed out".to_owned();
     }
-    let mut deepest: &dyn std::error::Error = error;
-    while let Some(source) = deepest.source() {
-        deepest = source;
+    let mut cause: &dyn std::error::Error = error;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
-    deepest.to_string()
+    cause.to_string()
 }

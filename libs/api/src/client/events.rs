@@ -1,36 +1,37 @@
-//! Events as they happen: server-sent events, read across the loss of controllers.
+//! Live event stream. Reads server-sent events and fails over to another controller when a connection is
+//! lost.
 
 use std::time::Duration;
 
 use super::{Client, Error, Tried};
 use crate::objects::Event;
 
-/// Longest line of the stream that is kept.
+/// Maximum length of a buffered line.
 const MAX_LINE: usize = 1 << 20;
-/// The server writes a comment at least every 15 s; silence means that it is gone.
-const SILENCE: Duration = Duration::from_secs(45);
-/// Rounds over all URLs without one event or comment before the stream ends with an error.
+/// The server sends a comment at least every 15 s, so a connection without data for this long is dead.
+const READ_TIMEOUT: Duration = Duration::from_secs(45);
+/// Maximum number of rounds over all URLs without an event before the stream returns an error.
 const MAX_ROUNDS: u32 = 60;
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Events in order, each once. Made by [`Client::follow_events`].
+/// A stream that yields each event once, in order. Created by [`Client::follow_events`].
 #[derive(Debug)]
 pub struct EventStream {
     client: Client,
     after: u64,
-    /// URL to ask next.
-    turn: usize,
-    open: Option<Open>,
+    /// Index of the URL to connect to next.
+    url_index: usize,
+    connection: Option<Connection>,
 }
 
-struct Open {
+struct Connection {
     response: reqwest::Response,
     buffer: Vec<u8>,
 }
 
-impl std::fmt::Debug for Open {
+impl std::fmt::Debug for Connection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Open")
+        f.debug_struct("Connection")
             .field("buffered", &self.buffer.len())
             .finish_non_exhaustive()
     }
@@ -41,78 +42,79 @@ impl EventStream {
         Self {
             client,
             after,
-            turn: 0,
-            open: None,
+            url_index: 0,
+            connection: None,
         }
     }
 
-    /// The next event. Cancel-safe: an event is either returned or comes again.
+    /// Returns the next event. Cancel-safe: an event that was not returned is delivered by the next call.
     pub async fn next(&mut self) -> Result<Event, Error> {
         let mut tried: Vec<Tried> = Vec::new();
-        let mut fruitless = 0;
+        let mut failed_rounds = 0;
         loop {
             match self.read().await {
                 Ok(Some(event)) if event.seq > self.after => {
                     self.after = event.seq;
                     return Ok(event);
                 }
-                Ok(Some(_)) => {} // seen before the connection changed
-                Ok(None) => self.open = None,
+                Ok(Some(_)) => {} // already delivered before the reconnect
+                Ok(None) => self.connection = None,
                 Err(error) => {
-                    self.open = None;
+                    self.connection = None;
                     if !matches!(error, Error::Unreachable { .. } | Error::TimedOut { .. }) {
                         return Err(error);
                     }
-                    if let Error::Unreachable { tried: one } = error {
-                        tried.extend(one);
+                    if let Error::Unreachable { tried: attempts } = error {
+                        tried.extend(attempts);
                     }
                 }
             }
-            if self.open.is_some() {
-                fruitless = 0;
+            if self.connection.is_some() {
+                failed_rounds = 0;
                 tried.clear();
                 continue;
             }
-            self.turn = (self.turn + 1) % self.client.urls.len();
-            if self.turn == 0 {
-                fruitless += 1;
-                if fruitless >= MAX_ROUNDS {
+            self.url_index = (self.url_index + 1) % self.client.urls.len();
+            if self.url_index == 0 {
+                failed_rounds += 1;
+                if failed_rounds >= MAX_ROUNDS {
                     return Err(Error::Unreachable { tried });
                 }
                 tried.clear();
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RECONNECT_INTERVAL).await;
             }
         }
     }
 
-    /// The next event of the open connection; `None` when it is at its end.
+    /// Reads the next event, connecting first if necessary. Returns `None` when the connection has closed.
     async fn read(&mut self) -> Result<Option<Event>, Error> {
-        if self.open.is_none() {
-            self.open = Some(self.connect().await?);
+        if self.connection.is_none() {
+            self.connection = Some(self.connect().await?);
         }
-        let Some(open) = &mut self.open else {
+        let Some(connection) = &mut self.connection else {
             return Ok(None);
         };
         loop {
-            while let Some(end) = open.buffer.iter().position(|b| *b == b'\n') {
-                let line: Vec<u8> = open.buffer.drain(..=end).collect();
+            while let Some(end) = connection.buffer.iter().position(|b| *b == b'\n') {
+                let line: Vec<u8> = connection.buffer.drain(..=end).collect();
                 if let Some(event) = parse(&line)? {
                     return Ok(Some(event));
                 }
             }
-            // However it ended: it is opened again where it was.
-            let Ok(Ok(Some(chunk))) = tokio::time::timeout(SILENCE, open.response.chunk()).await else {
+            // After a timeout, an error or the end of the stream, the caller reconnects and resumes.
+            let Ok(Ok(Some(chunk))) = tokio::time::timeout(READ_TIMEOUT, connection.response.chunk()).await
+            else {
                 return Ok(None);
             };
-            if open.buffer.len() + chunk.len() > MAX_LINE {
+            if connection.buffer.len() + chunk.len() > MAX_LINE {
                 return Ok(None);
             }
-            open.buffer.extend_from_slice(&chunk);
+            connection.buffer.extend_from_slice(&chunk);
         }
     }
 
-    async fn connect(&self) -> Result<Open, Error> {
-        let Some((url, endpoint)) = self.client.each().nth(self.turn) else {
+    async fn connect(&self) -> Result<Connection, Error> {
+        let Some((url, endpoint)) = self.client.urls_and_endpoints().nth(self.url_index) else {
             return Err(Error::Unreachable { tried: Vec::new() });
         };
         let path = format!("/api/v1/events?watch=1&after={}", self.after);
@@ -130,25 +132,25 @@ impl EventStream {
             .map_err(|e| unreachable(Tried::failed(url, &e)))?;
         let status = response.status().as_u16();
         if status == 200 {
-            return Ok(Open {
+            return Ok(Connection {
                 response,
                 buffer: Vec::new(),
             });
         }
-        let content = tokio::time::timeout(SILENCE, response.bytes()).await;
-        // Without its text the status alone says what it is.
+        let content = tokio::time::timeout(READ_TIMEOUT, response.bytes()).await;
+        // If the body cannot be read, the status code alone determines the error.
         let content = content.ok().and_then(Result::ok).map(|bytes| bytes.to_vec());
         let content = content.unwrap_or_default();
-        let answer = super::Answer { status, content };
+        let error_response = super::Response { status, content };
         if status == 503 {
-            return Err(unreachable(Tried::busy(url, &answer)));
+            return Err(unreachable(Tried::busy(url, &error_response)));
         }
-        Err(Error::from_problem(answer.problem(), false))
+        Err(Error::from_problem(error_response.problem(), false))
     }
 }
 
-/// One line of the stream. Stor's events are one `data:` line each; everything else (`id:`, `event:`, comments,
-/// empty lines) carries nothing that is not in the event.
+/// Parses one line of the stream. Each event is one `data:` line. Other lines (`id:`, `event:`, comments,
+/// empty lines) carry no additional information and are ignored.
 fn parse(line: &[u8]) -> Result<Option<Event>, Error> {
     let Some(data) = line.strip_prefix(b"data:") else {
         return Ok(None);
@@ -171,7 +173,7 @@ mod tests {
     use crate::objects::Severity;
 
     #[test]
-    fn only_data_lines_are_events() {
+    fn only_data_lines_are_parsed_as_events() {
         for line in [": keep-alive\n", "id: 7\n", "event: event\n", "\n", "data:\n"] {
             assert!(matches!(parse(line.as_bytes()), Ok(None)), "{line:?}");
         }

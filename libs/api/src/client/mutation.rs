@@ -1,5 +1,5 @@
-//! Everything a client can ask to be changed, and the HTTP request it becomes. One table, so that a wish and
-//! its dry run can't differ in anything but `?dry_run=true`.
+//! Mutating API calls and the HTTP request for each. A mutation and its dry run are built from one table, so
+//! they differ only in `?dry_run=true`.
 
 use std::fmt::Write as _;
 
@@ -13,40 +13,40 @@ use crate::objects::{
     VolumeChange, VolumeSpec,
 };
 
-/// A change somebody wants.
+/// A mutating API call.
 #[derive(Clone, Copy, Debug)]
 #[expect(
     missing_docs,
-    reason = "the fields are the path's names and the bodies of the API"
+    reason = "the fields are the path parameters and request bodies of the API"
 )]
 pub enum Wish<'a> {
-    /// Make a token to join with.
+    /// Create a join token.
     CreateJoinToken(&'a JoinTokenSpec),
-    /// Have another authority issue certificates.
+    /// Start a CA rotation: a new CA issues certificates.
     SucceedAuthority,
-    /// Have nobody believe the one before.
+    /// Finish a CA rotation: stop trusting the previous CA.
     DropFormerAuthority { force: bool },
-    /// Have the token that is shown name the present one.
+    /// Pin the client's own API token to the current CA.
     RenewToken,
-    /// Make a tenant.
+    /// Create a tenant.
     CreateTenant(&'a TenantSpec),
-    /// Change what a tenant may have.
+    /// Change a tenant's quotas and allowed pools.
     ChangeTenant { name: &'a str, change: &'a TenantChange },
-    /// Forget a tenant.
+    /// Delete a tenant.
     DeleteTenant { name: &'a str },
-    /// Make the token with which a tenant's nodes join.
+    /// Create the join token for a tenant's nodes.
     TenantJoinToken { name: &'a str },
-    /// Make a token for the API.
+    /// Create an API token.
     CreateToken(&'a TokenSpec),
-    /// Make it worthless.
+    /// Revoke an API token.
     DeleteToken { name: &'a str },
     /// Register a node.
     CreateNode(&'a NodeSpec),
     /// Change a node.
     ChangeNode { name: &'a str, change: &'a NodeChange },
-    /// Forget a node.
+    /// Delete a node.
     DeleteNode { name: &'a str, force: bool },
-    /// Make a pool on a node.
+    /// Create a pool on a node.
     CreatePool(&'a PoolSpec),
     /// Change a pool on a node.
     ChangePool {
@@ -54,52 +54,52 @@ pub enum Wish<'a> {
         node: &'a str,
         change: &'a PoolChange,
     },
-    /// Take a pool away from a node.
+    /// Delete a pool from a node.
     DeletePool {
         name: &'a str,
         node: &'a str,
         force: bool,
     },
-    /// Give a failed pool new storage.
+    /// Replace the storage of a failed pool.
     ReplacePool {
         name: &'a str,
         node: &'a str,
         storage: &'a PoolReplacement,
         force: bool,
     },
-    /// Remove what belongs to nothing.
+    /// Remove orphaned data from a pool.
     RemoveOrphans {
         name: &'a str,
         node: &'a str,
         removal: &'a OrphanRemoval,
     },
-    /// Make a class.
+    /// Create a class.
     CreateClass(&'a ClassSpec),
-    /// Take a class away.
+    /// Delete a class.
     DeleteClass { name: &'a str },
-    /// Make a volume.
+    /// Create a volume.
     CreateVolume(&'a VolumeSpec),
     /// Delete a volume.
     DeleteVolume { name: &'a str, force: bool },
-    /// Delete a volume after its snapshots.
+    /// Defer the deletion of a volume until its last snapshot is deleted.
     RetireVolume { name: &'a str },
-    /// Make snapshots of one moment.
+    /// Create snapshots of one or more volumes at the same instant.
     CreateSnapshots(&'a SnapshotsSpec),
     /// Delete a snapshot.
     DeleteSnapshot { volume: &'a str, name: &'a str },
-    /// Make a volume of a snapshot.
+    /// Create a volume from a snapshot.
     Restore {
         volume: &'a str,
         name: &'a str,
         spec: &'a RestoreSpec,
     },
-    /// Make a volume of what another holds.
+    /// Create a volume from the current content of another volume.
     Clone { volume: &'a str, spec: &'a RestoreSpec },
-    /// Make a volume what a snapshot of it holds.
+    /// Roll a volume back to a snapshot.
     RollBack { volume: &'a str, name: &'a str },
-    /// Have a volume that is going back be what it was.
+    /// Cancel a rollback in progress and return the volume to its previous state.
     UndoRollBack { volume: &'a str, name: &'a str },
-    /// Make the catalogue say of a volume what its replicas say.
+    /// Update a volume's catalogue entry from the state of its replicas.
     AdoptVolume {
         name: &'a str,
         adoption: &'a VolumeAdoption,
@@ -108,29 +108,29 @@ pub enum Wish<'a> {
     ChangeVolume { name: &'a str, change: &'a VolumeChange },
     /// Cancel a pending resize.
     CancelResize { name: &'a str },
-    /// Compare all copies of a volume.
+    /// Start a scrub, which compares all replicas of a volume.
     Scrub { volume: &'a str, spec: &'a ScrubSpec },
-    /// End that.
+    /// Cancel the running scrub.
     CancelScrub { volume: &'a str },
-    /// Take what was found for seen.
+    /// Acknowledge the findings of scrubs.
     AcknowledgeScrub { volume: &'a str },
-    /// Give a volume one more replica.
+    /// Add a replica to a volume.
     CreateReplica { volume: &'a str, spec: &'a ReplicaSpec },
-    /// Take a replica away from a volume.
+    /// Remove a replica from a volume.
     DeleteReplica {
         volume: &'a str,
         replica: u32,
         force: bool,
     },
-    /// Even out the pools.
+    /// Start to rebalance the pools.
     Rebalance(&'a RebalanceSpec),
-    /// Stop that.
+    /// Cancel the running rebalance.
     CancelRebalance,
-    /// Empty a node.
+    /// Drain a node: move its replicas to other nodes.
     DrainNode { name: &'a str },
-    /// Let a node hold replicas again.
+    /// Allow replicas on a drained node again.
     UndrainNode { name: &'a str },
-    /// Declare a node gone.
+    /// Declare a node lost.
     LoseNode { name: &'a str },
     /// Attach a volume to a node.
     Attach {
@@ -143,9 +143,9 @@ pub enum Wish<'a> {
         node: &'a str,
         force: bool,
     },
-    /// Take a controller out.
+    /// Remove a controller from the cluster.
     RemoveController { name: &'a str },
-    /// Make a controller the leader.
+    /// Transfer leadership to a controller.
     TransferLeader { name: &'a str },
 }
 
@@ -367,12 +367,12 @@ pub(super) fn snapshot(volume: &str, name: &str) -> String {
 }
 
 fn body<T: Serialize>(value: &T) -> Option<Vec<u8>> {
-    // The API's objects have string keys and finite numbers only, so that this does not fail; if it ever
-    // did, the server would refuse the missing body.
+    // Serialization cannot fail, because API objects have only string keys and finite numbers. If it did, the
+    // server would reject the request for its missing body.
     serde_json::to_vec(value).ok()
 }
 
-/// A name as one segment of a path or value of a query: whatever a person typed, it stays one.
+/// Percent-encodes user input so that it remains a single path segment or query value.
 pub(super) fn segment(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -382,7 +382,7 @@ pub(super) fn segment(text: &str) -> String {
         {
             out.push(char::from(byte));
         } else if write!(out, "%{byte:02X}").is_err() {
-            break; // a String takes everything
+            break; // writing to a String cannot fail
         }
     }
     out

@@ -11,12 +11,12 @@ impl Client {
         self.send_node_update(name, update, false).await
     }
 
-    /// What [`Client::update_node`] would do.
+    /// Dry run of [`Client::update_node`].
     pub async fn plan_node_update(&self, name: &str, update: &NodeUpdate) -> Result<Plan, Error> {
         self.send_node_update(name, update, true).await
     }
 
-    /// The request of [`Wish::ChangeNode`] with the larger body.
+    /// Sends the request of [`Wish::ChangeNode`] with a [`NodeUpdate`] as its body.
     async fn send_node_update<T: DeserializeOwned>(
         &self,
         name: &str,
@@ -26,7 +26,7 @@ impl Client {
         let change = &NodeChange::default();
         let request = Wish::ChangeNode { name, change }.request(dry_run);
         let body = serde_json::to_vec(update).ok();
-        let answer = self.call(&request.method, &request.path, body).await?;
-        answer.read(&request.path)
+        let response = self.call(&request.method, &request.path, body).await?;
+        response.read(&request.path)
     }
 }

@@ -1,4 +1,4 @@
-//! What can be asked of the cluster.
+//! Read-only API calls.
 
 use super::{Client, Error, EventStream, Filter, MAX_PAGES, mutation};
 use crate::maintenance::Rebalance;
@@ -8,27 +8,27 @@ use crate::objects::{
 };
 
 impl Client {
-    /// The cluster on one screen.
+    /// A summary of the cluster's status.
     pub async fn status(&self) -> Result<Status, Error> {
         self.get("/api/v1/status").await
     }
 
-    /// The moves that would even out the pools, and whether a rebalance is running.
+    /// The moves that would balance the pools, and whether a rebalance is running.
     pub async fn rebalance(&self) -> Result<Rebalance, Error> {
         self.get("/api/v1/rebalance").await
     }
 
-    /// The catalogue as the leader has it.
+    /// Information about the leader's catalogue.
     pub async fn catalogue(&self) -> Result<CatalogueInfo, Error> {
         self.get("/api/v1/catalogue").await
     }
 
-    /// The authority that certificates are of.
+    /// The cluster's CA and the progress of a CA rotation.
     pub async fn authority(&self) -> Result<Authority, Error> {
         self.get("/api/v1/authority").await
     }
 
-    /// Where the catalogue and what nodes hold are not the same.
+    /// Inconsistencies between the catalogue and the data on the nodes.
     pub async fn differences(&self) -> Result<Vec<Check>, Error> {
         self.list("/api/v1/differences", &Filter::default()).await
     }
@@ -38,7 +38,7 @@ impl Client {
         self.list("/api/v1/controllers", &Filter::default()).await
     }
 
-    /// All tenants, and what they have.
+    /// All tenants with their quotas and usage.
     pub async fn tenants(&self) -> Result<Vec<Tenant>, Error> {
         self.list("/api/v1/tenants", &Filter::default()).await
     }
@@ -49,12 +49,12 @@ impl Client {
             .await
     }
 
-    /// The tokens for the API, without their secrets.
+    /// All API tokens, without their secrets.
     pub async fn tokens(&self) -> Result<Vec<Token>, Error> {
         self.list("/api/v1/tokens", &Filter::default()).await
     }
 
-    /// Who changed what, oldest first.
+    /// The audit log, oldest entry first.
     pub async fn audit(&self) -> Result<Vec<Audited>, Error> {
         self.list("/api/v1/audit", &Filter::default()).await
     }
@@ -80,7 +80,7 @@ impl Client {
         self.list("/api/v1/mounts", filter).await
     }
 
-    /// What is in pools and belongs to nothing, of one node or all.
+    /// Orphaned data in the pools of one node or all nodes.
     pub async fn orphans(&self, filter: &Filter) -> Result<Vec<Orphan>, Error> {
         self.list("/api/v1/orphans", filter).await
     }
@@ -111,7 +111,7 @@ impl Client {
             .await
     }
 
-    /// All volumes, or those with a replica or attachment on one node.
+    /// All volumes, or the volumes with a replica or attachment on one node.
     pub async fn volumes(&self, filter: &Filter) -> Result<Vec<Volume>, Error> {
         self.list("/api/v1/volumes", filter).await
     }
@@ -138,7 +138,8 @@ impl Client {
             .await
     }
 
-    /// What is on a snapshot from an offset on, or with `since` what differs from that one; asked again from `next` on.
+    /// The allocated extents of a snapshot, starting at offset `from`. With `since`, the extents that differ
+    /// from that snapshot. To continue, call again with the returned `next` as `from`.
     pub async fn snapshot_blocks(
         &self,
         volume: &str,
@@ -156,12 +157,12 @@ impl Client {
         self.get(&path).await
     }
 
-    /// What is left of deleted volumes, on one node or all.
+    /// Replicas of deleted volumes that await removal, on one node or all nodes.
     pub async fn tombstones(&self, filter: &Filter) -> Result<Vec<Tombstone>, Error> {
         self.list("/api/v1/tombstones", filter).await
     }
 
-    /// Events after the number `after` (0: the oldest kept), oldest first.
+    /// Events with a sequence number above `after`, oldest first. 0 starts at the oldest retained event.
     pub async fn events(&self, after: u64) -> Result<Vec<Event>, Error> {
         let mut events: Vec<Event> = Vec::new();
         let mut after = after.to_string();
@@ -178,7 +179,8 @@ impl Client {
         })
     }
 
-    /// Events after the number `after` as they happen. Goes on with another controller when one is lost.
+    /// Streams events with a sequence number above `after`. Fails over to another controller when the
+    /// connection is lost.
     pub fn follow_events(&self, after: u64) -> EventStream {
         EventStream::new(self.clone(), after)
     }

@@ -1,10 +1,10 @@
-//! The client against a fake controller: a listener that answers each connection with the next canned answer.
+//! Client tests against a fake controller, which sends the next canned response on each connection.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
-    // the canned answers are options, so that one of them can be "hang up"
+    // canned responses are `Option`s, so that `None` can mean "close the connection"
     clippy::unnecessary_wraps
 )]
 
@@ -18,21 +18,21 @@ use crate::objects::{AttachmentSpec, Disk, Plan};
 
 struct Fake {
     url: String,
-    seen: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
-/// `None`: take the request and hang up without an answer.
-async fn fake(answers: Vec<Option<(u16, String)>>) -> Fake {
+/// Starts a fake controller. For a `None` response, it reads the request and closes the connection.
+async fn fake(responses: Vec<Option<(u16, String)>>) -> Fake {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let seen = Arc::new(Mutex::new(Vec::new()));
-    let log = Arc::clone(&seen);
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&requests);
     tokio::spawn(async move {
-        for answer in answers {
+        for response in responses {
             let (mut socket, _) = listener.accept().await.unwrap();
             let request = read_request(&mut socket).await;
             log.lock().unwrap().push(request);
-            if let Some((status, body)) = answer {
+            if let Some((status, body)) = response {
                 let text = format!(
                     "HTTP/1.1 {status} x\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
                     body.len()
@@ -41,7 +41,7 @@ async fn fake(answers: Vec<Option<(u16, String)>>) -> Fake {
             }
         }
     });
-    Fake { url, seen }
+    Fake { url, requests }
 }
 
 async fn read_request(socket: &mut tokio::net::TcpStream) -> String {
@@ -51,8 +51,8 @@ async fn read_request(socket: &mut tokio::net::TcpStream) -> String {
         let n = socket.read(&mut buffer).await.unwrap();
         text.extend_from_slice(&buffer[..n]);
         let so_far = String::from_utf8_lossy(&text).into_owned();
-        if let Some((head, body)) = so_far.split_once("\r\n\r\n") {
-            let length = head
+        if let Some((headers, body)) = so_far.split_once("\r\n\r\n") {
+            let length = headers
                 .to_lowercase()
                 .lines()
                 .find_map(|l| l.strip_prefix("content-length: ").map(str::to_owned));
@@ -60,7 +60,7 @@ async fn read_request(socket: &mut tokio::net::TcpStream) -> String {
                 return so_far;
             }
         }
-        assert!(n > 0, "the request ended early: {so_far}");
+        assert!(n > 0, "incomplete request: {so_far}");
     }
 }
 
@@ -108,14 +108,14 @@ fn page(names: &[&str], next: Option<&str>) -> Option<(u16, String)> {
     Some((200, serde_json::to_string(&page).unwrap()))
 }
 
-/// A port where nobody listens: bound once, then let go.
-async fn nobody() -> String {
+/// Returns the URL of a closed port, by binding a listener and dropping it.
+async fn closed_port_url() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     format!("http://{}", listener.local_addr().unwrap())
 }
 
 #[tokio::test]
-async fn a_list_is_read_to_its_last_page() {
+async fn list_reads_all_pages() {
     let fake = fake(vec![page(&["a", "b"], Some("b")), page(&["c"], None)]).await;
     let filter = Filter {
         node: Some("n 1".into()),
@@ -127,22 +127,22 @@ async fn a_list_is_read_to_its_last_page() {
         disks.iter().map(|d| d.node.as_str()).collect::<Vec<_>>(),
         ["a", "b", "c"]
     );
-    let seen = fake.seen.lock().unwrap().clone();
+    let requests = fake.requests.lock().unwrap().clone();
     assert!(
-        seen[0].starts_with("GET /api/v1/disks?node=n%201 "),
+        requests[0].starts_with("GET /api/v1/disks?node=n%201 "),
         "{}",
-        seen[0]
+        requests[0]
     );
     assert!(
-        seen[1].starts_with("GET /api/v1/disks?node=n%201&after=b "),
+        requests[1].starts_with("GET /api/v1/disks?node=n%201&after=b "),
         "{}",
-        seen[1]
+        requests[1]
     );
 }
 
 #[tokio::test]
-async fn the_next_controller_is_asked_when_one_is_gone_or_without_leader() {
-    let dead = nobody().await;
+async fn fails_over_when_controller_is_down_or_has_no_leader() {
+    let dead = closed_port_url().await;
     let leaderless = fake(vec![problem(503, "no-leader")]).await;
     let good = fake(vec![page(&["a"], None)]).await;
     let disks = client(&[&dead, &leaderless.url, &good.url])
@@ -150,40 +150,40 @@ async fn the_next_controller_is_asked_when_one_is_gone_or_without_leader() {
         .await
         .unwrap();
     assert_eq!(disks.len(), 1);
-    assert_eq!(leaderless.seen.lock().unwrap().len(), 1);
+    assert_eq!(leaderless.requests.lock().unwrap().len(), 1);
 }
 
 #[tokio::test]
-async fn a_cluster_without_quorum_is_not_waited_for() {
-    let dead = nobody().await;
-    let alone = fake(vec![problem(503, "no-quorum"); 200]).await;
-    let patient = Client::new(&Options {
-        urls: vec![dead, alone.url.clone()],
+async fn call_fails_fast_without_quorum() {
+    let dead = closed_port_url().await;
+    let no_quorum = fake(vec![problem(503, "no-quorum"); 200]).await;
+    let long_timeout_client = Client::new(&Options {
+        urls: vec![dead, no_quorum.url.clone()],
         token_file: None,
         ca_file: None,
-        // Longer than the test may run.
+        // Longer than the test's time limit.
         timeout: Duration::from_hours(1),
     })
     .unwrap();
-    let error = patient.disks(&Filter::default()).await.unwrap_err();
+    let error = long_timeout_client.disks(&Filter::default()).await.unwrap_err();
     assert!(matches!(error, Error::TimedOut { .. }), "{error:?}");
 }
 
 #[tokio::test]
-async fn a_delete_whose_answer_was_lost_is_done_when_the_object_is_gone() {
+async fn retried_delete_treats_not_found_as_success() {
     let fake = fake(vec![None, problem(404, "not-found")]).await;
     client(&[&fake.url]).delete_volume("db1", true).await.unwrap();
-    let seen = fake.seen.lock().unwrap().clone();
+    let requests = fake.requests.lock().unwrap().clone();
     assert!(
-        seen[0].starts_with("DELETE /api/v1/volumes/db1?force=true "),
+        requests[0].starts_with("DELETE /api/v1/volumes/db1?force=true "),
         "{}",
-        seen[0]
+        requests[0]
     );
-    assert_eq!(seen.len(), 2);
+    assert_eq!(requests.len(), 2);
 }
 
 #[tokio::test]
-async fn a_delete_of_nothing_is_not_found() {
+async fn delete_of_missing_object_returns_not_found() {
     let fake = fake(vec![problem(404, "not-found")]).await;
     let error = client(&[&fake.url])
         .delete_volume("db1", false)
@@ -196,7 +196,7 @@ async fn a_delete_of_nothing_is_not_found() {
 }
 
 #[tokio::test]
-async fn refusals_are_told_apart() {
+async fn http_status_maps_to_error_variant() {
     for (status, expected) in [
         (400, "Invalid"),
         (401, "Unauthorized"),
@@ -216,7 +216,7 @@ async fn refusals_are_told_apart() {
 }
 
 #[tokio::test]
-async fn something_that_is_no_controller_is_told_as_such() {
+async fn response_from_non_controller_is_reported() {
     let fake = fake(vec![Some((404, "<html>nginx</html>".into()))]).await;
     let error = client(&[&fake.url]).status().await.unwrap_err();
     assert!(error.problem().unwrap().remedy.contains("URL"), "{error:?}");
@@ -228,8 +228,8 @@ async fn something_that_is_no_controller_is_told_as_such() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_unreachable_and_names_every_url() {
-    let (one, two) = (nobody().await, nobody().await);
+async fn unreachable_error_lists_every_url() {
+    let (one, two) = (closed_port_url().await, closed_port_url().await);
     let short = client(&[&one, &two]).with_timeout(Duration::from_millis(300));
     let error = short.status().await.unwrap_err();
     assert!(
@@ -247,7 +247,7 @@ async fn nobody_there_is_unreachable_and_names_every_url() {
 }
 
 #[tokio::test]
-async fn a_controller_that_never_answers_is_a_time_out() {
+async fn unresponsive_controller_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let error = client(&[&url])
@@ -259,7 +259,7 @@ async fn a_controller_that_never_answers_is_a_time_out() {
 }
 
 #[tokio::test]
-async fn a_plan_is_the_same_request_with_dry_run() {
+async fn plan_sends_same_request_with_dry_run() {
     let plan = Plan {
         steps: vec!["make replica".into()],
         placement: Vec::new(),
@@ -277,16 +277,19 @@ async fn a_plan_is_the_same_request_with_dry_run() {
         .await
         .unwrap();
     assert_eq!(got, plan);
-    let seen = fake.seen.lock().unwrap()[0].clone();
+    let requests = fake.requests.lock().unwrap()[0].clone();
     assert!(
-        seen.starts_with("POST /api/v1/volumes/db1/attachments?dry_run=true "),
-        "{seen}"
+        requests.starts_with("POST /api/v1/volumes/db1/attachments?dry_run=true "),
+        "{requests}"
     );
-    assert!(seen.ends_with(&serde_json::to_string(&spec).unwrap()), "{seen}");
+    assert!(
+        requests.ends_with(&serde_json::to_string(&spec).unwrap()),
+        "{requests}"
+    );
 }
 
 #[tokio::test]
-async fn the_token_goes_along_and_is_not_shown() {
+async fn token_is_sent_but_omitted_from_debug_output() {
     let dir = std::env::temp_dir().join(format!("stor-api-token-{}", std::process::id()));
     let (secret, pin) = ("cd".repeat(16), "ef".repeat(32));
     let token = format!("storapi1-{}-{secret}-{pin}", "ab".repeat(6));
@@ -301,17 +304,17 @@ async fn the_token_goes_along_and_is_not_shown() {
     let client = Client::new(&options).unwrap();
     std::fs::remove_file(dir).unwrap();
     client.disks(&Filter::default()).await.unwrap();
-    let seen = fake.seen.lock().unwrap()[0].to_lowercase();
+    let requests = fake.requests.lock().unwrap()[0].to_lowercase();
     assert!(
-        seen.contains(&format!("authorization: bearer {token}\r\n")),
-        "{seen}"
+        requests.contains(&format!("authorization: bearer {token}\r\n")),
+        "{requests}"
     );
     assert!(!format!("{client:?}").contains(&secret));
 }
 
 #[test]
-fn urls_are_checked() {
-    let of = |url: &str| {
+fn urls_are_validated() {
+    let parse = |url: &str| {
         let options = Options {
             urls: vec![url.to_owned()],
             token_file: None,
@@ -321,23 +324,23 @@ fn urls_are_checked() {
         let client = Client::new(&options).map_err(|e| e.to_string())?;
         Ok::<_, String>(client.urls()[0].clone())
     };
-    assert_eq!(of("http://127.0.0.1:3370/"), Ok("http://127.0.0.1:3370".into()));
-    assert_eq!(of("https://c1:3370"), Ok("https://c1:3370".into()));
-    assert_eq!(of("unix:/run/c1/api.sock"), Ok("unix:/run/c1/api.sock".into()));
-    assert_eq!(of("127.0.0.1:3370"), Ok("https://127.0.0.1:3370".into()));
-    assert!(of("http://c1:3370/api/v1").unwrap_err().contains("HOST:PORT"));
-    assert!(of("ftp://c1").unwrap_err().contains("http://"));
+    assert_eq!(parse("http://127.0.0.1:3370/"), Ok("http://127.0.0.1:3370".into()));
+    assert_eq!(parse("https://c1:3370"), Ok("https://c1:3370".into()));
+    assert_eq!(parse("unix:/run/c1/api.sock"), Ok("unix:/run/c1/api.sock".into()));
+    assert_eq!(parse("127.0.0.1:3370"), Ok("https://127.0.0.1:3370".into()));
+    assert!(parse("http://c1:3370/api/v1").unwrap_err().contains("HOST:PORT"));
+    assert!(parse("ftp://c1").unwrap_err().contains("http://"));
 }
 
 #[test]
-fn a_segment_stays_one() {
+fn path_segments_are_percent_encoded() {
     assert_eq!(mutation::segment("db-1.x_y~"), "db-1.x_y~");
     assert_eq!(mutation::segment("../a?b#c d/ä"), "..%2Fa%3Fb%23c%20d%2F%C3%A4");
     assert_eq!(mutation::segment(".."), "%2E%2E");
 }
 
 #[tokio::test]
-async fn events_go_on_where_they_stopped_on_another_controller() {
+async fn event_stream_resumes_on_another_controller() {
     let event = |seq: u64| {
         format!(
             "id: {seq}\ndata: {{\"seq\":{seq},\"time\":\"2026-01-01T00:00:00Z\",\"severity\":\"info\",\"kind\":\"k\",\"object\":\"o\",\"message\":\"m\"}}\n\n"
@@ -349,6 +352,6 @@ async fn events_go_on_where_they_stopped_on_another_controller() {
     for expected in [5, 6, 7] {
         assert_eq!(stream.next().await.unwrap().seq, expected);
     }
-    assert!(first.seen.lock().unwrap()[0].starts_with("GET /api/v1/events?watch=1&after=4 "));
-    assert!(second.seen.lock().unwrap()[0].starts_with("GET /api/v1/events?watch=1&after=6 "));
+    assert!(first.requests.lock().unwrap()[0].starts_with("GET /api/v1/events?watch=1&after=4 "));
+    assert!(second.requests.lock().unwrap()[0].starts_with("GET /api/v1/events?watch=1&after=6 "));
 }

@@ -1,4 +1,4 @@
-//! What can be changed. Each call sends a [`Wish`].
+//! Mutating API calls. Each call sends a [`Wish`].
 
 use super::{Client, Error, Wish};
 use crate::maintenance::{PoolReplacement, Rebalance, RebalanceSpec};
@@ -10,39 +10,39 @@ use crate::objects::{
 };
 
 impl Client {
-    /// What `wish` would do, without doing it.
-    pub async fn plan(&self, wish: &Wish<'_>) -> Result<Plan, Error> {
-        self.send(wish, true).await
+    /// Returns what `mutation` would do, without applying it (dry run).
+    pub async fn plan(&self, mutation: &Wish<'_>) -> Result<Plan, Error> {
+        self.send(mutation, true).await
     }
 
-    /// Makes a token with which a node or controller can join.
+    /// Creates a join token for a node or controller.
     pub async fn create_join_token(&self, spec: &JoinTokenSpec) -> Result<JoinToken, Error> {
         self.send(&Wish::CreateJoinToken(spec), false).await
     }
 
-    /// Makes a tenant.
+    /// Creates a tenant.
     pub async fn create_tenant(&self, spec: &TenantSpec) -> Result<Tenant, Error> {
         self.send(&Wish::CreateTenant(spec), false).await
     }
 
-    /// Changes what a tenant may have.
+    /// Changes a tenant's quotas and allowed pools.
     pub async fn change_tenant(&self, name: &str, change: &TenantChange) -> Result<Tenant, Error> {
         self.send(&Wish::ChangeTenant { name, change }, false).await
     }
 
-    /// Forgets a tenant that has nothing.
+    /// Deletes a tenant that owns no objects.
     pub async fn delete_tenant(&self, name: &str) -> Result<(), Error> {
         self.send_delete(&Wish::DeleteTenant { name }).await
     }
 
-    /// Makes the token with which all diskless nodes of a tenant join; the one before ends.
+    /// Creates the join token that all diskless nodes of a tenant use. The previous token is revoked.
     pub async fn tenant_join_token(&self, name: &str) -> Result<JoinToken, Error> {
         self.send(&Wish::TenantJoinToken { name }, false).await
     }
 
-    /// Makes a token for the API.
+    /// Creates an API token.
     pub async fn create_token(&self, spec: &TokenSpec) -> Result<NewToken, Error> {
-        // The same again gives the same token: the first answer may be lost.
+        // The nonce makes a retry return the same token, in case the first response is lost.
         let mut spec = spec.clone();
         if spec.nonce.is_none() {
             spec.nonce = stor_pki::nonce().ok();
@@ -50,7 +50,7 @@ impl Client {
         self.send(&Wish::CreateToken(&spec), false).await
     }
 
-    /// Makes a token worthless.
+    /// Revokes an API token.
     pub async fn delete_token(&self, name: &str) -> Result<(), Error> {
         self.send_delete(&Wish::DeleteToken { name }).await
     }
@@ -65,12 +65,13 @@ impl Client {
         self.send(&Wish::ChangeNode { name, change }, false).await
     }
 
-    /// Forgets a node; with `force` also its pools without replicas and what it has to remove.
+    /// Deletes a node. With `force`, also deletes its pools that have no replicas and drops its pending
+    /// cleanup.
     pub async fn delete_node(&self, name: &str, force: bool) -> Result<(), Error> {
         self.send_delete(&Wish::DeleteNode { name, force }).await
     }
 
-    /// Makes a pool on one node.
+    /// Creates a pool on one node.
     pub async fn create_pool(&self, spec: &PoolSpec) -> Result<Pool, Error> {
         self.send(&Wish::CreatePool(spec), false).await
     }
@@ -80,12 +81,13 @@ impl Client {
         self.send(&Wish::ChangePool { name, node, change }, false).await
     }
 
-    /// Takes a pool away from one node; with `force` also when the node still has to remove something there.
+    /// Deletes a pool from one node. With `force`, even if the node has cleanup pending in the pool.
     pub async fn delete_pool(&self, name: &str, node: &str, force: bool) -> Result<(), Error> {
         self.send_delete(&Wish::DeletePool { name, node, force }).await
     }
 
-    /// Gives a failed pool new storage; with `force` even if the old storage holds the last copy of something.
+    /// Replaces the storage of a failed pool. With `force`, even if the old storage holds the last replica of
+    /// a volume or snapshot.
     pub async fn replace_pool(
         &self,
         name: &str,
@@ -93,85 +95,89 @@ impl Client {
         storage: &PoolReplacement,
         force: bool,
     ) -> Result<Pool, Error> {
-        let wish = Wish::ReplacePool {
+        let mutation = Wish::ReplacePool {
             name,
             node,
             storage,
             force,
         };
-        self.send(&wish, false).await
+        self.send(&mutation, false).await
     }
 
-    /// Has the node remove what belongs to nothing; done when [`Client::orphans`] does not tell of it any more.
+    /// Requests the removal of orphaned data. The removal is complete when [`Client::orphans`] no longer
+    /// lists it.
     pub async fn remove_orphans(&self, name: &str, node: &str, removal: &OrphanRemoval) -> Result<(), Error> {
         self.send_unit(&Wish::RemoveOrphans { name, node, removal })
             .await
             .map(drop)
     }
 
-    /// Makes a class.
+    /// Creates a class.
     pub async fn create_class(&self, spec: &ClassSpec) -> Result<Class, Error> {
         self.send(&Wish::CreateClass(spec), false).await
     }
 
-    /// Takes a class away; its volumes stay as they are.
+    /// Deletes a class. Its volumes are not changed.
     pub async fn delete_class(&self, name: &str) -> Result<(), Error> {
         self.send_delete(&Wish::DeleteClass { name }).await
     }
 
-    /// Makes a volume; it is in state `creating` until its replicas are there.
+    /// Creates a volume. It is in state `creating` until its replicas exist.
     pub async fn create_volume(&self, spec: &VolumeSpec) -> Result<Volume, Error> {
         self.send(&Wish::CreateVolume(spec), false).await
     }
 
-    /// Begins to delete a volume; it is gone when it is not found any more. With `force` at once, and
-    /// [`Client::tombstones`] tells what its nodes still have of it.
+    /// Starts to delete a volume. The deletion is complete when the volume is no longer found. With `force`,
+    /// the volume is deleted immediately and [`Client::tombstones`] lists the replicas that nodes still have
+    /// to remove.
     pub async fn delete_volume(&self, name: &str, force: bool) -> Result<(), Error> {
         self.send_delete(&Wish::DeleteVolume { name, force }).await
     }
 
-    /// Deletes a volume, its snapshots not: it goes with the last of them.
+    /// Marks a volume for deletion but keeps its snapshots. The volume is deleted with its last snapshot.
     pub async fn retire_volume(&self, name: &str) -> Result<(), Error> {
         self.send_unit(&Wish::RetireVolume { name }).await.map(drop)
     }
 
-    /// Begins to make snapshots of one moment; look at them until they are ready or failed.
+    /// Starts to create snapshots at the same instant. Poll them until they are ready or have failed.
     pub async fn create_snapshots(&self, spec: &SnapshotsSpec) -> Result<Page<Snapshot>, Error> {
         self.send(&Wish::CreateSnapshots(spec), false).await
     }
 
-    /// Begins to delete a snapshot; it is gone when it is not found any more.
+    /// Starts to delete a snapshot. The deletion is complete when the snapshot is no longer found.
     pub async fn delete_snapshot(&self, volume: &str, name: &str) -> Result<(), Error> {
         self.send_delete(&Wish::DeleteSnapshot { volume, name }).await
     }
 
-    /// Makes a volume of a snapshot; it is in state `creating` until its first replicas are there.
+    /// Creates a volume from a snapshot. It is in state `creating` until its first replicas exist.
     pub async fn restore(&self, volume: &str, name: &str, spec: &RestoreSpec) -> Result<Volume, Error> {
         self.send(&Wish::Restore { volume, name, spec }, false).await
     }
 
-    /// Makes a volume of what another one holds at this moment. Look at it until it is there and not in state `creating`;
-    /// a snapshot of [`crate::name::of_clone`] says why it could not be made.
+    /// Creates a volume from the current content of another volume. Poll until the new volume exists and has
+    /// left the state `creating`. If the clone fails, the snapshot named by [`crate::name::of_clone`] reports
+    /// the reason.
     pub async fn clone_volume(&self, volume: &str, spec: &RestoreSpec) -> Result<(), Error> {
         self.send_unit(&Wish::Clone { volume, spec }).await.map(drop)
     }
 
-    /// Makes a detached volume what a snapshot of it holds; it is in state `creating` until that is done.
+    /// Rolls a detached volume back to a snapshot. It is in state `creating` until the rollback completes.
     pub async fn roll_back(&self, volume: &str, name: &str) -> Result<Volume, Error> {
         self.send(&Wish::RollBack { volume, name }, false).await
     }
 
-    /// Has a volume that is going back to a snapshot be what it was before.
+    /// Cancels a rollback in progress and returns the volume to its previous state.
     pub async fn undo_roll_back(&self, volume: &str, name: &str) -> Result<Volume, Error> {
         self.send(&Wish::UndoRollBack { volume, name }, false).await
     }
 
-    /// Makes the catalogue say of a volume what its replicas say, after it was restored from an old backup.
+    /// Updates a volume's catalogue entry from its replicas, after the catalogue was restored from an old
+    /// backup.
     pub async fn adopt_volume(&self, name: &str, adoption: &VolumeAdoption) -> Result<Volume, Error> {
         self.send(&Wish::AdoptVolume { name, adoption }, false).await
     }
 
-    /// Changes a volume; done when it has the size asked for.
+    /// Changes a volume. A resize is complete when the volume has the requested size.
     pub async fn change_volume(&self, name: &str, change: &VolumeChange) -> Result<Volume, Error> {
         self.send(&Wish::ChangeVolume { name, change }, false).await
     }
@@ -181,37 +187,39 @@ impl Client {
         self.send(&Wish::CancelResize { name }, false).await
     }
 
-    /// Begins to compare all copies of a volume; done when [`Volume::scrub`] is not running any more.
+    /// Starts to compare all replicas of a volume. The scrub has finished when [`Volume::scrub`] is no longer
+    /// running.
     pub async fn scrub(&self, volume: &str, spec: &ScrubSpec) -> Result<Volume, Error> {
         self.send(&Wish::Scrub { volume, spec }, false).await
     }
 
-    /// Ends the scrub under way.
+    /// Cancels the running scrub.
     pub async fn cancel_scrub(&self, volume: &str) -> Result<Volume, Error> {
         self.send(&Wish::CancelScrub { volume }, false).await
     }
 
-    /// Says that what scrubs found was seen.
+    /// Acknowledges the findings of scrubs.
     pub async fn acknowledge_scrub(&self, volume: &str) -> Result<Volume, Error> {
         self.send(&Wish::AcknowledgeScrub { volume }, false).await
     }
 
-    /// Gives a volume one more replica; done when that is in sync, and the one it replaces is gone.
+    /// Adds a replica to a volume. Complete when the new replica is in sync and any replica that it replaces
+    /// has been removed.
     pub async fn create_replica(&self, volume: &str, spec: &ReplicaSpec) -> Result<Volume, Error> {
         self.send(&Wish::CreateReplica { volume, spec }, false).await
     }
 
-    /// Takes a replica away; done when the volume does not list it any more.
+    /// Removes a replica. Complete when the volume no longer lists it.
     pub async fn delete_replica(&self, volume: &str, replica: u32, force: bool) -> Result<(), Error> {
-        let wish = Wish::DeleteReplica {
+        let mutation = Wish::DeleteReplica {
             volume,
             replica,
             force,
         };
-        self.send_delete(&wish).await
+        self.send_delete(&mutation).await
     }
 
-    /// Starts to even out the pools; done when [`Client::rebalance`] is not running any more.
+    /// Starts to rebalance the pools. Complete when [`Client::rebalance`] is no longer running.
     pub async fn start_rebalance(&self, spec: &RebalanceSpec) -> Result<Rebalance, Error> {
         self.send(&Wish::Rebalance(spec), false).await
     }
@@ -221,54 +229,55 @@ impl Client {
         self.send(&Wish::CancelRebalance, false).await
     }
 
-    /// Empties a node; done when no volume has a replica there.
+    /// Drains a node. Complete when no volume has a replica on it.
     pub async fn drain_node(&self, name: &str) -> Result<Node, Error> {
         self.send(&Wish::DrainNode { name }, false).await
     }
 
-    /// Lets a node hold replicas again.
+    /// Allows replicas on a drained node again.
     pub async fn undrain_node(&self, name: &str) -> Result<Node, Error> {
         self.send(&Wish::UndrainNode { name }, false).await
     }
 
-    /// Declares a node gone.
+    /// Declares a node lost.
     pub async fn lose_node(&self, name: &str) -> Result<Node, Error> {
         self.send(&Wish::LoseNode { name }, false).await
     }
 
-    /// Begins to attach a volume to a node.
+    /// Starts to attach a volume to a node.
     pub async fn attach(&self, volume: &str, spec: &AttachmentSpec) -> Result<Attachment, Error> {
         self.send(&Wish::Attach { volume, spec }, false).await
     }
 
-    /// Begins to detach a volume from a node; done when the volume no longer lists the attachment.
+    /// Starts to detach a volume from a node. Complete when the volume no longer lists the attachment.
     pub async fn detach(&self, volume: &str, node: &str, force: bool) -> Result<(), Error> {
         self.send_delete(&Wish::Detach { volume, node, force }).await
     }
 
-    /// Takes a controller out of the cluster.
+    /// Removes a controller from the cluster.
     pub async fn remove_controller(&self, name: &str) -> Result<(), Error> {
         self.send_delete(&Wish::RemoveController { name }).await
     }
 
-    /// Has another authority issue certificates.
+    /// Starts a CA rotation: a new CA issues certificates.
     pub async fn succeed_authority(&self) -> Result<(), Error> {
         self.send_unit(&Wish::SucceedAuthority).await.map(|_| ())
     }
 
-    /// Has nobody believe the one before any more; with `force` also whoever still needs it.
+    /// Finishes a CA rotation: the previous CA is no longer trusted. With `force`, even if nodes, controllers
+    /// or tokens still depend on it.
     pub async fn drop_former_authority(&self, force: bool) -> Result<(), Error> {
         self.send_unit(&Wish::DropFormerAuthority { force })
             .await
             .map(|_| ())
     }
 
-    /// Has the token that this client shows name the present authority.
+    /// Pins this client's API token to the current CA.
     pub async fn renew_token(&self) -> Result<TokenRenewed, Error> {
         self.send(&Wish::RenewToken, false).await
     }
 
-    /// Makes another controller the leader.
+    /// Transfers leadership to another controller.
     pub async fn transfer_leader(&self, name: &str) -> Result<(), Error> {
         self.send_unit(&Wish::TransferLeader { name }).await.map(|_| ())
     }

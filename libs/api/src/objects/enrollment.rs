@@ -1,9 +1,9 @@
-//! Who belongs to the cluster.
+//! API objects for enrollment and CA rotation.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What joins.
+/// The role in which a process joins the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberRole {
@@ -13,26 +13,26 @@ pub enum MemberRole {
     Controller,
 }
 
-/// Makes a token to join with.
+/// Request to create a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct JoinTokenSpec {
-    /// What may join with it.
+    /// The role that the token allows to join.
     pub role: MemberRole,
-    /// Under which name.
+    /// Name of the node or controller that joins.
     pub name: String,
 }
 
-/// A token with which one program can join the cluster, once.
+/// A single-use token with which a node or controller joins the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct JoinToken {
-    /// What may join with it.
+    /// The role that the token allows to join.
     pub role: MemberRole,
-    /// Under which name.
+    /// Name of the node or controller that joins.
     pub name: String,
-    /// The token: a secret, and shown only here. It also says which cluster to believe.
+    /// The secret token, returned only in this response. It includes the fingerprint of the cluster's CA.
     pub token: String,
-    /// When it ends to be good, RFC 3339.
+    /// Expiry time, RFC 3339.
     pub expires_at: String,
 }
 
@@ -45,34 +45,34 @@ impl std::fmt::Debug for JoinToken {
     }
 }
 
-/// The authority that certificates are of.
+/// The cluster's certificate authority (CA) and the progress of a CA rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Authority {
-    /// Names it: tokens end with this.
+    /// Fingerprint of the current CA. Tokens end with this value.
     pub fingerprint: String,
-    /// The one whose place it takes, while that is believed as well.
+    /// Fingerprint of the previous CA, while it is still trusted during a rotation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former: Option<String>,
-    /// Controllers and nodes that have not taken over yet what the cluster shows and believes.
+    /// Controllers and nodes that do not yet use the current CA and trust bundle.
     pub behind: Vec<AuthorityBehind>,
-    /// Tokens of the API that name the former one.
+    /// API tokens that are pinned to the previous CA.
     pub tokens: Vec<String>,
-    /// Tenants whose nodes join with a token that names the former one.
+    /// Tenants whose join token is pinned to the previous CA.
     pub tenants: Vec<String>,
 }
 
-/// See [`Authority::behind`].
+/// A controller or node that does not yet use the current CA and trust bundle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AuthorityBehind {
-    /// `node/s1`, `controller/c1`.
+    /// The node or controller, such as `node/s1` or `controller/c1`.
     pub object: String,
-    /// Why.
+    /// Why it is still pending.
     pub reason: String,
 }
 
-/// A token that names the cluster's present authority.
+/// The result of pinning an API token to the current CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenRenewed {
-    /// What the token ends with from now on.
+    /// Fingerprint of the current CA. It replaces the fingerprint at the end of the token.
     pub fingerprint: String,
 }

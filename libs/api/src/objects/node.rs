@@ -1,15 +1,15 @@
-//! Nodes, and what they have.
+//! API objects for nodes and their disks, mounts and transports.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What a node is for.
+/// The kind of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeKind {
-    /// Has pools.
+    /// Stores replicas in pools.
     Storage,
     /// Only attaches volumes.
     Diskless,
@@ -19,43 +19,43 @@ pub enum NodeKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeState {
-    /// Heartbeats arrive.
+    /// The node is sending heartbeats.
     Online,
-    /// None arrived for the configured time.
+    /// No heartbeat arrived within the configured timeout.
     Offline,
-    /// Registered, never seen.
+    /// The node is registered but has never connected.
     New,
 }
 
-/// How a node is emptied.
+/// How a node is being evacuated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeLeaving {
-    /// Its replicas move to other nodes.
+    /// The node is being drained: its replicas move to other nodes.
     Drain,
-    /// It was declared gone: its replicas are replaced.
+    /// The node was declared lost: its replicas are rebuilt on other nodes.
     Lost,
 }
 
-/// Registers a node.
+/// Request to register a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSpec {
-    /// See [`crate::name`].
+    /// Node name. See [`crate::name`] for the rules.
     pub name: String,
-    /// Host or address under which other nodes reach it.
+    /// Host name or IP address at which other nodes reach this node.
     pub address: String,
     /// Storage or diskless.
     pub kind: NodeKind,
-    /// Zone, rack, whatever placement goes by.
+    /// Properties used for placement, such as zone or rack.
     #[serde(default)]
     pub properties: BTreeMap<String, String>,
-    /// Of a diskless node: whose it is; absent: the cluster's own.
+    /// The tenant that owns a diskless node. If absent, the node belongs to no tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
-/// A [`NodeUpdate`] of properties alone.
+/// A [`NodeUpdate`] that changes only properties.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeChange {
@@ -64,7 +64,7 @@ pub struct NodeChange {
     pub properties: BTreeMap<String, String>,
 }
 
-/// Changes a node. Absent fields stay.
+/// Request to change a node. Absent fields are not changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = NodeChange)]
@@ -73,92 +73,94 @@ pub struct NodeUpdate {
     /// New values; an empty value removes the property.
     #[serde(default)]
     pub properties: BTreeMap<String, String>,
-    /// The new host name or IP address, without a port. Engines dial the address that the node's satellite announces.
+    /// The new host name or IP address, without a port. Engines connect to the address that the node's
+    /// satellite announces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
 }
 
-/// A machine with a satellite.
+/// A machine that runs a satellite.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Node {
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// Where it is reached.
+    /// Host name or IP address of the node.
     pub address: String,
     /// Storage or diskless.
     pub kind: NodeKind,
-    /// Observed.
+    /// Observed connection state.
     pub state: NodeState,
-    /// It is being emptied.
+    /// Present while the node is being evacuated.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub leaving: Option<NodeLeaving>,
     /// Properties for placement.
     pub properties: BTreeMap<String, String>,
-    /// Whose it is; absent: the cluster's own.
+    /// The tenant that owns the node. Absent if it belongs to no tenant.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tenant: Option<String>,
-    /// `host:port` of its replica server, when it has told.
+    /// `host:port` of the node's replica server, once the node has reported it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub data_address: Option<String>,
-    /// Version of its satellite.
+    /// Software version of the node's satellite.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub version: Option<String>,
-    /// Ways a device can reach this node's kernel.
+    /// Transports that can expose a volume on this node.
     pub transports: Vec<Transport>,
-    /// When it was last heard, if this controller's leader heard it.
+    /// When the node last reported. Absent if it has not reported to the current leader.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub last_seen: Option<String>,
     /// Catalogue revision of its last change.
     pub revision: u64,
 }
 
-/// A transport as a node's probe found it.
+/// The result of probing one transport on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Transport {
-    /// `ublk`, `nbd`, `fuse`, `socket`.
+    /// Transport name: `ublk`, `nbd`, `fuse` or `socket`.
     pub name: String,
-    /// Usable now.
+    /// Whether the transport can be used now.
     pub available: bool,
-    /// What to do about it; of one that is available, what it can't do on this node.
+    /// How to enable the transport if it is unavailable. Otherwise, its limitations on this node.
     pub remedy: String,
 }
 
-/// A file system of a node on which a pool could be.
+/// A mounted file system on a node that could hold a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Mount {
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// Where it is mounted.
+    /// Mount point.
     pub path: String,
-    /// `xfs`, `ext4`.
+    /// File system type, such as `xfs` or `ext4`.
     pub filesystem: String,
-    /// Bytes.
+    /// Capacity in bytes.
     pub capacity_bytes: u64,
-    /// Bytes free.
+    /// Free space in bytes.
     pub free_bytes: u64,
 }
 
 /// A block device of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Disk {
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// `/dev/sdb`.
+    /// Device path, such as `/dev/sdb`.
     pub path: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size_bytes: u64,
-    /// Model, as the kernel tells.
+    /// Model, as reported by the kernel.
     pub model: String,
     /// Serial number.
     pub serial: String,
-    /// Spins.
+    /// Whether the device is a rotating disk.
     pub rotational: bool,
-    /// Why it can't become a pool; empty when it can.
+    /// Why the disk cannot be used for a pool. Empty if it can.
     pub in_use: String,
-    /// Nobody uses it: with consent, what speaks against it can be overwritten.
+    /// The disk is not in use, so its existing data can be overwritten after a wipe confirmation.
     #[serde(default)]
     pub wipeable: bool,
-    /// Another one when it is another disk, or something was written to one that nobody uses: by this, consent to wipe it is given.
+    /// Fingerprint of the disk, used to confirm a wipe. It changes when the disk is replaced, or when an
+    /// unused disk is written to.
     #[serde(default)]
     pub version: String,
 }

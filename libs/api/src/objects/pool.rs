@@ -1,52 +1,54 @@
-//! Pools, and the classes of volumes carved from them.
+//! API objects for pools and volume classes.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Makes a pool on one node.
+/// Request to create a pool on one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PoolSpec {
-    /// Pools of one name on several nodes are one pool to volumes.
+    /// Pool name. For placement, pools with the same name on several nodes form one pool.
     pub name: String,
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// Directory of a file pool; empty for another kind.
+    /// Directory of a file pool. Empty for other kinds.
     #[serde(default)]
     pub dir: String,
-    /// `VG/POOL` of an LVM thin pool; with `devices`, the names of what is made of them.
+    /// `VG/POOL` of an LVM thin pool. With `devices`, the names of the volume group and thin pool to create.
     #[serde(default)]
     pub lvm_thin: String,
-    /// Unused disks of which a volume group and a thin pool are made.
+    /// Unused disks from which a volume group and a thin pool are created.
     #[serde(default)]
     pub devices: Vec<String>,
-    /// Consent to use a volume group that Stor did not make.
+    /// Allow the use of a volume group that Stor did not create.
     #[serde(default)]
     pub adopt: bool,
-    /// Consent to overwrite what is on the devices now. What is in use, or was written to since, is never overwritten.
+    /// Allow the current data on the devices to be overwritten. A device that is in use, or that is written
+    /// to after this confirmation, is never overwritten.
     #[serde(default)]
     pub wipe: bool,
-    /// With `wipe`: `version` of each disk that may be overwritten, as it was shown; none: all, as their node told of them last.
+    /// With `wipe`: the `version` of each disk that may be overwritten, as displayed to the user. If empty,
+    /// all disks may be overwritten in the state that their node last reported.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shown: Vec<String>,
     /// Tags such as `nvme`.
     #[serde(default)]
     pub tags: Vec<String>,
-    /// How many times the capacity may be promised to volumes; 0: the default (20).
+    /// Maximum ratio of provisioned bytes to capacity. 0 selects the default (20).
     #[serde(default)]
     pub overprovision: f64,
 }
 
-/// Changes a pool on one node.
+/// Request to change a pool on one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PoolChange {
     /// Replaces the tags.
     #[serde(default)]
     pub tags: Option<Vec<String>>,
-    /// Replaces the limit.
+    /// Replaces the overprovisioning limit.
     #[serde(default)]
     pub overprovision: Option<f64>,
 }
@@ -55,7 +57,7 @@ pub struct PoolChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum PoolState {
-    /// Usable.
+    /// The pool can be used.
     Ready,
     /// Not yet reported by its node.
     Pending,
@@ -65,86 +67,86 @@ pub enum PoolState {
     Offline,
 }
 
-/// Space on one node.
+/// Storage for replicas on one node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Pool {
-    /// Name, shared between nodes.
+    /// Pool name. Several nodes can have a pool with the same name.
     pub name: String,
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// Properties of that node, such as its zone.
+    /// Properties of the node, such as its zone.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_properties: BTreeMap<String, String>,
-    /// `file`, `lvm-thin`.
+    /// Pool kind: `file` or `lvm-thin`.
     pub kind: String,
-    /// Directory; `VG/POOL` of an LVM thin pool.
+    /// Directory of a file pool, or `VG/POOL` of an LVM thin pool.
     pub dir: String,
-    /// Disks it was made of.
+    /// Disks from which the pool was created.
     #[serde(default)]
     pub devices: Vec<String>,
-    /// Tags.
+    /// Tags used for placement.
     pub tags: Vec<String>,
-    /// Observed.
+    /// Observed state.
     pub state: PoolState,
-    /// What is wrong; empty when nothing is.
+    /// Description of the fault. Empty if the pool has no fault.
     pub error: String,
-    /// Names the file system it is on: pools with the same value share their space. Empty while unknown.
+    /// ID of the underlying file system. Pools with the same value share their space. Empty while unknown.
     #[serde(default)]
     pub filesystem: String,
-    /// Bytes of the file system, as last reported.
+    /// Capacity of the file system in bytes, as last reported.
     pub capacity_bytes: u64,
-    /// Bytes free in it.
+    /// Free space of the file system in bytes.
     pub free_bytes: u64,
-    /// Of an LVM thin pool: bytes of its metadata, as last reported.
+    /// LVM thin pools only: metadata capacity in bytes, as last reported.
     #[serde(default)]
     pub metadata_capacity_bytes: u64,
-    /// Of an LVM thin pool: bytes of it in use. When it is full, the pool is read-only.
+    /// LVM thin pools only: used metadata in bytes. The pool becomes read-only when its metadata is full.
     #[serde(default)]
     pub metadata_used_bytes: u64,
-    /// Bytes promised to replicas here.
+    /// Bytes provisioned to the replicas in this pool.
     pub promised_bytes: u64,
-    /// Limit of promised over capacity.
+    /// Maximum ratio of provisioned bytes to capacity.
     pub overprovision: f64,
-    /// Bytes that may still be promised to new replicas.
+    /// Bytes that can still be provisioned to new replicas.
     #[serde(default)]
     pub room_bytes: u64,
-    /// How snapshots are made here: `reflink`, `thin`, `copy`; empty while unknown.
+    /// Snapshot method of the pool: `reflink`, `thin` or `copy`. Empty while unknown.
     pub snapshots: String,
-    /// Replicas here.
+    /// Number of replicas in the pool.
     pub replicas: u64,
-    /// Its node has looked through it for what belongs to nothing.
+    /// Whether the node has scanned the pool for orphaned data.
     #[serde(default)]
     pub checked: bool,
     /// Catalogue revision of its last change.
     pub revision: u64,
 }
 
-/// Something in a pool that belongs to no replica or snapshot.
+/// Orphaned data: an item in a pool that belongs to no replica or snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Orphan {
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// Pool.
+    /// Pool name.
     pub pool: String,
     /// Name within the pool.
     pub name: String,
-    /// What it is.
+    /// Description of the item.
     pub what: String,
-    /// Bytes it has.
+    /// Size in bytes.
     pub bytes: u64,
-    /// How often its node could not remove it since its satellite was started.
+    /// Number of failed attempts to remove the item since the node's satellite started.
     #[serde(default)]
     pub refusals: u32,
-    /// Why not, the last time.
+    /// The error of the last failed removal.
     #[serde(default)]
     pub error: String,
 }
 
-/// What is to be removed of that.
+/// Request to remove orphaned data from a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OrphanRemoval {
-    /// Names within the pool.
+    /// Names of the orphaned items within the pool.
     pub names: Vec<String>,
 }
 
@@ -152,38 +154,39 @@ pub struct OrphanRemoval {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClassSpec {
-    /// Name.
+    /// Class name.
     pub name: String,
-    /// Number of replicas; 0: the default (2).
+    /// Number of replicas. 0 selects the default (2).
     #[serde(default)]
     pub replicas: u8,
-    /// Pool to carve from; absent: any.
+    /// Pool in which replicas are placed. Default: any pool.
     #[serde(default)]
     pub pool: Option<String>,
-    /// Tags a pool must carry, all of them.
+    /// Tags that a pool must have. All are required.
     #[serde(default)]
     pub tags: Vec<String>,
-    /// Transport for attaches; absent: by probe.
+    /// Transport for attachments. Default: chosen by probing the node.
     #[serde(default)]
     pub transport: Option<String>,
-    /// Node property whose values must all differ between replicas.
+    /// Anti-affinity: a node property whose value must differ for every replica.
     #[serde(default)]
     pub spread: Option<String>,
-    /// Node property whose value must be the same for all replicas.
+    /// Affinity: a node property whose value must be the same for all replicas.
     #[serde(default)]
     pub together: Option<String>,
-    /// Days between scrubs of its volumes; 0: none but those asked for; absent: as the cluster does.
+    /// Days between scheduled scrubs of the class's volumes. 0 disables scheduled scrubs. Default: the
+    /// cluster's setting.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub scrub_days: Option<u16>,
 }
 
-/// A class as it is kept.
+/// A volume class.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Class {
-    /// All that was asked for.
+    /// The specification of the class.
     #[serde(flatten)]
     pub spec: ClassSpec,
-    /// Volumes made from it.
+    /// Number of volumes created from the class.
     pub volumes: u64,
     /// Catalogue revision of its last change.
     pub revision: u64,

@@ -1,160 +1,163 @@
-//! Snapshots of volumes, what they are made into, and where their copies are.
+//! API objects for snapshots, snapshot replicas and restores.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Names a snapshot to be made.
+/// A snapshot to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SnapshotSpec {
-    /// Volume.
+    /// Volume name.
     pub volume: String,
-    /// Name, of its own among the volume's snapshots.
+    /// Snapshot name. Must be unique within the volume.
     pub name: String,
 }
 
-/// Makes snapshots; several are of one moment, and become ready together or not at all.
+/// Request to create snapshots. All are taken at the same instant, and either all become ready or none does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SnapshotsSpec {
-    /// At least one, each of another volume, 64 at most.
+    /// 1 to 64 snapshots, each of a different volume.
     pub snapshots: Vec<SnapshotSpec>,
 }
 
-/// Makes a volume of a snapshot. Where the copies are that it begins as, it stays if its rules allow that; replicas elsewhere take the
-/// places of others as soon as they have everything. Asking again with the same values answers the same volume.
+/// Request to create a volume from a snapshot. The first replicas are created where the snapshot is stored,
+/// and stay there if the placement rules allow it. Otherwise they are replaced as soon as new replicas
+/// elsewhere are in sync. Repeating the request with the same values returns the same volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreSpec {
     /// Name of the new volume.
     pub name: String,
-    /// Bytes, rounded up to a multiple of 4096; absent: as many as what it is made of has. Not fewer.
+    /// Size in bytes, rounded up to a multiple of 4096. The default and minimum is the size of the source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
-    /// Class whose values fill what is absent here.
+    /// Class that provides defaults for absent fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<String>,
-    /// Number of replicas; absent: the class's, or as many as the volume has that it is made of.
+    /// Number of replicas. Default: the value of the class, or else the replica count of the source volume.
     #[serde(default)]
     pub replicas: Option<u8>,
-    /// Pool to carve from.
+    /// Pool in which replicas are placed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// Tags that the pool must carry.
+    /// Tags that the pool must have.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-    /// Node property whose values must all differ.
+    /// Anti-affinity: a node property whose value must differ for every replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spread: Option<String>,
-    /// Node property whose value must be the same for all replicas.
+    /// Affinity: a node property whose value must be the same for all replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub together: Option<String>,
-    /// The in-sync set never shrinks below this; absent: 1 of up to 2, 2 of 3 and more.
+    /// Minimum number of in-sync replicas. Default: 1, or 2 with 3 or more replicas.
     #[serde(default)]
     pub min_in_sync: Option<u8>,
 }
 
-/// What is on a snapshot, or differs from an earlier one, as far as was looked.
+/// One page of the allocated extents of a snapshot, or of the extents that differ from an earlier snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SnapshotBlocks {
-    /// Bytes of the snapshot.
+    /// Size of the snapshot in bytes.
     pub size_bytes: u64,
-    /// In order; none touches another.
+    /// The extents in ascending order. They neither overlap nor touch.
     pub parts: Vec<SnapshotPart>,
-    /// Ask for the rest with `?from=` this; absent: that was all.
+    /// Pass as `?from=` to get the next page. Absent on the last page.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub next: Option<u64>,
 }
 
-/// A part of a snapshot, in whole blocks of 64 KiB but for the last.
+/// An extent of a snapshot. It consists of whole 64 KiB blocks; only the snapshot's last block can be
+/// shorter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SnapshotPart {
-    /// Where it begins, bytes.
+    /// Start offset in bytes.
     pub offset: u64,
-    /// Bytes.
+    /// Length in bytes.
     pub length: u64,
 }
 
-/// Life of a snapshot.
+/// Lifecycle state of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum SnapshotState {
-    /// Is being made.
+    /// The snapshot is being created.
     Creating,
-    /// There.
+    /// The snapshot can be used.
     Ready,
-    /// Was not made; see `reason`.
+    /// Creation failed; see `reason`.
     Failed,
-    /// Its copies are being removed.
+    /// The snapshot's replicas are being removed.
     Deleting,
 }
 
-/// State of a copy.
+/// State of a snapshot replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum SnapshotCopyState {
-    /// Is being made.
+    /// The snapshot replica is being created.
     Creating,
-    /// There.
+    /// The snapshot replica exists.
     Present,
-    /// Is being made anew, of another one.
+    /// The snapshot replica is being rebuilt from another one.
     Copying,
-    /// Should be there and is not.
+    /// The snapshot replica should exist but was not found.
     Missing,
-    /// Its node reports that something can't be done with it.
+    /// Its node reports that an operation on it failed.
     Failed,
     /// Its node is not connected.
     Offline,
-    /// Is being removed.
+    /// The snapshot replica is being removed.
     Deleting,
 }
 
-/// A replica's copy of a snapshot.
+/// A snapshot replica: the instance of a snapshot that belongs to one replica of the volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SnapshotCopy {
-    /// Replica it was made for.
+    /// ID of the volume replica for which it was created.
     pub replica: u32,
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// Pool.
+    /// Pool name.
     pub pool: String,
-    /// State.
+    /// State of the snapshot replica.
     pub state: SnapshotCopyState,
-    /// What is wrong with it; empty otherwise.
+    /// Description of the problem. Empty if it has no problem.
     pub reason: String,
-    /// Space it refers to; absent while its node has not told.
+    /// Referenced space in bytes. Absent until the node has reported it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub allocated_bytes: Option<u64>,
-    /// Space of these that nothing else refers to: given back when it goes. Absent while its node has not told or does not know.
+    /// Exclusive space in bytes: the referenced space that is not shared and is freed on deletion. Absent if
+    /// the node has not reported it or cannot determine it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub own_bytes: Option<u64>,
-    /// While it is made anew: bytes that are known to be equal to the one it is made of.
+    /// During a rebuild: bytes that are known to match the source.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub copied_bytes: Option<u64>,
 }
 
-/// What a volume held at one moment.
+/// A point-in-time image of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Snapshot {
-    /// Volume.
+    /// Volume name.
     pub volume: String,
-    /// Name.
+    /// Snapshot name.
     pub name: String,
-    /// Identity.
+    /// Unique ID of the snapshot.
     pub id: String,
-    /// Bytes of the volume at that time.
+    /// Size in bytes of the volume when the snapshot was taken.
     pub size_bytes: u64,
-    /// Life.
+    /// Lifecycle state.
     pub state: SnapshotState,
-    /// Why it failed, or what is wrong with it; empty otherwise.
+    /// Why the snapshot failed, or its current problem. Otherwise empty.
     pub reason: String,
-    /// When it was asked for.
+    /// When the snapshot was requested.
     pub created: String,
-    /// Identity of those asked for together.
+    /// ID of the snapshot group, shared by snapshots that were requested together.
     pub group: String,
-    /// Its copies.
+    /// The snapshot replicas.
     pub copies: Vec<SnapshotCopy>,
-    /// Copies there would be if every replica of the volume had one.
+    /// Desired number of snapshot replicas: one for each replica of the volume.
     pub wanted_copies: u64,
     /// Catalogue revision of its last change.
     pub revision: u64,

@@ -1,72 +1,74 @@
-//! Tenants.
+//! API objects for tenants and their quotas.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Makes a tenant: a client cluster or team with volumes of its own.
+/// Request to create a tenant: a client cluster or team that has its own volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TenantSpec {
-    /// Its name.
+    /// Tenant name.
     pub name: String,
-    /// Pools its volumes may lie in; empty: all.
+    /// Pools that the tenant's volumes may use. If empty, all pools are allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<String>,
-    /// Bytes all its volumes may have together, each counted once, however many replicas; absent: no limit.
+    /// Quota for the total size of the tenant's volumes in bytes. Each volume counts once, regardless of its
+    /// number of replicas. Default: no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
-    /// How many volumes it may have; absent: no limit.
+    /// Maximum number of volumes. Default: no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_volumes: Option<u64>,
-    /// How many snapshots it may have; absent: no limit. Each may come to cost as much as its volume.
+    /// Maximum number of snapshots. Default: no limit. A snapshot can grow to use as much space as its
+    /// volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_snapshots: Option<u64>,
 }
 
-/// Changes a tenant. Absent fields stay.
+/// Request to change a tenant. Absent fields are not changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TenantChange {
-    /// Replaces the pools of volumes made from now on; an empty list: all.
+    /// Replaces the pools that new volumes may use. An empty list allows all pools.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pools: Option<Vec<String>>,
-    /// See [`TenantSpec::quota_bytes`]; 0 takes the limit away.
+    /// Quota for the total size of the tenant's volumes in bytes. 0 removes the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
-    /// See [`TenantSpec::quota_volumes`]; 0 takes the limit away.
+    /// Maximum number of volumes. 0 removes the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_volumes: Option<u64>,
-    /// See [`TenantSpec::quota_snapshots`]; 0 takes the limit away.
+    /// Maximum number of snapshots. 0 removes the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_snapshots: Option<u64>,
 }
 
-/// A tenant.
+/// A tenant with its quotas and usage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Tenant {
-    /// Its name.
+    /// Tenant name.
     pub name: String,
-    /// Pools its volumes may lie in; empty: all.
+    /// Pools that the tenant's volumes may use. If empty, all pools are allowed.
     pub pools: Vec<String>,
-    /// Bytes all its volumes may have together.
+    /// Quota for the total size of the tenant's volumes in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
-    /// How many volumes it may have.
+    /// Maximum number of volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_volumes: Option<u64>,
-    /// How many snapshots it may have.
+    /// Maximum number of snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_snapshots: Option<u64>,
-    /// Bytes its volumes have together, each counted once.
+    /// Total size of the tenant's volumes in bytes. Each volume counts once.
     pub bytes: u64,
-    /// Volumes it has.
+    /// Number of volumes.
     pub volumes: u64,
-    /// Snapshots it has.
+    /// Number of snapshots.
     #[serde(default)]
     pub snapshots: u64,
-    /// Nodes of its own.
+    /// Number of nodes that belong to the tenant.
     pub nodes: u64,
-    /// When it was made, RFC 3339.
+    /// Creation time, RFC 3339.
     pub created: String,
     /// Catalogue revision of its last change.
     pub revision: u64,

@@ -1,269 +1,279 @@
-//! Volumes with their replicas and attachments, where they are placed, and what is left of them.
+//! API objects for volumes, replicas, attachments, scrubs, placement and tombstones.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Makes a volume. Asking again with the same values answers the same volume.
+/// Request to create a volume. Repeating the request with the same values returns the same volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeSpec {
-    /// Name.
+    /// Volume name.
     pub name: String,
-    /// Bytes; rounded up to a multiple of 4096.
+    /// Size in bytes, rounded up to a multiple of 4096.
     pub size_bytes: u64,
-    /// Class whose values fill what is absent here.
+    /// Class that provides defaults for absent fields.
     #[serde(default)]
     pub class: Option<String>,
     /// Number of replicas.
     #[serde(default)]
     pub replicas: Option<u8>,
-    /// Pool.
+    /// Pool in which replicas are placed.
     #[serde(default)]
     pub pool: Option<String>,
-    /// Tags a pool must carry.
+    /// Tags that a pool must have.
     #[serde(default)]
     pub tags: Vec<String>,
-    /// Node property to spread over.
+    /// Anti-affinity: a node property whose value must differ for every replica.
     #[serde(default)]
     pub spread: Option<String>,
-    /// Node property to stay together in.
+    /// Affinity: a node property whose value must be the same for all replicas.
     #[serde(default)]
     pub together: Option<String>,
-    /// Where it will be used, as properties of nodes: what is to stay together stays there, if all of it can. For the moment of
-    /// making it: not part of what it is.
+    /// Preferred topology: properties of the nodes that will use the volume. With `together`, the replicas
+    /// are placed in this topology if all of them fit. Applies only at creation and is not stored with the
+    /// volume.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub near: BTreeMap<String, String>,
-    /// The in-sync set never shrinks below this; absent: 1 of up to 2, 2 of 3 and more.
+    /// Minimum number of in-sync replicas. Default: 1, or 2 with 3 or more replicas.
     #[serde(default)]
     pub min_in_sync: Option<u8>,
-    /// Whose it is; absent: the cluster's own, or that of the tenant who asks.
+    /// The tenant that owns the volume. Default: the tenant of the caller's token, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
-/// Life of a volume.
+/// Lifecycle state and health of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeState {
-    /// Its replicas are being made.
+    /// The volume's replicas are being created.
     Creating,
     /// Every replica is in sync.
     Healthy,
-    /// Some replica is not in sync.
+    /// At least one replica is not in sync.
     Degraded,
-    /// Nothing was heard yet of it: the controller that leads has begun to a moment ago, and nodes have not dialled it.
+    /// No status has been reported yet: the leader was just elected and the nodes have not connected to it.
     Unknown,
-    /// Its engine waits (a member is unreachable and can't be removed, or the catalogue is).
+    /// I/O is suspended: an in-sync replica is unreachable and cannot be removed from the in-sync set, or the
+    /// controllers are unreachable.
     Suspended,
-    /// It can't be served; see `reason`.
+    /// The volume cannot be served; see `reason`.
     Failed,
-    /// The catalogue is older than its data, or may be: it is locked until that is settled (`storctl volume adopt`).
+    /// The catalogue is, or may be, older than the volume's data. The volume is locked until this is resolved
+    /// (`storctl volume adopt`).
     CatalogueBehind,
-    /// Its replicas are being removed.
+    /// The volume's replicas are being removed.
     Deleting,
 }
 
-/// State of a replica as a user sees it.
+/// User-visible state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplicaState {
-    /// Its files are being made.
+    /// The replica's storage is being created.
     Creating,
-    /// Has every acknowledged write.
+    /// The replica has every acknowledged write.
     InSync,
-    /// Misses writes and waits.
+    /// The replica has missed writes and is waiting for a resync.
     Stale,
-    /// Is being brought up to date.
+    /// The replica is being resynced.
     Syncing,
     /// Its node is not connected.
     Offline,
-    /// Its node reports that it can't be used.
+    /// Its node reports that the replica cannot be used.
     Failed,
-    /// Is being removed.
+    /// The replica is being removed.
     Deleting,
 }
 
-/// One copy of a volume.
+/// One replica of a volume.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Replica {
-    /// Volume it belongs to.
+    /// Volume name.
     pub volume: String,
-    /// Number within the volume, never used twice.
+    /// Replica ID within the volume. IDs are never reused.
     pub id: u32,
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// Pool.
+    /// Pool name.
     pub pool: String,
-    /// What it is doing.
+    /// State of the replica.
     pub state: ReplicaState,
-    /// Member of the in-sync set.
+    /// Whether the replica is in the in-sync set.
     pub in_sync: bool,
-    /// Why it is not in sync or failed; empty otherwise.
+    /// Why the replica is out of sync or has failed. Otherwise empty.
     pub reason: String,
-    /// Space it takes, truth of the file system.
+    /// Allocated space in bytes, as reported by the file system.
     pub allocated_bytes: u64,
-    /// How far it is in sync, 0 to 100: 100 for a member of the in-sync set; null while it is behind and no resync runs.
+    /// Resync progress, 0 to 100. It is 100 for an in-sync replica, and null for an out-of-sync replica with
+    /// no resync running.
     #[serde(default)]
     pub resync_percent: Option<f64>,
     /// Bytes the running resync still has to copy.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub resync_left_bytes: Option<u64>,
-    /// It is to go, as soon as the volume's engine can do without it.
+    /// The replica is pending removal. It is removed as soon as the volume's engine no longer needs it.
     #[serde(default)]
     pub leaving: bool,
-    /// Number of the replica whose place it takes once it is in sync.
+    /// ID of the replica that this replica replaces once it is in sync.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<u32>,
 }
 
-/// Life of a scrub.
+/// State of a scrub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ScrubState {
-    /// Copies are being compared, or will be; see `reason`.
+    /// The replicas are being compared, or the scrub is waiting; see `reason`.
     Running,
-    /// Everything was compared.
+    /// The whole volume was compared.
     Complete,
-    /// Ended because so much differed.
+    /// Aborted: too many mismatches.
     TooMuch,
-    /// Somebody ended it.
+    /// Cancelled on request.
     Cancelled,
-    /// Given up, as it did not come to its end in time.
+    /// Abandoned because it did not finish in time.
     Overdue,
 }
 
-/// The comparison of all copies of a volume that is under way, or was the last.
+/// The running or most recent scrub of a volume. A scrub compares all replicas.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Scrub {
-    /// Rises with each scrub of the volume.
+    /// Run number. Increases with each scrub of the volume.
     pub run: u64,
-    /// Where it is in its life.
+    /// State of the scrub.
     pub state: ScrubState,
-    /// Why it does not go on now; empty otherwise.
+    /// Why the scrub is not making progress. Otherwise empty.
     pub reason: String,
-    /// The cluster began it by itself.
+    /// Whether the cluster started the scrub automatically.
     pub scheduled: bool,
-    /// What differs is only told.
+    /// Whether mismatches are only reported and not repaired.
     pub check_only: bool,
-    /// Node whose copy is right where it can't be known which one is; absent: both stay as they are there.
+    /// Node whose replica is authoritative when the correct data cannot be determined. If absent, such
+    /// mismatches are not repaired.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub prefer: Option<String>,
-    /// How far it is, 0 to 100.
+    /// Progress, 0 to 100.
     pub percent: f64,
     /// Bytes compared.
     pub compared_bytes: u64,
-    /// Bytes a second it may read of each replica.
+    /// Rate limit for reads from each replica, in bytes per second.
     pub bytes_per_second: u64,
-    /// Places that differed or could not be read.
+    /// Number of mismatched or unreadable extents found.
     pub found: u32,
-    /// Of these, made equal to a copy of which it can't be known whether it is right.
+    /// Number of those extents that were resolved without quorum, from a replica that is not known to be
+    /// correct.
     pub chosen: u32,
-    /// Made equal.
+    /// Number of extents repaired.
     pub mended: u32,
-    /// Still differ.
+    /// Number of extents that still differ.
     pub remaining: u32,
-    /// When it began.
+    /// When the scrub started.
     pub begun: String,
-    /// When it ended.
+    /// When the scrub ended.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub ended: Option<String>,
-    /// When all copies were last compared to the end.
+    /// When a scrub of the volume last ran to completion.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub last_complete: Option<String>,
-    /// Places found by this and earlier ones that nobody acknowledged; a scrub that finds nothing takes them back.
+    /// Number of unacknowledged findings from this and earlier scrubs. A scrub that finds nothing resets it
+    /// to 0.
     pub unacknowledged: u64,
 }
 
-/// Begins a scrub.
+/// Request to start a scrub.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ScrubSpec {
-    /// Only tell what differs, change nothing.
+    /// Report mismatches without repairing them.
     #[serde(default)]
     pub check_only: bool,
-    /// Node whose copy is right where it can't be known which one is: where two copies differ, or three among themselves.
-    /// Absent: both stay as they are there.
+    /// Node whose replica is authoritative when there is no majority: when two replicas differ, or three all
+    /// differ from each other. If absent, such mismatches are not repaired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefer: Option<String>,
-    /// Bytes a second to read of each replica; absent: as the cluster does.
+    /// Rate limit for reads from each replica, in bytes per second. Default: the cluster's setting.
     #[serde(default)]
     pub bytes_per_second: Option<u64>,
 }
 
-/// Gives a volume one more replica. What is absent is chosen by the rules the volume was made with.
+/// Request to add a replica to a volume. Absent fields are chosen by the volume's placement rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicaSpec {
-    /// Node.
+    /// Node for the new replica.
     #[serde(default)]
     pub node: Option<String>,
-    /// Pool.
+    /// Pool for the new replica.
     #[serde(default)]
     pub pool: Option<String>,
-    /// Number of the replica whose place it takes: that one goes when this one is in sync.
+    /// ID of the replica to replace. It is removed when the new replica is in sync.
     #[serde(default)]
     pub replaces: Option<u32>,
 }
 
-/// Changes a volume: one thing of it at a time.
+/// Request to change a volume. Set only one field per request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeChange {
-    /// Bytes, not fewer than it has; rounded up to a multiple of 4096.
+    /// New size in bytes, rounded up to a multiple of 4096. A volume cannot shrink.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
-    /// I/O waits rather than go on with fewer copies in sync. Not more than are in sync now.
+    /// Minimum number of in-sync replicas; below it, I/O is suspended. Must not exceed the number of replicas
+    /// that are currently in sync.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_in_sync: Option<u8>,
     /// Sets these properties; an empty value removes one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub properties: Option<BTreeMap<String, String>>,
-    /// Replaces the limits.
+    /// Replaces the I/O rate limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<Limits>,
-    /// Class that it follows from now on, and nothing else that it was made with: replicas that do not fit are replaced, one is
-    /// added or taken away where the class wants another number.
+    /// New class. It replaces all placement rules that the volume was created with. Replicas that do not
+    /// match the class are replaced, and replicas are added or removed to reach its replica count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<String>,
 }
 
-/// The most that an engine does for clients of a volume in a second. What is absent or 0 has no limit.
+/// Rate limits for the client I/O of a volume. An absent field or 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Limits {
-    /// Requests that read or write.
+    /// Maximum read and write requests per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iops: Option<u64>,
-    /// Bytes read and written.
+    /// Maximum bytes read and written per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
 }
 
-/// Asks for a volume on a node.
+/// Request to attach a volume to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AttachmentSpec {
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// `ublk`, `nbd`, `fuse`, `socket`; absent: the class's, else the best the node has.
+    /// `ublk`, `nbd`, `fuse` or `socket`. Default: the transport of the class, or else the best one available
+    /// on the node.
     #[serde(default)]
     pub transport: Option<String>,
-    /// Refuse writes.
+    /// Attach read-only: writes are rejected.
     #[serde(default)]
     pub read_only: bool,
-    /// Take it from the node that has it; its engine is fenced.
+    /// Take the volume over from the node where it is attached. That node's engine is fenced.
     #[serde(default)]
     pub force: bool,
-    /// Others may have it at the same time: nodes that say so too.
+    /// Allow concurrent attachments on other nodes that also set `shared`.
     #[serde(default)]
     pub shared: bool,
-    /// Whoever uses it there makes a file system if nobody has used the volume yet, and says so to the node's satellite before
-    /// anything else is written. For programs such as the Kubernetes driver.
+    /// The client creates a file system if the volume is still unformatted, and notifies the node's satellite
+    /// before it writes anything else. Intended for programs such as the CSI driver.
     #[serde(default)]
     pub formats: bool,
-    /// Refused if the node would have more volumes than this; absent: it may have any number.
+    /// Reject the request if the node would have more than this number of attached volumes. Default: no
+    /// limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub most_volumes: Option<u32>,
 }
@@ -272,10 +282,10 @@ pub struct AttachmentSpec {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum AttachmentRole {
-    /// By its own engine, which writes to them.
+    /// Primary: the attachment's own engine writes to the replicas.
     #[default]
     Serving,
-    /// Through the engine of the serving one.
+    /// Secondary: I/O is forwarded to the engine of the serving attachment.
     Forwarding,
 }
 
@@ -285,211 +295,211 @@ pub enum AttachmentRole {
 pub enum AttachmentState {
     /// The engine is being started.
     Attaching,
-    /// Serves.
+    /// The engine is serving I/O.
     Attached,
-    /// I/O waits.
+    /// I/O is suspended.
     Suspended,
-    /// Cannot serve.
+    /// The engine cannot serve I/O.
     Failed,
     /// The engine is being stopped.
     Detaching,
-    /// Its node is not connected: what it does is not known.
+    /// The node is not connected, so the state is unknown.
     Unknown,
 }
 
-/// The right of one node to use a volume, and how.
+/// The attachment of a volume to one node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Attachment {
-    /// Volume.
+    /// Volume name.
     pub volume: String,
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// How the device reaches the kernel.
+    /// Transport that exposes the volume on the node.
     pub transport: String,
-    /// Refuses writes.
+    /// Whether writes are rejected.
     pub read_only: bool,
-    /// Others may have the volume at the same time.
+    /// Whether other nodes may attach the volume at the same time.
     #[serde(default)]
     pub shared: bool,
-    /// Whether its engine writes to the replicas.
+    /// Whether the attachment's engine writes to the replicas or forwards its I/O.
     #[serde(default)]
     pub role: AttachmentRole,
     /// Device path on the node; empty for `socket`.
     pub device: String,
-    /// For NBD clients on the node; empty for other transports.
+    /// URI for NBD clients on the node. Empty for other transports.
     pub nbd_uri: String,
     /// Epoch of the engine that serves it.
     pub epoch: u64,
-    /// What it is doing.
+    /// State of the attachment.
     pub state: AttachmentState,
-    /// Why it is not attached; empty otherwise.
+    /// Why the state is not `attached`. Otherwise empty.
     pub reason: String,
-    /// Since the engine began.
+    /// I/O counters since the engine started.
     pub counters: Counters,
 }
 
-/// What an engine has done since it began.
+/// I/O counters of an engine since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Counters {
-    /// Requests.
+    /// Number of read requests.
     pub reads: u64,
-    /// Bytes.
+    /// Bytes read.
     pub read_bytes: u64,
-    /// Requests.
+    /// Number of write requests.
     pub writes: u64,
-    /// Bytes.
+    /// Bytes written.
     pub written_bytes: u64,
-    /// Requests.
+    /// Number of flush requests.
     pub flushes: u64,
     /// Bytes copied to replicas that had missed writes.
     pub resynced_bytes: u64,
-    /// Bytes copied to make members equal after an unclean end.
+    /// Bytes copied to make the in-sync replicas consistent after an unclean shutdown.
     pub repaired_bytes: u64,
-    /// Snapshots made.
+    /// Number of snapshots created.
     #[serde(default)]
     pub snapshots: u64,
-    /// How long writes were held for the last one, made or not: microseconds.
+    /// How long writes were paused for the last snapshot attempt, successful or not, in microseconds.
     #[serde(default)]
     pub held_last_us: u64,
-    /// The longest of these times.
+    /// The longest write pause for a snapshot, in microseconds.
     #[serde(default)]
     pub held_longest_us: u64,
-    /// All but one in a hundred of the last 128 of these times were no longer than that.
+    /// 99th percentile of the last 128 write pauses, in microseconds.
     #[serde(default)]
     pub held_p99_us: u64,
 }
 
-/// A block device kept as replicas.
+/// A replicated block device.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Volume {
-    /// Name.
+    /// Volume name.
     pub name: String,
-    /// Identity.
+    /// Unique ID of the volume.
     pub id: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size_bytes: u64,
-    /// Bytes it will have, while it grows.
+    /// Target size in bytes while a resize is pending.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub growing_to_bytes: Option<u64>,
-    /// Class it was made from.
+    /// Class from which the volume was created.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub class: Option<String>,
-    /// Whose it is; absent: the cluster's own.
+    /// The tenant that owns the volume. Absent if it belongs to no tenant.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tenant: Option<String>,
-    /// What is said of it for people: the claim it is to Kubernetes.
+    /// Descriptive properties, such as the volume's Kubernetes claim.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub properties: BTreeMap<String, String>,
-    /// What its engine does for clients.
+    /// I/O rate limits.
     #[serde(default)]
     pub limits: Limits,
-    /// Nobody has used it yet, but for making a file system.
+    /// The volume has not been used yet, except to create a file system.
     #[serde(default)]
     pub blank: bool,
-    /// Life and health.
+    /// Lifecycle state and health.
     pub state: VolumeState,
-    /// Why it is not healthy; empty otherwise.
+    /// Why the volume is not healthy. Otherwise empty.
     pub reason: String,
-    /// Epoch of the last engine.
+    /// Epoch of the most recent engine.
     pub epoch: u64,
-    /// Number of changes of the in-sync set.
+    /// Membership version: the number of changes to the in-sync set.
     pub config: u64,
-    /// Least in-sync replicas.
+    /// Minimum number of in-sync replicas.
     pub min_in_sync: u8,
-    /// Its copies.
+    /// The volume's replicas.
     pub replicas: Vec<Replica>,
-    /// Where it is used.
+    /// The volume's attachments.
     pub attachments: Vec<Attachment>,
-    /// The comparison of all its copies that is under way, or was the last.
+    /// The running or most recent scrub.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub scrub: Option<Scrub>,
-    /// When it was made.
+    /// Creation time.
     pub created: String,
     /// Catalogue revision of its last change.
     pub revision: u64,
 }
 
-/// Adopts a volume from its replicas, after the catalogue was restored from an old backup.
+/// Request to adopt a volume from its replicas, after the catalogue was restored from an old backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeAdoption {
-    /// Identity of a volume that the catalogue does not know; it gets the name in the path. Absent: the volume of
-    /// that name.
+    /// ID of a volume that is not in the catalogue. The volume gets the name in the request path. If absent,
+    /// the existing volume with that name is adopted.
     #[serde(default)]
     pub id: Option<String>,
-    /// Also when not everything was heard that could hold later data.
+    /// Adopt even if some replicas that may hold newer data have not been reported.
     #[serde(default)]
     pub force: bool,
-    /// Whose a volume is that the catalogue does not know; absent: the cluster's own.
+    /// Tenant for a volume that is not in the catalogue. Default: no tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
-/// One node's fate in a placement.
+/// The placement decision for one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlacementVerdict {
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// Pool considered there; empty when the node has none.
+    /// The pool considered on the node. Empty if the node has none.
     pub pool: String,
-    /// Gets a replica.
+    /// Whether the node receives a replica.
     pub chosen: bool,
-    /// The first rule that ruled it out, in words; empty when chosen.
+    /// Description of the first rule that excluded the node. Empty if the node was chosen.
     pub reason: String,
 }
 
-/// What a create would do (`?dry_run=true`).
+/// The result of a dry run (`?dry_run=true`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Plan {
-    /// What would happen, a line each.
+    /// The steps that the request would perform, one line each.
     pub steps: Vec<String>,
-    /// Every node and why it was or wasn't taken; empty for plans that place nothing.
+    /// The placement decision for every node. Empty if the request places no replicas.
     pub placement: Vec<PlacementVerdict>,
 }
 
-/// What became of a volume that was deleted by force.
+/// The result of a forced volume deletion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Deletion {
-    /// The volume; its name is free again.
+    /// Volume name. It can now be reused.
     pub name: String,
-    /// Its id.
+    /// ID of the deleted volume.
     pub id: String,
-    /// What its nodes still have of it, all of it: those that are connected remove it in a moment.
+    /// All replicas that await removal. Online nodes remove theirs shortly.
     pub left_behind: Vec<Tombstone>,
 }
 
-/// Whether a node can remove what is left of a deleted volume.
+/// Progress of the removal of a deleted volume's replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum TombstoneState {
-    /// It is about to.
+    /// The node is about to remove the replica.
     Removing,
-    /// It is not connected, and does when it is back.
+    /// The node is offline. It removes the replica when it reconnects.
     Offline,
-    /// It reports that it can't.
+    /// The node reports that it cannot remove the replica.
     Failed,
 }
 
 /// A replica of a deleted volume, which its node has not removed yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Tombstone {
-    /// Name the volume had.
+    /// Name of the deleted volume.
     pub volume: String,
-    /// Id it had.
+    /// ID of the deleted volume.
     pub volume_id: String,
-    /// Number of the replica.
+    /// Replica ID.
     pub replica: u32,
-    /// Node.
+    /// Node name.
     pub node: String,
-    /// Pool.
+    /// Pool name.
     pub pool: String,
-    /// Size the volume had.
+    /// Size of the deleted volume in bytes.
     pub size_bytes: u64,
-    /// Space it takes there as last reported; null when that was not heard. Never more than the size.
+    /// Allocated space in bytes as last reported, or null if it was never reported. Never exceeds the size.
     pub allocated_bytes: Option<u64>,
-    /// What the node is doing about it.
+    /// Progress of the removal.
     pub state: TombstoneState,
-    /// Why it is still there; empty while it is being removed.
+    /// Why the replica has not been removed. Empty while it is being removed.
     pub reason: String,
     /// When the volume was deleted.
     pub deleted: String,

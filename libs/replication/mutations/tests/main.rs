@@ -1,21 +1,21 @@
-//! Shows that the tests of `stor-replication` notice what they are there for: each deliberate defect of
-//! `stor_replication::mutations` is switched on and must be caught, by a test of a rule, by the simulation, or by
-//! both. What catches what is the table in `docs/replication.md`.
+//! Mutation tests for `stor-replication`. Each mutation of `stor_replication::mutations` is enabled in turn
+//! and must be detected by a rule test, by the simulation, or by both. The table in `docs/replication.md`
+//! lists what detects each mutation.
 //!
 //! ```text
 //! cargo nextest run -p stor-replication-mutations -E 'test(/^table::/)'    # by the table, quickly
 //! cargo test --release -p stor-replication-mutations -- --ignored make_the_table
 //! ```
 //!
-//! The rule tests and the simulation are compiled in, and are run anew in processes of their own with
-//! `STOR_DEFECT=Name`; a stack that overflows or an endless loop is a defect noticed, too.
+//! The rule tests and the simulation are compiled into this binary. The tests run in child processes with
+//! `STOR_MUTATION=Name`, so a stack overflow or an endless loop also counts as a detected mutation.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
     clippy::print_stdout,
-    reason = "a test"
+    reason = "test code"
 )]
 
 // The shared test sources use the library under this name.
@@ -28,5 +28,5 @@ mod invariants;
 #[path = "../../tests/simulation/mod.rs"]
 mod simulation;
 
-mod hunt;
+mod search;
 mod table;

@@ -1,4 +1,4 @@
-//! The table of what catches what, in the document: read, written, and held to what it says.
+//! The mutation table in `docs/replication.md`: reads it, writes it, and checks that its rows are true.
 
 use std::fmt::Write as _;
 use std::io::{Read as _, Seek as _};
@@ -6,20 +6,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use stor_replication::mutations::Defect;
+use stor_replication::mutations::Mutation;
 
-/// Whatever the tests do, they use up their processor time by then.
-const GIVEN_UP: Duration = Duration::from_mins(20);
+/// Wall-clock limit for a child process. A test that loops reaches its CPU time limit earlier.
+const TEST_PROCESS_TIMEOUT: Duration = Duration::from_mins(20);
 
 const BEGIN: &str = "<!-- mutations: begin -->";
 const END: &str = "<!-- mutations: end -->";
 
-/// What caught a defect.
+/// The tests and the seed that detected a mutation.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Caught {
-    /// Tests that fail with it.
+pub(crate) struct Detection {
+    /// The tests that fail with the mutation enabled.
     pub(crate) tests: Vec<String>,
-    /// The first seed that goes wrong with it, and how.
+    /// The first seed that fails with the mutation enabled, and the failure message.
     pub(crate) seed: Option<(u64, String)>,
 }
 
@@ -27,11 +27,13 @@ pub(crate) fn document() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../docs/replication.md")
 }
 
-/// The rows of the table as they stand: cells between the bars.
+/// Parses the current rows of the table into cells.
 fn rows() -> Vec<Vec<String>> {
     let text = std::fs::read_to_string(document()).unwrap();
-    let (_, rest) = text.split_once(BEGIN).expect("the table's begin");
-    let (table, _) = rest.split_once(END).expect("the table's end");
+    let (_, rest) = text
+        .split_once(BEGIN)
+        .expect("start marker of the mutation table");
+    let (table, _) = rest.split_once(END).expect("end marker of the mutation table");
     table
         .lines()
         .filter(|line| line.starts_with("| ") && line.contains('`'))
@@ -44,23 +46,25 @@ fn rows() -> Vec<Vec<String>> {
         .collect()
 }
 
-/// Writes the table: anew what was looked for, as it stands the rest.
-pub(crate) fn write(found: &[(Defect, Caught)]) {
+/// Rewrites the table. Replaces the rows of the mutations in `found` and keeps the other rows.
+pub(crate) fn write(found: &[(Mutation, Detection)]) {
     let text = std::fs::read_to_string(document()).unwrap();
-    let (head, rest) = text.split_once(BEGIN).expect("the table's begin");
-    let (before, tail) = rest.split_once(END).expect("the table's end");
+    let (head, rest) = text
+        .split_once(BEGIN)
+        .expect("start marker of the mutation table");
+    let (before, tail) = rest.split_once(END).expect("end marker of the mutation table");
     let mut table = String::from("\n\n| rule | defect | tests that fail | simulation |\n|---|---|---|---|\n");
-    for defect in Defect::ALL {
-        let stands = || {
+    for mutation in Mutation::ALL {
+        let existing_row = || {
             before
                 .lines()
-                .find(|line| line.contains(&format!("| `{}`:", defect.name())))
+                .find(|line| line.contains(&format!("| `{}`:", mutation.name())))
         };
         let line = found
             .iter()
-            .find(|(of, _)| of == defect)
-            .map(|(_, caught)| row(*defect, caught))
-            .or_else(|| stands().map(str::to_owned));
+            .find(|(of, _)| of == mutation)
+            .map(|(_, detection)| row(*mutation, detection))
+            .or_else(|| existing_row().map(str::to_owned));
         if let Some(line) = line {
             table.push_str(&line);
             table.push('\n');
@@ -69,23 +73,24 @@ pub(crate) fn write(found: &[(Defect, Caught)]) {
     std::fs::write(document(), format!("{head}{BEGIN}{table}\n{END}{tail}")).unwrap();
 }
 
-fn row(defect: Defect, caught: &Caught) -> String {
-    let shown = caught.tests.iter().take(2).map(|test| format!("`{test}`"));
-    let mut tests = shown.collect::<Vec<_>>().join(", ");
-    if caught.tests.len() > 2 {
-        write!(tests, " and {} more", caught.tests.len() - 2).unwrap();
+fn row(mutation: Mutation, detection: &Detection) -> String {
+    let listed = detection.tests.iter().take(2).map(|test| format!("`{test}`"));
+    let mut tests = listed.collect::<Vec<_>>().join(", ");
+    if detection.tests.len() > 2 {
+        write!(tests, " and {} more", detection.tests.len() - 2).unwrap();
     }
-    let seed = caught.seed.as_ref().map_or("-".into(), |(seed, wrong)| {
-        format!("seed {seed}: {}", brief(wrong))
+    let seed = detection.seed.as_ref().map_or("-".into(), |(seed, failure)| {
+        format!("seed {seed}: {}", summarize(failure))
     });
     let tests = if tests.is_empty() { "-".into() } else { tests };
-    let (rule, name, what) = (defect.rule(), defect.name(), defect.what());
-    format!("| {rule} | `{name}`: {what} | {tests} | {seed} |")
+    let (rule, name, description) = (mutation.rule(), mutation.name(), mutation.what());
+    format!("| {rule} | `{name}`: {description} | {tests} | {seed} |")
 }
 
-/// What went wrong, in few words: numbers differ from run to run.
-fn brief(wrong: &str) -> String {
-    let text = wrong.replace(['|', '\n', '`'], " ");
+/// Shortens a failure message for the table. The details are cut off because their numbers differ between
+/// runs.
+fn summarize(failure: &str) -> String {
+    let text = failure.replace(['|', '\n', '`'], " ");
     let end = [": long gone", "; known", ": Value", "; row"]
         .iter()
         .filter_map(|end| text.find(end))
@@ -94,38 +99,38 @@ fn brief(wrong: &str) -> String {
     text.trim().to_owned()
 }
 
-/// Runs tests of this program with a defect on; the names of those that fail.
-pub(crate) fn failing(defect: Defect, filters: &[&str]) -> Vec<String> {
-    run_tests(Some(defect), filters).failed
+/// Runs tests of this binary with a mutation enabled and returns the names of those that fail.
+pub(crate) fn failing(mutation: Mutation, filters: &[&str]) -> Vec<String> {
+    run_tests(Some(mutation), filters).failed
 }
 
-/// What became of tests.
-struct Ended {
+/// The names of the passed and failed tests of one run.
+struct TestResults {
     passed: Vec<String>,
     failed: Vec<String>,
 }
 
-#[expect(clippy::disallowed_methods, reason = "waits for a process")]
-fn run_tests(defect: Option<Defect>, filters: &[&str]) -> Ended {
-    let name = defect.map_or("none", Defect::name);
+#[expect(clippy::disallowed_methods, reason = "waits for a child process")]
+fn run_tests(mutation: Option<Mutation>, filters: &[&str]) -> TestResults {
+    let name = mutation.map_or("none", Mutation::name);
     let mut out = tempfile::tempfile().unwrap();
-    // What never ends uses up its processor time; a slow machine does not end it.
+    // Limit CPU time, so that an endless loop is killed but a test on a slow machine is not.
     let mut process = Command::new("sh")
         .args(["-c", "ulimit -t 60 && exec \"$0\" \"$@\""])
         .arg(std::env::current_exe().unwrap())
-        .env("STOR_DEFECT", name)
+        .env("STOR_MUTATION", name)
         .args(["--test-threads=1", "--skip=rules::", "--skip=random::"])
         .args(filters)
         .stdout(out.try_clone().unwrap())
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     let status = loop {
         match process.try_wait().unwrap() {
-            None if begun.elapsed() > GIVEN_UP => {
+            None if started.elapsed() > TEST_PROCESS_TIMEOUT => {
                 process.kill().unwrap();
-                panic!("{name} with {filters:?} waits for something");
+                panic!("mutation {name} with filters {filters:?} timed out");
             }
             None => std::thread::sleep(Duration::from_millis(5)),
             Some(status) => break status,
@@ -134,12 +139,12 @@ fn run_tests(defect: Option<Defect>, filters: &[&str]) -> Ended {
     let mut text = String::new();
     out.rewind().unwrap();
     out.read_to_string(&mut text).unwrap();
-    let ended = |how: &str| {
-        let of = |line: &str| Some(line.strip_prefix("test ")?.strip_suffix(how)?.to_owned());
+    let with_result = |suffix: &str| {
+        let of = |line: &str| Some(line.strip_prefix("test ")?.strip_suffix(suffix)?.to_owned());
         text.lines().filter_map(of).collect::<Vec<String>>()
     };
-    let (passed, mut failed) = (ended(" ... ok"), ended(" ... FAILED"));
-    // A test that takes the process with it, or is not over in time, is named without a verdict.
+    let (passed, mut failed) = (with_result(" ... ok"), with_result(" ... FAILED"));
+    // A test that crashes the process or reaches the CPU limit is printed last, without a result.
     if !status.success() && failed.is_empty() {
         failed.extend(
             text.lines()
@@ -147,36 +152,39 @@ fn run_tests(defect: Option<Defect>, filters: &[&str]) -> Ended {
                 .and_then(|line| Some(line.strip_prefix("test ")?.split(' ').next()?.to_owned())),
         );
     }
-    Ended { passed, failed }
+    TestResults { passed, failed }
 }
 
-/// The tests a row names.
+/// Extracts the test names from a table cell.
 fn tests_of(cell: &str) -> Vec<&str> {
     cell.split('`').skip(1).step_by(2).collect()
 }
 
 #[test]
-fn each_defect_has_a_line_and_each_line_a_defect() {
+fn table_has_exactly_one_row_per_mutation() {
     let named: Vec<String> = rows()
         .iter()
         .map(|row| row[1].split('`').nth(1).unwrap_or_default().to_owned())
         .collect();
-    let all: Vec<String> = Defect::ALL
+    let all: Vec<String> = Mutation::ALL
         .iter()
-        .map(|defect| defect.name().to_owned())
+        .map(|mutation| mutation.name().to_owned())
         .collect();
-    assert_eq!(named, all, "make the table anew");
-    for (row, defect) in rows().iter().zip(Defect::ALL) {
-        assert_eq!(row[0], defect.rule());
+    assert_eq!(
+        named, all,
+        "the mutation table is outdated; regenerate it with make_the_table"
+    );
+    for (row, mutation) in rows().iter().zip(Mutation::ALL) {
+        assert_eq!(row[0], mutation.rule());
         assert!(
-            row[1].ends_with(defect.what()),
-            "{}: make the table anew",
-            defect.name()
+            row[1].ends_with(mutation.what()),
+            "{}: the description is outdated; regenerate the table with make_the_table",
+            mutation.name()
         );
     }
 }
 
-/// All that is written in Rust below a folder.
+/// Concatenates all Rust source files below `folder`.
 fn sources(folder: &Path) -> String {
     let mut text = String::new();
     for entry in std::fs::read_dir(folder).unwrap() {
@@ -191,80 +199,81 @@ fn sources(folder: &Path) -> String {
 }
 
 #[test]
-fn each_rule_has_a_defect() {
+fn each_rule_has_a_mutation() {
     let text = std::fs::read_to_string(document()).unwrap();
     let headings = text.lines().filter_map(|line| line.strip_prefix("### "));
     let ids = headings.filter_map(|heading| Some(heading.split_once(". ")?.0));
-    // Of rules that other crates keep: their defects, each of which one of their tests switches on.
-    let (_, elsewhere) = text.split_once(END).expect("the table's end");
+    // Mutations of rules that other crates implement are listed after the table. A test in that crate must
+    // enable each of them.
+    let (_, after_table) = text.split_once(END).expect("end marker of the mutation table");
     let root = document().with_file_name("..");
     let tests: String = ["satellite", "controller", "tests"]
         .map(|part| sources(&root.join(part)))
         .concat();
-    let has_one = |id: &str| {
-        let begins = format!("| {id} `");
-        let mut lines = elsewhere
+    let has_external_mutation = |id: &str| {
+        let prefix = format!("| {id} `");
+        let mut lines = after_table
             .lines()
-            .filter(|line| line.starts_with(&begins))
+            .filter(|line| line.starts_with(&prefix))
             .peekable();
         let exists = |line: &str| {
             let mut named = line.split('`').skip(1).step_by(2);
-            let (Some(defect), Some(test)) = (named.next(), named.next()) else {
+            let (Some(mutation), Some(test)) = (named.next(), named.next()) else {
                 return false;
             };
-            tests.contains(&format!("Defect::{defect}.fails({test})"))
+            tests.contains(&format!("Mutation::{mutation}.fails({test})"))
         };
         lines.peek().is_some() && lines.all(exists)
     };
     let (mut rules, mut without) = (0, Vec::new());
     for id in ids {
         rules += 1;
-        if !has_one(id) && Defect::ALL.iter().all(|defect| defect.rule() != id) {
+        if !has_external_mutation(id) && Mutation::ALL.iter().all(|mutation| mutation.rule() != id) {
             without.push(id);
         }
     }
-    assert!(rules > 20, "{rules} rules in the document");
-    assert!(without.is_empty(), "no defect breaks {without:?}");
+    assert!(rules > 20, "only {rules} rules found in the document");
+    assert!(without.is_empty(), "rules without a mutation: {without:?}");
 }
 
-/// Otherwise whatever goes wrong in a process of its own would catch every defect.
+/// Control test: a test that always failed in a child process would appear to detect every mutation.
 #[test]
-fn without_a_defect_what_the_lines_name_passes() {
+fn listed_tests_pass_without_a_mutation() {
     let rows = rows();
     let mut named: Vec<&str> = rows.iter().flat_map(|row| tests_of(&row[2])).collect();
     named.sort_unstable();
     named.dedup();
-    let mut ended = run_tests(None, &[&["--exact"], named.as_slice()].concat());
-    ended.passed.sort_unstable();
+    let mut results = run_tests(None, &[&["--exact"], named.as_slice()].concat());
+    results.passed.sort_unstable();
     assert_eq!(
-        (ended.passed, ended.failed),
+        (results.passed, results.failed),
         (named.into_iter().map(str::to_owned).collect(), vec![])
     );
 }
 
 #[test]
-fn each_defect_is_caught_by_what_its_line_names() {
+fn each_mutation_is_detected_by_its_listed_test_or_seed() {
     let mut missed = Vec::new();
     for row in rows() {
         let name = row[1].split('`').nth(1).unwrap_or_default().to_owned();
-        let defect = Defect::named(&name).unwrap_or_else(|| panic!("{name} is no defect"));
+        let mutation = Mutation::named(&name).unwrap_or_else(|| panic!("unknown mutation {name}"));
         let tests = tests_of(&row[2]);
         let by_test = tests
             .first()
-            .is_some_and(|test| !failing(defect, &["--exact", test]).is_empty());
-        if !by_test && !by_simulation(defect, &row[3]) {
+            .is_some_and(|test| !failing(mutation, &["--exact", test]).is_empty());
+        if !by_test && !by_simulation(mutation, &row[3]) {
             missed.push(format!("{name}: neither {tests:?} nor the simulation fails"));
         }
     }
     assert!(missed.is_empty(), "{missed:#?}");
 }
 
-/// The seed a line names is the first to be tried. A change of the code changes what it does: then one of
-/// the next few hundred has to catch it.
-fn by_simulation(defect: Defect, cell: &str) -> bool {
+/// Returns whether the simulation detects the mutation. Tries the seed from the table first. A code change
+/// can alter the run of that seed, so a few hundred more seeds are tried after it.
+fn by_simulation(mutation: Mutation, cell: &str) -> bool {
     let seed = cell
         .strip_prefix("seed ")
         .and_then(|rest| rest.split(':').next()?.parse::<u64>().ok());
     let Some(seed) = seed else { return false };
-    super::hunt::first_wrong(defect, std::iter::once(seed).chain(1..400)).is_some()
+    super::search::first_failing_seed(mutation, std::iter::once(seed).chain(1..400)).is_some()
 }

@@ -1,11 +1,12 @@
-//! Connections: made, watched and made again; what a promise is worth is looked at before it is used.
+//! Replica connections: connects, detects timeouts, reconnects, and validates a replica's promise before
+//! using it.
 
 use std::time::Duration;
 
 use super::message::{Message, Purpose};
 use super::peer::{Link, Peer};
-use super::resync::full_source::Space;
-use super::{Command, Engine, FailReason, IDLE_TICK, LinkId, REQUEST_DEADLINE, SILENCE};
+use super::resync::full_source::NoSpaceRetry;
+use super::{Command, Engine, FailReason, IDLE_TICK, KEEPALIVE_TIMEOUT, LinkId, REQUEST_DEADLINE};
 use crate::bitmap::Bitmap;
 use crate::ids::{Loss, OpId, ReplicaId};
 use crate::time::Time;
@@ -13,46 +14,50 @@ use crate::volume_row::EjectReason;
 use crate::wire::payloads::Info;
 use crate::wire::{Kind, flags};
 
-pub(super) const RECONNECT_FIRST: Duration = Duration::from_millis(50);
-pub(super) const RECONNECT_LAST: Duration = Duration::from_secs(1);
-/// How often a replica that was too small is asked what it has by now.
-const GROWN_AGAIN: Duration = Duration::from_secs(2);
+pub(super) const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
+pub(super) const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// Interval at which a replica that is smaller than the volume is reopened to learn its current size.
+const SIZE_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl<P: Clone> Engine<P> {
-    /// Connects what is down, drops what is silent or too slow, asks the idle for a sign of life.
-    pub(super) fn tend_links(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    /// Reconnects closed links, drops unresponsive or slow ones, and sends keepalives on idle ones.
+    pub(super) fn poll_links(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let replicas: Vec<ReplicaId> = self.peers.keys().copied().collect();
-        let undecided = self.proposal.as_ref().and_then(|proposal| proposal.adding);
-        let undecided = undecided.filter(|replica| !self.is_member(*replica));
+        let being_added = self.proposal.as_ref().and_then(|proposal| proposal.adding);
+        let being_added = being_added.filter(|replica| !self.is_in_sync(*replica));
         for replica in replicas {
-            let grows = self.is_to_grow(replica);
+            let undersized = self.is_undersized(replica);
             let Some(peer) = self.peers.get_mut(&replica) else {
                 continue;
             };
             match peer.link {
-                // Whether it is a member is being decided: it comes back as what it will be (R3).
-                Link::Down { .. } if undecided == Some(replica) => {}
+                // The replica's addition is pending. Reconnect only when it is known whether it is in sync
+                // (R3).
+                Link::Down { .. } if being_added == Some(replica) => {}
                 Link::Down { since, retry_at } if retry_at <= now => {
                     let link = LinkId(self.next_link);
                     self.next_link += 1;
                     peer.link = Link::Connecting { link, since };
-                    peer.heard = now;
+                    peer.last_response = now;
                     out.push(Command::Connect { replica, link });
                 }
-                Link::Connecting { link, .. } if now.since(peer.heard) >= SILENCE => {
+                Link::Connecting { link, .. } if now.since(peer.last_response) >= KEEPALIVE_TIMEOUT => {
                     out.push(Command::Disconnect { replica, link });
                     self.link_down(now, replica, out);
                 }
                 Link::Opening {
-                    link, made, alive, ..
+                    link,
+                    connected_at,
+                    alive,
+                    ..
                 } => {
-                    let late = now.since(made) > REQUEST_DEADLINE;
-                    let silent = peer.silent_at();
+                    let late = now.since(connected_at) > REQUEST_DEADLINE;
+                    let silent = peer.keepalive_deadline();
                     if late || silent.is_some_and(|at| at <= now) {
                         out.push(Command::Disconnect { replica, link });
                         self.link_down(now, replica, out);
-                    } else if silent.is_none() && (!alive || now.since(peer.heard) >= IDLE_TICK) {
-                        self.send(now, replica, Message::plain(Kind::Ping), Purpose::Knock, out);
+                    } else if silent.is_none() && (!alive || now.since(peer.last_response) >= IDLE_TICK) {
+                        self.send(now, replica, Message::plain(Kind::Ping), Purpose::Keepalive, out);
                     }
                 }
                 Link::Down { .. } | Link::Connecting { .. } => {}
@@ -61,31 +66,32 @@ impl<P: Clone> Engine<P> {
                         .sent
                         .values()
                         .any(|sent| now.since(sent.at) > REQUEST_DEADLINE);
-                    let silent = peer.silent_at();
+                    let silent = peer.keepalive_deadline();
                     if late || silent.is_some_and(|at| at <= now) {
                         peer.fault = late.then_some(EjectReason::TimedOut).or(peer.fault);
-                        peer.timed_out |= peer.sent.values().any(|sent| sent.purpose.lasts());
+                        peer.timed_out |= peer.sent.values().any(|sent| sent.purpose.survives_reconnect());
                         out.push(Command::Disconnect { replica, link });
                         self.link_down(now, replica, out);
-                    } else if grows && peer.sync_at <= now {
-                        peer.sync_at = now + GROWN_AGAIN;
+                    } else if undersized && peer.resync_at <= now {
+                        peer.resync_at = now + SIZE_RECHECK_INTERVAL;
                         out.push(Command::Disconnect { replica, link });
                         self.link_down(now, replica, out);
-                    } else if silent.is_none() && now.since(peer.heard) >= IDLE_TICK {
+                    } else if silent.is_none() && now.since(peer.last_response) >= IDLE_TICK {
                         self.ping(now, replica, out);
                     }
-                    self.retry_refused_writes(now, replica, out);
+                    self.retry_rejected_writes(now, replica, out);
                 }
             }
         }
     }
 
-    /// It is no member and was smaller than the volume when it was opened, which is when it says what it has: it has to be asked anew.
+    /// Returns whether `replica` is out of sync and was smaller than the volume when it was opened. A replica
+    /// reports its size only on open, so it has to be reopened.
     //= docs/replication.md#G3
-    fn is_to_grow(&self, replica: ReplicaId) -> bool {
+    fn is_undersized(&self, replica: ReplicaId) -> bool {
         let info = self.peers.get(&replica).and_then(|peer| peer.info.as_ref());
         let small = info.is_some_and(|info| info.lineage == self.row.lineage && info.size < self.row.size);
-        small && !self.is_member(replica) && !defect!(TooSmallJoins)
+        small && !self.is_in_sync(replica) && !mutation!(TooSmallJoins)
     }
 
     pub(super) fn connected(
@@ -95,7 +101,7 @@ impl<P: Clone> Engine<P> {
         link: LinkId,
         out: &mut Vec<Command<P>>,
     ) {
-        let member = self.is_member(replica);
+        let member = self.is_in_sync(replica);
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
@@ -110,11 +116,11 @@ impl<P: Clone> Engine<P> {
             peer.link = Link::Opening {
                 link,
                 since,
-                made: now,
+                connected_at: now,
                 alive: false,
             };
-            peer.heard = now;
-            let flags = if member { flags::MEMBER } else { 0 };
+            peer.last_response = now;
+            let flags = if member { flags::IN_SYNC } else { 0 };
             self.send(
                 now,
                 replica,
@@ -128,72 +134,81 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// A replica promised. Its identity is compared before anything is sent to it.
+    /// Handles a replica's promise. Validates its state and cache identity before anything else is sent to
+    /// it.
     pub(super) fn opened(&mut self, now: Time, replica: ReplicaId, info: &[u8], out: &mut Vec<Command<P>>) {
         let Some(mut info) = Info::decode(info) else {
-            return self.give_up_on(now, replica, EjectReason::Disagrees, out);
+            return self.disconnect_faulty(now, replica, EjectReason::Disagrees, out);
         };
-        if info.stored.config > self.row.view.config && !defect!(CatalogueTrusted) {
+        if info.stored.config > self.row.view.config && !mutation!(CatalogueTrusted) {
             return self.fail(FailReason::CatalogueBehind, out);
         }
-        let member = self.is_member(replica);
-        if member && !self.vouches(replica, &info) && !defect!(MemberUnasked) {
-            return self.give_up_on(now, replica, EjectReason::Disagrees, out);
+        let member = self.is_in_sync(replica);
+        if member && !self.matches_catalogue(replica, &info) && !mutation!(MemberUnasked) {
+            return self.disconnect_faulty(now, replica, EjectReason::Disagrees, out);
         }
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
         let changed = peer.cache.is_some_and(|known| known != info.cache);
-        let cache_lost = member && changed && peer.has_unflushed() && !defect!(CacheNotCompared);
+        let cache_lost = member && changed && peer.has_unflushed() && !mutation!(CacheNotCompared);
         if cache_lost {
             peer.info = Some(info.clone());
-            peer.lost = true;
+            peer.lost_writes = true;
         }
         //= docs/replication.md#R9
         if cache_lost
-            && (self.may_lose(now, replica) || !self.members().any(|(_, other)| self.honours(other)))
+            && (self.can_remove(now, replica)
+                || !self
+                    .in_sync_peers()
+                    .any(|(_, other)| self.has_acked_writes(other)))
         {
-            return self.give_up_on(now, replica, EjectReason::CacheLost, out);
+            return self.disconnect_faulty(now, replica, EjectReason::CacheLost, out);
         }
         if cache_lost {
-            self.doubt(now, replica, out);
+            self.on_cache_lost(now, replica, out);
         }
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
         let Some(link) = peer.link_id() else { return };
-        peer.keep_stall(now);
+        peer.update_stall(now);
         peer.cache = Some(info.cache);
         peer.link = Link::Open { link };
-        peer.retry = RECONNECT_FIRST;
+        peer.retry = MIN_RECONNECT_DELAY;
         peer.fault = None;
-        peer.barred = None;
+        peer.token_rejection = None;
         let dirty = info.dirty;
-        // The word that it is right may have been lost with the last connection; it holds as long as its cache.
-        if !changed && peer.is_right() {
+        // The message that cleared the lost-write marker may have been lost with the previous connection. The
+        // replica stays authoritative as long as its cache identity is unchanged.
+        if !changed && peer.is_authoritative() {
             info.loss = Loss::NONE;
         }
         peer.info = Some(info);
-        self.spare_barred(now);
+        self.retry_unauthorized(now);
         if !member {
-            self.stirred = true;
+            self.needs_advance = true;
             return;
         }
-        self.tell_view(now, replica, out);
+        self.send_view(now, replica, out);
         self.resend(now, replica, link, out);
         self.try_ack_all(now, out);
         if dirty == 0 {
             self.set_dirty(now, replica, Bitmap::new(self.regions()), out);
         } else {
-            self.ask_dirty(now, replica, 0, out);
+            self.request_dirty_map(now, replica, 0, out);
         }
-        self.stirred = true;
+        self.needs_advance = true;
     }
 
-    /// One took the right, which may be a new one: the time of those that refused the last begins anew, and they are
-    /// asked at once.
-    fn spare_barred(&mut self, now: Time) {
-        for peer in self.peers.values_mut().filter(|peer| peer.barred.is_some()) {
+    /// Called when a replica has accepted the attach token, which may have been renewed. Restarts the grace
+    /// period of the replicas that rejected a token and retries them immediately.
+    fn retry_unauthorized(&mut self, now: Time) {
+        for peer in self
+            .peers
+            .values_mut()
+            .filter(|peer| peer.token_rejection.is_some())
+        {
             match &mut peer.link {
                 Link::Down { since, retry_at } => (*since, *retry_at) = (now, now),
                 Link::Connecting { since, .. } | Link::Opening { since, .. } => *since = now,
@@ -202,18 +217,18 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Sends what a member has not answered, in the order it was first sent.
+    /// Resends the unacknowledged requests of an in-sync replica in their original order.
     fn resend(&mut self, now: Time, replica: ReplicaId, link: LinkId, out: &mut Vec<Command<P>>) {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        let again: Vec<OpId> = peer
+        let pending: Vec<OpId> = peer
             .sent
             .iter()
-            .filter(|(_, sent)| sent.purpose.lasts() && !defect!(NotSentAgain))
+            .filter(|(_, sent)| sent.purpose.survives_reconnect() && !mutation!(NotSentAgain))
             .map(|(op, _)| *op)
             .collect();
-        for op in again {
+        for op in pending {
             let Some(sent) = self
                 .peers
                 .get_mut(&replica)
@@ -222,66 +237,75 @@ impl<P: Clone> Engine<P> {
                 continue;
             };
             sent.at = now;
-            sent.space = Space::Unrefused;
+            sent.space = NoSpaceRetry::NotRejected;
             let sent = sent.clone();
             self.emit(replica, link, op, sent, out);
         }
     }
 
-    pub(super) fn lost(&mut self, now: Time, replica: ReplicaId, link: LinkId, out: &mut Vec<Command<P>>) {
+    pub(super) fn link_lost(
+        &mut self,
+        now: Time,
+        replica: ReplicaId,
+        link: LinkId,
+        out: &mut Vec<Command<P>>,
+    ) {
         let peer = self.peers.get_mut(&replica);
         if let Some(peer) = peer.filter(|peer| peer.link_id() == Some(link)) {
-            // Nobody is there any more who might think better of it.
+            // The connection attempt failed, so the replica is now offline. An earlier token rejection no
+            // longer extends its grace period.
             if matches!(peer.link, Link::Connecting { .. }) {
-                peer.barred = None;
+                peer.token_rejection = None;
             }
             self.link_down(now, replica, out);
-            self.stirred = true;
+            self.needs_advance = true;
         }
     }
 
-    /// A connection is gone. What a member was sent is kept for its next promise, reads go elsewhere.
+    /// Handles a closed connection. The pending writes and flushes of an in-sync replica are kept until its
+    /// next promise. Its reads are reissued to another replica.
     pub(super) fn link_down(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
-        let member = self.is_member(replica) || self.joining() == Some(replica);
+        let member = self.is_in_sync(replica) || self.joining() == Some(replica);
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        peer.keep_stall(now);
+        peer.update_stall(now);
         let since = peer.down_since().unwrap_or(now);
         peer.link = Link::Down {
             since,
             retry_at: now + peer.retry,
         };
-        peer.retry = (peer.retry * 2).min(RECONNECT_LAST);
+        peer.retry = (peer.retry * 2).min(MAX_RECONNECT_DELAY);
         peer.dirty = None;
-        peer.reading = None;
-        let mut orphans = Vec::new();
+        peer.partial_dirty = None;
+        let mut reads_to_reissue = Vec::new();
         peer.sent.retain(|_, sent| {
-            if sent.purpose.lasts() && sent.kind.is_read() {
-                orphans.push(sent.purpose.clone());
+            if sent.purpose.survives_reconnect() && sent.kind.is_read() {
+                reads_to_reissue.push(sent.purpose.clone());
             }
-            member && sent.purpose.lasts() && !sent.kind.is_read()
+            member && sent.purpose.survives_reconnect() && !sent.kind.is_read()
         });
-        if !self.is_member(replica) {
-            self.abort_sync(now, replica, out);
-            // Unless it may be a member by now, it owes nothing: what it was sent it gets by its next resync.
+        if !self.is_in_sync(replica) {
+            self.abort_resync(now, replica, out);
+            // Forget the replica's pending requests, because its next resync covers them. Keep them if it may
+            // already have been added to the in-sync set.
             if self.joining() != Some(replica) {
-                self.write_off(now, replica, out);
+                self.drop_pending_requests(now, replica, out);
             }
         }
-        for orphan in orphans {
-            match orphan {
+        for purpose in reads_to_reissue {
+            match purpose {
                 Purpose::Io(io) => self.issue_read(now, io, out),
                 Purpose::Copy(copy) => self.restart_copy(now, copy, out),
                 _ => {}
             }
         }
-        self.drop_mends_on(now, replica, out);
-        self.abort_syncs_from(now, replica, out);
+        self.cancel_repairs_on(now, replica, out);
+        self.abort_resyncs_from(now, replica, out);
     }
 
-    /// Closes the connection of a replica that can't stay in the set.
-    pub(super) fn give_up_on(
+    /// Closes the connection of a replica that cannot stay in the in-sync set, and records the reason.
+    pub(super) fn disconnect_faulty(
         &mut self,
         now: Time,
         replica: ReplicaId,
@@ -292,15 +316,15 @@ impl<P: Clone> Engine<P> {
             return;
         };
         peer.fault = Some(reason);
-        self.hang_up(now, replica, out);
+        self.disconnect(now, replica, out);
     }
 
-    /// Closes the connection of a replica; it is tried again.
-    pub(super) fn hang_up(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+    /// Closes the connection of a replica. The engine reconnects later.
+    pub(super) fn disconnect(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         if let Some(link) = self.peers.get(&replica).and_then(Peer::link_id) {
             out.push(Command::Disconnect { replica, link });
         }
         self.link_down(now, replica, out);
-        self.stirred = true;
+        self.needs_advance = true;
     }
 }

@@ -1,165 +1,168 @@
-//! What the engine is told and what it has done: its interface to the shell.
+//! The interface between the engine and its driver: input events and output commands.
 
 #[cfg(doc)]
 use super::Engine;
-use super::SnapshotAsk;
+use super::SnapshotTask;
 use crate::body::Body;
 use crate::extents::Extent;
 use crate::ids::{IoId, ReplicaId};
 use crate::range::ByteRange;
-use crate::scrub::ScrubAsk;
-use crate::volume_row::{Change, Refusal, VolumeRow};
+use crate::scrub::ScrubTask;
+use crate::volume_row::{Change, Rejection, VolumeRow};
 use crate::wire::Header;
 
-/// A connection attempt to a replica; never used again within an engine.
+/// Identifies one connection attempt to a replica. Never reused within an engine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LinkId(pub u64);
 
-/// What a client asks for. Ranges are checked by the shell: aligned and inside the volume.
+/// A client I/O request. The driver checks that ranges are aligned and inside the volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Request<P> {
-    /// Read.
+    /// Reads a range.
     Read(ByteRange),
-    /// Write.
+    /// Writes a range.
     Write {
-        /// Where.
+        /// The range to write.
         range: ByteRange,
-        /// What; a copy nobody else can change.
+        /// The data, in a private buffer that the client cannot modify.
         data: P,
-        /// Durable when answered.
+        /// Force unit access: the write is durable on completion.
         fua: bool,
     },
-    /// Make a range read as zeroes.
+    /// Makes a range read as zeroes.
     Zero {
-        /// Where.
+        /// The range to zero.
         range: ByteRange,
-        /// Give the space back.
+        /// Whether to deallocate the range.
         discard: bool,
-        /// Durable when answered.
+        /// Force unit access: the zeroes are durable on completion.
         fua: bool,
     },
-    /// Make everything answered before durable.
+    /// Makes all previously completed writes durable.
     Flush,
-    /// Tell which parts are holes: at most [`crate::extents::MAX_RANGE`] bytes.
+    /// Queries which parts of a range are holes. The range has at most [`crate::extents::MAX_RANGE`] bytes.
     Extents(ByteRange),
 }
 
-/// Something that happened.
+/// An input to the engine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event<P> {
-    /// A client's request.
+    /// A client submitted a request.
     Submit {
-        /// Its number.
+        /// The request ID.
         io: IoId,
-        /// What.
+        /// The request.
         request: Request<P>,
     },
-    /// A connection was made.
+    /// A connection was established.
     Connected {
-        /// Replica.
+        /// The connected replica.
         replica: ReplicaId,
-        /// As in [`Command::Connect`].
+        /// The link ID from [`Command::Connect`].
         link: LinkId,
     },
-    /// A connection ended or was not made.
+    /// A connection closed, or a connection attempt failed.
     Lost {
-        /// Replica.
+        /// The replica of the connection.
         replica: ReplicaId,
-        /// As in [`Command::Connect`].
+        /// The link ID from [`Command::Connect`].
         link: LinkId,
     },
-    /// An answer came; its checksums held.
-    Answer {
-        /// Replica.
+    /// A response with valid checksums arrived.
+    Response {
+        /// The replica that responded.
         replica: ReplicaId,
-        /// As in [`Command::Connect`].
+        /// The link ID from [`Command::Connect`].
         link: LinkId,
-        /// What.
+        /// The response header.
         header: Header,
-        /// Payload.
+        /// The response payload.
         body: Body<P>,
     },
-    /// The catalogue's row, as it is or became.
+    /// The current volume row from the catalogue.
     Row(VolumeRow),
     /// The outcome of [`Command::Propose`].
     Outcome {
-        /// Its number.
+        /// The proposal ID.
         proposal: u64,
-        /// The row after it, or as it is when the change was refused.
+        /// The row after the change, or the current row if the change was rejected.
         row: VolumeRow,
-        /// Why it was refused.
-        refusal: Option<Refusal>,
+        /// The reason, if the change was rejected.
+        rejection: Option<Rejection>,
     },
-    /// The snapshot the catalogue wants made now; `None`: none, or no more.
-    Snapshot(Option<SnapshotAsk>),
-    /// The scrub the catalogue wants to go on; `None`: none, or no more.
-    Scrub(Option<ScrubAsk>),
-    /// End in order.
+    /// The snapshot that the catalogue currently requests, or `None` if no snapshot is requested.
+    Snapshot(Option<SnapshotTask>),
+    /// The scrub that the catalogue currently requests, or `None` if no scrub is requested.
+    Scrub(Option<ScrubTask>),
+    /// Requests a clean shutdown.
     Stop,
-    /// The time [`Engine::deadline`] named has come.
+    /// The time returned by [`Engine::deadline`] was reached.
     Tick,
 }
 
-/// Something to be done.
+/// An action for the driver to execute.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command<P> {
-    /// Connect to a replica; tell [`Event::Connected`] or [`Event::Lost`].
+    /// Connects to a replica. The driver reports [`Event::Connected`] or [`Event::Lost`].
     Connect {
-        /// Replica.
+        /// The replica to connect to.
         replica: ReplicaId,
-        /// Names this connection from now on.
+        /// Identifies this connection in later events and commands.
         link: LinkId,
     },
-    /// Close a connection. No event of it may follow.
+    /// Closes a connection. The driver must not report any further event for it.
     Disconnect {
-        /// Replica.
+        /// The replica of the connection.
         replica: ReplicaId,
-        /// Which.
+        /// The connection to close.
         link: LinkId,
     },
-    /// Send a message, in order.
+    /// Sends a message. The driver must preserve the order of messages.
     Send {
-        /// Replica.
+        /// The destination replica.
         replica: ReplicaId,
-        /// Connection.
+        /// The connection to send on.
         link: LinkId,
-        /// What.
+        /// The message header.
         header: Header,
-        /// Payload.
+        /// The message payload.
         body: Body<P>,
     },
-    /// Have the catalogue changed; repeat until the outcome is known, never make one up.
+    /// Proposes a change to the catalogue. The driver retries until the outcome is known and must never guess
+    /// it.
     Propose {
-        /// Its number.
+        /// The proposal ID, repeated in [`Event::Outcome`].
         proposal: u64,
-        /// What.
+        /// The proposed change.
         change: Change,
     },
-    /// Answer a client.
+    /// Completes a client request.
     Complete {
-        /// Its number.
+        /// The request ID.
         io: IoId,
-        /// For a read, the data.
+        /// The result, with the data for a read.
         result: Result<Option<P>, IoError>,
     },
-    /// Answer a client's [`Request::Extents`]: of the whole range or a beginning of it, at least one.
+    /// Completes a [`Request::Extents`] with at least one extent. The extents cover the range or a prefix of
+    /// it.
     CompleteExtents {
-        /// Its number.
+        /// The request ID.
         io: IoId,
-        /// What is a hole reads as zeroes until something is written to it.
+        /// The extents. A hole reads as zeroes until it is written.
         extents: Vec<Extent>,
     },
     /// The state changed; see [`Engine::state`].
     StateChanged,
 }
 
-/// Why a client's request failed.
+/// The reason why a client request failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IoError {
-    /// The volume has a newer engine, or this one lost its right. The outcome of a write is not known.
+    /// A newer engine serves the volume, or this engine's attachment ended. The outcome of a write is
+    /// unknown.
     Fenced,
-    /// No replica could read it.
+    /// No replica could read the range.
     Media,
-    /// The device is lost until attached anew: acknowledged writes are gone.
+    /// Acknowledged writes were lost. The device is unusable until the volume is attached again.
     Failed,
 }

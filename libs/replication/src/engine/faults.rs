@@ -1,46 +1,47 @@
-//! Typed reasons why a replica holds its volume up, for health checks. No decision of the protocol depends on them.
+//! Replica faults for health checks: typed reasons why a replica delays its volume. The protocol makes no
+//! decision based on them.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::peer::{Link, Peer};
-use super::{Engine, Phase, SILENCE};
+use super::{Engine, KEEPALIVE_TIMEOUT, Phase};
 use crate::ids::ReplicaId;
 use crate::time::Time;
 use crate::volume_row::EjectReason;
 
-/// A member is slow when its writes take this long on average, and [`SLOW_FACTOR`] times as long as those of the
-/// fastest member. A busy hard disk stays below it.
+/// An in-sync replica is slow if its average write latency reaches this value and is at least [`SLOW_FACTOR`]
+/// times that of the fastest in-sync replica. A busy hard disk stays below this value.
 const SLOW_LATENCY: Duration = Duration::from_millis(100);
 const SLOW_FACTOR: u32 = 4;
-/// An average without a newer sample says nothing about the present.
-const LATENCY_VALID: Duration = Duration::from_secs(5);
-/// A sample has this share of the average.
-const SAMPLE_SHARE: u32 = 8;
+/// The average latency expires this long after its latest sample.
+const LATENCY_TTL: Duration = Duration::from_secs(5);
+/// Each sample has a weight of one over this value in the moving average.
+const SMOOTHING_DIVISOR: u32 = 8;
 
-/// What is wrong with a replica, as its engine sees it.
+/// A fault of a replica, as observed by the engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplicaFault {
-    /// No connection can be made.
+    /// The engine cannot connect to the replica.
     Unreachable,
-    /// It accepts connections, but requests time out.
+    /// The replica accepts connections, but requests time out.
     Stalled,
-    /// Its writes take much longer than those of another member.
+    /// The replica's writes take much longer than those of another in-sync replica.
     Slow {
-        /// Its average.
+        /// The replica's average write latency.
         latency: Duration,
-        /// The average of the fastest member.
+        /// The average write latency of the fastest in-sync replica.
         fastest: Duration,
     },
-    /// Its pool is full.
+    /// The replica's pool is full.
     NoSpace,
-    /// Its disk failed.
+    /// The replica's disk failed.
     DiskFailed,
-    /// It is in the in-sync set, but holds an earlier state of the volume (R11).
+    /// The replica is in the in-sync set, but holds an earlier state of the volume (R11).
     RolledBack,
-    /// It rejects the engine's attach token (R14).
+    /// The replica rejects the engine's attach token (R14).
     Unauthorized,
 }
 
@@ -54,8 +55,8 @@ pub(super) struct Latency {
 impl Latency {
     pub(super) fn record(&mut self, now: Time, sample: Duration) {
         let before = self.get(now).unwrap_or(sample);
-        self.average = (before * (SAMPLE_SHARE - 1) + sample) / SAMPLE_SHARE;
-        self.valid_until = now + LATENCY_VALID;
+        self.average = (before * (SMOOTHING_DIVISOR - 1) + sample) / SMOOTHING_DIVISOR;
+        self.valid_until = now + LATENCY_TTL;
     }
 
     fn get(self, now: Time) -> Option<Duration> {
@@ -64,7 +65,7 @@ impl Latency {
 }
 
 impl<P: Clone> Engine<P> {
-    /// The replicas that hold the volume up at this moment.
+    /// Returns the replicas that currently have a fault.
     pub fn replica_faults(&self, now: Time) -> Vec<(ReplicaId, ReplicaFault)> {
         if !self.phase_serves() && !matches!(self.phase, Phase::Starting { .. }) {
             return Vec::new();
@@ -74,9 +75,9 @@ impl<P: Clone> Engine<P> {
         self.peers.iter().filter_map(fault).collect()
     }
 
-    /// How long the oldest unanswered client request has waited.
+    /// Returns how long the oldest incomplete client request has waited.
     pub fn longest_wait(&self, now: Time) -> Duration {
-        let waiting = self.unanswered().filter_map(|io| self.ios.get(&io));
+        let waiting = self.incomplete_ios().filter_map(|io| self.ios.get(&io));
         waiting
             .map(|state| now.since(state.since))
             .max()
@@ -84,7 +85,7 @@ impl<P: Clone> Engine<P> {
     }
 
     fn fault(&self, now: Time, replica: ReplicaId, peer: &Peer<P>) -> Option<ReplicaFault> {
-        let member = self.is_member(replica);
+        let member = self.is_in_sync(replica);
         let unreachable = match peer.link {
             Link::Down { since, .. }
             | Link::Connecting { since, .. }
@@ -92,15 +93,15 @@ impl<P: Clone> Engine<P> {
                 since, alive: false, ..
             } => {
                 // Between two attempts, a replica that connects and then times out is not unreachable.
-                !peer.timed_out || now.since(since) >= SILENCE
+                !peer.timed_out || now.since(since) >= KEEPALIVE_TIMEOUT
             }
             Link::Opening { .. } | Link::Open { .. } => false,
         };
-        if member && self.is_old_copy(replica, self.least_milestone()) {
+        if member && self.is_rolled_back(replica, self.min_milestone()) {
             Some(ReplicaFault::RolledBack)
-        } else if peer.barred.is_some() {
+        } else if peer.token_rejection.is_some() {
             Some(ReplicaFault::Unauthorized)
-        } else if peer.waits_for_room() || peer.fault == Some(EjectReason::NoSpace) {
+        } else if peer.waits_for_space() || peer.fault == Some(EjectReason::NoSpace) {
             Some(ReplicaFault::NoSpace)
         } else if peer.fault == Some(EjectReason::DiskFailed) {
             Some(ReplicaFault::DiskFailed)
@@ -116,7 +117,7 @@ impl<P: Clone> Engine<P> {
     fn slowness(&self, now: Time, peer: &Peer<P>) -> Option<ReplicaFault> {
         let latency = peer.write_latency.get(now)?;
         let fastest = self
-            .members()
+            .in_sync_peers()
             .filter_map(|(_, member)| member.write_latency.get(now))
             .min()?;
         (latency >= SLOW_LATENCY.max(fastest * SLOW_FACTOR))

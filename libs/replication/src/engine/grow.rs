@@ -1,5 +1,5 @@
-//! A volume that becomes larger while it is used. Every member has the room by then: the catalogue waited for all of
-//! them (G3). The new part reads as zeroes on each, so that nothing has to be copied.
+//! Online volume growth. The catalogue raises the size only after every in-sync replica has grown (G3). The
+//! new range reads as zeroes on all of them, so nothing has to be copied.
 
 use super::message::Purpose;
 use super::{Command, Engine};
@@ -7,17 +7,18 @@ use crate::ids::ReplicaId;
 use crate::time::Time;
 
 impl<P: Clone> Engine<P> {
-    /// The row has a larger size than before.
+    /// Handles a volume row whose size has increased.
     //= docs/replication.md#G3
     pub(super) fn grow(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let (regions, blocks, size) = (self.regions(), self.blocks(), self.row.size);
-        // What a block at the old end holds beyond it is equal everywhere, being zero.
-        if !self.unequal.is_empty() {
-            self.unequal.grow(blocks, false);
+        // If the old end was inside a block, the rest of that block is zero on all replicas and needs no
+        // repair.
+        if !self.divergent.is_empty() {
+            self.divergent.grow(blocks, false);
         }
-        let members: Vec<ReplicaId> = self.members().map(|(id, _)| id).collect();
+        let members: Vec<ReplicaId> = self.in_sync_peers().map(|(id, _)| id).collect();
         for (replica, peer) in &mut self.peers {
-            for map in peer.dirty.iter_mut().chain(&mut peer.reading) {
+            for map in peer.dirty.iter_mut().chain(&mut peer.partial_dirty) {
                 if !map.is_empty() {
                     map.grow(regions, false);
                 }
@@ -26,16 +27,16 @@ impl<P: Clone> Engine<P> {
                 info.size = info.size.max(size);
             }
         }
-        self.look_again(now, out);
+        self.reopen_out_of_sync_replicas(now, out);
     }
 
-    /// Whoever is no member may be as large by now or not: it is asked anew, and a copy to it begins anew, with the
-    /// new part (R11) and without what was copied already.
-    fn look_again(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    /// Reconnects all out-of-sync replicas to learn whether they have grown. A running resync restarts: it
+    /// includes the new range (R11) and skips the blocks already copied.
+    fn reopen_out_of_sync_replicas(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let others: Vec<ReplicaId> = self
             .peers
             .iter()
-            .filter(|(replica, peer)| !self.is_member(**replica) && peer.link_id().is_some())
+            .filter(|(replica, peer)| !self.is_in_sync(**replica) && peer.link_id().is_some())
             .map(|(replica, _)| *replica)
             .collect();
         for replica in others {
@@ -48,7 +49,7 @@ impl<P: Clone> Engine<P> {
             }
             self.link_down(now, replica, out);
             if let Some(peer) = self.peers.get_mut(&replica) {
-                peer.sync_at = now;
+                peer.resync_at = now;
             }
         }
     }

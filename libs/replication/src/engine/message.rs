@@ -1,45 +1,45 @@
-//! Messages to replicas: sent, kept for a next promise, and what an answer means.
+//! Messages to replicas: sends them, retains them for resending after a reconnect, and dispatches the
+//! responses.
 
-use super::connection::RECONNECT_LAST;
+use super::connection::MAX_RECONNECT_DELAY;
 use super::peer::Link;
-use super::resync::full_source::Space;
+use super::resync::full_source::NoSpaceRetry;
 use super::{Command, Engine, LinkId};
-use crate::authorization::RightRefusal;
+use crate::authorization::AttachTokenRejection;
 use crate::body::Body;
 use crate::ids::{CacheId, ConfigSeq, IoId, Milestone, OpId, ReplicaId};
 use crate::time::{LEASE, LEASE_MARGIN, Time};
 use crate::volume_row::EjectReason;
 use crate::wire::{Header, Kind, Status};
 
-/// What a message was sent for: decides what its answer means and whether it is sent again.
+/// The purpose of a message. Determines how its response is handled and whether it is resent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
     Open,
-    /// Tells the view; the config it holds.
+    /// Stores the view with this membership version.
     View(ConfigSeq),
-    /// A client's request, or the engine's own flush.
+    /// A client request or an internal flush.
     Io(IoId),
-    /// Reads or writes for a copy.
+    /// A read or write of the copy job with this ID.
     Copy(u64),
-    /// A page of the replica's own dirty map, from this word on.
+    /// Reads a page of the replica's dirty map, starting at this word.
     DirtyMap(u64),
-    /// A step of bringing `0` up to date.
-    Sync(ReplicaId),
-    /// Whether a snapshot could be made, and the snapshot; the attempt.
+    /// A step in the resync of this replica.
+    Resync(ReplicaId),
+    /// The precheck of the snapshot attempt with this number. `Snapshot` then creates the snapshot.
     MaySnapshot(u64),
     Snapshot(u64),
-    /// What copies hold; the look.
+    /// Requests digests for the scrub comparison with this number.
     Digest(u64),
-    /// Nothing follows from the answer but a lease.
+    /// The response only renews the lease.
     Ping,
-    /// Asked before the promise is given: nothing follows from the answer, whatever it is, but that the
-    /// replica lives.
-    Knock,
+    /// A keepalive sent before the promise. The response only shows that the replica is alive.
+    Keepalive,
 }
 
 impl Purpose {
-    /// Outlives the connection it was sent on.
-    pub(super) fn lasts(&self) -> bool {
+    /// Returns whether the request stays pending when its connection closes.
+    pub(super) fn survives_reconnect(&self) -> bool {
         matches!(self, Self::Io(_) | Self::Copy(_))
     }
 }
@@ -52,14 +52,14 @@ pub(super) struct Sent<P> {
     pub(super) length: u32,
     pub(super) body: Body<P>,
     pub(super) purpose: Purpose,
-    /// When it went out on the present connection.
+    /// The time at which the message was sent on the current connection.
     pub(super) at: Time,
-    /// For a flush: writes the replica had acknowledged before.
+    /// For a flush: the number of writes that the replica had acknowledged when the flush was sent.
     pub(super) covers: u64,
-    pub(super) space: Space,
+    pub(super) space: NoSpaceRetry,
 }
 
-/// What to send.
+/// A message to send, without the header fields that the engine fills in.
 #[derive(Clone, Debug)]
 pub(super) struct Message<P> {
     pub(super) kind: Kind,
@@ -82,7 +82,8 @@ impl<P> Message<P> {
 }
 
 impl<P: Clone> Engine<P> {
-    /// Sends a message, or keeps it for the next promise.
+    /// Sends a message. If the replica is not open, client I/O and copy requests are kept until its next
+    /// promise, and other messages are dropped.
     pub(super) fn send(
         &mut self,
         now: Time,
@@ -111,15 +112,15 @@ impl<P: Clone> Engine<P> {
             purpose,
             at: now,
             covers: peer.acked,
-            space: Space::Unrefused,
+            space: NoSpaceRetry::NotRejected,
         };
-        let opens = matches!(sent.purpose, Purpose::Open | Purpose::Knock);
+        let opens = matches!(sent.purpose, Purpose::Open | Purpose::Keepalive);
         let ready = match peer.link {
             Link::Open { link } => Some(link),
             Link::Opening { link, .. } if opens => Some(link),
             Link::Opening { .. } | Link::Down { .. } | Link::Connecting { .. } => None,
         };
-        if ready.is_none() && !sent.purpose.lasts() {
+        if ready.is_none() && !sent.purpose.survives_reconnect() {
             return;
         }
         let copy = ready.map(|link| (link, sent.clone()));
@@ -160,8 +161,8 @@ impl<P: Clone> Engine<P> {
         self.send(now, replica, Message::plain(Kind::Ping), Purpose::Ping, out);
     }
 
-    /// An answer came.
-    pub(super) fn answer(
+    /// Handles a response from a replica.
+    pub(super) fn on_response(
         &mut self,
         now: Time,
         replica: ReplicaId,
@@ -173,13 +174,13 @@ impl<P: Clone> Engine<P> {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        if (peer.link_id() != Some(link) && !defect!(OldLinkAnswers))
+        if (peer.link_id() != Some(link) && !mutation!(OldLinkAnswers))
             || !header.is_reply()
             || header.volume != self.row.volume
         {
             return;
         }
-        peer.heard = now;
+        peer.last_response = now;
         let Some(sent) = peer.sent.remove(&header.op) else {
             return;
         };
@@ -189,52 +190,53 @@ impl<P: Clone> Engine<P> {
         if let Link::Opening { alive, .. } = &mut peer.link {
             *alive = true;
         }
-        if sent.purpose == Purpose::Knock && header.status != Status::Fenced {
+        if sent.purpose == Purpose::Keepalive && header.status != Status::Fenced {
             return;
         }
         match header.status {
             Status::Ok => {
                 //= docs/replication.md#R6
-                let asked = if defect!(LeaseFromAnswer) { now } else { sent.at };
-                let margin = if defect!(NoMargin) {
+                let lease_start = if mutation!(LeaseFromAnswer) { now } else { sent.at };
+                let margin = if mutation!(NoMargin) {
                     std::time::Duration::ZERO
                 } else {
                     LEASE_MARGIN
                 };
-                peer.lease = peer.lease.max(asked + LEASE.saturating_sub(margin));
-                self.answered(now, replica, &sent, header.offset, body, out);
-                self.release_held(now, out);
+                peer.lease = peer.lease.max(lease_start + LEASE.saturating_sub(margin));
+                self.on_success(now, replica, &sent, header.offset, body, out);
+                self.release_waiting_reads(now, out);
             }
             Status::Fenced if header.view.epoch > self.epoch => self.fence(out),
             Status::NotAuthorised => {
-                self.turned_away(now, replica, RightRefusal::from_code(header.length), out);
+                self.on_token_rejected(now, replica, AttachTokenRejection::from_code(header.length), out);
             }
             status if matches!(sent.purpose, Purpose::MaySnapshot(_) | Purpose::Snapshot(_)) => {
-                self.snapshot_refused(now, replica, &sent.purpose, status, out);
+                self.on_snapshot_rejected(now, replica, &sent.purpose, status, out);
             }
-            // Nobody is removed for a question that only a scrub asks.
+            // A failed digest request affects only the scrub and never causes a removal.
             Status::Invalid | Status::MediaError if let Purpose::Digest(number) = sent.purpose => {
-                self.scrub_refused(now, number, out);
+                self.on_digest_rejected(now, number, out);
             }
-            // To anything else it is no answer: the replica is refused like one whose disk failed.
+            // A media error is expected only for reads. For any other request it is handled below as a disk
+            // failure.
             Status::MediaError if matches!(sent.kind, Kind::Read | Kind::Extents) => {
                 self.read_failed(now, replica, &sent, out);
             }
-            Status::NoMap => self.sync_answered(now, replica, &sent, header.status, &[], out),
+            Status::NoMap => self.on_resync_response(now, replica, &sent, header.status, &[], out),
             status => {
-                if sent.purpose.lasts() {
-                    // Not done: should the replica have to stay in the set, it gets it again; a read goes
-                    // elsewhere.
+                if sent.purpose.survives_reconnect() {
+                    // The request was not executed. A write is resent if the replica has to stay in the
+                    // in-sync set, and a read goes to another replica.
                     peer.sent.insert(header.op, sent);
                 }
                 if status != Status::NoSpace || !self.keep_full_source(now, replica, header.op) {
-                    self.refused(now, replica, status, out);
+                    self.on_error_response(now, replica, status, out);
                 }
             }
         }
     }
 
-    fn answered(
+    fn on_success(
         &mut self,
         now: Time,
         replica: ReplicaId,
@@ -246,13 +248,18 @@ impl<P: Clone> Engine<P> {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        // Not by what may be answered from memory: a promise that is repeated, a hole.
+        // Count only requests that must reach the disk. A repeated promise or a read of a hole may be served
+        // from memory.
         if matches!(sent.kind, Kind::Write | Kind::Flush | Kind::StoreView) {
-            peer.proved = now;
+            peer.last_disk_ack = now;
         }
-        if peer.timed_out && sent.purpose.lasts() {
+        if peer.timed_out && sent.purpose.survives_reconnect() {
             let moved_data = matches!(sent.kind, Kind::Write | Kind::Read);
-            peer.timed_out = !moved_data && peer.sent.values().any(|owed| owed.purpose.lasts());
+            peer.timed_out = !moved_data
+                && peer
+                    .sent
+                    .values()
+                    .any(|pending| pending.purpose.survives_reconnect());
         }
         if sent.kind == Kind::Write {
             peer.write_latency.record(now, now.since(sent.at));
@@ -265,7 +272,7 @@ impl<P: Clone> Engine<P> {
             Kind::Flush => peer.flushed = peer.flushed.max(sent.covers),
             Kind::StoreView => {
                 peer.milestone = peer.milestone.max(Milestone(sent.offset));
-                self.stirred = true;
+                self.needs_advance = true;
             }
             Kind::Open => peer.milestone = Milestone(offset),
             _ => {}
@@ -273,40 +280,54 @@ impl<P: Clone> Engine<P> {
         match sent.purpose {
             Purpose::Open => self.opened(now, replica, body.bytes(), out),
             Purpose::View(config) => self.view_stored(now, replica, config, out),
-            Purpose::Io(io) => self.io_answered(now, replica, io, body, out),
-            Purpose::Copy(copy) => self.copy_answered(now, replica, copy, body, out),
-            Purpose::DirtyMap(from) => self.dirty_words(now, replica, from, body.bytes(), out),
-            Purpose::Sync(_) => self.sync_answered(now, replica, sent, Status::Ok, body.bytes(), out),
+            Purpose::Io(io) => self.on_io_response(now, replica, io, body, out),
+            Purpose::Copy(copy) => self.on_copy_response(now, replica, copy, body, out),
+            Purpose::DirtyMap(from) => self.on_dirty_map_page(now, replica, from, body.bytes(), out),
+            Purpose::Resync(_) => self.on_resync_response(now, replica, sent, Status::Ok, body.bytes(), out),
             Purpose::MaySnapshot(_) | Purpose::Snapshot(_) => {
-                self.snapshot_answered(replica, &sent.purpose, body.bytes());
+                self.on_snapshot_confirmed(replica, &sent.purpose, body.bytes());
             }
-            Purpose::Digest(number) => self.digested(replica, number, body.bytes()),
-            Purpose::Ping | Purpose::Knock => {}
+            Purpose::Digest(number) => self.on_digest_response(replica, number, body.bytes()),
+            Purpose::Ping | Purpose::Keepalive => {}
         }
-        // A joining replica moves on when it has answered what came before.
-        self.stirred |= self.peers.get(&replica).is_some_and(|peer| peer.sync.is_some());
+        // A resync may be waiting for this response to drain its earlier requests.
+        self.needs_advance |= self.peers.get(&replica).is_some_and(|peer| peer.resync.is_some());
     }
 
-    /// A replica does not take the right to this epoch: it is asked again, with what the shell has then.
+    /// Handles a rejected attach token. The engine reconnects later with the token that the driver has at
+    /// that time.
     //= docs/replication.md#R14
-    fn turned_away(&mut self, now: Time, replica: ReplicaId, why: RightRefusal, out: &mut Vec<Command<P>>) {
+    fn on_token_rejected(
+        &mut self,
+        now: Time,
+        replica: ReplicaId,
+        rejection: AttachTokenRejection,
+        out: &mut Vec<Command<P>>,
+    ) {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        let news = peer.barred.replace(why) != Some(why);
-        self.hang_up(now, replica, out);
-        if news {
+        let changed = peer.token_rejection.replace(rejection) != Some(rejection);
+        self.disconnect(now, replica, out);
+        if changed {
             out.push(Command::StateChanged);
         }
     }
 
-    /// A replica can't do what it was asked: it leaves the set, or its resync ends.
-    fn refused(&mut self, now: Time, replica: ReplicaId, status: Status, out: &mut Vec<Command<P>>) {
-        // Another replica is at its address by now, which says nothing of this one: it is as far away as if nobody had answered, and may be
-        // the last that has everything.
+    /// Handles an error response: the replica is marked for removal from the in-sync set, or its resync is
+    /// aborted.
+    fn on_error_response(
+        &mut self,
+        now: Time,
+        replica: ReplicaId,
+        status: Status,
+        out: &mut Vec<Command<P>>,
+    ) {
+        // A different replica now listens at this address, which gives no information about the expected one.
+        // Treat it as unreachable and not as faulty, because it may be the last replica with all writes.
         //= docs/replication.md#R14
-        if status == Status::WrongReplica && !defect!(StrangerBelieved) {
-            return self.hang_up(now, replica, out);
+        if status == Status::WrongReplica && !mutation!(StrangerBelieved) {
+            return self.disconnect(now, replica, out);
         }
         let reason = match status {
             Status::DiskFailed | Status::MediaError => EjectReason::DiskFailed,
@@ -326,33 +347,35 @@ impl<P: Clone> Engine<P> {
         };
         if let Some(peer) = self.peers.get_mut(&replica)
             && reason == EjectReason::DiskFailed
-            && !defect!(FailedTrusted)
+            && !mutation!(FailedTrusted)
         {
             //= docs/replication.md#R15
-            // What its disk had not made durable may be gone, even should it open well again.
+            // Unflushed writes may be lost even if the disk reopens successfully, so invalidate the known
+            // cache identity.
             peer.cache = Some(CacheId::default());
         }
-        self.give_up_on(now, replica, reason, out);
+        self.disconnect_faulty(now, replica, reason, out);
         if let Some(peer) = self.peers.get_mut(&replica)
             && reason == EjectReason::NoSpace
         {
-            // Asked again once a second until there is room: the last member has to wait for it.
+            // Retry once per second until space is available, because I/O waits for a replica that cannot be
+            // removed.
             peer.full = true;
-            peer.retry = RECONNECT_LAST;
+            peer.retry = MAX_RECONNECT_DELAY;
             peer.link = Link::Down {
                 since: peer.down_since().unwrap_or(now),
-                retry_at: now + RECONNECT_LAST,
+                retry_at: now + MAX_RECONNECT_DELAY,
             };
         }
     }
 
-    /// What a replica outside the set was sent and has not answered is of no account any more.
-    pub(super) fn write_off(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+    /// Drops all pending requests of a replica outside the in-sync set.
+    pub(super) fn drop_pending_requests(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
         peer.sent.clear();
         let bit = peer.bit;
-        self.forget_debts(now, bit, out);
+        self.stop_awaiting(now, bit, out);
     }
 }

@@ -1,19 +1,24 @@
-//! The engine's state machine: the one writer of a volume under one epoch.
+//! The engine state machine: the single writer of a volume for one epoch.
 //!
-//! It sends each write to all in-sync replicas and answers when all have it (R1), reads from one under
-//! leases from all (R6), has members removed by the catalogue before it answers without them (R2), makes
-//! members equal after a crash (R8) and brings returning replicas up to date (R9 to R13). A device that
-//! fails is worse than one that waits: with nobody to ask, requests wait.
+//! The engine:
+//!
+//! * sends each write to all in-sync replicas and completes it when all have acknowledged it (R1),
+//! * reads from one replica while it holds leases from all (R6),
+//! * has the catalogue remove a replica before it completes writes without that replica (R2),
+//! * repairs divergent replicas after a crash (R8),
+//! * resyncs returning replicas (R9 to R13).
+//!
+//! A failed device is worse than a stalled one, so requests wait when no replica is available.
 //!
 //! ```text
-//!            all members promised, unequal regions known
+//!            all in-sync replicas promised, divergent regions known
 //!  Starting ---------------------------------------------> Active ---- Stop ----> Stopping ----> Stopped
 //!     |                                                      |                        |
-//!     +------------- a newer epoch, or the right withdrawn --+------------------------+--------> Fenced
-//!     +------------- no member kept its cache, or the catalogue is behind ---------------------> Failed
+//!     +------------- newer epoch, or attachment ended -------+------------------------+--------> Fenced
+//!     +------------- all write caches lost, or stale catalogue --------------------------------> Failed
 //! ```
 //!
-//! One engine lives for one epoch; its process never takes another.
+//! An engine process serves exactly one epoch.
 
 mod connection;
 mod event;
@@ -39,7 +44,7 @@ use crate::ids::{Epoch, IoId, OpId, ReplicaId, VolumeId};
 use crate::time::Time;
 use crate::volume_row::VolumeRow;
 use io::Io;
-use io::dirty_regions::Tracker;
+use io::dirty_regions::DirtyTracker;
 use io::locks::Locks;
 use membership::rollback_detection::Milestones;
 use peer::Peer;
@@ -49,37 +54,39 @@ use snapshot::Snapshots;
 
 pub use event::{Command, Event, IoError, LinkId, Request};
 pub use faults::ReplicaFault;
-pub use scrub::{LOOK, ScrubStatus};
-pub use snapshot::{GATE, SnapshotAsk, SnapshotStage};
+pub use scrub::{COMPARISON_TIMEOUT, ScrubStatus};
+pub use snapshot::{QUIESCE_TIMEOUT, SnapshotStage, SnapshotTask};
 pub use state::{Counters, FailReason, Progress, State};
 
-/// A member whose connection is lost this long is removed. A satellite's restart takes less; a writer
-/// that waits half a second notices, but nothing times out.
+/// An in-sync replica is removed after being disconnected for this long. A satellite restart takes less. A
+/// writer notices a stall of half a second but does not time out.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_millis(500);
-/// How long a new engine waits for members that do not answer, after an unclean end (R5).
+/// How long a new engine waits for unreachable in-sync replicas after an unclean shutdown (R5).
 pub const START_GRACE: Duration = Duration::from_secs(30);
-// A member that is removed unheard may have granted a lease just before: that must be over.
+// A replica that is removed without being reached may have just granted a lease, which must have expired.
 const _: () = assert!(START_GRACE.as_millis() > crate::time::LEASE.as_millis());
-/// A request older than this removes its replica, though it shows life (slow disk).
+/// A replica is removed if a request is pending for this long, even if it responds to keepalives (slow disk).
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
-/// A connection on which nothing came for this long, though asked, is lost, whatever else is under way on it
-/// (stopped process, machine or network that is gone without a word).
-pub const SILENCE: Duration = Duration::from_secs(3);
-/// How often the engine looks at its timers while something moves.
+/// A connection is considered lost if a keepalive is pending and nothing was received for this long,
+/// regardless of other requests in flight. This detects a stopped process, a dead machine or a network
+/// failure.
+pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timer interval while the engine has work in progress.
 const TICK: Duration = Duration::from_millis(50);
-/// How often it does when nothing does.
+/// Timer interval while the engine is idle.
 const IDLE_TICK: Duration = Duration::from_secs(1);
-/// How long a stop may take before it ends uncleanly.
+/// Time limit for a clean shutdown. After it, the engine stops uncleanly.
 const STOP_DEADLINE: Duration = Duration::from_secs(20);
 
-/// What an engine is started with.
+/// The start parameters of an engine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Start {
-    /// The catalogue's row, whose epoch is this engine's.
+    /// The volume row from the catalogue. Its epoch is the epoch of this engine.
     pub row: VolumeRow,
-    /// A client of an earlier engine still lives and would take a later flush for its own writes (R8).
-    pub guest_alive: bool,
-    /// Replica to read from by preference: the one on this node.
+    /// A client of an earlier engine is still alive and expects a later flush to cover its earlier writes
+    /// (R8).
+    pub inherited_client: bool,
+    /// The replica on this node, which is preferred for reads.
     pub local: Option<ReplicaId>,
 }
 
@@ -96,218 +103,220 @@ enum Phase {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Proposal {
     id: u64,
-    /// The replica to be added, whose acknowledgement is required until the outcome is known (R3).
+    /// The replica to be added. Its acknowledgement is required until the outcome is known (R3).
     adding: Option<ReplicaId>,
-    removing: Option<Removing>,
+    removing: Option<PendingRemoval>,
 }
 
-/// Members that are to be removed, as was asked then.
+/// A proposed removal of in-sync replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Removing {
+struct PendingRemoval {
     since: Time,
     members: Vec<ReplicaId>,
-    /// Because somebody wants it, not because they are away.
-    wanted: bool,
+    /// The removal was requested, and is not caused by a failure.
+    requested: bool,
 }
 
-/// See the module.
+/// The state machine that serves one volume for one epoch. `P` is the driver's handle for data buffers.
 #[derive(Debug)]
 pub struct Engine<P> {
     epoch: Epoch,
     row: VolumeRow,
-    guest_alive: bool,
+    inherited_client: bool,
     local: Option<ReplicaId>,
     phase: Phase,
     peers: BTreeMap<ReplicaId, Peer<P>>,
-    /// Bits of the members whose acknowledgement a write needs: the in-sync set and one about to join.
+    /// Mask of the replicas that must acknowledge a write: the in-sync set and a joining replica.
     required: u16,
-    /// Acknowledgements wait until a member has stored the view of this config (R2).
-    gate: bool,
+    /// Writes and flushes do not complete until an in-sync replica has stored the current view (R2).
+    awaiting_view: bool,
     proposal: Option<Proposal>,
-    /// The catalogue refused to shrink the in-sync set; not asked again before this.
-    refused_until: Option<Time>,
-    /// Since when the last member that is right about unequal blocks would be removed (R8).
-    spared_since: Option<Time>,
+    /// The earliest time for the next membership proposal after the catalogue rejected one.
+    propose_after: Option<Time>,
+    /// The time since which the removal of the last authoritative replica has been deferred (R8).
+    removal_deferred_since: Option<Time>,
     ios: BTreeMap<IoId, Io<P>>,
-    /// Requests that came before the engine was active.
+    /// Requests that arrived before the engine was active.
     backlog: VecDeque<IoId>,
-    /// Reads of blocks that are being repaired.
-    unrepaired: VecDeque<IoId>,
+    /// Reads and flushes that wait for the repair of divergent blocks.
+    awaiting_repair: VecDeque<IoId>,
     /// Reads that have their data and wait for leases.
-    held: Vec<IoId>,
+    awaiting_leases: Vec<IoId>,
     locks: Locks,
-    tracker: Tracker,
-    /// Blocks that may differ between members since an unclean end (R8).
-    unequal: Bitmap,
+    tracker: DirtyTracker,
+    /// Blocks that may differ between in-sync replicas after an unclean shutdown or a lost write cache (R8).
+    divergent: Bitmap,
     source: Option<ReplicaId>,
-    /// No repair in the background before this.
+    /// The earliest time for the next background repair.
     repair_at: Time,
-    urgent: BTreeSet<u64>,
+    priority_blocks: BTreeSet<u64>,
     copies: BTreeMap<u64, CopyJob>,
     next_op: u64,
     next_link: u64,
     next_copy: u64,
     next_proposal: u64,
-    next_own_io: u64,
+    next_internal_io: u64,
     snapshots: Snapshots,
     scrubs: Scrubs,
     milestones: Milestones,
     counters: Counters,
     advance_at: Time,
     clean_at: Time,
-    /// Something changed that the timers' work depends on.
-    stirred: bool,
-    told: Option<State>,
+    /// The state changed, so `advance` must run at the end of this step.
+    needs_advance: bool,
+    reported_state: Option<State>,
 }
 
 impl<P: Clone> Engine<P> {
-    /// An engine for the epoch of `start.row`. Give it an [`Event::Tick`] to begin.
+    /// Creates an engine for the epoch of `start.row`. Send it an [`Event::Tick`] to start it.
     pub fn new(now: Time, start: Start) -> Self {
         let Start {
             row,
-            guest_alive,
+            inherited_client,
             local,
         } = start;
         let mut engine = Self {
             epoch: row.view.epoch,
-            guest_alive,
+            inherited_client,
             local,
             phase: Phase::Starting { since: now },
             peers: BTreeMap::new(),
             required: 0,
-            // Whoever removed a member before may have died before any of the others had stored that (R2).
-            gate: !defect!(NoStoredView),
+            // The previous engine may have removed a replica and crashed before any other replica stored the
+            // new view (R2).
+            awaiting_view: !mutation!(NoStoredView),
             proposal: None,
-            refused_until: None,
-            spared_since: None,
+            propose_after: None,
+            removal_deferred_since: None,
             ios: BTreeMap::new(),
             backlog: VecDeque::new(),
-            unrepaired: VecDeque::new(),
-            held: Vec::new(),
+            awaiting_repair: VecDeque::new(),
+            awaiting_leases: Vec::new(),
             locks: Locks::default(),
-            tracker: Tracker::default(),
-            unequal: Bitmap::default(),
+            tracker: DirtyTracker::default(),
+            divergent: Bitmap::default(),
             source: None,
             repair_at: now,
-            urgent: BTreeSet::new(),
+            priority_blocks: BTreeSet::new(),
             copies: BTreeMap::new(),
             next_op: 1,
             next_link: 1,
             next_copy: 1,
             next_proposal: 1,
-            next_own_io: OWN_IO,
+            next_internal_io: FIRST_INTERNAL_IO,
             snapshots: Snapshots::default(),
             scrubs: Scrubs::default(),
             milestones: Milestones::default(),
             counters: Counters::default(),
             advance_at: now,
             clean_at: now,
-            stirred: true,
-            told: None,
+            needs_advance: true,
+            reported_state: None,
             row,
         };
         engine.sync_peers(now);
         engine
     }
 
-    /// The volume.
+    /// Returns the volume ID.
     pub fn volume(&self) -> VolumeId {
         self.row.volume
     }
 
-    /// The row as this engine knows it.
+    /// Returns the latest volume row that this engine has received.
     pub fn row(&self) -> &VolumeRow {
         &self.row
     }
 
-    /// Since the engine began.
+    /// Returns the totals since the engine started.
     pub fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// Client requests not yet answered.
+    /// Returns the number of incomplete client requests.
     pub fn in_flight(&self) -> usize {
-        self.unanswered().count()
+        self.incomplete_ios().count()
     }
 
-    /// Bytes that may differ between members and are yet to be repaired.
-    pub fn unequal_bytes(&self) -> u64 {
-        self.unequal.count() * crate::range::BLOCK
+    /// Returns the number of bytes that may differ between in-sync replicas and still need repair.
+    pub fn divergent_bytes(&self) -> u64 {
+        self.divergent.count() * crate::range::BLOCK
     }
 
-    /// When [`Event::Tick`] is due.
+    /// Returns the time at which the next [`Event::Tick`] is due.
     pub fn deadline(&self) -> Time {
         self.scrubs
             .due()
             .map_or(self.advance_at, |due| due.min(self.advance_at))
     }
 
-    /// Takes an event, appends what is to be done.
+    /// Processes an event and appends the resulting commands to `out`.
     pub fn step(&mut self, now: Time, event: Event<P>, out: &mut Vec<Command<P>>) {
         match event {
             Event::Submit { io, request } => self.submit(now, io, request, out),
             Event::Connected { replica, link } => self.connected(now, replica, link, out),
-            Event::Lost { replica, link } => self.lost(now, replica, link, out),
-            Event::Answer {
+            Event::Lost { replica, link } => self.link_lost(now, replica, link, out),
+            Event::Response {
                 replica,
                 link,
                 header,
                 body,
-            } => self.answer(now, replica, link, header, body, out),
-            Event::Row(row) => self.adopt(now, row, out),
+            } => self.on_response(now, replica, link, header, body, out),
+            Event::Row(row) => self.apply_row(now, row, out),
             Event::Outcome {
                 proposal,
                 row,
-                refusal,
+                rejection,
             } => {
-                self.snapshot_decided(now, proposal, refusal.is_some(), out);
-                self.scrub_decided(now, proposal, refusal.is_some(), out);
-                self.outcome(now, proposal, row, refusal.as_ref(), out);
+                self.on_snapshot_outcome(now, proposal, rejection.is_some(), out);
+                self.on_scrub_outcome(now, proposal, rejection.is_some(), out);
+                self.outcome(now, proposal, row, rejection.as_ref(), out);
             }
-            Event::Snapshot(ask) => self.snapshots.ask(ask),
-            Event::Scrub(ask) => self.scrubs.ask(ask),
+            Event::Snapshot(task) => self.snapshots.set_task(task),
+            Event::Scrub(task) => self.scrubs.set_task(task),
             Event::Stop => self.begin_stop(now),
-            Event::Tick => self.stirred |= now >= self.advance_at,
+            Event::Tick => self.needs_advance |= now >= self.advance_at,
         }
-        self.tend_snapshot(now, out);
-        self.tend_scrub(now, out);
-        if self.stirred {
-            self.stirred = false;
+        self.poll_snapshot(now, out);
+        self.poll_scrub(now, out);
+        if self.needs_advance {
+            self.needs_advance = false;
             self.advance(now, out);
         }
     }
 
-    /// The timers' work, and whatever follows from a change of links, views or maps.
+    /// Runs the timer-driven work, and the work that follows from a change of links, views or maps.
     fn advance(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         match self.phase {
             Phase::Starting { .. } | Phase::Active | Phase::Stopping { .. } => {
-                self.tend_links(now, out);
+                self.poll_links(now, out);
                 self.remove_unreachable(now, out);
                 self.start_when_ready(now, out);
-                self.tend_copies(now, out);
-                self.tell_whole(now, out);
-                self.tend_syncs(now, out);
-                self.tend_milestones(now, out);
-                self.tend_dirty(now, out);
-                self.tend_stop(now, out);
+                self.poll_repairs(now, out);
+                self.clear_loss_markers(now, out);
+                self.poll_resyncs(now, out);
+                self.poll_milestones(now, out);
+                self.poll_dirty_regions(now, out);
+                self.poll_stop(now, out);
             }
             Phase::Stopped { .. } | Phase::Fenced | Phase::Failed(_) => {}
         }
         let state = self.state(now);
-        let moving = self.peers.values().any(Peer::is_moving) || !self.copies.is_empty();
-        let busy = state != State::Serving || moving || self.row.replicas.values().any(|m| m.leaving);
+        let in_transition = self.peers.values().any(Peer::needs_fast_tick) || !self.copies.is_empty();
+        let busy =
+            state != State::Serving || in_transition || self.row.replicas.values().any(|m| m.pending_removal);
         let busy = busy || self.snapshots.is_busy();
-        let silent = self.peers.values().filter_map(Peer::silent_at).min();
+        let keepalive_deadline = self.peers.values().filter_map(Peer::keepalive_deadline).min();
         let next = now + if busy { TICK } else { IDLE_TICK };
-        // Who is silent is let go at that very moment: writers wait for it.
-        self.advance_at = silent.map_or(next, |at| at.clamp(now, next));
-        if self.told.as_ref() != Some(&state) {
-            self.told = Some(state);
+        // Wake up exactly when a keepalive times out, because writes are waiting for that replica.
+        self.advance_at = keepalive_deadline.map_or(next, |at| at.clamp(now, next));
+        if self.reported_state.as_ref() != Some(&state) {
+            self.reported_state = Some(state);
             out.push(Command::StateChanged);
         }
     }
 
-    /// What it is doing.
+    /// Returns the externally visible state.
     pub fn state(&self, now: Time) -> State {
         match &self.phase {
             Phase::Starting { .. } => State::Starting,
@@ -326,8 +335,8 @@ impl<P: Clone> Engine<P> {
     }
 }
 
-/// Numbers from here on are the engine's own requests; clients' are below.
-pub const OWN_IO: u64 = 1 << 63;
+/// The first ID of the engine's internal requests. Client request IDs are below it.
+pub const FIRST_INTERNAL_IO: u64 = 1 << 63;
 
 impl<P: Clone> Engine<P> {
     pub(super) fn phase_serves(&self) -> bool {

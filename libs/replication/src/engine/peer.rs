@@ -1,22 +1,22 @@
-//! One replica as the engine sees it: its connection, what was sent and not answered, its lease.
+//! The engine's state for one replica: its connection, its pending requests and its lease.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::connection::RECONNECT_FIRST;
+use super::connection::MIN_RECONNECT_DELAY;
 use super::faults::Latency;
 use super::message::{Purpose, Sent};
-use super::resync::Sync;
-use super::{Command, LinkId, REQUEST_DEADLINE, SILENCE, UNREACHABLE_AFTER};
-use crate::authorization::RightRefusal;
+use super::resync::Resync;
+use super::{Command, KEEPALIVE_TIMEOUT, LinkId, REQUEST_DEADLINE, UNREACHABLE_AFTER};
+use crate::authorization::AttachTokenRejection;
 use crate::ids::{CacheId, Loss, Milestone, OpId, ReplicaId};
 use crate::time::Time;
 use crate::volume_row::EjectReason;
 use crate::wire::Kind;
 use crate::wire::payloads::Info;
 
-/// Where a connection stands.
+/// The state of the connection to a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Link {
     Down {
@@ -27,14 +27,14 @@ pub(super) enum Link {
         link: LinkId,
         since: Time,
     },
-    /// Waits for the promise.
+    /// Connected and waiting for the promise.
     Opening {
         link: LinkId,
-        /// As for the others: when it was last of use.
+        /// The time since which the replica has been unusable, as in the variants above.
         since: Time,
-        /// When the connection was made.
-        made: Time,
-        /// It has answered something on this connection: somebody is there and considers the promise.
+        /// The time at which the connection was established.
+        connected_at: Time,
+        /// The replica has responded on this connection, so it is alive and preparing its promise.
         alive: bool,
     },
     Open {
@@ -42,63 +42,66 @@ pub(super) enum Link {
     },
 }
 
-/// A run of connections that were each lost with requests unanswered. A request that is sent again starts its deadline
-/// again, so without this a replica that reconnects but takes no data would never be late.
+/// A series of connections that were each lost with requests pending. Resending a request restarts its
+/// deadline, so without this a replica that reconnects but accepts no data would never time out.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stall {
-    /// When the first of those requests was sent.
+    /// The time at which the first of those requests was sent.
     since: Time,
-    /// Requests sent up to this time continue the run.
+    /// Requests sent up to this time continue the series.
     until: Time,
 }
 
-/// See the module.
+/// The engine's state for one replica.
 #[derive(Debug)]
 pub(super) struct Peer<P> {
-    /// Its bit in masks of acknowledgements.
+    /// The replica's bit in replica masks.
     pub(super) bit: u16,
     pub(super) link: Link,
     pub(super) retry: Duration,
     pub(super) sent: BTreeMap<OpId, Sent<P>>,
     pub(super) lease: Time,
-    /// When it last answered anything.
-    pub(super) heard: Time,
-    /// When it last answered something that its disk had to do.
-    pub(super) proved: Time,
-    /// Told when it promised.
+    /// The time of the latest response of any kind.
+    pub(super) last_response: Time,
+    /// The time of the latest response that required a disk operation.
+    pub(super) last_disk_ack: Time,
+    /// The state that the replica reported with its promise.
     pub(super) info: Option<Info>,
-    /// The last it has stored (R11).
+    /// The latest milestone that the replica has stored (R11).
     pub(super) milestone: Milestone,
-    /// It has been reached in this epoch, with this volatile state.
+    /// The replica's latest cache identity, or `None` if it has not been opened in this epoch.
     pub(super) cache: Option<CacheId>,
-    /// Moments (counted in acknowledged writes) for R9: acknowledged, and covered by a flush.
+    /// The number of writes that the replica has acknowledged. `flushed` counts those covered by a flush
+    /// (R9).
     pub(super) acked: u64,
     pub(super) flushed: u64,
-    /// It lost acknowledged writes of this epoch and has not been made good yet (R9).
-    pub(super) lost: bool,
-    /// Its own dirty map, once read after a promise.
+    /// The replica lost acknowledged writes of this epoch and has not been repaired yet (R9).
+    pub(super) lost_writes: bool,
+    /// The replica's dirty map, once it has been read after a promise.
     pub(super) dirty: Option<crate::bitmap::Bitmap>,
-    /// A reason to remove it that reconnecting does not cure.
+    /// A reason to remove the replica without waiting for it to reconnect.
     pub(super) fault: Option<EjectReason>,
-    /// It refused this engine's right when it was last asked (R14). That passes: the right is renewed, its node
-    /// hears of a key. Until then it is no more use than one that is away.
-    pub(super) barred: Option<RightRefusal>,
-    /// It had no room, and has taken no write since.
+    /// Set if the replica rejected the attach token on the last attempt (R14). This is usually temporary: the
+    /// token is renewed, or the node receives the signing key. Until then the replica is treated as offline.
+    pub(super) token_rejection: Option<AttachTokenRejection>,
+    /// The replica ran out of space and has not accepted a write since.
     pub(super) full: bool,
-    /// Requests that stayed unanswered over lost connections.
+    /// Tracks requests that stayed pending across lost connections.
     pub(super) stall: Option<Stall>,
-    /// A connection was dropped with requests unanswered, and it has since neither moved data nor caught up with them.
+    /// A connection was dropped with requests pending. Since then the replica has neither transferred data
+    /// nor completed those requests.
     pub(super) timed_out: bool,
     pub(super) write_latency: Latency,
-    /// It is being brought up to date.
-    pub(super) sync: Option<Sync>,
-    /// Not before this; and how long next time (case 18).
-    pub(super) sync_at: Time,
-    pub(super) hold: Duration,
-    /// When it last joined the set under this engine.
+    /// The resync of this replica, if one is running.
+    pub(super) resync: Option<Resync>,
+    /// The earliest start of the next resync. `resync_backoff` is the delay after the next failure, which
+    /// grows for a flapping replica.
+    pub(super) resync_at: Time,
+    pub(super) resync_backoff: Duration,
+    /// The time at which the replica last joined the in-sync set under this engine.
     pub(super) joined: Option<Time>,
-    /// Its dirty map while it is being read.
-    pub(super) reading: Option<crate::bitmap::Bitmap>,
+    /// The part of the replica's dirty map that has been read so far.
+    pub(super) partial_dirty: Option<crate::bitmap::Bitmap>,
 }
 
 impl<P> Peer<P> {
@@ -109,33 +112,33 @@ impl<P> Peer<P> {
                 since: now,
                 retry_at: now,
             },
-            retry: RECONNECT_FIRST,
+            retry: MIN_RECONNECT_DELAY,
             sent: BTreeMap::new(),
             lease: Time::default(),
-            heard: now,
-            proved: Time::default(),
+            last_response: now,
+            last_disk_ack: Time::default(),
             info: None,
             milestone: Milestone(0),
             cache: None,
             acked: 0,
             flushed: 0,
-            lost: false,
+            lost_writes: false,
             dirty: None,
             fault: None,
-            barred: None,
+            token_rejection: None,
             full: false,
             stall: None,
             timed_out: false,
             write_latency: Latency::default(),
-            sync: None,
-            sync_at: Time::default(),
-            hold: Duration::ZERO,
+            resync: None,
+            resync_at: Time::default(),
+            resync_backoff: Duration::ZERO,
             joined: None,
-            reading: None,
+            partial_dirty: None,
         }
     }
 
-    /// Promised, and its dirty map is known.
+    /// Returns whether the replica has promised and its dirty map is known.
     pub(super) fn is_ready(&self) -> bool {
         matches!(self.link, Link::Open { .. }) && self.dirty.is_some()
     }
@@ -144,22 +147,23 @@ impl<P> Peer<P> {
         matches!(self.link, Link::Open { .. })
     }
 
-    /// It has everything that was ever acknowledged while it was in the set.
-    pub(super) fn is_right(&self) -> bool {
+    /// Returns whether the replica has no lost-write marker, so it holds every write that was acknowledged
+    /// while it was in sync.
+    pub(super) fn is_authoritative(&self) -> bool {
         self.info.as_ref().is_some_and(|info| info.loss == Loss::NONE)
     }
 
-    /// How good a source for what members may differ in: the longer ago a member lost anything, the better.
+    /// Ranks the replica as a repair source. No loss ranks highest, followed by the oldest loss.
     //= docs/replication.md#R8
-    pub(super) fn worth(&self) -> Option<Reverse<Loss>> {
-        if defect!(AnySource) {
+    pub(super) fn source_rank(&self) -> Option<Reverse<Loss>> {
+        if mutation!(AnySource) {
             return None;
         }
         self.info.as_ref().map(|info| Reverse(info.loss))
     }
 
-    /// It had no room for writes that are still to be done.
-    pub(super) fn waits_for_room(&self) -> bool {
+    /// Returns whether the replica is out of space and has writes pending.
+    pub(super) fn waits_for_space(&self) -> bool {
         self.full
             && self
                 .sent
@@ -167,64 +171,79 @@ impl<P> Peer<P> {
                 .any(|sent| matches!(sent.kind, Kind::Write | Kind::Zero))
     }
 
-    /// Needs looking after more often than once a second.
-    pub(super) fn is_moving(&self) -> bool {
-        !self.is_open() || self.sync.is_some() || self.fault.is_some()
+    /// Returns whether the replica needs polling more often than once per second.
+    pub(super) fn needs_fast_tick(&self) -> bool {
+        !self.is_open() || self.resync.is_some() || self.fault.is_some()
     }
 
-    /// It can't be reached for `grace`. A replica that considers its promise is not away: it waits for I/O or
-    /// a lease of an older epoch to end. A connection alone does not say that it does: the kernel makes those
-    /// for a process that is stopped, too. One that refused the right may hear of the key it is signed with a
-    /// moment later.
-    pub(super) fn is_away(&self, now: Time, grace: Duration) -> bool {
-        let grace = self.barred.map_or(grace, |_| grace.max(REQUEST_DEADLINE));
+    /// Returns whether the replica has been unreachable for `grace`.
+    ///
+    /// A replica that responds while preparing its promise is not offline: it waits for I/O or a lease of an
+    /// older epoch to end. An established connection alone does not prove this, because the kernel also
+    /// accepts connections for a stopped process. A replica that rejected the attach token gets a longer
+    /// grace period, because it may receive the signing key shortly.
+    pub(super) fn is_offline(&self, now: Time, grace: Duration) -> bool {
+        let grace = self
+            .token_rejection
+            .map_or(grace, |_| grace.max(REQUEST_DEADLINE));
         match self.link {
             Link::Down { since, .. } | Link::Connecting { since, .. } => now.since(since) >= grace,
             Link::Opening {
-                made, alive: true, ..
-            } => now.since(made) >= REQUEST_DEADLINE,
-            Link::Opening { since, made, .. } => {
-                now.since(since) >= grace && now.since(made) >= UNREACHABLE_AFTER
-            }
+                connected_at,
+                alive: true,
+                ..
+            } => now.since(connected_at) >= REQUEST_DEADLINE,
+            Link::Opening {
+                since, connected_at, ..
+            } => now.since(since) >= grace && now.since(connected_at) >= UNREACHABLE_AFTER,
             Link::Open { .. } => false,
         }
     }
 
-    /// Since when it has left requests unanswered, counting lost connections.
+    /// Returns the send time of the oldest pending request, including attempts on lost connections.
     fn stalled_since(&self) -> Option<Time> {
-        let owed = self.sent.values().filter(|sent| sent.purpose.lasts());
-        let oldest = owed.map(|sent| sent.at).min()?;
+        let pending = self
+            .sent
+            .values()
+            .filter(|sent| sent.purpose.survives_reconnect());
+        let oldest = pending.map(|sent| sent.at).min()?;
         let stall = self.stall.filter(|stall| oldest <= stall.until);
         Some(stall.map_or(oldest, |stall| stall.since.min(oldest)))
     }
 
-    /// Call before the link changes. Keeps the deadline of unanswered requests running over a short outage. After a
-    /// longer one the replica was unreachable and could not be removed, so it gets the whole deadline again.
-    pub(super) fn keep_stall(&mut self, now: Time) {
+    /// Keeps the deadline of pending requests running across a short outage. Call this before the link
+    /// changes. After a longer outage the replica was unreachable and could not be removed, so it gets the
+    /// full deadline again.
+    pub(super) fn update_stall(&mut self, now: Time) {
         let until = now + UNREACHABLE_AFTER;
         self.stall = match self.link {
             Link::Open { .. } => self.stalled_since().map(|since| Stall { since, until }),
-            Link::Opening { since, made, .. } if made.since(since) < UNREACHABLE_AFTER => {
+            Link::Opening {
+                since, connected_at, ..
+            } if connected_at.since(since) < UNREACHABLE_AFTER => {
                 self.stall.map(|stall| Stall { until, ..stall })
             }
             Link::Down { .. } | Link::Connecting { .. } | Link::Opening { .. } => self.stall,
         };
     }
 
-    /// Why it should leave the in-sync set although it can be reached.
+    /// Returns the reason, other than being offline, why the replica should leave the in-sync set.
     pub(super) fn failure(&self, now: Time) -> Option<EjectReason> {
         let late = |since: Time| now.since(since) > REQUEST_DEADLINE;
         let stalled = self.stall.is_some() && self.is_open() && self.stalled_since().is_some_and(late);
         self.fault.or(stalled.then_some(EjectReason::TimedOut))
     }
 
-    /// When it is lost, if it goes on being silent though asked.
-    pub(super) fn silent_at(&self) -> Option<Time> {
-        let asked = |sent: &Sent<P>| matches!(sent.purpose, Purpose::Ping | Purpose::Knock);
-        self.sent.values().any(asked).then(|| self.heard + SILENCE)
+    /// Returns the time at which the connection times out, if a keepalive is pending.
+    pub(super) fn keepalive_deadline(&self) -> Option<Time> {
+        let is_keepalive = |sent: &Sent<P>| matches!(sent.purpose, Purpose::Ping | Purpose::Keepalive);
+        self.sent
+            .values()
+            .any(is_keepalive)
+            .then(|| self.last_response + KEEPALIVE_TIMEOUT)
     }
 
-    /// Since when it can't be reached.
+    /// Returns the time since which the replica has been unusable, or `None` if it is open.
     pub(super) fn down_since(&self) -> Option<Time> {
         match self.link {
             Link::Down { since, .. } | Link::Connecting { since, .. } | Link::Opening { since, .. } => {
@@ -234,12 +253,12 @@ impl<P> Peer<P> {
         }
     }
 
-    /// Writes it acknowledged may not be durable on it.
+    /// Returns whether the replica has acknowledged writes that no flush has covered.
     pub(super) fn has_unflushed(&self) -> bool {
         self.acked > self.flushed
     }
 
-    /// Writes of earlier epochs may not be durable on it.
+    /// Records that the replica may hold unflushed writes from earlier epochs.
     pub(super) fn assume_unflushed(&mut self) {
         self.acked += 1;
     }
@@ -248,7 +267,7 @@ impl<P> Peer<P> {
         if let Some(link) = self.link_id() {
             out.push(Command::Disconnect { replica, link });
         }
-        let since = self.down_since().unwrap_or(self.heard);
+        let since = self.down_since().unwrap_or(self.last_response);
         self.link = Link::Down {
             since,
             retry_at: since,

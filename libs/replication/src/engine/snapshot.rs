@@ -1,17 +1,17 @@
-//! A snapshot of the volume at one moment, equal on all members.
+//! Snapshot coordination: creates a point-in-time snapshot that is identical on all in-sync replicas.
 //!
 //! ```text
-//!          all could, nothing unequal    writes have ended    flushed by all     its group holds too
-//!  Asking -----------------------------> Draining -------> Flushing -------> Holding -------> Taking
-//!  writes go on          writes wait from here on |                                             | all have it
+//!           precheck ok, no divergence    writes drained      flushed by all     whole group quiesced
+//!  Checking ---------------------------> Draining -------> Flushing -------> Holding -------> Taking
+//!  writes continue       writes wait from here on |                                             | all have it
 //!                                                 v                                             v
-//!                         5 s, or anything changes: void, tried no more <------------------- Proposed
-//!                                                                         refused               | agreed
+//!                         5 s, or any change: aborted, not retried <------------------------ Proposed
+//!                                                                         rejected              | accepted
 //!                                                                                               v ready
 //! ```
 //!
-//! An attempt that is void leaves copies behind. They are never taken for another attempt's, which replaces them;
-//! the catalogue, told that it failed, has them removed.
+//! An aborted attempt may leave snapshot replicas behind. Another attempt never reuses them but replaces
+//! them. The catalogue has them deleted once the failure is reported.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,43 +24,46 @@ use super::{Command, Engine, Phase};
 use crate::body::Body;
 use crate::ids::{IoId, ReplicaId, SnapshotId, View};
 use crate::time::Time;
-use crate::volume_row::{Change, SnapshotTrouble};
-use crate::wire::{BEGUN, Kind, Status};
+use crate::volume_row::{Change, SnapshotFailReason};
+use crate::wire::{Kind, SNAPSHOT_STARTED, Status};
 
-/// How long writes are held for a snapshot at most. Kernels and programs bear it; a copy that shares blocks takes
-/// milliseconds, and one that does not is only begun.
-pub const GATE: Duration = Duration::from_secs(5);
-/// Times for which writes were held that are remembered, to tell what is usual.
-pub(super) const HELD: usize = 128;
-/// Pause before a member that could not say whether it could is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+/// Maximum time for which writes are quiesced for a snapshot. Kernels and applications tolerate this delay. A
+/// snapshot that shares blocks takes milliseconds, and a copy-on-write snapshot only has to be started.
+pub const QUIESCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of recent quiesce durations that are kept to compute the 99th percentile.
+pub(super) const QUIESCE_SAMPLES: usize = 128;
+/// Interval between precheck requests to a replica that has not confirmed yet.
+const PRECHECK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What the catalogue wants made.
+/// The catalogue's request to an engine to create a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct SnapshotAsk {
-    /// Which.
+pub struct SnapshotTask {
+    /// The snapshot to create.
     pub snapshot: SnapshotId,
-    /// Others of its group do not hold their writes yet: hold them, and make it when this is not set any more.
+    /// Other volumes of the snapshot group are not quiesced yet. The engine quiesces writes, and creates the
+    /// snapshot once this flag is cleared.
     pub hold: bool,
 }
 
-/// How far an attempt is, for reports.
+/// The progress of a snapshot attempt, for status reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SnapshotStage {
-    /// Waits for members to be there and equal; writes go on.
+    /// Waiting until all in-sync replicas are connected and consistent. Writes continue.
     Waiting,
-    /// Writes are held, those under way end and are flushed.
+    /// New writes are held, and writes in flight are being drained and flushed.
     Holding,
-    /// All that was written is durable and writes are held: others of the group may go on.
+    /// Writes are quiesced and all earlier writes are durable. The volume is ready for the commit of its
+    /// group.
     Held,
-    /// Members make their copies, or the catalogue decides.
-    Making,
+    /// The replicas are creating the snapshot, or the catalogue's confirmation is pending.
+    #[serde(rename = "making")]
+    Creating,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    Asking { again: Time },
+    Checking { retry_at: Time },
     Draining,
     Flushing { io: IoId },
     Holding,
@@ -71,55 +74,55 @@ enum Stage {
 #[derive(Debug)]
 struct Attempt {
     snapshot: SnapshotId,
-    /// Tells its answers from those of others.
+    /// Distinguishes the responses to this attempt from those to earlier ones.
     number: u64,
     stage: Stage,
-    /// Writes are held since.
-    closed: Option<Time>,
-    /// When they began to be held.
+    /// The time since which writes are quiesced.
+    quiesced_since: Option<Time>,
+    /// The view in which writes were quiesced.
     view: View,
-    /// Bits of the members that said yes: that they could, then that they have.
+    /// Mask of the replicas that have confirmed the current step: first the precheck, then the snapshot.
     done: u16,
-    /// Of the latter, those whose copy is not whole yet.
-    begun: u16,
+    /// Mask of the replicas in `done` whose copy-on-write snapshot is not complete yet.
+    copying: u16,
 }
 
-/// What an engine knows of snapshots.
+/// The snapshot state of an engine.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    asked: Option<SnapshotAsk>,
+    requested: Option<SnapshotTask>,
     attempt: Option<Attempt>,
-    /// Made or given up by this engine; the catalogue may not know yet.
+    /// The snapshot that this engine last created or aborted. The catalogue may not know the result yet.
     ended: Option<SnapshotId>,
-    /// Writes that wait for the gate.
-    gated: VecDeque<IoId>,
+    /// Writes that wait at the write barrier.
+    blocked_writes: VecDeque<IoId>,
     attempts: u64,
-    /// For how long writes were held lately, in microseconds.
-    held: VecDeque<u64>,
+    /// The most recent quiesce durations, in microseconds.
+    quiesce_times: VecDeque<u64>,
 }
 
 impl Snapshots {
-    pub(super) fn ask(&mut self, ask: Option<SnapshotAsk>) {
-        self.asked = ask;
+    pub(super) fn set_task(&mut self, task: Option<SnapshotTask>) {
+        self.requested = task;
     }
 
     pub(super) fn holds_writes(&self) -> bool {
         self.attempt
             .as_ref()
-            .is_some_and(|attempt| attempt.closed.is_some())
+            .is_some_and(|attempt| attempt.quiesced_since.is_some())
     }
 
     pub(super) fn hold(&mut self, io: IoId) {
-        self.gated.push_back(io);
+        self.blocked_writes.push_back(io);
     }
 
-    /// Notes for how long writes were held, and tells below what all but one in a hundred of the last times are.
-    fn note_held(&mut self, micros: u64) -> u64 {
-        if self.held.len() == HELD {
-            self.held.pop_front();
+    /// Records a quiesce duration and returns the 99th percentile of the recent durations.
+    fn record_quiesce_time(&mut self, micros: u64) -> u64 {
+        if self.quiesce_times.len() == QUIESCE_SAMPLES {
+            self.quiesce_times.pop_front();
         }
-        self.held.push_back(micros);
-        let mut sorted: Vec<u64> = self.held.iter().copied().collect();
+        self.quiesce_times.push_back(micros);
+        let mut sorted: Vec<u64> = self.quiesce_times.iter().copied().collect();
         sorted.sort_unstable();
         let rank = (sorted.len() * 99).div_ceil(100);
         sorted.get(rank.saturating_sub(1)).copied().unwrap_or(micros)
@@ -129,11 +132,11 @@ impl Snapshots {
         self.attempt.is_some()
     }
 
-    /// The engine ends: nobody is to be answered by what waits here.
+    /// Discards all snapshot state, including blocked writes, when the engine stops.
     pub(super) fn end(&mut self) {
         self.attempt = None;
-        self.asked = None;
-        self.gated.clear();
+        self.requested = None;
+        self.blocked_writes.clear();
     }
 
     fn begin(&mut self, now: Time, snapshot: SnapshotId, view: View) {
@@ -141,20 +144,20 @@ impl Snapshots {
         self.attempt = Some(Attempt {
             snapshot,
             number: self.attempts,
-            stage: Stage::Asking { again: now },
-            closed: None,
+            stage: Stage::Checking { retry_at: now },
+            quiesced_since: None,
             view,
             done: 0,
-            begun: 0,
+            copying: 0,
         });
     }
 
-    fn wants(&self, snapshot: SnapshotId) -> bool {
-        self.asked.is_some_and(|ask| ask.snapshot == snapshot)
+    fn is_requested(&self, snapshot: SnapshotId) -> bool {
+        self.requested.is_some_and(|task| task.snapshot == snapshot)
     }
 
-    fn holds_for_others(&self) -> bool {
-        self.asked.is_some_and(|ask| ask.hold)
+    fn waits_for_group(&self) -> bool {
+        self.requested.is_some_and(|task| task.hold)
     }
 
     fn move_to(&mut self, stage: Stage) {
@@ -165,119 +168,132 @@ impl Snapshots {
 }
 
 impl<P: Clone> Engine<P> {
-    /// The snapshot at hand and how far it is.
+    /// Returns the snapshot in progress and its stage.
     pub fn snapshot(&self) -> Option<(SnapshotId, SnapshotStage)> {
         let attempt = self.snapshots.attempt.as_ref()?;
         let stage = match attempt.stage {
-            Stage::Asking { .. } => SnapshotStage::Waiting,
+            Stage::Checking { .. } => SnapshotStage::Waiting,
             Stage::Draining | Stage::Flushing { .. } => SnapshotStage::Holding,
             Stage::Holding => SnapshotStage::Held,
-            Stage::Taking | Stage::Proposed { .. } => SnapshotStage::Making,
+            Stage::Taking | Stage::Proposed { .. } => SnapshotStage::Creating,
         };
         Some((attempt.snapshot, stage))
     }
 
-    /// Goes on with the snapshot as far as it can.
-    pub(super) fn tend_snapshot(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    /// Advances the snapshot attempt as far as possible.
+    pub(super) fn poll_snapshot(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let Some(attempt) = &self.snapshots.attempt else {
             return self.begin_snapshot(now);
         };
         let proposed = matches!(attempt.stage, Stage::Proposed { .. });
-        let (snapshot, closed, late) = (attempt.snapshot, attempt.closed.is_some(), self.is_late(now));
+        let (snapshot, quiesced, late) = (
+            attempt.snapshot,
+            attempt.quiesced_since.is_some(),
+            self.quiesce_timed_out(now),
+        );
         if !proposed && self.phase != Phase::Active {
-            return self.give_up_snapshot(now, SnapshotTrouble::Stopped, None, out);
+            return self.abort_snapshot(now, SnapshotFailReason::Stopped, None, out);
         }
-        if !proposed && !self.snapshots.wants(snapshot) {
+        if !proposed && !self.snapshots.is_requested(snapshot) {
             return self.end_snapshot(now, out);
         }
         //= docs/replication.md#S5
-        if late && (proposed || defect!(SnapshotLate)) {
-            // Whether it is ready is being decided; writes need not wait for that.
-            self.open_gate(now, out);
+        if late && (proposed || mutation!(SnapshotLate)) {
+            // The catalogue's confirmation is pending. Writes do not have to wait for it.
+            self.resume_writes(now, out);
         } else if late {
-            return self.give_up_snapshot(now, SnapshotTrouble::TimedOut, None, out);
+            return self.abort_snapshot(now, SnapshotFailReason::TimedOut, None, out);
         }
-        if closed && !proposed && self.is_disturbed() {
-            return self.give_up_snapshot(now, SnapshotTrouble::Disturbed, None, out);
+        if quiesced && !proposed && self.is_interrupted() {
+            return self.abort_snapshot(now, SnapshotFailReason::Interrupted, None, out);
         }
         while self.next_stage(now, out) {}
     }
 
     fn begin_snapshot(&mut self, now: Time) {
-        let asked = self.snapshots.asked.map(|ask| ask.snapshot);
-        if let Some(snapshot) = asked.filter(|asked| self.snapshots.ended != Some(*asked))
+        let requested = self.snapshots.requested.map(|task| task.snapshot);
+        if let Some(snapshot) = requested.filter(|requested| self.snapshots.ended != Some(*requested))
             && self.phase == Phase::Active
         {
             self.snapshots.begin(now, snapshot, self.row.view);
-            self.stirred = true;
+            self.needs_advance = true;
         }
     }
 
-    fn is_late(&self, now: Time) -> bool {
-        let closed = self.snapshots.attempt.as_ref().and_then(|attempt| attempt.closed);
-        closed.is_some_and(|since| now.since(since) >= GATE) && !defect!(SnapshotGateStays)
+    fn quiesce_timed_out(&self, now: Time) -> bool {
+        let quiesced_since = self
+            .snapshots
+            .attempt
+            .as_ref()
+            .and_then(|attempt| attempt.quiesced_since);
+        quiesced_since.is_some_and(|since| now.since(since) >= QUIESCE_TIMEOUT)
+            && !mutation!(SnapshotGateStays)
     }
 
-    /// Members may differ, or lack what was acknowledged.
+    /// Returns whether the in-sync replicas may differ or may lack acknowledged writes.
     //= docs/replication.md#S3
     fn may_differ(&self) -> bool {
-        !defect!(SnapshotUnequal)
-            && (!self.unequal.is_clear() || self.members().any(|(_, peer)| !peer.is_right()))
+        !mutation!(SnapshotUnequal)
+            && (!self.divergent.is_clear() || self.in_sync_peers().any(|(_, peer)| !peer.is_authoritative()))
     }
 
-    /// All members are there, and whatever changed of the set is known to them.
-    fn is_whole(&self) -> bool {
-        !self.gate && self.members().all(|(_, peer)| peer.is_ready()) && self.members().next().is_some()
+    /// Returns whether all in-sync replicas are ready and the current view has been stored.
+    fn all_replicas_ready(&self) -> bool {
+        !self.awaiting_view
+            && self.in_sync_peers().all(|(_, peer)| peer.is_ready())
+            && self.in_sync_peers().next().is_some()
     }
 
-    /// Something changed since the gate was closed that the copies may not have in common.
+    /// Returns whether something has changed since writes were quiesced that could make the snapshot replicas
+    /// differ.
     //= docs/replication.md#S4
-    fn is_disturbed(&self) -> bool {
-        let moved = self
+    fn is_interrupted(&self) -> bool {
+        let view_changed = self
             .snapshots
             .attempt
             .as_ref()
             .is_some_and(|attempt| attempt.view != self.row.view);
-        (moved || !self.is_whole() || self.may_differ()) && !defect!(SnapshotDisturbed)
+        (view_changed || !self.all_replicas_ready() || self.may_differ()) && !mutation!(SnapshotDisturbed)
     }
 
-    /// Every member said yes to what it was asked last.
-    fn is_unanimous(&self) -> bool {
+    /// Returns whether every in-sync replica has confirmed the current step.
+    fn all_confirmed(&self) -> bool {
         let done = self.snapshots.attempt.as_ref().map_or(0, |attempt| attempt.done);
-        let mut members = self.members();
-        if defect!(SnapshotOfSome) {
+        let mut members = self.in_sync_peers();
+        if mutation!(SnapshotOfSome) {
             return members.any(|(_, peer)| done & peer.bit != 0);
         }
         members.all(|(_, peer)| done & peer.bit != 0)
     }
 
-    /// Does what the present stage waits for, if it can be done now; whether there is a next one.
+    /// Performs the next step of the current stage, if possible. Returns whether the next stage can run
+    /// immediately.
     fn next_stage(&mut self, now: Time, out: &mut Vec<Command<P>>) -> bool {
         let Some(attempt) = &self.snapshots.attempt else {
             return false;
         };
         let (stage, number) = (attempt.stage, attempt.number);
         match stage {
-            Stage::Asking { again } => {
-                if self.is_unanimous() && self.is_whole() && !self.may_differ() {
-                    self.close_gate(now);
+            Stage::Checking { retry_at } => {
+                if self.all_confirmed() && self.all_replicas_ready() && !self.may_differ() {
+                    self.quiesce_writes(now);
                     return true;
                 }
-                if again <= now {
-                    self.snapshots.move_to(Stage::Asking {
-                        again: now + ASK_AGAIN,
+                if retry_at <= now {
+                    self.snapshots.move_to(Stage::Checking {
+                        retry_at: now + PRECHECK_RETRY_INTERVAL,
                     });
-                    self.ask_members(now, Kind::MaySnapshot, &Purpose::MaySnapshot(number), out);
+                    self.send_snapshot_requests(now, Kind::MaySnapshot, &Purpose::MaySnapshot(number), out);
                 }
                 false
             }
             //= docs/replication.md#S1
-            Stage::Draining if self.is_drained() || defect!(SnapshotUndrained) => {
-                if defect!(SnapshotUnflushed) {
+            Stage::Draining if self.is_drained() || mutation!(SnapshotUndrained) => {
+                if mutation!(SnapshotUnflushed) {
                     self.snapshots.move_to(Stage::Holding);
                     return true;
                 }
-                let io = self.own_flush(now, out);
+                let io = self.internal_flush(now, out);
                 self.snapshots.move_to(Stage::Flushing { io });
                 true
             }
@@ -286,12 +302,12 @@ impl<P: Clone> Engine<P> {
                 out.push(Command::StateChanged);
                 true
             }
-            Stage::Holding if !self.snapshots.holds_for_others() => {
+            Stage::Holding if !self.snapshots.waits_for_group() => {
                 self.snapshots.move_to(Stage::Taking);
-                self.ask_members(now, Kind::Snapshot, &Purpose::Snapshot(number), out);
+                self.send_snapshot_requests(now, Kind::Snapshot, &Purpose::Snapshot(number), out);
                 true
             }
-            Stage::Taking if self.is_unanimous() => {
+            Stage::Taking if self.all_confirmed() => {
                 self.propose_snapshot(out);
                 false
             }
@@ -303,30 +319,37 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    fn close_gate(&mut self, now: Time) {
+    fn quiesce_writes(&mut self, now: Time) {
         let view = self.row.view;
         if let Some(attempt) = &mut self.snapshots.attempt {
-            attempt.closed = Some(now);
+            attempt.quiesced_since = Some(now);
             attempt.view = view;
             attempt.done = 0;
             attempt.stage = Stage::Draining;
         }
     }
 
-    /// Every write that began is on every member, and no copy is on its way to one.
+    /// Returns whether every started write has reached all in-sync replicas and no repair job is running.
     fn is_drained(&self) -> bool {
-        let gated = &self.snapshots.gated;
-        let open = |(id, io): (&IoId, &Io<P>)| io.writes_without(self.required) && !gated.contains(id);
-        !self.ios.iter().any(open) && !self.copies_to_members()
+        let blocked = &self.snapshots.blocked_writes;
+        let in_flight =
+            |(id, io): (&IoId, &Io<P>)| io.is_unacked_write(self.required) && !blocked.contains(id);
+        !self.ios.iter().any(in_flight) && !self.has_repair_jobs()
     }
 
-    fn ask_members(&mut self, now: Time, kind: Kind, purpose: &Purpose, out: &mut Vec<Command<P>>) {
+    fn send_snapshot_requests(
+        &mut self,
+        now: Time,
+        kind: Kind,
+        purpose: &Purpose,
+        out: &mut Vec<Command<P>>,
+    ) {
         let Some(attempt) = &self.snapshots.attempt else {
             return;
         };
         let (id, done) = (attempt.snapshot.0.as_bytes().to_vec(), attempt.done);
         let members: Vec<ReplicaId> = self
-            .members()
+            .in_sync_peers()
             .filter(|(_, peer)| done & peer.bit == 0)
             .map(|(replica, _)| replica)
             .collect();
@@ -342,9 +365,15 @@ impl<P: Clone> Engine<P> {
     fn propose_snapshot(&mut self, out: &mut Vec<Command<P>>) {
         let proposal = self.next_proposal;
         self.next_proposal += 1;
-        let members = self.members().map(|(replica, _)| replica).collect();
-        let begun = self.snapshots.attempt.as_ref().map_or(0, |attempt| attempt.begun);
-        let copying = self.members().filter(|(_, peer)| begun & peer.bit != 0);
+        let members = self.in_sync_peers().map(|(replica, _)| replica).collect();
+        let copying_mask = self
+            .snapshots
+            .attempt
+            .as_ref()
+            .map_or(0, |attempt| attempt.copying);
+        let copying = self
+            .in_sync_peers()
+            .filter(|(_, peer)| copying_mask & peer.bit != 0);
         let copying = copying.map(|(replica, _)| replica).collect();
         let Some(attempt) = &mut self.snapshots.attempt else {
             return;
@@ -359,21 +388,21 @@ impl<P: Clone> Engine<P> {
         out.push(Command::Propose { proposal, change });
     }
 
-    /// A member said yes.
-    pub(super) fn snapshot_answered(&mut self, replica: ReplicaId, purpose: &Purpose, told: &[u8]) {
+    /// Handles a replica's confirmation of the precheck or the snapshot.
+    pub(super) fn on_snapshot_confirmed(&mut self, replica: ReplicaId, purpose: &Purpose, payload: &[u8]) {
         let bit = self.peers.get(&replica).map_or(0, |peer| peer.bit);
         if let Some(attempt) = &mut self.snapshots.attempt
-            && is_answer(attempt, purpose)
+            && is_expected_response(attempt, purpose)
         {
             attempt.done |= bit;
-            if told == BEGUN {
-                attempt.begun |= bit;
+            if payload == SNAPSHOT_STARTED {
+                attempt.copying |= bit;
             }
         }
     }
 
-    /// A member said no.
-    pub(super) fn snapshot_refused(
+    /// Handles a replica's error response to the precheck or the snapshot request.
+    pub(super) fn on_snapshot_rejected(
         &mut self,
         now: Time,
         replica: ReplicaId,
@@ -382,16 +411,18 @@ impl<P: Clone> Engine<P> {
         out: &mut Vec<Command<P>>,
     ) {
         let attempt = self.snapshots.attempt.as_ref();
-        if !attempt.is_some_and(|attempt| is_answer(attempt, purpose)) {
+        if !attempt.is_some_and(|attempt| is_expected_response(attempt, purpose)) {
             return;
         }
-        let asking = matches!(purpose, Purpose::MaySnapshot(_));
-        let why = match status {
-            // Asked again: it may not have heard of it, or of the view.
-            Status::SnapshotUnknown | Status::WrongView if asking => return,
-            Status::SnapshotUnsupported => SnapshotTrouble::NotSupported,
-            Status::NoSpace => SnapshotTrouble::NoSpace,
-            Status::SnapshotFailed | Status::DiskFailed | Status::MediaError => SnapshotTrouble::DiskFailed,
+        let is_precheck = matches!(purpose, Purpose::MaySnapshot(_));
+        let reason = match status {
+            // The replica may not have received the snapshot or the view yet. The precheck is retried.
+            Status::SnapshotUnknown | Status::WrongView if is_precheck => return,
+            Status::SnapshotUnsupported => SnapshotFailReason::NotSupported,
+            Status::NoSpace => SnapshotFailReason::NoSpace,
+            Status::SnapshotFailed | Status::DiskFailed | Status::MediaError => {
+                SnapshotFailReason::DiskFailed
+            }
             Status::Ok
             | Status::Fenced
             | Status::WrongView
@@ -401,35 +432,36 @@ impl<P: Clone> Engine<P> {
             | Status::NoMap
             | Status::WrongLineage
             | Status::NotAuthorised
-            | Status::SnapshotUnknown => SnapshotTrouble::Disturbed,
+            | Status::SnapshotUnknown => SnapshotFailReason::Interrupted,
         };
-        self.give_up_snapshot(now, why, Some(replica), out);
+        self.abort_snapshot(now, reason, Some(replica), out);
     }
 
-    /// The catalogue has decided. Until it has, the copies may be what it says is ready.
-    pub(super) fn snapshot_decided(
+    /// Handles the catalogue's decision. Before it, the attempt must not be aborted, because the snapshot may
+    /// already be marked ready.
+    pub(super) fn on_snapshot_outcome(
         &mut self,
         now: Time,
         proposal: u64,
-        refused: bool,
+        rejected: bool,
         out: &mut Vec<Command<P>>,
     ) {
         let attempt = self.snapshots.attempt.as_ref();
         if attempt.is_none_or(|attempt| attempt.stage != Stage::Proposed { proposal }) {
             return;
         }
-        if refused {
-            return self.give_up_snapshot(now, SnapshotTrouble::Disturbed, None, out);
+        if rejected {
+            return self.abort_snapshot(now, SnapshotFailReason::Interrupted, None, out);
         }
         self.counters.snapshots += 1;
         self.end_snapshot(now, out);
     }
 
-    /// The attempt is void: the catalogue has what there is of it removed.
-    fn give_up_snapshot(
+    /// Aborts the attempt and reports the failure. The catalogue then has any snapshot replicas deleted.
+    fn abort_snapshot(
         &mut self,
         now: Time,
-        why: SnapshotTrouble,
+        reason: SnapshotFailReason,
         replica: Option<ReplicaId>,
         out: &mut Vec<Command<P>>,
     ) {
@@ -439,7 +471,7 @@ impl<P: Clone> Engine<P> {
         let change = Change::SnapshotFailed {
             expect: self.epoch,
             snapshot,
-            why,
+            reason,
             replica,
         };
         let proposal = self.next_proposal;
@@ -448,45 +480,44 @@ impl<P: Clone> Engine<P> {
     }
 
     fn end_snapshot(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        self.open_gate(now, out);
+        self.resume_writes(now, out);
         let Some(attempt) = self.snapshots.attempt.take() else {
             return;
         };
-        if self.snapshots.wants(attempt.snapshot) {
+        if self.snapshots.is_requested(attempt.snapshot) {
             self.snapshots.ended = Some(attempt.snapshot);
         }
-        // What is still asked of members concerns nobody: a slow copy is no reason to remove one.
+        // Drop the pending snapshot requests, so that a slow snapshot cannot cause the removal of a replica.
         let of = |purpose: &Purpose| matches!(purpose, Purpose::MaySnapshot(_) | Purpose::Snapshot(_));
-        for peer in self.peers.values_mut().filter(|_| !defect!(SnapshotOldAnswer)) {
+        for peer in self.peers.values_mut().filter(|_| !mutation!(SnapshotOldAnswer)) {
             peer.sent.retain(|_, sent| !of(&sent.purpose));
         }
-        self.stirred = true;
+        self.needs_advance = true;
         out.push(Command::StateChanged);
     }
 
-    fn open_gate(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    fn resume_writes(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let Some(attempt) = &mut self.snapshots.attempt else {
             return;
         };
-        if let Some(since) = attempt.closed.take() {
+        if let Some(since) = attempt.quiesced_since.take() {
             let held = u64::try_from(now.since(since).as_micros()).unwrap_or(u64::MAX);
             self.counters.held_last_us = held;
             self.counters.held_longest_us = self.counters.held_longest_us.max(held);
-            self.counters.held_p99_us = self.snapshots.note_held(held);
+            self.counters.held_p99_us = self.snapshots.record_quiesce_time(held);
         }
-        for io in std::mem::take(&mut self.snapshots.gated) {
+        for io in std::mem::take(&mut self.snapshots.blocked_writes) {
             self.begin(now, io, out);
         }
     }
 }
 
-/// Whether it is what the attempt waits for.
-fn is_answer(attempt: &Attempt, purpose: &Purpose) -> bool {
-    let of_it = |number: u64| number == attempt.number || defect!(SnapshotOldAnswer);
+/// Returns whether a response with this purpose belongs to the current stage of `attempt`.
+fn is_expected_response(attempt: &Attempt, purpose: &Purpose) -> bool {
+    let is_current = |number: u64| number == attempt.number || mutation!(SnapshotOldAnswer);
     match (attempt.stage, purpose) {
-        (Stage::Asking { .. }, Purpose::MaySnapshot(number)) | (Stage::Taking, Purpose::Snapshot(number)) => {
-            of_it(*number)
-        }
+        (Stage::Checking { .. }, Purpose::MaySnapshot(number))
+        | (Stage::Taking, Purpose::Snapshot(number)) => is_current(*number),
         _ => false,
     }
 }
@@ -496,15 +527,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_usual_leaves_one_in_a_hundred_out_and_forgets_what_is_long_ago() {
+    fn quiesce_p99_uses_only_recent_samples() {
         let mut snapshots = Snapshots::default();
-        assert_eq!(snapshots.note_held(700), 700);
+        assert_eq!(snapshots.record_quiesce_time(700), 700);
         for _ in 1..99 {
-            assert_eq!(snapshots.note_held(20), 700, "of fewer it is the longest");
+            assert_eq!(
+                snapshots.record_quiesce_time(20),
+                700,
+                "with fewer than 100 samples, p99 is the maximum"
+            );
         }
-        assert_eq!(snapshots.note_held(30), 30);
-        assert_eq!(snapshots.note_held(800), 700);
-        let last = (0..HELD as u64).map(|micros| snapshots.note_held(micros)).last();
-        assert_eq!(last, Some(126), "of 128 the second longest");
+        assert_eq!(snapshots.record_quiesce_time(30), 30);
+        assert_eq!(snapshots.record_quiesce_time(800), 700);
+        let last = (0..QUIESCE_SAMPLES as u64)
+            .map(|micros| snapshots.record_quiesce_time(micros))
+            .last();
+        assert_eq!(last, Some(126), "with 128 samples, p99 is the second largest");
     }
 }

@@ -1,4 +1,5 @@
-//! From promises to service: which regions are unequal, which member is right about them.
+//! Engine startup: collects the promises and dirty maps, determines the divergent regions, and chooses the
+//! repair source.
 
 use super::message::{Message, Purpose};
 use super::{Command, Engine, FailReason, Phase};
@@ -6,7 +7,7 @@ use crate::bitmap::Bitmap;
 use crate::ids::ReplicaId;
 use crate::range::{BLOCK, REGION};
 use crate::time::Time;
-use crate::volume_row::MemberState;
+use crate::volume_row::SyncState;
 use crate::wire::payloads::Info;
 use crate::wire::{DIRTY_MAP, Kind};
 
@@ -19,19 +20,26 @@ impl<P: Clone> Engine<P> {
         self.row.size.div_ceil(BLOCK)
     }
 
-    /// Whether a member's own account fits what the catalogue and the others say of it. A superblock from before it
-    /// joined was restored from a copy (case 36), and so was one without the last milestones.
-    pub(super) fn vouches(&self, replica: ReplicaId, info: &Info) -> bool {
+    /// Returns whether the state reported by an in-sync replica matches the catalogue and the other replicas.
+    /// A superblock from before the replica joined, or one without the latest milestones, means that the disk
+    /// was restored from a backup or rolled back.
+    pub(super) fn matches_catalogue(&self, replica: ReplicaId, info: &Info) -> bool {
         let joined = self.row.replicas.get(&replica).and_then(|member| member.joined);
         info.in_sync
             && info.lineage == self.row.lineage
             && info.size >= self.row.size
             && joined.is_some_and(|joined| info.stored.config.next() >= joined)
-            && !self.is_old_copy(replica, self.least_milestone())
+            && !self.is_rolled_back(replica, self.min_milestone())
     }
 
-    /// Asks a member for its dirty map, from word `from` on.
-    pub(super) fn ask_dirty(&mut self, now: Time, replica: ReplicaId, from: u64, out: &mut Vec<Command<P>>) {
+    /// Requests the dirty map of an in-sync replica, starting at word `from`.
+    pub(super) fn request_dirty_map(
+        &mut self,
+        now: Time,
+        replica: ReplicaId,
+        from: u64,
+        out: &mut Vec<Command<P>>,
+    ) {
         let message = Message {
             offset: from,
             length: DIRTY_MAP,
@@ -40,7 +48,7 @@ impl<P: Clone> Engine<P> {
         self.send(now, replica, message, Purpose::DirtyMap(from), out);
     }
 
-    pub(super) fn dirty_words(
+    pub(super) fn on_dirty_map_page(
         &mut self,
         now: Time,
         replica: ReplicaId,
@@ -52,18 +60,18 @@ impl<P: Clone> Engine<P> {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        let map = peer.reading.get_or_insert_with(|| Bitmap::new(regions));
+        let map = peer.partial_dirty.get_or_insert_with(|| Bitmap::new(regions));
         map.or_bytes(from, words);
         let next = from + words.len() as u64 / 8;
         if words.is_empty() || next >= regions.div_ceil(64) {
-            let map = peer.reading.take().unwrap_or_default();
+            let map = peer.partial_dirty.take().unwrap_or_default();
             self.set_dirty(now, replica, map, out);
         } else {
-            self.ask_dirty(now, replica, next, out);
+            self.request_dirty_map(now, replica, next, out);
         }
     }
 
-    /// A member's dirty map is known: it is ready.
+    /// Records the complete dirty map of an in-sync replica, which makes the replica ready.
     pub(super) fn set_dirty(
         &mut self,
         now: Time,
@@ -80,92 +88,95 @@ impl<P: Clone> Engine<P> {
             peer.dirty = Some(map);
         }
         self.issue_waiting_reads(now, out);
-        self.stirred = true;
+        self.needs_advance = true;
     }
 
-    /// Begins to serve once every member has promised and its dirty map is known (R5, R8).
+    /// Starts serving once every in-sync replica has promised and its dirty map is known (R5, R8).
     pub(super) fn start_when_ready(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let Phase::Starting { .. } = self.phase else {
             return;
         };
         if self.proposal.is_some()
-            || self.members().next().is_none()
-            || !self.members().all(|(_, p)| p.is_ready())
+            || self.in_sync_peers().next().is_none()
+            || !self.in_sync_peers().all(|(_, p)| p.is_ready())
         {
             return;
         }
-        if self.reject_old_copies(now, out) {
+        if self.reject_rolled_back(now, out) {
             return;
         }
         self.milestones.last = self.highest_milestone();
         let mut dirty = Bitmap::new(self.regions());
-        for map in self.members().filter_map(|(_, peer)| peer.dirty.as_ref()) {
+        for map in self.in_sync_peers().filter_map(|(_, peer)| peer.dirty.as_ref()) {
             dirty.or(map);
         }
         //= docs/replication.md#R8
         if !dirty.is_clear() {
-            let source = self.members().max_by_key(|(_, peer)| peer.worth());
-            if self.guest_alive && !defect!(LossServed) && !source.is_some_and(|(_, peer)| peer.is_right()) {
+            let source = self.in_sync_peers().max_by_key(|(_, peer)| peer.source_rank());
+            if self.inherited_client
+                && !mutation!(LossServed)
+                && !source.is_some_and(|(_, peer)| peer.is_authoritative())
+            {
                 return self.fail(FailReason::CacheLost, out);
             }
             self.source = source.map(|(id, _)| id);
             for region in dirty.iter() {
                 self.tracker.mark(now, region);
             }
-            let members: Vec<ReplicaId> = self.members().map(|(id, _)| id).collect();
+            let members: Vec<ReplicaId> = self.in_sync_peers().map(|(id, _)| id).collect();
             for replica in members {
                 if let Some(peer) = self.peers.get_mut(&replica) {
                     peer.assume_unflushed();
                 }
             }
         }
-        self.unequal = dirty.regions_to_blocks(self.blocks());
-        if defect!(NoRepair) {
-            self.unequal = Bitmap::new(self.blocks());
+        self.divergent = dirty.regions_to_blocks(self.blocks());
+        if mutation!(NoRepair) {
+            self.divergent = Bitmap::new(self.blocks());
         }
         self.phase = Phase::Active;
-        self.tell_source(now, out);
+        self.mark_source_authoritative(now, out);
         self.begin_backlog(now, out);
     }
 
-    /// A member lost what it had not flushed and the set may not shrink (R16): every region that is not
-    /// known to be durable on it is unequal from here on, as after an unclean end, and copied to it from a
-    /// member that has it.
+    /// Handles the lost write cache of a replica that cannot be removed (R16). As after an unclean shutdown,
+    /// every region that is not known to be durable becomes divergent and is repaired from a replica that has
+    /// the data.
     //= docs/replication.md#R9
-    pub(super) fn doubt(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+    pub(super) fn on_cache_lost(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         let mut regions = Bitmap::new(self.regions());
         for region in self.tracker.regions() {
             regions.set(region);
         }
-        if self.unequal.is_empty() {
-            self.unequal = Bitmap::new(self.blocks());
+        if self.divergent.is_empty() {
+            self.divergent = Bitmap::new(self.blocks());
         }
-        self.unequal.or(&regions.regions_to_blocks(self.blocks()));
+        self.divergent.or(&regions.regions_to_blocks(self.blocks()));
         self.copies
             .values_mut()
-            .for_each(|job| job.void = !defect!(CopyNotVoided));
+            .for_each(|job| job.invalidated = !mutation!(CopyNotVoided));
         self.source = None;
-        if !defect!(WritesNotRecalled) {
-            self.recall_writes(now, replica, out);
+        if !mutation!(WritesNotRecalled) {
+            self.resend_lost_writes(now, replica, out);
         }
         self.repair_at = now;
-        self.stirred = true;
-        if !defect!(FlushNotRecalled) {
-            self.recall_flushes(now, out);
+        self.needs_advance = true;
+        if !mutation!(FlushNotRecalled) {
+            self.restart_flushes(now, out);
         }
     }
 
-    /// Copies of one replica are equal to themselves.
-    pub(super) fn drop_unequal_when_alone(&mut self) {
+    /// Clears the divergent blocks if only one in-sync replica remains, because it cannot differ from itself.
+    pub(super) fn clear_divergent_when_alone(&mut self) {
         let members = self
             .row
             .replicas
             .values()
-            .filter(|member| member.state == MemberState::InSync)
+            .filter(|member| member.state == SyncState::InSync)
             .count();
-        if members <= 1 && !self.unequal.is_clear() && !self.nobody_is_right() {
-            self.unequal = Bitmap::new(self.blocks());
-            self.urgent.clear();
+        if members <= 1 && !self.divergent.is_clear() && !self.acked_writes_lost() {
+            self.divergent = Bitmap::new(self.blocks());
+            self.priority_blocks.clear();
         }
     }
 }

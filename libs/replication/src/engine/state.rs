@@ -1,79 +1,80 @@
-//! What an engine says of itself.
+//! The status that an engine reports: state, resync progress and counters.
 
 use crate::ids::ReplicaId;
 #[cfg(doc)]
 use crate::volume_row::Change;
 
-/// What the engine is doing.
+/// The externally visible state of an engine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum State {
-    /// Waits for promises.
+    /// Waiting for the promises of the in-sync replicas.
     Starting,
-    /// Serves.
+    /// Serving I/O.
     Serving,
-    /// I/O waits; why.
+    /// I/O is suspended for the given reason.
     Suspended(String),
-    /// A newer epoch has the volume.
+    /// An engine with a newer epoch has taken over the volume.
     Fenced,
-    /// Can't go on; why.
+    /// The engine has failed for the given reason.
     Failed(FailReason),
-    /// Drains.
+    /// Draining requests before a shutdown.
     Stopping,
-    /// Ended in order. `clean` as in [`Change::Detach`].
+    /// The engine has stopped on request. `clean` has the same meaning as in [`Change::Detach`].
     Stopped {
-        /// Drained, flushed, no dirty region.
+        /// All requests were drained and flushed, and no region is dirty.
         clean: bool,
     },
 }
 
-/// Why an engine can't go on.
+/// The reason why an engine has failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FailReason {
-    /// R8, R9.
+    /// No in-sync replica has all acknowledged writes (R8, R9).
     #[error(
         "every in-sync replica lost acknowledged writes that were not flushed; detach and attach the volume, \
          then check its file system"
     )]
     CacheLost,
-    /// A replica stores a view above the catalogue's.
-    #[error("catalogue-behind: a replica has seen a later configuration than the catalogue holds")]
+    /// A replica has stored a newer view than the catalogue has.
+    #[error("catalogue-behind: the catalogue is stale; a replica has stored a newer membership version")]
     CatalogueBehind,
 }
 
-/// A running resync.
+/// The progress of a running resync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
-    /// Who catches up.
+    /// The resync target.
     pub replica: ReplicaId,
-    /// Bytes to copy when it began.
+    /// Bytes to copy at the start of the resync.
     pub total: u64,
-    /// Bytes done.
+    /// Bytes copied so far.
     pub done: u64,
 }
 
-/// Totals since the engine began.
+/// Totals since the engine started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
-    /// Requests.
+    /// Number of read requests.
     pub reads: u64,
-    /// Bytes.
+    /// Bytes read.
     pub read_bytes: u64,
-    /// Requests.
+    /// Number of write and zero requests.
     pub writes: u64,
-    /// Bytes.
+    /// Bytes written or zeroed.
     pub written_bytes: u64,
-    /// Requests.
+    /// Number of flush requests.
     pub flushes: u64,
-    /// Bytes copied to replicas that had missed writes.
+    /// Bytes copied by resyncs.
     pub resynced_bytes: u64,
-    /// Bytes copied to make members equal after an unclean end.
+    /// Bytes copied by repairs: after an unclean shutdown, after a read error, or by a scrub.
     pub repaired_bytes: u64,
-    /// Snapshots made.
+    /// Number of snapshots created.
     pub snapshots: u64,
-    /// How long writes were held for the last one, made or not, in microseconds.
+    /// How long writes were quiesced for the last snapshot attempt, successful or not, in microseconds.
     pub held_last_us: u64,
-    /// The longest of these times.
+    /// The longest quiesce duration, in microseconds.
     pub held_longest_us: u64,
-    /// All but one in a hundred of the last [`super::snapshot::HELD`] were no longer.
+    /// The 99th percentile of the last [`super::snapshot::QUIESCE_SAMPLES`] quiesce durations, in
+    /// microseconds.
     pub held_p99_us: u64,
 }

@@ -1,4 +1,4 @@
-//! How an engine ends: in order, superseded, or because it can't go on.
+//! Engine termination: clean shutdown, fencing and failure.
 
 use super::io::locks::Locks;
 use super::message::{Message, Purpose};
@@ -8,12 +8,13 @@ use crate::time::Time;
 use crate::wire::Kind;
 
 impl<P: Clone> Engine<P> {
-    /// Ends in order: no new requests, everything flushed, clean regions declared, leases given back.
+    /// Starts a clean shutdown: reject new requests, flush, clear the dirty regions, and release the leases.
     pub(super) fn begin_stop(&mut self, now: Time) {
         match self.phase {
             Phase::Starting { .. } | Phase::Active => {
                 self.phase = match self.phase {
-                    // Nothing was written under this epoch: it ends as the last one did.
+                    // Nothing was written in this epoch, so the shutdown is as clean as that of the previous
+                    // engine.
                     Phase::Starting { .. } => Phase::Stopped {
                         clean: self.row.clean_before,
                     },
@@ -22,17 +23,17 @@ impl<P: Clone> Engine<P> {
                         flush: None,
                     },
                 };
-                self.stirred = true;
+                self.needs_advance = true;
             }
             Phase::Failed(_) => {
                 self.phase = Phase::Stopped { clean: false };
-                self.stirred = true;
+                self.needs_advance = true;
             }
             Phase::Stopping { .. } | Phase::Stopped { .. } | Phase::Fenced => {}
         }
     }
 
-    pub(super) fn tend_stop(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    pub(super) fn poll_stop(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let Phase::Stopping { since, flush } = self.phase else {
             return;
         };
@@ -41,26 +42,27 @@ impl<P: Clone> Engine<P> {
             return;
         }
         match flush {
-            // A replica that may just have joined has to be flushed and told with the others.
+            // Also wait for a pending proposal. A replica that has just joined must be flushed and closed
+            // with the others.
             //= docs/replication.md#H2
-            None if (self.has_client_io() && !defect!(StopHasty))
-                || self.copies_to_members()
+            None if (self.has_client_io() && !mutation!(StopHasty))
+                || self.has_repair_jobs()
                 || self.proposal.is_some() => {}
             None => {
-                let io = self.own_flush(now, out);
+                let io = self.internal_flush(now, out);
                 self.phase = Phase::Stopping {
                     since,
                     flush: Some(io),
                 };
             }
             //= docs/replication.md#H3
-            Some(io) if self.is_pending(io) && !defect!(StopUnflushed) => {}
+            Some(io) if self.is_pending(io) && !mutation!(StopUnflushed) => {}
             Some(_) => {
-                let clean = self.unequal.is_clear();
+                let clean = self.divergent.is_clear();
                 if clean && !self.store_final_milestones(now, out) {
                     return;
                 }
-                let members: Vec<ReplicaId> = self.members().map(|(replica, _)| replica).collect();
+                let members: Vec<ReplicaId> = self.in_sync_peers().map(|(replica, _)| replica).collect();
                 for replica in members {
                     if clean {
                         self.send(now, replica, Message::plain(Kind::Clean), Purpose::Ping, out);
@@ -72,7 +74,8 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// A newer epoch has the volume, or the right to this one is gone: nothing is acknowledged any more.
+    /// Fences the engine because a newer epoch exists or its attachment has ended. No request succeeds after
+    /// this.
     pub(super) fn fence(&mut self, out: &mut Vec<Command<P>>) {
         self.end(Phase::Fenced, IoError::Fenced, out);
     }
@@ -88,19 +91,19 @@ impl<P: Clone> Engine<P> {
         }
         self.copies.clear();
         self.locks = Locks::default();
-        let unanswered: Vec<IoId> = self.unanswered().collect();
+        let incomplete: Vec<IoId> = self.incomplete_ios().collect();
         self.ios.clear();
-        for io in unanswered {
+        for io in incomplete {
             out.push(Command::Complete {
                 io,
                 result: Err(error),
             });
         }
         self.backlog.clear();
-        self.unrepaired.clear();
-        self.held.clear();
+        self.awaiting_repair.clear();
+        self.awaiting_leases.clear();
         self.snapshots.end();
         self.scrubs.end();
-        self.stirred = true;
+        self.needs_advance = true;
     }
 }

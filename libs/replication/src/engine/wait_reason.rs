@@ -1,4 +1,5 @@
-//! What a starting engine waits for, in words for whoever waits with it. Says nothing that decides anything.
+//! Human-readable description of what a starting engine waits for. The protocol makes no decision based on
+//! it.
 
 use std::time::Duration;
 
@@ -8,58 +9,69 @@ use crate::ids::ReplicaId;
 use crate::time::Time;
 
 impl<P: Clone> Engine<P> {
-    /// For whom the engine waits before it can serve, and how long at most; `None` once it serves, and while it
-    /// has only begun to ask.
-    pub fn waits_for(&self, now: Time) -> Option<String> {
+    /// Describes which replicas the engine waits for before it can serve, and for how long at most. Returns
+    /// `None` after startup, and when it waits for no replica.
+    pub fn wait_reason(&self, now: Time) -> Option<String> {
         let Phase::Starting { .. } = self.phase else {
             return None;
         };
-        let away: Vec<(ReplicaId, &Peer<P>)> = self
-            .members()
+        let offline: Vec<(ReplicaId, &Peer<P>)> = self
+            .in_sync_peers()
             .filter(|(_, peer)| matches!(peer.link, Link::Down { .. } | Link::Connecting { .. }))
             .collect();
         let reasons = [
-            (!away.is_empty()).then(|| self.waits_for_absent(now, &away)),
-            self.waits_with(
+            (!offline.is_empty()).then(|| self.describe_offline_wait(now, &offline)),
+            self.describe_wait(
                 |peer| matches!(peer.link, Link::Opening { .. }),
-                "which still has to put an end to an earlier engine",
+                "which is still fencing the previous engine",
             ),
-            self.waits_with(
+            self.describe_wait(
                 |peer| peer.is_open() && !peer.is_ready(),
-                "which tells what was being written at the unclean end",
+                "which is sending its dirty map after an unclean shutdown",
             ),
         ];
         let reasons: Vec<String> = reasons.into_iter().flatten().collect();
         (!reasons.is_empty()).then(|| format!("waiting {}", reasons.join("; ")))
     }
 
-    fn waits_with(&self, which: impl Fn(&Peer<P>) -> bool, why: &str) -> Option<String> {
-        let nodes = self.nodes(self.members().filter(|(_, peer)| which(peer)).map(|(id, _)| id));
-        (!nodes.is_empty()).then(|| format!("for {nodes}, {why}"))
+    fn describe_wait(&self, filter: impl Fn(&Peer<P>) -> bool, reason: &str) -> Option<String> {
+        let nodes = self.nodes(
+            self.in_sync_peers()
+                .filter(|(_, peer)| filter(peer))
+                .map(|(id, _)| id),
+        );
+        (!nodes.is_empty()).then(|| format!("for {nodes}, {reason}"))
     }
 
-    fn waits_for_absent(&self, now: Time, away: &[(ReplicaId, &Peer<P>)]) -> String {
-        let nodes = self.nodes(away.iter().map(|(replica, _)| *replica));
-        let (members, least) = (self.members().count(), self.row.least_in_sync());
-        let left = members - away.len();
+    fn describe_offline_wait(&self, now: Time, offline: &[(ReplicaId, &Peer<P>)]) -> String {
+        let nodes = self.nodes(offline.iter().map(|(replica, _)| *replica));
+        let (members, required) = (self.in_sync_peers().count(), self.row.effective_min_in_sync());
+        let reachable = members - offline.len();
         if members == 1 {
-            return format!("for {nodes}: the only replica in sync, not reached");
+            return format!("for {nodes}: the only in-sync replica is unreachable");
         }
-        if left < least {
+        if reachable < required {
             return format!(
-                "for {nodes}: in sync, not reached; {left} of {members} in sync can be reached, {least} must be"
+                "for {nodes}: in sync but unreachable; {reachable} of {members} in-sync replicas are reachable, \
+                 {required} required"
             );
         }
         if self.row.clean_before || self.proposal.is_some() {
-            return format!("for {nodes}: in sync, not reached; about to go on without");
+            return format!("for {nodes}: in sync but unreachable; removal from the in-sync set is pending");
         }
         let down = |peer: &Peer<P>| peer.down_since().map_or(Duration::ZERO, |since| now.since(since));
-        let since_down = away.iter().map(|(_, peer)| down(peer)).min().unwrap_or_default();
-        // The last one that is right about what may be unequal is spared a second time.
-        let over = self.spared_since.map_or(since_down, |since| now.since(since));
-        // Rounded up: 0 s would not be waiting.
-        let seconds = START_GRACE.saturating_sub(over).as_millis().div_ceil(1000);
-        format!("up to {seconds} s for {nodes}: in sync, not reached since an unclean end")
+        let since_down = offline
+            .iter()
+            .map(|(_, peer)| down(peer))
+            .min()
+            .unwrap_or_default();
+        // The last authoritative replica for divergent blocks gets a second grace period.
+        let elapsed = self
+            .removal_deferred_since
+            .map_or(since_down, |since| now.since(since));
+        // Round up, so that the message does not show 0 s while time remains.
+        let seconds = START_GRACE.saturating_sub(elapsed).as_millis().div_ceil(1000);
+        format!("up to {seconds} s for {nodes}: in sync but unreachable after an unclean shutdown")
     }
 
     fn nodes(&self, replicas: impl Iterator<Item = ReplicaId>) -> String {

@@ -1,4 +1,4 @@
-//! Reads, writes, flushes and the maps' messages.
+//! Request handling of a replica: reads, writes, flushes and map requests.
 
 use super::{Command, DiskAction, DiskError, InFlight, Parked, Replica, reply};
 use crate::bitmap::Bitmap;
@@ -12,7 +12,7 @@ use crate::time::Time;
 use crate::wire::{DIRTY_MAP, Header, Kind, MAX_CONTROL, Status, flags};
 
 impl<P: Clone> Replica<P> {
-    /// A request of the present view on the present connection.
+    /// Handles a request that carries the current view and arrived on the current connection.
     pub(super) fn serve(
         &mut self,
         now: Time,
@@ -31,7 +31,7 @@ impl<P: Clone> Replica<P> {
             Kind::Extents if !is_extents_range(header.range(), self.superblock.size) => {
                 reply(out, conn, &header, Status::Invalid);
             }
-            Kind::Digest if !digest::may_ask(header.range(), self.superblock.size) => {
+            Kind::Digest if !digest::is_valid_range(header.range(), self.superblock.size) => {
                 reply(out, conn, &header, Status::Invalid);
             }
             Kind::Digest => self.disk_action(
@@ -63,9 +63,9 @@ impl<P: Clone> Replica<P> {
             ),
             Kind::Flush => self.disk_action(now, conn, header, DiskAction::Flush, out),
             Kind::Write | Kind::Zero => {
-                let copy = self.session.as_ref().is_some_and(|session| !session.member);
-                let bare = defect!(WriteBeforeBit) || (defect!(CopyWithoutBit) && copy);
-                if bare || self.maps.note_write(header.range()) {
+                let is_resync = self.session.as_ref().is_some_and(|session| !session.member);
+                let skip_dirty_bit = mutation!(WriteBeforeBit) || (mutation!(CopyWithoutBit) && is_resync);
+                if skip_dirty_bit || self.maps.note_write(header.range()) {
                     self.write(now, conn, header, body, out);
                 } else {
                     self.parked.push_back(Parked {
@@ -76,28 +76,28 @@ impl<P: Clone> Replica<P> {
                     });
                 }
             }
-            Kind::Ping => self.answer(now, conn, &header, Body::None, out),
-            Kind::MaySnapshot | Kind::Snapshot => self.ask_snapshot(now, conn, header, body, out),
+            Kind::Ping => self.reply_ok(now, conn, &header, Body::None, out),
+            Kind::MaySnapshot | Kind::Snapshot => self.on_snapshot_request(now, conn, header, body, out),
             Kind::Clean => self.clean(now, conn, &header, body.bytes(), out),
             Kind::GetMap => self.get_map(now, conn, &header, body.bytes(), out),
             Kind::ClearMap => self.clear_map(now, conn, &header, body.bytes(), out),
             Kind::PutMap => self.put_map(now, conn, header, body.bytes(), out),
             Kind::Close => self.close(now, conn, &header, out),
-            // Copies of snapshots are read from the shell: it has them when the replica is gone, too. So is what guests ask for
-            // passed on there.
+            // The driver handles these requests. It serves snapshot replicas, which can outlive the volume
+            // replica, and relays the I/O of secondary attachments.
             Kind::Open
             | Kind::StoreView
             | Kind::OpenCopy
             | Kind::CopyDigests
             | Kind::CopyRead
-            | Kind::Guest
+            | Kind::Secondary
             | Kind::Serve => {
                 reply(out, conn, &header, Status::Invalid);
             }
         }
     }
 
-    /// Sends a write whose dirty bits are durable to the disk.
+    /// Submits a write whose dirty bits are durable to the disk.
     fn write(&mut self, now: Time, conn: ConnId, header: Header, body: Body<P>, out: &mut Vec<Command<P>>) {
         let (range, fua) = (header.range(), header.fua());
         let action = match (header.kind, body) {
@@ -133,7 +133,7 @@ impl<P: Clone> Replica<P> {
         out.push(Command::Disk { op, action });
     }
 
-    /// A disk operation ended: answered, if its session still is.
+    /// Handles a completed disk operation. Responds only if its session is still open.
     pub(super) fn disk_done(
         &mut self,
         op: u64,
@@ -151,8 +151,8 @@ impl<P: Clone> Replica<P> {
         self.full |= matches!(result, Err(DiskError::NoSpace));
         let status = match (&result, header.kind) {
             (Ok(_), _) => Status::Ok,
-            (Err(DiskError::Transient), _) if !defect!(TransientIsFinal) => {
-                return self.start_over(conn, out);
+            (Err(DiskError::Transient), _) if !mutation!(TransientIsFinal) => {
+                return self.reset_connection(conn, out);
             }
             (Err(_), Kind::Read) => Status::MediaError,
             (Err(DiskError::NoSpace), Kind::Write | Kind::Zero) => Status::NoSpace,
@@ -166,70 +166,79 @@ impl<P: Clone> Replica<P> {
         }
         match (status, result) {
             (Status::Ok, Ok(data)) => {
-                self.answer(arrived, conn, &header, data.map_or(Body::None, Body::Data), out);
+                self.reply_ok(arrived, conn, &header, data.map_or(Body::None, Body::Data), out);
             }
             _ => reply(out, conn, &header, status),
         }
     }
 
-    /// A disk operation is over; what it was, if anybody waits for it still.
-    pub(super) fn awaited(&mut self, op: u64) -> Option<InFlight> {
+    /// Removes a completed disk operation. Returns its request if the session is still open.
+    pub(super) fn take_in_flight(&mut self, op: u64) -> Option<InFlight> {
         let ended = self.disk.remove(&op)?;
         let session = self.session.as_ref()?;
         (session.conn == ended.conn).then_some(ended)
     }
 
-    /// What is a hole is known; not knowing it is no failure.
+    /// Responds to an extent query. An empty result is not an error: the whole range is reported as data.
     pub(super) fn extents_found(&mut self, op: u64, mut extents: Vec<Extent>, out: &mut Vec<Command<P>>) {
-        let Some(asked) = self.awaited(op) else { return };
+        let Some(request) = self.take_in_flight(op) else {
+            return;
+        };
         if extents.is_empty() {
-            extents.push(Extent::data(asked.header.range().len));
+            extents.push(Extent::data(request.header.range().len));
         }
         let body = Body::Bytes(extents::encode(&extents));
-        self.answer(asked.arrived, asked.conn, &asked.header, body, out);
+        self.reply_ok(request.arrived, request.conn, &request.header, body, out);
     }
 
-    /// What a range holds is known, or can't be told now: then the engine asks again one day.
-    pub(super) fn digested(&mut self, op: u64, digests: Option<Digests>, out: &mut Vec<Command<P>>) {
-        let Some(asked) = self.awaited(op) else { return };
+    /// Responds to a digest request. The payload is empty if the digests are unavailable, and the engine
+    /// retries later.
+    pub(super) fn digests_done(&mut self, op: u64, digests: Option<Digests>, out: &mut Vec<Command<P>>) {
+        let Some(request) = self.take_in_flight(op) else {
+            return;
+        };
         let body = digests.map_or(Body::None, |digests| Body::Bytes(digest::encode(&digests)));
-        self.answer(asked.arrived, asked.conn, &asked.header, body, out);
+        self.reply_ok(request.arrived, request.conn, &request.header, body, out);
     }
 
-    /// Something could not be done just now. Its engine sends it again on a new connection, after a pause.
-    fn start_over(&mut self, conn: ConnId, out: &mut Vec<Command<P>>) {
+    /// Drops the connection after a transient error. The engine reconnects after a delay and resends its
+    /// requests.
+    fn reset_connection(&mut self, conn: ConnId, out: &mut Vec<Command<P>>) {
         if self.session.as_ref().is_some_and(|session| session.conn == conn) {
             out.push(Command::Drop { conn });
-            self.gone(conn);
+            self.disconnected(conn);
         }
     }
 
-    /// The disk failed for good: remembered if it still can be, and every waiting write is refused.
+    /// Handles a permanent disk failure: records it in the superblock if that is still possible, and rejects
+    /// all waiting writes.
     //= docs/replication.md#R15
     fn fail(&mut self, out: &mut Vec<Command<P>>) {
-        if !self.superblock.failed && !defect!(FailureForgotten) {
+        if !self.superblock.failed && !mutation!(FailureForgotten) {
             self.superblock.failed = true;
             self.maps.touch_superblock();
         }
-        self.refuse_parked(Status::DiskFailed, out);
+        self.reject_parked(Status::DiskFailed, out);
     }
 
-    /// Stores anew that the disk failed, be it stored already: by that it shows that it answers.
+    /// Writes the failure marker again, even if it is already stored. A successful write shows that the disk
+    /// responds.
     //= docs/replication.md#R15
     pub(super) fn store_failure(&mut self) {
         if self.superblock.failed {
-            self.maps.try_again();
+            self.maps.resume();
             self.maps.touch_superblock();
         }
     }
 
-    fn refuse_parked(&mut self, status: Status, out: &mut Vec<Command<P>>) {
+    fn reject_parked(&mut self, status: Status, out: &mut Vec<Command<P>>) {
         for parked in self.parked.drain(..) {
             reply(out, parked.conn, &parked.header, status);
         }
     }
 
-    /// A batch of pages is durable: writes and answers that waited for it go on.
+    /// Handles the completion of a batch of metadata pages. On success, resumes the writes and responses that
+    /// waited for it.
     pub(super) fn pages_stored(
         &mut self,
         now: Time,
@@ -243,7 +252,7 @@ impl<P: Clone> Replica<P> {
         let waiting = std::mem::take(&mut self.waiting);
         for wait in waiting {
             if self.maps.stored(wait.generation) {
-                self.answer(wait.arrived, wait.conn, &wait.header, Body::None, out);
+                self.reply_ok(wait.arrived, wait.conn, &wait.header, Body::None, out);
             } else {
                 self.waiting.push(wait);
             }
@@ -258,8 +267,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Metadata that can't be stored: nothing that needs it may happen. A full pool may find room again;
-    /// any other error is the disk's end.
+    /// Handles a failed metadata write by failing all requests that depend on it. A full pool and a transient
+    /// error may recover. Any other error is a disk failure.
     fn pages_failed(&mut self, now: Time, error: DiskError, out: &mut Vec<Command<P>>) {
         self.full |= error == DiskError::NoSpace;
         let status = match error {
@@ -268,24 +277,25 @@ impl<P: Clone> Replica<P> {
             DiskError::Transient => {
                 self.maps.batch_done(now, false);
                 let conn = self.session.as_ref().map(|session| session.conn);
-                return conn.into_iter().for_each(|conn| self.start_over(conn, out));
+                return conn.into_iter().for_each(|conn| self.reset_connection(conn, out));
             }
         };
         self.maps.batch_done(now, false);
         if error == DiskError::Failed {
             if self.superblock.failed {
-                // Not even the mark could be stored: no more pages until the disk answers, the views of the others tell.
-                self.maps.give_up();
+                // The failure marker could not be stored either. Write no more pages until the disk responds.
+                // The views on the other replicas record the removal.
+                self.maps.suspend();
             }
             self.fail(out);
         }
-        self.refuse_parked(status, out);
+        self.reject_parked(status, out);
         for wait in std::mem::take(&mut self.waiting) {
             reply(out, wait.conn, &wait.header, status);
         }
-        // Only out-of-sync maps need new space. A member that kept them could store nothing else, and so could not even
-        // be read. Without its map the absent replica gets everything. The connection ends, because the engine may be
-        // in the middle of reading the map.
+        // Only out-of-sync maps need new space. An in-sync replica that kept them could store no other
+        // metadata, and so could not even serve reads. Without its map, the absent replica gets a full
+        // resync. Close the connection, because the engine may be in the middle of reading the map.
         //= docs/replication.md#R15
         let member = self.superblock.in_sync.contains(&self.id);
         if error == DiskError::NoSpace
@@ -293,19 +303,19 @@ impl<P: Clone> Replica<P> {
             && self.maps.drop_unstored(&mut self.superblock)
             && let Some(conn) = self.session.as_ref().map(|session| session.conn)
         {
-            self.start_over(conn, out);
+            self.reset_connection(conn, out);
         }
     }
 
     //= docs/replication.md#R7
     fn clean(&mut self, now: Time, conn: ConnId, header: &Header, regions: &[u8], out: &mut Vec<Command<P>>) {
         let mut from = Reader(regions);
-        let named: Vec<u64> = if regions.is_empty() {
+        let listed: Vec<u64> = if regions.is_empty() {
             self.maps.dirty().iter().collect()
         } else {
             std::iter::from_fn(|| from.u32()).map(u64::from).collect()
         };
-        for region in named {
+        for region in listed {
             let touches = |header: &Header| {
                 matches!(header.kind, Kind::Write | Kind::Zero) && header.range().regions().contains(&region)
             };
@@ -315,7 +325,7 @@ impl<P: Clone> Replica<P> {
                 self.maps.note_clean(now, region);
             }
         }
-        self.answer(now, conn, header, Body::None, out);
+        self.reply_ok(now, conn, header, Body::None, out);
     }
 
     fn get_map(&mut self, now: Time, conn: ConnId, header: &Header, since: &[u8], out: &mut Vec<Command<P>>) {
@@ -323,17 +333,17 @@ impl<P: Clone> Replica<P> {
             Some(self.maps.dirty())
         } else {
             let since = Reader(since).u64().map(ConfigSeq);
-            let asked = (ReplicaId(header.length), since.unwrap_or_default());
-            let held = since.is_some() && self.superblock.maps.contains(&Some(asked));
-            let held = held || defect!(MapOfAnyConfig);
-            self.maps.map_of(&self.superblock, asked.0).filter(|_| held)
+            let request = (ReplicaId(header.length), since.unwrap_or_default());
+            let exists = since.is_some() && self.superblock.maps.contains(&Some(request));
+            let exists = exists || mutation!(MapOfAnyConfig);
+            self.maps.map_of(&self.superblock, request.0).filter(|_| exists)
         };
         match map {
             //= docs/replication.md#R11
             None => reply(out, conn, header, Status::NoMap),
             Some(map) => {
                 let words = map.bytes(header.offset, MAX_CONTROL as usize / 8);
-                self.answer(now, conn, header, Body::Bytes(words), out);
+                self.reply_ok(now, conn, header, Body::Bytes(words), out);
             }
         }
     }
@@ -348,15 +358,15 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Command<P>>,
     ) {
         let mut from = Reader(runs);
-        // However the runs overlap, no more is done than one pass over the map.
-        let mut left = super::Maps::blocks(&self.superblock);
+        // Limit the total work to one pass over the map, even if the runs overlap.
+        let mut budget = super::Maps::blocks(&self.superblock);
         while let (Some(first), Some(count)) = (from.u64(), from.u64()) {
-            let count = count.min(left);
-            left -= count;
+            let count = count.min(budget);
+            budget -= count;
             self.maps
                 .clear_blocks(&self.superblock, ReplicaId(header.length), first, count);
         }
-        self.answer(now, conn, header, Body::None, out);
+        self.reply_ok(now, conn, header, Body::None, out);
     }
 
     fn put_map(&mut self, now: Time, conn: ConnId, header: Header, body: &[u8], out: &mut Vec<Command<P>>) {
@@ -369,7 +379,7 @@ impl<P: Clone> Replica<P> {
         blocks.or_bytes(header.offset, from.0);
         self.maps
             .begin_map(&mut self.superblock, ReplicaId(header.length), since, &blocks);
-        self.answer_when_stored(now, conn, header);
+        self.reply_when_stored(now, conn, header);
     }
 }
 

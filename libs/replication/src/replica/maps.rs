@@ -1,9 +1,8 @@
-//! The maps a replica keeps and their way to the disk: which regions are dirty, which blocks each absent
-//! replica has missed.
+//! The dirty map and the out-of-sync maps of a replica, and their persistence.
 //!
-//! Pages are stored in batches, one at a time: whatever changed while a batch was under way goes into
-//! the next (group commit). Bits are *raised* at once and *lowered* lazily, out-of-sync pages first: a
-//! dirty bit leaves the disk only after what the absent ones missed there is durable (R10).
+//! Pages are stored in batches, one batch at a time. Changes that occur while a batch is in flight go into
+//! the next one (group commit). Bits are set immediately and cleared lazily. A dirty bit is cleared on disk
+//! only after the out-of-sync maps that cover its region are durable (R10).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,38 +13,38 @@ use super::StoredPage;
 use crate::bitmap::Bitmap;
 use crate::ids::{ConfigSeq, ReplicaId, VolumeId};
 use crate::metadata_format::{
-    BITS, BODY, Copy, FormatError, PAGE, PageId, Superblock, WORDS, decode_copy, decode_superblock,
+    BITS, BODY, FormatError, PAGE, PageCopy, PageId, Superblock, WORDS, decode_copy, decode_superblock,
     encode_page, newest,
 };
 use crate::range::{BLOCK, ByteRange, REGION};
 use crate::time::Time;
 use crate::wire::payloads::Roster;
 
-/// Lowered bits wait this long for more of them: a page write every second is nothing, one per flush is
-/// a third of a flush.
-const LOWER_DELAY: Duration = Duration::from_secs(1);
+/// Delay before clean regions are cleared on disk, so that they are batched. One page write per second is
+/// negligible, whereas one per flush would add a third to the cost of a flush.
+const CLEAR_DELAY: Duration = Duration::from_secs(1);
 
-/// [`WORDS`] as a count of words in memory.
+/// [`WORDS`] as a `usize`.
 const PAGE_WORDS: usize = BODY / 8;
 
-/// Pause after pages could not be stored: a full pool is not asked in a tight loop.
-const HOLD: Duration = Duration::from_secs(1);
+/// Delay after a failed batch, so that a full pool is not retried in a tight loop.
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a replica can't be opened.
+/// The reason why a replica cannot be opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum LoadError<E> {
-    /// The metadata file can't be read.
-    #[error("reading the metadata: {0}")]
+    /// The metadata file cannot be read.
+    #[error("cannot read the replica metadata: {0}")]
     Read(E),
-    /// What it holds can't be used.
+    /// The contents of the metadata file are unusable.
     #[error(transparent)]
     Format(#[from] FormatError),
 }
 
 #[derive(Debug)]
-struct AbsentMap {
+struct OutOfSyncMap {
     blocks: Bitmap,
-    /// Pages that differ from the disk's.
+    /// Indices of the pages that differ from their version on disk.
     touched: BTreeSet<u64>,
 }
 
@@ -53,38 +52,40 @@ struct AbsentMap {
 struct Batch {
     generation: u64,
     pages: BTreeSet<PageId>,
-    /// First word and words of dirty pages as written: durable once the batch is.
+    /// The dirty map pages in this batch, as first word index and contents. Their bits are durable once the
+    /// batch is.
     dirty: Vec<(u64, Vec<u8>)>,
 }
 
-/// See the module.
+/// The in-memory maps of a replica and the state of their write-back.
 #[derive(Debug)]
 pub(super) struct Maps {
     dirty: Bitmap,
-    /// Dirty bits that are on the disk for certain.
+    /// Dirty bits that are known to be on disk.
     durable: Bitmap,
-    /// Regions the engine declared clean, not yet lowered.
+    /// Regions that the engine has declared clean but whose bits are not cleared yet.
     clean: BTreeSet<u64>,
-    lower_at: Option<Time>,
-    /// Regions whose out-of-sync pages are in the batch under way: lowered by the next one, if still clean.
-    lowering: Option<BTreeSet<u64>>,
-    /// After a failed batch, none is begun before this.
-    hold_until: Option<Time>,
-    absent: Vec<Option<AbsentMap>>,
+    clear_at: Option<Time>,
+    /// Regions whose out-of-sync pages are in the batch in flight. The next batch clears them if they are
+    /// still clean.
+    clearing: Option<BTreeSet<u64>>,
+    /// The earliest start of the next batch after a failed one.
+    retry_at: Option<Time>,
+    out_of_sync: Vec<Option<OutOfSyncMap>>,
     /// Pages to be stored with the next batch.
-    raise: BTreeSet<PageId>,
+    pending_pages: BTreeSet<PageId>,
     seqs: BTreeMap<PageId, u64>,
     generation: u64,
     stored: u64,
     batch: Option<Batch>,
-    /// The superblock was stored in one copy and is due in the other.
-    second: bool,
-    /// The disk takes no more pages.
-    given_up: bool,
+    /// The superblock was written to one copy and still has to be written to the other.
+    second_copy_due: bool,
+    /// Page writes are suspended because the disk has failed.
+    suspended: bool,
 }
 
 impl Maps {
-    /// Reads superblock and maps.
+    /// Reads the superblock and the maps.
     pub(super) fn load<E>(
         volume: VolumeId,
         id: ReplicaId,
@@ -107,39 +108,40 @@ impl Maps {
                 let a = decode_copy(&a, id_of_page, volume, id);
                 let b = decode_copy(&b, id_of_page, volume, id);
                 //= docs/replication.md#R11
-                // Beside a damaged copy the good one may be the older: the damage may have come later.
-                if (a == Copy::Bad || b == Copy::Bad) && !defect!(DamagedIsClean) {
+                // If either copy is corrupt, set all bits of the page. The valid copy may be the older one,
+                // because the corruption may have happened after the write.
+                if (a == PageCopy::Corrupt || b == PageCopy::Corrupt) && !mutation!(DamagedIsClean) {
                     bitmap.set_range(index * BITS..((index + 1) * BITS).min(bits));
                 }
                 match newest(a, b) {
-                    Copy::Good { seq, body } => {
+                    PageCopy::Valid { seq, body } => {
                         seqs.insert(id_of_page, seq);
                         bitmap.or_bytes(index * WORDS, body);
                     }
-                    Copy::Blank | Copy::Bad => {}
-                    Copy::Newer(version) => return Err(FormatError::Newer(version).into()),
+                    PageCopy::Blank | PageCopy::Corrupt => {}
+                    PageCopy::Newer(version) => return Err(FormatError::Newer(version).into()),
                 }
             }
             Ok(bitmap)
         };
         let dirty = map(superblock.size.div_ceil(REGION), &PageId::Dirty)?;
         let blocks = superblock.size.div_ceil(BLOCK);
-        let mut absent = Vec::new();
+        let mut out_of_sync = Vec::new();
         for (slot, used) in superblock.maps.iter().enumerate() {
             let slot = u8::try_from(slot).unwrap_or(u8::MAX);
-            // Of an older map in an unused place the numbers of its pages are wanted: the next one there goes on from them,
-            // or what is left of the old one would be taken for the newer.
+            // Also read unused slots, for the sequence numbers of their pages. A new map in the slot must
+            // continue from them, or leftover pages of the old map would appear newer.
             let mut bits = map(blocks, &|index| PageId::OutOfSync(slot, index))?;
             if used.is_none() {
-                absent.push(None);
+                out_of_sync.push(None);
                 continue;
             }
             //= docs/replication.md#R10
-            if !defect!(MapWithoutDirty) {
+            if !mutation!(MapWithoutDirty) {
                 bits.or(&dirty.regions_to_blocks(blocks));
             }
             let touched = (0..blocks.div_ceil(BITS)).collect();
-            absent.push(Some(AbsentMap {
+            out_of_sync.push(Some(OutOfSyncMap {
                 blocks: bits,
                 touched,
             }));
@@ -148,17 +150,17 @@ impl Maps {
             durable: dirty.clone(),
             dirty,
             clean: BTreeSet::new(),
-            lower_at: None,
-            lowering: None,
-            hold_until: None,
-            absent,
-            raise: BTreeSet::new(),
+            clear_at: None,
+            clearing: None,
+            retry_at: None,
+            out_of_sync,
+            pending_pages: BTreeSet::new(),
             seqs,
             generation: 0,
             stored: 0,
             batch: None,
-            second: false,
-            given_up: false,
+            second_copy_due: false,
+            suspended: false,
         };
         Ok((superblock, maps))
     }
@@ -172,19 +174,20 @@ impl Maps {
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
-        let hold = self.hold_until.filter(|_| !self.raise.is_empty());
-        // Nothing is stored while it holds: to be woken for it would be to be woken again and again.
-        let lower = self
-            .lower_at
-            .max(self.hold_until.filter(|_| self.lower_at.is_some()));
-        [hold, lower]
+        let retry = self.retry_at.filter(|_| !self.pending_pages.is_empty());
+        // No batch starts before the retry time. An earlier deadline would cause a busy loop.
+        let clear = self
+            .clear_at
+            .max(self.retry_at.filter(|_| self.clear_at.is_some()));
+        [retry, clear]
             .into_iter()
             .flatten()
             .min()
-            .filter(|_| self.batch.is_none() && !self.given_up)
+            .filter(|_| self.batch.is_none() && !self.suspended)
     }
 
-    /// Number of the present state; [`Maps::stored`] says whether a batch that holds it is durable.
+    /// Returns the generation of the current in-memory state. [`Maps::stored`] returns whether a generation
+    /// is durable.
     pub(super) fn generation(&self) -> u64 {
         self.generation
     }
@@ -198,16 +201,21 @@ impl Maps {
     }
 
     fn touch(&mut self, page: PageId) {
-        self.raise.insert(page);
+        self.pending_pages.insert(page);
         self.generation += 1;
     }
 
-    /// A write of `range` is about to happen. Says whether its dirty bits are durable, so that it may
-    /// go to the disk; otherwise the next batch makes them so.
+    /// Records an upcoming write to `range`. Returns whether its dirty bits are durable, so that it may be
+    /// submitted to the disk. Otherwise the next batch makes them durable.
     //= docs/replication.md#R7
     pub(super) fn note_write(&mut self, range: ByteRange) -> bool {
         //= docs/replication.md#R10
-        for map in self.absent.iter_mut().flatten().filter(|_| !defect!(MapStays)) {
+        for map in self
+            .out_of_sync
+            .iter_mut()
+            .flatten()
+            .filter(|_| !mutation!(MapStays))
+        {
             for block in range.blocks() {
                 if map.blocks.set(block) {
                     map.touched.insert(block / BITS);
@@ -215,12 +223,13 @@ impl Maps {
             }
         }
         for region in range.regions() {
-            if !defect!(LowerWritten) {
+            if !mutation!(LowerWritten) {
                 self.clean.remove(&region);
             }
-            // What it missed since the batch under way was composed is not in that batch.
-            if let Some(lowering) = &mut self.lowering {
-                lowering.remove(&region);
+            // The batch in flight does not contain the out-of-sync bits of this write, so the region must
+            // stay dirty.
+            if let Some(clearing) = &mut self.clearing {
+                clearing.remove(&region);
             }
             self.dirty.set(region);
             if !self.durable.get(region) {
@@ -234,17 +243,18 @@ impl Maps {
         self.durable.all(range.regions())
     }
 
-    /// The engine says a region is equal and durable everywhere; its bit goes with a later batch.
+    /// Records that a region is consistent and durable on all in-sync replicas. A later batch clears its bit.
     pub(super) fn note_clean(&mut self, now: Time, region: u64) {
         if self.dirty.get(region) {
             self.clean.insert(region);
-            self.lower_at.get_or_insert(now + LOWER_DELAY);
+            self.clear_at.get_or_insert(now + CLEAR_DELAY);
         }
     }
 
-    /// Starts and ends out-of-sync maps as the roster says, before the superblock takes it over.
+    /// Creates and drops out-of-sync maps to match `roster`. Call this before the superblock's in-sync set is
+    /// updated.
     //= docs/replication.md#R10
-    pub(super) fn adopt_roster(&mut self, superblock: &mut Superblock, roster: &Roster) {
+    pub(super) fn apply_roster(&mut self, superblock: &mut Superblock, roster: &Roster) {
         for slot in 0..superblock.maps.len() {
             let kept = superblock
                 .maps
@@ -256,11 +266,11 @@ impl Maps {
                 self.drop_slot(superblock, slot);
             }
         }
-        let left = superblock.in_sync.clone();
+        let previous = superblock.in_sync.clone();
         for (replica, since) in &roster.absent {
-            if left.contains(replica) && !roster.in_sync.contains(replica) {
+            if previous.contains(replica) && !roster.in_sync.contains(replica) {
                 let mut dirty = self.dirty.regions_to_blocks(Self::blocks(superblock));
-                if defect!(MapBeginsEmpty) {
+                if mutation!(MapBeginsEmpty) {
                     dirty = Bitmap::new(dirty.len());
                 }
                 self.begin_map(superblock, *replica, *since, &dirty);
@@ -268,8 +278,8 @@ impl Maps {
         }
     }
 
-    /// ORs `blocks` into the map of `replica`, which begins at `since`; makes it if there is none. Without
-    /// a free slot there is no map, which means a full copy later.
+    /// ORs `blocks` into the out-of-sync map of `replica` that starts at `since`, creating the map if
+    /// necessary. If no slot is free, no map is kept and the replica later needs a full resync.
     pub(super) fn begin_map(
         &mut self,
         superblock: &mut Superblock,
@@ -277,25 +287,26 @@ impl Maps {
         since: ConfigSeq,
         blocks: &Bitmap,
     ) {
-        let held = superblock
+        let existing = superblock
             .maps
             .iter()
             .position(|entry| entry.is_some_and(|(of, _)| of == replica));
-        if let Some(slot) = held
+        if let Some(slot) = existing
             && superblock.maps.get(slot).copied().flatten() != Some((replica, since))
         {
             self.drop_slot(superblock, slot);
         }
-        let slot = held.or_else(|| superblock.maps.iter().position(Option::is_none));
+        let slot = existing.or_else(|| superblock.maps.iter().position(Option::is_none));
         let Some(slot) = slot else { return };
         let total = Self::blocks(superblock);
-        let (Some(entry), Some(place)) = (superblock.maps.get_mut(slot), self.absent.get_mut(slot)) else {
+        let (Some(entry), Some(slot_map)) = (superblock.maps.get_mut(slot), self.out_of_sync.get_mut(slot))
+        else {
             return;
         };
         *entry = Some((replica, since));
-        let map = place.get_or_insert_with(|| AbsentMap {
+        let map = slot_map.get_or_insert_with(|| OutOfSyncMap {
             blocks: Bitmap::new(total),
-            // The slot's pages may hold an older map: all of them are written anew.
+            // The slot's pages may contain an older map, so all of them are rewritten.
             touched: (0..total.div_ceil(BITS)).collect(),
         });
         map.blocks.or(blocks);
@@ -309,38 +320,39 @@ impl Maps {
     }
 
     pub(super) fn drop_slot(&mut self, superblock: &mut Superblock, slot: usize) {
-        if let (Some(entry), Some(map)) = (superblock.maps.get_mut(slot), self.absent.get_mut(slot))
+        if let (Some(entry), Some(map)) = (superblock.maps.get_mut(slot), self.out_of_sync.get_mut(slot))
             && (entry.take().is_some() | map.take().is_some())
         {
             self.touch_superblock();
         }
     }
 
-    /// Drops the out-of-sync maps that wait to be stored. Returns whether there were any.
+    /// Drops the out-of-sync maps that have pages waiting to be stored. Returns whether there were any.
     pub(super) fn drop_unstored(&mut self, superblock: &mut Superblock) -> bool {
         let slot = |page: &PageId| match page {
             PageId::OutOfSync(slot, _) => Some(usize::from(*slot)),
             PageId::Superblock | PageId::Dirty(_) => None,
         };
-        let slots: BTreeSet<usize> = self.raise.iter().filter_map(slot).collect();
-        self.raise.retain(|page| slot(page).is_none());
+        let slots: BTreeSet<usize> = self.pending_pages.iter().filter_map(slot).collect();
+        self.pending_pages.retain(|page| slot(page).is_none());
         for slot in &slots {
             self.drop_slot(superblock, *slot);
         }
         !slots.is_empty()
     }
 
-    /// The replica has become larger. Nothing of the new part is dirty here; whether an absent one has it, nobody knows.
+    /// Extends the maps after the replica has grown. The new range is clean in the dirty map. It is set in
+    /// the out-of-sync maps, because its content on absent replicas is unknown.
     pub(super) fn grow(&mut self, superblock: &Superblock) {
         let regions = superblock.size.div_ceil(REGION);
         self.dirty.grow(regions, false);
         self.durable.grow(regions, false);
         let blocks = Self::blocks(superblock);
         let mut pages = Vec::new();
-        for (slot, map) in self.absent.iter_mut().enumerate() {
+        for (slot, map) in self.out_of_sync.iter_mut().enumerate() {
             let Some(map) = map else { continue };
             let first = map.blocks.len();
-            map.blocks.grow(blocks, !defect!(GrownIsClean));
+            map.blocks.grow(blocks, !mutation!(GrownIsClean));
             let slot = u8::try_from(slot).unwrap_or(u8::MAX);
             pages.extend((first / BITS..blocks.div_ceil(BITS)).map(|page| PageId::OutOfSync(slot, page)));
         }
@@ -350,20 +362,21 @@ impl Maps {
         self.touch_superblock();
     }
 
-    /// The map kept for `replica`.
+    /// Returns the out-of-sync map of `replica`.
     pub(super) fn map_of(&self, superblock: &Superblock, replica: ReplicaId) -> Option<&Bitmap> {
         let slot = superblock
             .maps
             .iter()
             .position(|entry| entry.is_some_and(|(of, _)| of == replica))?;
-        self.absent.get(slot)?.as_ref().map(|map| &map.blocks)
+        self.out_of_sync.get(slot)?.as_ref().map(|map| &map.blocks)
     }
 
     pub(super) fn dirty(&self) -> &Bitmap {
         &self.dirty
     }
 
-    /// Blocks of the map of `replica` were copied to it. Stored lazily: to copy again is safe.
+    /// Clears blocks that were copied to `replica` from its out-of-sync map. The change is stored lazily,
+    /// because copying them again is safe.
     pub(super) fn clear_blocks(
         &mut self,
         superblock: &Superblock,
@@ -376,7 +389,7 @@ impl Maps {
             .iter()
             .position(|entry| entry.is_some_and(|(of, _)| of == replica));
         let Some(map) = slot
-            .and_then(|slot| self.absent.get_mut(slot))
+            .and_then(|slot| self.out_of_sync.get_mut(slot))
             .and_then(Option::as_mut)
         else {
             return;
@@ -393,24 +406,25 @@ impl Maps {
         superblock.size.div_ceil(BLOCK)
     }
 
-    /// The pages of the next batch, unless one is under way or there is nothing to store.
-    pub(super) fn compose(
+    /// Builds the next batch of pages. Returns `None` if a batch is in flight, writes are delayed or
+    /// suspended, or nothing has to be stored.
+    pub(super) fn next_batch(
         &mut self,
         now: Time,
         volume: VolumeId,
         id: ReplicaId,
         superblock: &Superblock,
     ) -> Option<Vec<StoredPage>> {
-        if self.batch.is_some() || self.given_up {
+        if self.batch.is_some() || self.suspended {
             return None;
         }
-        if self.hold_until.is_some_and(|until| now < until) {
+        if self.retry_at.is_some_and(|until| now < until) {
             return None;
         }
-        self.hold_until = None;
-        let mut pages = std::mem::take(&mut self.raise);
-        if pages.is_empty() && self.lower_at.is_some_and(|at| at <= now) {
-            pages = self.lower();
+        self.retry_at = None;
+        let mut pages = std::mem::take(&mut self.pending_pages);
+        if pages.is_empty() && self.clear_at.is_some_and(|at| at <= now) {
+            pages = self.clear_clean_regions();
         }
         if pages.is_empty() {
             return None;
@@ -431,7 +445,10 @@ impl Maps {
                     words
                 }
                 PageId::OutOfSync(slot, index) => {
-                    let map = self.absent.get_mut(usize::from(slot)).and_then(Option::as_mut);
+                    let map = self
+                        .out_of_sync
+                        .get_mut(usize::from(slot))
+                        .and_then(Option::as_mut);
                     let Some(map) = map else { continue };
                     map.touched.remove(&index);
                     map.blocks.bytes(index * WORDS, PAGE_WORDS)
@@ -449,23 +466,25 @@ impl Maps {
         Some(stored)
     }
 
-    /// Pages for lowering: first those of out-of-sync maps, and once they are durable the dirty ones.
-    /// A region written in between is no longer in `clean` and stays.
-    fn lower(&mut self) -> BTreeSet<PageId> {
-        // All of them may have been written since: then the others' turn has come.
-        let waited = self.lowering.take();
-        let waited = waited.filter(|ready| !ready.is_disjoint(&self.clean));
-        let ready = if let Some(ready) = waited {
+    /// Returns the pages to write for clearing dirty bits: first the out-of-sync pages, and once those are
+    /// durable, the dirty map pages. A region that is written in between is removed from `clean` and stays
+    /// dirty.
+    fn clear_clean_regions(&mut self) -> BTreeSet<PageId> {
+        // If all regions of the previous round were written again, start a new round with the other clean
+        // regions.
+        let previous_round = self.clearing.take();
+        let previous_round = previous_round.filter(|ready| !ready.is_disjoint(&self.clean));
+        let ready = if let Some(ready) = previous_round {
             ready
         } else {
             let mut pages = BTreeSet::new();
-            for (slot, map) in self.absent.iter().enumerate() {
+            for (slot, map) in self.out_of_sync.iter().enumerate() {
                 let slot = u8::try_from(slot).unwrap_or(u8::MAX);
                 let touched = map.iter().flat_map(|map| map.touched.iter());
                 pages.extend(touched.map(|page| PageId::OutOfSync(slot, *page)));
             }
-            if !pages.is_empty() && !defect!(LowerBeforeMaps) {
-                self.lowering = Some(self.clean.clone());
+            if !pages.is_empty() && !mutation!(LowerBeforeMaps) {
+                self.clearing = Some(self.clean.clone());
                 return pages;
             }
             self.clean.clone()
@@ -479,39 +498,40 @@ impl Maps {
             }
         }
         if self.clean.is_empty() {
-            self.lower_at = None;
+            self.clear_at = None;
         }
         pages
     }
 
-    /// Stores nothing any more: the disk does not take it.
-    pub(super) fn give_up(&mut self) {
-        self.given_up = true;
+    /// Suspends page writes because the disk has failed.
+    pub(super) fn suspend(&mut self) {
+        self.suspended = true;
     }
 
-    /// The disk may take pages again.
-    pub(super) fn try_again(&mut self) {
-        self.given_up = false;
-        self.hold_until = None;
+    /// Resumes page writes because the disk may have recovered.
+    pub(super) fn resume(&mut self) {
+        self.suspended = false;
+        self.retry_at = None;
     }
 
-    /// The batch ended. After a failure its pages are due again.
-    pub(super) fn batch_done(&mut self, now: Time, good: bool) {
+    /// Records the end of a batch. After a failure, its pages are queued again.
+    pub(super) fn batch_done(&mut self, now: Time, succeeded: bool) {
         let Some(batch) = self.batch.take() else { return };
-        if good {
+        if succeeded {
             for (first, words) in &batch.dirty {
                 self.durable.or_bytes(*first, words);
             }
             self.stored = self.stored.max(batch.generation);
-            // What it says has to be in both copies: should one be damaged later, the other must not be older.
-            self.second = !self.second && batch.pages.contains(&PageId::Superblock);
-            if self.second {
-                self.raise.insert(PageId::Superblock);
+            // Write the superblock to both copies, so that the remaining copy is not older if one is
+            // corrupted later.
+            self.second_copy_due = !self.second_copy_due && batch.pages.contains(&PageId::Superblock);
+            if self.second_copy_due {
+                self.pending_pages.insert(PageId::Superblock);
             }
         } else {
-            self.raise.extend(batch.pages);
-            self.lowering = None;
-            self.hold_until = Some(now + HOLD);
+            self.pending_pages.extend(batch.pages);
+            self.clearing = None;
+            self.retry_at = Some(now + STORE_RETRY_DELAY);
         }
     }
 }

@@ -1,12 +1,15 @@
-//! The replica's state machine: one copy of one volume on one storage node.
+//! The replica state machine: one replica of one volume on one storage node.
 //!
-//! It promises an epoch to one engine at a time, keeps the maps that make resync and recovery exact, and
-//! turns requests into disk operations. It promises: no write reaches the disk before its region's dirty
-//! bit is durable (R7); after a promise for an epoch no older I/O of any kind is left below it (R4).
-//! It does not decide who is in sync: that is the catalogue's, told by the engine.
+//! It promises an epoch to one engine at a time, maintains the maps for resync and crash recovery, and turns
+//! requests into disk operations.
+//!
+//! Guarantees: no write reaches the disk before the dirty bit of its region is durable (R7). After a promise
+//! for an epoch, no older I/O of any kind is in flight (R4).
+//!
+//! Non-goals: deciding which replicas are in sync. The catalogue decides that, and the engine passes it on.
 //!
 //! ```text
-//!            Open (epoch >= fence)              fence durable, disk idle, lease over
+//!            Open (epoch >= fence)              fence durable, disk idle, lease expired
 //!   closed ------------------------> opening -----------------------------------------> open
 //!      ^                               |  ^                                              |
 //!      +---- connection lost ----------+  +------------- Open on a new connection -------+
@@ -21,7 +24,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use uuid::Uuid;
 
-use crate::authorization::{Authorised, RightRefusal};
+use crate::authorization::{AttachTokenRejection, Authorised};
 use crate::body::Body;
 use crate::digest::Digests;
 use crate::extents::Extent;
@@ -34,213 +37,220 @@ use crate::wire::{Header, Kind, Status};
 pub use maps::LoadError;
 use maps::Maps;
 
-/// Requests one connection may have in flight; an engine stays far below, so more is a defect of the
-/// peer and ends its connection.
+/// Maximum number of requests in flight per connection. An engine stays far below this, so exceeding it is a
+/// bug in the peer and closes the connection.
 pub const MAX_IN_FLIGHT: usize = 4096;
 
-/// Something that happened.
+/// An input to the replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event<P> {
-    /// A request came in; its checksums held.
+    /// A request with valid checksums arrived.
     Request {
-        /// Connection.
+        /// The connection of the request.
         conn: ConnId,
-        /// What.
+        /// The request header.
         header: Header,
-        /// Payload.
+        /// The request payload.
         body: Body<P>,
     },
-    /// An Open came in whose right was checked. One that comes as a [`Event::Request`] is refused.
+    /// An Open request with a verified attach token arrived. An Open that arrives as an [`Event::Request`] is
+    /// rejected.
     Open {
-        /// Connection.
+        /// The connection of the request.
         conn: ConnId,
-        /// What.
+        /// The request header.
         header: Header,
-        /// The shell's word that a controller granted it.
+        /// The driver's proof that it verified the attach token.
         authorised: Authorised,
     },
-    /// A connection is gone.
-    Gone {
-        /// Which.
+    /// A connection closed.
+    Disconnected {
+        /// The closed connection.
         conn: ConnId,
     },
-    /// A disk operation ended.
+    /// A disk operation completed.
     DiskDone {
-        /// Its number.
+        /// The operation ID.
         op: u64,
-        /// For a read, the data.
+        /// The result, with the data for a read.
         result: Result<Option<P>, DiskError>,
     },
-    /// The same for a [`DiskAction::Extents`].
+    /// A [`DiskAction::Extents`] completed.
     ExtentsFound {
-        /// Its number.
+        /// The operation ID.
         op: u64,
-        /// From the beginning of the range on; what is left out or not known is data.
+        /// The extents from the start of the range. Parts that are omitted or unknown count as data.
         extents: Vec<Extent>,
     },
-    /// The same for a [`DiskAction::Digest`].
+    /// A [`DiskAction::Digest`] completed.
     Digested {
-        /// Its number.
+        /// The operation ID.
         op: u64,
-        /// From the beginning of the range on; `None`: it could not be found out.
+        /// The digests from the start of the range, or `None` if they could not be computed.
         digests: Option<Digests>,
     },
-    /// The same for a [`DiskAction::MaySnapshot`] or [`DiskAction::Snapshot`].
+    /// A [`DiskAction::MaySnapshot`] or [`DiskAction::Snapshot`] completed.
     SnapshotDone {
-        /// Its number.
+        /// The operation ID.
         op: u64,
-        /// How it went.
-        result: Result<Copied, SnapshotError>,
+        /// The result of the operation.
+        result: Result<SnapshotProgress, SnapshotError>,
     },
-    /// All pages of the last [`Command::StorePages`] are durable, or not.
+    /// The last [`Command::StorePages`] completed or failed.
     PagesStored {
-        /// Outcome of the whole batch.
+        /// The result of the whole batch.
         result: Result<(), DiskError>,
     },
-    /// The place of the data is durably larger: the replica is, once its superblock says so.
+    /// The backing storage has durably grown. The replica has the new size once its superblock is stored.
     Grown {
-        /// Bytes.
+        /// The new size in bytes.
         size: u64,
     },
-    /// The disk that failed answers again: its failure is stored now, whatever came of that before.
-    Answers,
-    /// Its pool has room, as [`Command::LookForRoom`] has found.
-    Room,
-    /// The time [`Replica::deadline`] named has come.
+    /// The failed disk responds again. The replica writes its failure marker again, regardless of earlier
+    /// attempts.
+    DiskResponsive,
+    /// A [`Command::CheckFreeSpace`] found free space in the pool.
+    SpaceAvailable,
+    /// The time returned by [`Replica::deadline`] was reached.
     Tick,
 }
 
-/// How a disk operation failed.
+/// The reason why a disk operation failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskError {
-    /// No space left.
+    /// The pool has no free space.
     NoSpace,
-    /// The system was short of something that is not the disk's (memory, mostly): worth trying again.
+    /// The system lacked a resource other than disk space, usually memory. The operation can be retried.
     Transient,
-    /// Anything else.
+    /// Any other error.
     Failed,
 }
 
-/// How far a copy for a snapshot is when it is answered.
+/// The state of a snapshot replica at the time of the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Copied {
-    /// Whole and durable; or it could be made, where only that was asked.
-    Whole,
-    /// All that is held now is kept for it, whatever is written from here on. It is whole and durable later, and the node
-    /// says when; or never, if its process ends before.
-    Begun,
+pub enum SnapshotProgress {
+    /// The snapshot is complete and durable. For a precheck: the snapshot can be created.
+    Complete,
+    /// A copy-on-write snapshot has started, so later writes cannot change its content. The node reports when
+    /// it is complete and durable. It is lost if the process exits before that.
+    Started,
 }
 
-/// Why no copy for a snapshot was made. None of it is a failure of the replica's disk.
+/// The reason why a snapshot replica was not created. None of these counts as a failure of the replica's
+/// disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotError {
-    /// The node was not told to make it.
+    /// The snapshot is not in the node's desired state.
     Unknown,
-    /// Blocks can't be shared here.
+    /// The pool does not support sharing blocks.
     Unsupported,
-    /// No space left.
+    /// The pool has no free space.
     NoSpace,
-    /// Anything else.
+    /// Any other error.
     Failed,
 }
 
-/// Something to be done.
+/// An action for the driver to execute.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command<P> {
-    /// Answer a request.
+    /// Sends a response.
     Reply {
-        /// Connection; if it is gone, nothing is to be done.
+        /// The connection to send on. If it has closed, the response is dropped.
         conn: ConnId,
-        /// What.
+        /// The response header.
         header: Header,
-        /// Payload.
+        /// The response payload.
         body: Body<P>,
     },
-    /// Close a connection.
+    /// Closes a connection.
     Drop {
-        /// Which.
+        /// The connection to close.
         conn: ConnId,
     },
-    /// Do a disk operation and tell [`Event::DiskDone`].
+    /// Executes a disk operation. The driver reports [`Event::DiskDone`] unless the action names another
+    /// event.
     Disk {
-        /// Its number.
+        /// The operation ID.
         op: u64,
-        /// What.
+        /// The operation.
         action: DiskAction<P>,
     },
-    /// Write all pages and make them durable, in any order, then tell [`Event::PagesStored`].
-    /// There is never more than one such batch under way.
+    /// Writes all pages durably, in any order. The driver then reports [`Event::PagesStored`]. At most one
+    /// batch is in flight.
     StorePages(Vec<StoredPage>),
-    /// Find out whether its pool has room again; tell [`Event::Room`] if so, and nothing if not: it is asked again.
-    LookForRoom,
+    /// Checks whether the pool has free space again. The driver reports [`Event::SpaceAvailable`] if it has.
+    /// Otherwise it reports nothing, and the command is repeated later.
+    CheckFreeSpace,
 }
 
-/// A page to write and where.
+/// A metadata page to write, with its position.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoredPage {
-    /// Which page; for tests and logs.
+    /// The page ID, for tests and logs.
     pub id: PageId,
     /// Byte offset in the metadata file.
     pub offset: u64,
-    /// Its bytes.
+    /// The encoded page.
     pub page: Page,
 }
 
-/// An operation on the data.
+/// An operation on the replica's data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DiskAction<P> {
-    /// Write; durable when done if `fua`.
+    /// Writes a range.
     Write {
-        /// Where.
+        /// The range to write.
         range: ByteRange,
-        /// What.
+        /// The data to write.
         data: P,
-        /// Durable when done.
+        /// Force unit access: the write is durable on completion.
         fua: bool,
     },
-    /// Make a range read as zeroes.
+    /// Makes a range read as zeroes.
     Zero {
-        /// Where.
+        /// The range to zero.
         range: ByteRange,
-        /// Give the space back.
+        /// Whether to deallocate the range.
         discard: bool,
-        /// Durable when done.
+        /// Force unit access: the zeroes are durable on completion.
         fua: bool,
     },
-    /// Read.
+    /// Reads a range.
     Read {
-        /// Where.
+        /// The range to read.
         range: ByteRange,
     },
-    /// Make everything done before durable.
+    /// Makes all previously completed writes durable.
     Flush,
-    /// Find out which parts are holes; tell [`Event::ExtentsFound`].
+    /// Finds the holes in a range. The driver reports [`Event::ExtentsFound`].
     Extents {
-        /// Where.
+        /// The range to query.
         range: ByteRange,
     },
-    /// Read and tell in short, unit by unit: see [`crate::digest`]; tell [`Event::Digested`].
+    /// Computes the digests of a range (see [`crate::digest`]). The driver reports [`Event::Digested`].
     Digest {
-        /// Where.
+        /// The range to hash.
         range: ByteRange,
     },
-    /// Find out whether a [`DiskAction::Snapshot`] could be done; tell [`Event::SnapshotDone`].
+    /// Checks whether a [`DiskAction::Snapshot`] is possible. The driver reports [`Event::SnapshotDone`].
     MaySnapshot(SnapshotId),
-    /// Make a copy of all data as it is now, in place of an earlier one of the same snapshot: durable and whole, or begun
-    /// and safe from what is written later, or not there; tell [`Event::SnapshotDone`].
+    /// Creates a snapshot of the current data, replacing an earlier attempt with the same ID. Afterwards the
+    /// snapshot is complete and durable, or started and protected from later writes, or absent. The driver
+    /// reports [`Event::SnapshotDone`].
     Snapshot(SnapshotId),
 }
 
-/// Tells the opening after a failure from the one before; any number does.
-const FAILED_BEFORE: u128 = 0x5f61_696c_6564_0000_0000_0000_0000_0000;
+/// An arbitrary value that is mixed into the cache identity after a disk failure, so that the identity
+/// changes.
+const FAILURE_CACHE_SALT: u128 = 0x5f61_696c_6564_0000_0000_0000_0000_0000;
 
 #[derive(Debug)]
 struct Session {
     conn: ConnId,
     epoch: Epoch,
-    /// What requests must carry; moved by `StoreView`.
+    /// The view that requests must carry. Updated by `StoreView`.
     view: View,
-    /// In the in-sync set, or about to join it.
+    /// The replica is in the in-sync set or is about to join it.
     member: bool,
 }
 
@@ -248,9 +258,9 @@ struct Session {
 struct Opening {
     conn: ConnId,
     header: Header,
-    /// Generation of the stored pages that holds the new fence.
+    /// The metadata generation that contains the new fence.
     stored_at: u64,
-    /// A lease of an older epoch had not run out when last looked at.
+    /// A lease of an older epoch was still valid at the last check.
     leased: bool,
 }
 
@@ -277,36 +287,38 @@ struct Waiting {
     arrived: Time,
 }
 
-/// See the module.
+/// The state machine of one replica. `P` is the driver's handle for data buffers.
 #[derive(Debug)]
 pub struct Replica<P> {
     volume: VolumeId,
     id: ReplicaId,
-    /// Volatile state below, now.
+    /// The current identity of the write cache under this replica.
     cache: CacheId,
     superblock: Superblock,
     maps: Maps,
     session: Option<Session>,
     opening: Option<Opening>,
-    /// Disk operations under way, of whatever session.
+    /// Disk operations in flight, including those of earlier sessions.
     disk: BTreeMap<u64, InFlight>,
     next_disk: u64,
     /// Writes whose dirty bits are not yet durable.
     parked: VecDeque<Parked<P>>,
-    /// Answers that wait for pages to be durable.
+    /// Responses that wait for metadata pages to be durable.
     waiting: Vec<Waiting>,
-    /// Snapshots that wait for writes in the disk to end.
+    /// Snapshot requests that wait for disk writes to complete.
     snapshots: VecDeque<Parked<P>>,
-    /// The read lease last granted: to which epoch, until when.
+    /// The epoch and the expiry time of the latest read lease.
     lease: (Epoch, Time),
-    /// While a new size is not durable: the one that is, and what has to be stored.
+    /// While a new size is not yet durable: the previous size, and the generation that stores the new one.
     growing: Option<(u64, u64)>,
-    /// A write found no room, and nobody has seen any since. Not stored: after a restart one attempt finds it out again.
+    /// A write failed for lack of space, and no free space has been found since. Not persisted: after a
+    /// restart, the next write detects it again.
     full: bool,
 }
 
 impl<P: Clone> Replica<P> {
-    /// Opens a replica from its metadata file. `read` answers bytes at an offset; beyond the end, zeroes.
+    /// Opens a replica from its metadata file. `read` returns the bytes at an offset, and zeroes beyond the
+    /// end of the file.
     pub fn load<E>(
         volume: VolumeId,
         id: ReplicaId,
@@ -316,30 +328,31 @@ impl<P: Clone> Replica<P> {
     ) -> Result<Self, LoadError<E>> {
         let (mut superblock, maps) = Maps::load(volume, id, read)?;
         if std::mem::take(&mut superblock.failed) {
-            // A new opening of a disk that failed (R15): what it acknowledged and did not flush may be gone,
-            // which is what another identity of the volatile state says (R9).
+            // The disk had failed (R15), so unflushed writes may be lost. A new cache identity signals this
+            // to the engine (R9).
             superblock.failures = superblock
                 .failures
-                .saturating_add(u64::from(!defect!(FailedLooksSound)));
+                .saturating_add(u64::from(!mutation!(FailedLooksSound)));
         }
         let cache = match superblock.failures {
             0 => cache,
             failures => CacheId(Uuid::from_u128(
-                cache.0.as_u128() ^ u128::from(failures) ^ FAILED_BEFORE,
+                cache.0.as_u128() ^ u128::from(failures) ^ FAILURE_CACHE_SALT,
             )),
         };
-        // A process that ended may have granted a lease just before: assume it did, if it ever promised. To the last
-        // engine it stored a view of: leases from before that one were over when that was promised, a later one may
-        // have got as far as the fence while it waited for them.
+        // If the replica has ever promised, assume that the previous process granted a lease just before it
+        // exited. Attribute the lease to the engine whose view was stored last. Older leases had expired when
+        // that engine got its promise, and a newer engine may have stored its fence while it still waited for
+        // the lease.
         //= docs/replication.md#R4
-        let holder = if defect!(LeaseOfTheFence) {
+        let holder = if mutation!(LeaseOfTheFence) {
             superblock.fence
         } else {
             superblock.view.epoch
         };
         let lease = match superblock.fence {
             Epoch(0) => (Epoch(0), Time::default()),
-            fence if defect!(LeaseForgotten) => (fence, now),
+            fence if mutation!(LeaseForgotten) => (fence, now),
             _ => (holder, now + LEASE),
         };
         Ok(Self {
@@ -361,40 +374,41 @@ impl<P: Clone> Replica<P> {
         })
     }
 
-    /// What is stored, for status and checks.
+    /// Returns the superblock, for status reports and checks.
     pub fn superblock(&self) -> &Superblock {
         &self.superblock
     }
 
-    /// Set bits of the dirty map.
+    /// Returns the number of dirty regions.
     pub fn dirty_regions(&self) -> u64 {
         self.maps.dirty_count()
     }
 
-    /// Whether anything is under way in the disk; once closed by its shell, it must be waited for.
+    /// Returns whether no disk I/O is in flight. The driver must wait for this after closing the replica.
     pub fn is_idle(&self) -> bool {
         self.disk.is_empty() && !self.maps.is_storing()
     }
 
-    /// It waits for [`Event::Room`], and is opened as a member only.
+    /// Returns whether the replica waits for [`Event::SpaceAvailable`]. Until then it can be opened only as
+    /// an in-sync replica.
     pub fn is_full(&self) -> bool {
         self.full
     }
 
-    /// Its disk failed, and the next opening will know: it may be closed and opened anew.
+    /// Returns whether a disk failure is durably recorded, so that the replica may be closed and reopened.
     //= docs/replication.md#R15
     pub fn is_failure_stored(&self) -> bool {
         self.superblock.failed && self.maps.stored(self.maps.generation())
     }
 
-    /// When [`Event::Tick`] is due, if at all.
+    /// Returns the time at which the next [`Event::Tick`] is due, if any.
     pub fn deadline(&self) -> Option<Time> {
         let leased = self.opening.as_ref().filter(|opening| opening.leased);
         let lease = leased.map(|_| self.lease.1);
         [lease, self.maps.deadline()].into_iter().flatten().min()
     }
 
-    /// Takes an event, appends what is to be done.
+    /// Processes an event and appends the resulting commands to `out`.
     pub fn step(&mut self, now: Time, event: Event<P>, out: &mut Vec<Command<P>>) {
         match event {
             Event::Request { conn, header, body } => self.request(now, conn, header, body, out),
@@ -403,25 +417,26 @@ impl<P: Clone> Replica<P> {
                 header,
                 authorised,
             } => self.open(conn, header, authorised, out),
-            Event::Gone { conn } => self.gone(conn),
+            Event::Disconnected { conn } => self.disconnected(conn),
             Event::DiskDone { op, result } => self.disk_done(op, result, out),
             Event::ExtentsFound { op, extents } => self.extents_found(op, extents, out),
-            Event::Digested { op, digests } => self.digested(op, digests, out),
+            Event::Digested { op, digests } => self.digests_done(op, digests, out),
             Event::SnapshotDone { op, result } => self.snapshot_done(op, result, out),
             Event::PagesStored { result } => self.pages_stored(now, result, out),
             Event::Grown { size } => self.grown(size),
-            Event::Answers => self.store_failure(),
-            Event::Room => self.full = false,
+            Event::DiskResponsive => self.store_failure(),
+            Event::SpaceAvailable => self.full = false,
             Event::Tick => {}
         }
         self.begin_snapshots(out);
         self.try_promise(now, out);
-        if let Some(pages) = self.maps.compose(now, self.volume, self.id, &self.superblock) {
+        if let Some(pages) = self.maps.next_batch(now, self.volume, self.id, &self.superblock) {
             out.push(Command::StorePages(pages));
         }
     }
 
-    /// What it missed of others grows by the new part, whole: unknown is never clean.
+    /// Handles a larger backing store. The whole new range is set in the out-of-sync maps, because unknown
+    /// data is never treated as clean.
     //= docs/replication.md#G3
     fn grown(&mut self, size: u64) {
         let before = self.size();
@@ -433,7 +448,7 @@ impl<P: Clone> Replica<P> {
         self.growing = Some((before, self.maps.generation()));
     }
 
-    /// Bytes it durably has.
+    /// Returns the size in bytes that is durably stored in the superblock.
     //= docs/replication.md#G3
     pub fn size(&self) -> u64 {
         match self.growing {
@@ -445,35 +460,35 @@ impl<P: Clone> Replica<P> {
     fn request(&mut self, now: Time, conn: ConnId, header: Header, body: Body<P>, out: &mut Vec<Command<P>>) {
         //= docs/replication.md#R14
         let other = header.volume != self.volume || header.replica != self.id;
-        if header.is_reply() || (other && !defect!(IdentityNotChecked)) {
+        if header.is_reply() || (other && !mutation!(IdentityNotChecked)) {
             return reply(out, conn, &header, Status::WrongReplica);
         }
         if header.kind == Kind::Open {
-            return refuse_right(out, conn, &header, RightRefusal::Absent);
+            return reject_token(out, conn, &header, AttachTokenRejection::Missing);
         }
         let Some(session) = self.session.as_ref().filter(|session| session.conn == conn) else {
-            return self.refuse_stranger(conn, &header, out);
+            return self.reject_without_session(conn, &header, out);
         };
-        if header.view.epoch != session.epoch && !defect!(ViewNotChecked) {
+        if header.view.epoch != session.epoch && !mutation!(ViewNotChecked) {
             return reply(out, conn, &header, Status::WrongView);
         }
-        let held = self.parked.len() + self.waiting.len() + self.snapshots.len();
-        if self.disk.len() + held >= MAX_IN_FLIGHT {
+        let queued = self.parked.len() + self.waiting.len() + self.snapshots.len();
+        if self.disk.len() + queued >= MAX_IN_FLIGHT {
             out.push(Command::Drop { conn });
-            return self.gone(conn);
+            return self.disconnected(conn);
         }
         if header.kind == Kind::StoreView {
             return self.store_view(now, conn, header, body.bytes(), out);
         }
         //= docs/replication.md#R14
-        if header.view != session.view && !defect!(ViewNotChecked) {
+        if header.view != session.view && !mutation!(ViewNotChecked) {
             return reply(out, conn, &header, Status::WrongView);
         }
         self.serve(now, conn, header, body, out);
     }
 
-    /// Answers and thereby renews the read lease, counted from the request's arrival.
-    fn answer(
+    /// Sends a success response and renews the read lease, counted from the arrival of the request.
+    fn reply_ok(
         &mut self,
         arrived: Time,
         conn: ConnId,
@@ -504,10 +519,15 @@ fn reply<P>(out: &mut Vec<Command<P>>, conn: ConnId, header: &Header, status: St
     });
 }
 
-fn refuse_right<P>(out: &mut Vec<Command<P>>, conn: ConnId, header: &Header, why: RightRefusal) {
+fn reject_token<P>(
+    out: &mut Vec<Command<P>>,
+    conn: ConnId,
+    header: &Header,
+    rejection: AttachTokenRejection,
+) {
     out.push(Command::Reply {
         conn,
-        header: header.refuse_right(why),
+        header: header.reject_token(rejection),
         body: Body::None,
     });
 }

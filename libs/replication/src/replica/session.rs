@@ -1,7 +1,7 @@
-//! Promises, views and leases: who may use this replica.
+//! Sessions of a replica: the promises, views and leases that determine which engine may use it.
 
-use super::{Command, Opening, Replica, Session, Waiting, refuse_right, reply};
-use crate::authorization::{Authorised, RightRefusal};
+use super::{Command, Opening, Replica, Session, Waiting, reject_token, reply};
+use crate::authorization::{AttachTokenRejection, Authorised};
 use crate::body::Body;
 use crate::ids::{ConnId, Loss, Milestone, OpId, View};
 use crate::time::Time;
@@ -9,8 +9,8 @@ use crate::wire::payloads::{Info, Roster};
 use crate::wire::{Header, Kind, Status, flags};
 
 impl<P: Clone> Replica<P> {
-    /// An engine asks for a promise. Any session there is ends now, its requests not yet in the disk are
-    /// forgotten; the promise is given by [`Replica::try_promise`].
+    /// Handles an engine's request for a promise. Ends the current session and drops its requests that have
+    /// not reached the disk. [`Replica::try_promise`] gives the promise later.
     pub(super) fn open(
         &mut self,
         conn: ConnId,
@@ -22,21 +22,22 @@ impl<P: Clone> Replica<P> {
         if header.is_reply() || header.volume != self.volume || header.replica != self.id {
             return reply(out, conn, &header, Status::WrongReplica);
         }
-        // Whatever an Open changes is durable and shuts others out: nobody else may get this far.
-        let covers = authorised.covers(self.volume, header.view.epoch) || defect!(RightNotChecked);
+        // An Open makes durable changes and fences other engines, so an unauthorized one must be rejected
+        // first.
+        let covers = authorised.covers(self.volume, header.view.epoch) || mutation!(RightNotChecked);
         if header.kind != Kind::Open || !covers {
-            return refuse_right(out, conn, &header, RightRefusal::OtherEpoch);
+            return reject_token(out, conn, &header, AttachTokenRejection::WrongEpoch);
         }
         //= docs/replication.md#R5
-        if header.view.epoch < self.superblock.fence && !defect!(OlderEpochServed) {
-            return self.refuse_stranger(conn, &header, out);
+        if header.view.epoch < self.superblock.fence && !mutation!(OlderEpochServed) {
+            return self.reject_without_session(conn, &header, out);
         }
         if self.superblock.failed {
             return reply(out, conn, &header, Status::DiskFailed);
         }
         //= docs/replication.md#R15
-        if self.full && header.flags & flags::MEMBER == 0 && !defect!(ResyncWithoutRoom) {
-            out.push(Command::LookForRoom);
+        if self.full && header.flags & flags::IN_SYNC == 0 && !mutation!(ResyncWithoutRoom) {
+            out.push(Command::CheckFreeSpace);
             return reply(out, conn, &header, Status::NoSpace);
         }
         for old in self
@@ -50,15 +51,16 @@ impl<P: Clone> Replica<P> {
             }
         }
         self.end_session();
-        self.notice_loss(&header);
+        self.detect_cache_loss(&header);
         if self.superblock.fence != header.view.epoch {
             self.superblock.fence = header.view.epoch;
             self.maps.touch_superblock();
         }
-        if header.flags & flags::MEMBER == 0 {
+        if header.flags & flags::IN_SYNC == 0 {
             //= docs/replication.md#R13
-            // What this copy knows of others ends here: it misses their later writes.
-            if !self.superblock.in_sync.is_empty() && !defect!(ClaimKept) {
+            // An out-of-sync replica misses later writes, so its in-sync set and its out-of-sync maps become
+            // invalid.
+            if !self.superblock.in_sync.is_empty() && !mutation!(ClaimKept) {
                 self.superblock.in_sync.clear();
                 self.maps.touch_superblock();
             }
@@ -74,17 +76,18 @@ impl<P: Clone> Replica<P> {
         });
     }
 
-    /// The volatile state is another than at the last opening. Durable before the promise, and so before anything
-    /// more is acknowledged: remembered beyond this engine, which may not live to make it good, and of two losses
-    /// the earlier one is known.
+    /// Sets the lost-write marker if the cache identity has changed since the last Open.
+    ///
+    /// The marker is durable before the promise, and so before any further write is acknowledged. It survives
+    /// an engine that crashes before the repair, and it shows which of two losses is older.
     //= docs/replication.md#R8
-    fn notice_loss(&mut self, header: &Header) {
+    fn detect_cache_loss(&mut self, header: &Header) {
         if self.superblock.cache == self.cache {
             return;
         }
         self.superblock.cache = self.cache;
-        if !defect!(DoubtForgotten) {
-            let op = if defect!(LossesTie) { OpId(0) } else { header.op };
+        if !mutation!(DoubtForgotten) {
+            let op = if mutation!(LossesTie) { OpId(0) } else { header.op };
             self.superblock.loss = self.superblock.loss.max(Loss {
                 epoch: header.view.epoch,
                 op,
@@ -93,8 +96,8 @@ impl<P: Clone> Replica<P> {
         self.maps.touch_superblock();
     }
 
-    /// Tells an engine that is not the present one why it is not served.
-    pub(super) fn refuse_stranger(&self, conn: ConnId, header: &Header, out: &mut Vec<Command<P>>) {
+    /// Rejects a request that does not belong to the current session, with `Fenced` or `NotOpen`.
+    pub(super) fn reject_without_session(&self, conn: ConnId, header: &Header, out: &mut Vec<Command<P>>) {
         if header.view.epoch < self.superblock.fence {
             let view = View {
                 epoch: self.superblock.fence,
@@ -106,19 +109,19 @@ impl<P: Clone> Replica<P> {
         reply(out, conn, header, Status::NotOpen);
     }
 
-    /// Gives the promise once the fence is durable, the disk is idle and older leases are over.
+    /// Gives the promise once the fence is durable, the disk is idle and older leases have expired.
     //= docs/replication.md#R4
     pub(super) fn try_promise(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let Some(opening) = &mut self.opening else { return };
         let (holder, until) = self.lease;
-        opening.leased = holder < opening.header.view.epoch && now < until && !defect!(NoLeaseWait);
-        let ignored = if defect!(NoDrain) {
+        opening.leased = holder < opening.header.view.epoch && now < until && !mutation!(NoLeaseWait);
+        let ignored = if mutation!(NoDrain) {
             usize::MAX
         } else {
-            usize::from(defect!(DrainAllButOne))
+            usize::from(mutation!(DrainAllButOne))
         };
         let busy = self.disk.len() > ignored;
-        if opening.leased || busy || !(self.maps.stored(opening.stored_at) || defect!(FenceNotStored)) {
+        if opening.leased || busy || !(self.maps.stored(opening.stored_at) || mutation!(FenceNotStored)) {
             return;
         }
         let Some(Opening { conn, header, .. }) = self.opening.take() else {
@@ -128,7 +131,7 @@ impl<P: Clone> Replica<P> {
             conn,
             epoch: header.view.epoch,
             view: header.view,
-            member: header.flags & flags::MEMBER != 0,
+            member: header.flags & flags::IN_SYNC != 0,
         });
         let info = Info {
             cache: self.cache,
@@ -144,11 +147,11 @@ impl<P: Clone> Replica<P> {
             offset: self.superblock.milestone.0,
             ..header
         };
-        self.answer(now, conn, &header, Body::Bytes(info.encode()), out);
+        self.reply_ok(now, conn, &header, Body::Bytes(info.encode()), out);
     }
 
-    /// The engine tells the view. A member stores it, with the maps of those who left; another replica
-    /// only takes requests under it from now on.
+    /// Handles `StoreView`. An in-sync replica persists the view and updates its out-of-sync maps. An
+    /// out-of-sync replica only accepts requests with that view from now on.
     pub(super) fn store_view(
         &mut self,
         now: Time,
@@ -160,32 +163,32 @@ impl<P: Clone> Replica<P> {
         let Some(roster) = Roster::decode(roster) else {
             return reply(out, conn, &header, Status::Invalid);
         };
-        let member = header.flags & flags::MEMBER != 0;
+        let member = header.flags & flags::IN_SYNC != 0;
         let Some(session) = self.session.as_mut() else {
             return;
         };
         session.view = header.view;
         session.member = member;
         if !member {
-            return self.answer(now, conn, &header, Body::None, out);
+            return self.reply_ok(now, conn, &header, Body::None, out);
         }
         if header.view < self.superblock.view {
             return reply(out, conn, &header, Status::WrongView);
         }
-        self.maps.adopt_roster(&mut self.superblock, &roster);
+        self.maps.apply_roster(&mut self.superblock, &roster);
         self.superblock.view = header.view;
         self.superblock.in_sync = roster.in_sync;
         self.superblock.milestone = self.superblock.milestone.max(Milestone(header.offset));
         //= docs/replication.md#R8
-        if header.flags & flags::WHOLE != 0 {
+        if header.flags & flags::AUTHORITATIVE != 0 {
             self.superblock.loss = Loss::NONE;
         }
         self.maps.touch_superblock();
-        self.answer_when_stored(now, conn, header);
+        self.reply_when_stored(now, conn, header);
     }
 
-    /// Answers `header` once all that was changed up to now is durable.
-    pub(super) fn answer_when_stored(&mut self, now: Time, conn: ConnId, header: Header) {
+    /// Responds to `header` once all metadata changes so far are durable.
+    pub(super) fn reply_when_stored(&mut self, now: Time, conn: ConnId, header: Header) {
         self.waiting.push(Waiting {
             generation: self.maps.generation(),
             conn,
@@ -194,8 +197,8 @@ impl<P: Clone> Replica<P> {
         });
     }
 
-    /// A connection is gone, and with it its promise.
-    pub(super) fn gone(&mut self, conn: ConnId) {
+    /// Handles a closed connection, which also ends its promise.
+    pub(super) fn disconnected(&mut self, conn: ConnId) {
         if self.opening.as_ref().is_some_and(|opening| opening.conn == conn)
             || self.session.as_ref().is_some_and(|session| session.conn == conn)
         {
@@ -203,8 +206,9 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Ends whatever session there is. Requests that did not reach the disk are dropped: their engine
-    /// sends them again or was fenced. Those in the disk go on and are waited for by the next promise.
+    /// Ends the current session, if any. Requests that have not reached the disk are dropped, because their
+    /// engine resends them or was fenced. Disk operations in flight continue, and the next promise waits for
+    /// them.
     fn end_session(&mut self) {
         self.session = None;
         self.opening = None;
@@ -213,7 +217,7 @@ impl<P: Clone> Replica<P> {
         self.snapshots.clear();
     }
 
-    /// The engine gives its lease back.
+    /// Ends the session and releases the engine's lease.
     pub(super) fn close(&mut self, now: Time, conn: ConnId, header: &Header, out: &mut Vec<Command<P>>) {
         reply(out, conn, header, Status::Ok);
         self.lease.1 = now;

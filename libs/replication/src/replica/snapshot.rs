@@ -1,18 +1,18 @@
-//! A copy of all data at one moment, for a snapshot.
+//! Snapshot requests of a replica.
 //!
-//! Made when no write is under way in the disk, answered when it is durable, or when nothing written later can change it
-//! any more; the answer says which. It says nothing of the replica: that it
-//! could not be made is no failure of the disk. Copies are not known here; the node's agent keeps and removes them.
+//! A snapshot starts when no write is in flight. The replica responds when the snapshot is durable, or when
+//! later writes cannot change it; the response states which. A failed snapshot does not count as a disk
+//! failure. The state machine does not track snapshot replicas: the node's agent keeps and deletes them.
 
-use super::{Command, Copied, DiskAction, Parked, Replica, SnapshotError, reply};
+use super::{Command, DiskAction, Parked, Replica, SnapshotError, SnapshotProgress, reply};
 use crate::body::Body;
 use crate::ids::{ConnId, SnapshotId};
 use crate::reader::Reader;
 use crate::time::Time;
-use crate::wire::{BEGUN, Header, Kind, Status};
+use crate::wire::{Header, Kind, SNAPSHOT_STARTED, Status};
 
 impl<P: Clone> Replica<P> {
-    pub(super) fn ask_snapshot(
+    pub(super) fn on_snapshot_request(
         &mut self,
         now: Time,
         conn: ConnId,
@@ -34,7 +34,7 @@ impl<P: Clone> Replica<P> {
         });
     }
 
-    /// Begins what waited for the disk.
+    /// Starts the queued snapshots once no write is in flight or waiting.
     //= docs/replication.md#S2
     pub(super) fn begin_snapshots(&mut self, out: &mut Vec<Command<P>>) {
         if self.snapshots.is_empty() {
@@ -42,7 +42,7 @@ impl<P: Clone> Replica<P> {
         }
         let writes = |header: &Header| matches!(header.kind, Kind::Write | Kind::Zero);
         let busy = self.disk.values().any(|running| writes(&running.header)) || !self.parked.is_empty();
-        if busy && !defect!(SnapshotWhileWriting) {
+        if busy && !mutation!(SnapshotWhileWriting) {
             return;
         }
         for Parked {
@@ -52,7 +52,7 @@ impl<P: Clone> Replica<P> {
             arrived,
         } in std::mem::take(&mut self.snapshots)
         {
-            // Looked at when it came.
+            // The payload was validated on arrival.
             if let Some(snapshot) = id(&body) {
                 self.disk_action(arrived, conn, header, DiskAction::Snapshot(snapshot), out);
             }
@@ -62,24 +62,26 @@ impl<P: Clone> Replica<P> {
     pub(super) fn snapshot_done(
         &mut self,
         op: u64,
-        result: Result<Copied, SnapshotError>,
+        result: Result<SnapshotProgress, SnapshotError>,
         out: &mut Vec<Command<P>>,
     ) {
-        let Some(asked) = self.awaited(op) else { return };
+        let Some(request) = self.take_in_flight(op) else {
+            return;
+        };
         let status = match result {
-            Ok(copied) => {
-                let body = match copied {
-                    Copied::Whole => Body::None,
-                    Copied::Begun => Body::Bytes(BEGUN.to_vec()),
+            Ok(progress) => {
+                let body = match progress {
+                    SnapshotProgress::Complete => Body::None,
+                    SnapshotProgress::Started => Body::Bytes(SNAPSHOT_STARTED.to_vec()),
                 };
-                return self.answer(asked.arrived, asked.conn, &asked.header, body, out);
+                return self.reply_ok(request.arrived, request.conn, &request.header, body, out);
             }
             Err(SnapshotError::Unknown) => Status::SnapshotUnknown,
             Err(SnapshotError::Unsupported) => Status::SnapshotUnsupported,
             Err(SnapshotError::NoSpace) => Status::NoSpace,
             Err(SnapshotError::Failed) => Status::SnapshotFailed,
         };
-        reply(out, asked.conn, &asked.header, status);
+        reply(out, request.conn, &request.header, status);
     }
 }
 

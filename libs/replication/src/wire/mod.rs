@@ -1,8 +1,8 @@
-//! The messages between an engine and a replica, and their form on the wire.
+//! The wire protocol between an engine and a replica.
 //!
-//! One TCP connection per engine and replica. Each message is a header of [`HEADER`] bytes and
-//! `payload` bytes behind it; all numbers are little-endian. Answers carry the request's `op` and may
-//! come in any order; requests take effect in the order sent as far as views, maps and fences go.
+//! Each engine has one TCP connection per replica. A message is a header of [`HEADER`] bytes followed by
+//! `payload` bytes. All numbers are little-endian. A response carries the `op` of its request, and responses
+//! may arrive in any order. Changes to views, maps and fences take effect in the order sent.
 //!
 //! ```text
 //!  0 magic "StW1"      4 version u8   5 kind u8   6 flags u16
@@ -11,10 +11,11 @@
 //! 64 replica u32      68 status u16  70 features u16 72 payload crc32c   76 header crc32c
 //! ```
 //!
-//! Every message names volume, replica, epoch and config (R14): an answer or a request that reaches
-//! another process behind a re-used address is refused by identity, not by luck.
+//! Every message carries the volume, replica, epoch and membership version (R14). A request or response that
+//! reaches the wrong process at a reused address is therefore always rejected.
 //!
-//! Every message also carries its sender's [`Features`], so both sides know after the first exchange what they may send.
+//! Every message also carries its sender's [`Features`], so both sides know after the first exchange what
+//! they may send.
 
 pub mod payloads;
 
@@ -23,20 +24,21 @@ use thiserror::Error;
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use crate::authorization::RightRefusal;
+use crate::authorization::AttachTokenRejection;
 use crate::digest;
-use crate::extents::{EXTENT, MAX_EXTENTS};
+use crate::extents::{EXTENT_SIZE, MAX_EXTENTS};
 use crate::ids::{ConfigSeq, Epoch, OpId, ReplicaId, View, VolumeId};
 use crate::range::{ByteRange, MAX_REQUEST};
 
-/// Bytes of a header.
+/// Size of a header in bytes.
 pub const HEADER: usize = 80;
-/// Version of the header's layout; additions are [`Features`] instead. A peer with another one is refused with [`WireError::Version`].
+/// Version of the header layout. Extensions use [`Features`] instead. A peer with a different version is
+/// rejected with [`WireError::Version`].
 pub const VERSION: u8 = 1;
-/// Largest payload: the largest write.
+/// Maximum payload size in bytes, equal to the largest write.
 pub const MAX_PAYLOAD: u32 = MAX_REQUEST;
-/// Answer to a [`Kind::Snapshot`] whose copy is not whole yet, but what it will be is decided.
-pub const BEGUN: [u8; 1] = [1];
+/// Response payload for a [`Kind::Snapshot`] whose content is fixed but not yet completely copied.
+pub const SNAPSHOT_STARTED: [u8; 1] = [1];
 const MAGIC: u32 = u32::from_le_bytes(*b"StW1");
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned, Clone, Copy)]
@@ -83,106 +85,117 @@ macro_rules! codes {
 }
 
 codes!(
-    /// What a message asks for.
+    /// The type of a request.
     Kind(u8) {
-        /// Fence older epochs and promise to serve this one (R4). Payload: the signed right to it (R14), at most
-        /// [`MAX_RIGHT`] bytes. Answered with an [`crate::wire::payloads::Info`].
+        /// Fences older epochs and requests a promise to serve the epoch in the header (R4). The payload is
+        /// the attach token (R14), at most [`MAX_TOKEN_SIZE`] bytes. The response carries an
+        /// [`crate::wire::payloads::Info`].
         Open = 1,
-        /// Store the view, the in-sync set and who is absent since when. Payload: [`crate::wire::payloads::Roster`].
+        /// Stores the view, the in-sync set and the absent replicas. The payload is a
+        /// [`crate::wire::payloads::Roster`].
         StoreView = 2,
-        /// Write the payload at `offset`.
+        /// Writes the payload at `offset`.
         Write = 3,
-        /// Make `length` bytes at `offset` read as zeroes.
+        /// Makes `length` bytes at `offset` read as zeroes.
         Zero = 4,
-        /// Read `length` bytes at `offset`; the answer carries them.
+        /// Reads `length` bytes at `offset`. The response carries the data.
         Read = 5,
-        /// Make everything answered before durable.
+        /// Makes all previously acknowledged writes durable.
         Flush = 6,
-        /// Answer: renews the lease (R6) and shows life.
+        /// A keepalive. The response renews the lease (R6).
         Ping = 7,
-        /// Regions of the payload (u32 each; none: all) are equal everywhere and durable: their dirty bits
-        /// may go (R7).
+        /// Declares regions consistent and durable on all in-sync replicas, so that their dirty bits may be
+        /// cleared (R7). The payload lists the regions as u32 values. An empty payload means all regions.
         Clean = 8,
-        /// A page of a map: `offset` is the first word, the answer's payload the words. `length` names the
-        /// absent replica, whose map must begin at the config in the payload (u64), or is [`DIRTY_MAP`].
+        /// Reads a page of a map, starting at word `offset`. The response carries the words. `length` is
+        /// [`DIRTY_MAP`] or the ID of an absent replica. That replica's map must start at the membership
+        /// version in the payload (u64).
         GetMap = 9,
-        /// Blocks of the payload (first and count, u64 each) of the map of the absent replica `length` were
-        /// copied to it and flushed there (R10).
+        /// Clears blocks in the out-of-sync map of replica `length`, after they were copied to it and flushed
+        /// (R10). The payload lists runs as first block and count (u64 each).
         ClearMap = 10,
-        /// OR the payload's words from word `offset` into the map of the absent replica `length`, which
-        /// begins at config `since` (payload's first u64); durable when answered.
+        /// ORs words into the out-of-sync map of replica `length`, starting at word `offset`. The payload is
+        /// the membership version at which the map starts (u64), followed by the words. Durable on response.
         PutMap = 11,
-        /// The engine ends in order: gives its lease back.
+        /// Ends the session on a clean shutdown and releases the lease.
         Close = 12,
-        /// Which parts of `length` bytes at `offset` are holes; the answer's payload are [`crate::extents`], of
-        /// the whole range or a beginning of it.
+        /// Queries which parts of `length` bytes at `offset` are holes. The response carries
+        /// [`crate::extents`] for the range or a prefix of it.
         Extents = 13,
-        /// Whether a copy of the snapshot could be made: nothing is changed. Payload: the snapshot's id.
+        /// Checks whether a snapshot can be created, without changing anything. The payload is the snapshot
+        /// ID.
         MaySnapshot = 14,
-        /// Make a copy of all that is held now, as the snapshot of that id, in place of any of an earlier attempt;
-        /// durable when answered, or, if the answer's payload is [`BEGUN`], later (S2). Payload: the snapshot's id.
+        /// Creates a snapshot of the current data, replacing any earlier attempt. The payload is the snapshot
+        /// ID. The snapshot is durable on response, or later if the response carries [`SNAPSHOT_STARTED`]
+        /// (S2).
         Snapshot = 15,
-        /// From another satellite: read a copy of a snapshot on this connection, and nothing else (S6). Payload: the
-        /// snapshot's id and the signed right to it; no promise is asked for and none is disturbed. The answer's
-        /// `offset` is the copy's size.
+        /// Sent by another satellite to dedicate this connection to reading one snapshot replica (S6). The
+        /// payload is the snapshot ID and a token for it. This neither requests a promise nor affects an
+        /// existing one. The `offset` of the response is the size of the snapshot.
         OpenCopy = 24,
-        /// Digests of the blocks of `length` bytes at `offset` of that copy, [`DIGEST`] bytes each; zeroes for a block of zeroes.
+        /// Returns the block digests for `length` bytes at `offset` of the opened snapshot replica,
+        /// [`DIGEST`] bytes each. The digest of a zero block is all zeroes.
         CopyDigests = 25,
-        /// Read `length` bytes at `offset` of that copy.
+        /// Reads `length` bytes at `offset` of the opened snapshot replica.
         CopyRead = 26,
-        /// From an engine without a right to write: have its requests done by the volume's engine, through this node, which
-        /// keeps a connection to it (H5). `offset` is the process's number, `op` the attempt's; both rise. Payload: the signed
-        /// right to it. What follows on this connection are [`Kind::Write`], [`Kind::Zero`], [`Kind::Read`], [`Kind::Flush`],
-        /// [`Kind::Extents`] and [`Kind::Ping`]; `config` is the number of the oldest request without an answer. An engine that
-        /// ends asks for a [`Kind::Ping`] by one (H2).
-        Guest = 32,
-        /// From the volume's engine: send me the requests of guests. Payload: the right it opens replicas with. On this
-        /// connection `replica` tells guests apart; [`Kind::Guest`] begins one and [`Kind::Close`] ends it.
+        /// Sent by a secondary attachment to have this node relay its requests to the primary engine, which
+        /// keeps a connection to the node (H5). `offset` is the process number and `op` the attempt number;
+        /// both increase. The payload is a token for forwarding.
+        ///
+        /// The connection then carries [`Kind::Write`], [`Kind::Zero`], [`Kind::Read`], [`Kind::Flush`],
+        /// [`Kind::Extents`] and [`Kind::Ping`], with `config` set to the number of the oldest request
+        /// without a response. A stopping primary sends a [`Kind::Ping`] to request one from the secondary
+        /// (H2).
+        Secondary = 32,
+        /// Sent by the primary engine to receive the requests of secondary attachments. The payload is its
+        /// attach token. On this connection, `replica` identifies the secondary. [`Kind::Secondary`] starts the
+        /// session of a secondary and [`Kind::Close`] ends it.
         Serve = 33,
-        /// What `length` bytes at `offset` hold, in short; the answer's payload is a [`crate::digest`] of the whole
-        /// range or a beginning of it.
+        /// Requests the digests of `length` bytes at `offset`. The response carries a [`crate::digest`] list
+        /// for the range or a prefix of it.
         Digest = 16,
     }
 );
 
 codes!(
-    /// How a request ended.
+    /// The result of a request.
     Status(u16) {
-        /// Done. Requests carry it too.
+        /// Success. Requests also carry this value.
         Ok = 0,
-        /// A newer epoch has been promised; `epoch` tells which.
+        /// The replica is fenced at a newer epoch, which is returned in `epoch`.
         Fenced = 1,
-        /// The request's view is not the one stored here.
+        /// The request's view does not match the replica's view.
         WrongView = 2,
-        /// Not opened on this connection.
+        /// The replica was not opened on this connection.
         NotOpen = 3,
-        /// No such replica here, or its identity differs.
+        /// The replica does not exist on this node, or its identity differs.
         WrongReplica = 4,
-        /// The disk failed; final for this opening of it (R15).
+        /// The disk has failed. This is final until the replica is reopened (R15).
         DiskFailed = 5,
-        /// A read failed; the block may be rewritten.
+        /// A read failed. The block may be rewritten.
         MediaError = 6,
         /// The pool is full.
         NoSpace = 7,
-        /// Malformed or out of range.
+        /// The request is malformed or out of range.
         Invalid = 8,
-        /// There is no such map here: unknown, not clean (R11).
+        /// The requested map does not exist. Its blocks count as unknown, never as clean (R11).
         NoMap = 9,
-        /// What is stored belongs to another history.
+        /// The stored data belongs to a different lineage.
         WrongLineage = 10,
-        /// An Open without a right to it; `length` says why ([`crate::authorization::RightRefusal`]).
+        /// The attach token was rejected. `length` holds the reason
+        /// ([`crate::authorization::AttachTokenRejection`]).
         NotAuthorised = 11,
-        /// This snapshot is not to be made here, as far as is known here: the catalogue may say so a moment later.
+        /// The snapshot is not in this node's desired state. The catalogue's request may arrive shortly.
         SnapshotUnknown = 12,
-        /// No copies without copying can be made here.
+        /// The pool does not support snapshots that share blocks.
         SnapshotUnsupported = 13,
-        /// The copy could not be made. Says nothing of the replica itself.
+        /// The snapshot could not be created. This does not indicate a fault of the replica.
         SnapshotFailed = 14,
     }
 );
 
 impl Kind {
-    /// Changes nothing, and may be asked of another member instead.
+    /// Returns whether the request changes nothing and can be reissued to another in-sync replica.
     pub fn is_read(self) -> bool {
         matches!(self, Self::Read | Self::Extents)
     }
@@ -190,24 +203,24 @@ impl Kind {
 
 /// Bits of [`Header::flags`].
 pub mod flags {
-    /// An answer.
+    /// The message is a response.
     pub const REPLY: u16 = 1;
-    /// Durable when answered.
+    /// Force unit access: the write is durable on response.
     pub const FUA: u16 = 2;
-    /// Open: this replica is in the in-sync set.
-    pub const MEMBER: u16 = 4;
-    /// Zero: give the space back.
+    /// For `Open` and `StoreView`: the replica is in the in-sync set.
+    pub const IN_SYNC: u16 = 4;
+    /// For `Zero`: deallocate the range.
     pub const DISCARD: u16 = 8;
-    /// StoreView: what the replica holds is right, whatever it had lost before (R8).
-    pub const WHOLE: u16 = 16;
-    /// Every bit that has a meaning.
-    pub const ALL: u16 = REPLY | FUA | MEMBER | DISCARD | WHOLE;
+    /// For `StoreView`: the replica's data is authoritative, so it clears its lost-write marker (R8).
+    pub const AUTHORITATIVE: u16 = 16;
+    /// All defined flags.
+    pub const ALL: u16 = REPLY | FUA | IN_SYNC | DISCARD | AUTHORITATIVE;
 }
 
 /// A set of data protocol features. A bit is never reused.
 ///
-/// An unknown kind, flag or status ends the connection, so each new one needs a feature and is sent only to a peer that
-/// has announced it. Release 0.1.0 ignores the field and sends zero.
+/// An unknown kind, flag or status closes the connection, so each new one needs a feature and is sent only to
+/// a peer that has announced it. Release 0.1.0 ignores the field and sends zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Features(u16);
 
@@ -224,46 +237,46 @@ impl Features {
     }
 }
 
-/// A message without its payload.
+/// The decoded header of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// What it asks for, or answers.
+    /// The type of the request. A response repeats it.
     pub kind: Kind,
-    /// See [`flags`].
+    /// A combination of [`flags`].
     pub flags: u16,
-    /// Volume.
+    /// The volume ID.
     pub volume: VolumeId,
-    /// Replica.
+    /// The replica ID.
     pub replica: ReplicaId,
-    /// Epoch and config under which it is asked.
+    /// The view in which the request was sent.
     pub view: View,
-    /// Ties an answer to its request.
+    /// Matches a response to its request.
     pub op: OpId,
-    /// Meaning depends on the kind.
+    /// The byte offset for data requests. Other kinds define their own meaning.
     pub offset: u64,
-    /// Meaning depends on the kind; bytes for data.
+    /// The byte length for data requests. Other kinds define their own meaning.
     pub length: u32,
-    /// How it ended.
+    /// The result, in a response.
     pub status: Status,
 }
 
 impl Header {
-    /// Bytes it is about, for the kinds that touch data.
+    /// Returns the byte range of a data request.
     pub fn range(&self) -> ByteRange {
         ByteRange::new(self.offset, u64::from(self.length))
     }
 
-    /// Whether it is an answer.
+    /// Returns whether the message is a response.
     pub fn is_reply(&self) -> bool {
         self.flags & flags::REPLY != 0
     }
 
-    /// Whether it must be durable when answered.
+    /// Returns whether the write must be durable before the response.
     pub fn fua(&self) -> bool {
         self.flags & flags::FUA != 0
     }
 
-    /// The answer to this request.
+    /// Builds the response header for this request.
     #[must_use]
     pub fn reply(&self, status: Status) -> Self {
         Self {
@@ -273,16 +286,16 @@ impl Header {
         }
     }
 
-    /// The answer to an Open without a right to it.
+    /// Builds the response header for a request whose attach token was rejected.
     #[must_use]
-    pub fn refuse_right(&self, why: RightRefusal) -> Self {
+    pub fn reject_token(&self, rejection: AttachTokenRejection) -> Self {
         Self {
-            length: why.code(),
+            length: rejection.code(),
             ..self.reply(Status::NotAuthorised)
         }
     }
 
-    /// As bytes, for a payload of `payload` bytes with checksum `payload_crc`.
+    /// Encodes the header for a payload of `payload` bytes with checksum `payload_crc`.
     pub fn encode(&self, payload: u32, payload_crc: u32) -> [u8; HEADER] {
         let mut raw = Raw {
             magic: U32::new(MAGIC),
@@ -309,56 +322,56 @@ impl Header {
     }
 }
 
-/// A header with what it says of its payload.
+/// A decoded header with the length and checksum of its payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Framed {
-    /// The message.
+    /// The message header.
     pub header: Header,
-    /// Bytes that follow.
+    /// The payload length in bytes.
     pub payload: u32,
-    /// Their checksum.
+    /// The CRC32C of the payload.
     pub payload_crc: u32,
     /// The features that the sender and this version share.
     pub features: Features,
 }
 
-/// Bytes that are not a message. The connection they came on is of no more use.
+/// The reason why received bytes are not a valid message. The connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum WireError {
-    /// Not this protocol.
+    /// The magic number is wrong, so the peer uses another protocol.
     #[error("not a Stor replication message (magic {0:#010x})")]
     Magic(u32),
-    /// Another version.
-    #[error("protocol version {0}, this side speaks {VERSION}")]
+    /// The peer uses a different protocol version.
+    #[error("unsupported protocol version {0}, expected {VERSION}")]
     Version(u8),
-    /// Damaged on the way.
-    #[error("header checksum {found:#010x} does not match {computed:#010x}")]
+    /// The header was corrupted in transit.
+    #[error("header checksum mismatch: received {found:#010x}, computed {computed:#010x}")]
     HeaderChecksum {
-        /// In the header.
+        /// The checksum stored in the header.
         found: u32,
-        /// Of the header.
+        /// The checksum computed from the header.
         computed: u32,
     },
-    /// Damaged on the way.
-    #[error("payload checksum {found:#010x}, {expected:#010x} was announced")]
+    /// The payload was corrupted in transit.
+    #[error("payload checksum mismatch: computed {found:#010x}, expected {expected:#010x}")]
     PayloadChecksum {
-        /// Of what came.
+        /// The checksum computed from the received payload.
         found: u32,
-        /// In the header.
+        /// The checksum stored in the header.
         expected: u32,
     },
-    /// A number without meaning.
-    #[error("{field} {value} is not known")]
+    /// A header field has an unknown value.
+    #[error("unknown value {value} in header field {field}")]
     Code {
-        /// Which.
+        /// The name of the field.
         field: &'static str,
-        /// The number.
+        /// The unknown value.
         value: u64,
     },
-    /// Larger than allowed.
-    #[error("payload of {0} bytes, at most {MAX_PAYLOAD} are allowed")]
+    /// The payload exceeds the size limit.
+    #[error("payload of {0} bytes exceeds the limit of {MAX_PAYLOAD} bytes")]
     TooLong(u32),
-    /// A field that does not go with the kind.
+    /// A header field is invalid for this kind of message.
     #[error("malformed {0:?} message")]
     Malformed(Kind),
 }
@@ -372,7 +385,7 @@ impl TryFrom<&[u8; HEADER]> for Framed {
             return Err(WireError::Magic(raw.magic.get()));
         }
         let (found, computed) = (raw.header_crc.get(), header_crc(&raw));
-        if found != computed && !defect!(HeaderNotChecked) {
+        if found != computed && !mutation!(HeaderNotChecked) {
             return Err(WireError::HeaderChecksum { found, computed });
         }
         if raw.version != VERSION {
@@ -416,18 +429,19 @@ impl TryFrom<&[u8; HEADER]> for Framed {
 }
 
 impl Framed {
-    /// The payload's checksum, if it is what was sent.
+    /// Verifies the payload against the checksum in the header, and returns the checksum.
     //= docs/replication.md#R14
     pub fn check(&self, payload: &[u8]) -> Result<u32, WireError> {
         let (found, expected) = (crc32c(payload), self.payload_crc);
-        if found == expected || defect!(PayloadNotChecked) {
+        if found == expected || mutation!(PayloadNotChecked) {
             Ok(found)
         } else {
             Err(WireError::PayloadChecksum { found, expected })
         }
     }
 
-    /// A write carries exactly its data, a good read answer too; nothing else that touches data carries any.
+    /// Returns whether the payload length is valid for the kind. A write request and a successful read
+    /// response carry exactly their data. Other messages carry no volume data.
     fn well_formed(&self) -> bool {
         let header = &self.header;
         let data = if header.status == Status::Ok {
@@ -438,9 +452,9 @@ impl Framed {
         match (header.kind, header.is_reply()) {
             (Kind::Write, false) => self.payload == header.length && header.status == Status::Ok,
             (Kind::Read | Kind::CopyRead, true) => self.payload == data,
-            (Kind::Extents, true) => self.payload as usize <= MAX_EXTENTS * EXTENT,
-            (Kind::Digest, true) => self.payload as usize <= digest::MAX_ANSWER,
-            (Kind::Snapshot, true) => self.payload as usize <= BEGUN.len(),
+            (Kind::Extents, true) => self.payload as usize <= MAX_EXTENTS * EXTENT_SIZE,
+            (Kind::Digest, true) => self.payload as usize <= digest::MAX_RESPONSE_SIZE,
+            (Kind::Snapshot, true) => self.payload as usize <= SNAPSHOT_STARTED.len(),
             (
                 Kind::Write
                 | Kind::Zero
@@ -453,7 +467,7 @@ impl Framed {
                 | Kind::PutMap
                 | Kind::MaySnapshot
                 | Kind::OpenCopy
-                | Kind::Guest
+                | Kind::Secondary
                 | Kind::Serve,
                 true,
             )
@@ -469,8 +483,8 @@ impl Framed {
                 | Kind::Digest,
                 false,
             ) => self.payload == 0,
-            (Kind::Open | Kind::Guest | Kind::Serve, false) => self.payload <= MAX_RIGHT,
-            (Kind::OpenCopy, false) => (SNAPSHOT_ID..=SNAPSHOT_ID + MAX_RIGHT).contains(&self.payload),
+            (Kind::Open | Kind::Secondary | Kind::Serve, false) => self.payload <= MAX_TOKEN_SIZE,
+            (Kind::OpenCopy, false) => (SNAPSHOT_ID..=SNAPSHOT_ID + MAX_TOKEN_SIZE).contains(&self.payload),
             (Kind::MaySnapshot | Kind::Snapshot, false) => self.payload == SNAPSHOT_ID,
             (Kind::Open | Kind::GetMap | Kind::CopyDigests, true)
             | (Kind::GetMap | Kind::StoreView | Kind::Clean | Kind::ClearMap | Kind::PutMap, false) => {
@@ -483,19 +497,19 @@ impl Framed {
 /// [`Header::length`] of a [`Kind::GetMap`] for the dirty map.
 pub const DIRTY_MAP: u32 = u32::MAX;
 
-/// Bytes of a snapshot's id.
+/// Size of a snapshot ID in bytes.
 pub const SNAPSHOT_ID: u32 = 16;
 
-/// Bytes of a block's digest.
+/// Size of a block digest in bytes.
 pub const DIGEST: usize = 32;
 
-/// Largest right in an Open.
-pub const MAX_RIGHT: u32 = 512;
+/// Maximum size of an attach token in bytes.
+pub const MAX_TOKEN_SIZE: u32 = 512;
 
-/// Largest payload of a message that carries no data.
+/// Maximum payload size of a control message, which carries no volume data.
 pub const MAX_CONTROL: u32 = 1 << 20;
 
-/// CRC32C (Castagnoli), as on the wire and in every stored page.
+/// Computes the CRC32C (Castagnoli) that is used on the wire and in metadata pages.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     u32::try_from(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes) & 0xffff_ffff).unwrap_or_default()
 }

@@ -1,41 +1,42 @@
-//! The small payloads: what a replica tells of itself when it is opened, and the roster it stores.
+//! Control payloads: the state that a replica reports when it is opened, and the roster that it stores.
 
 use crate::ids::{CacheId, ConfigSeq, Epoch, Lineage, Loss, OpId, ReplicaId, View};
 use crate::reader::Reader;
 use crate::volume_row::MAX_REPLICAS;
 
-/// A replica's answer to [`crate::wire::Kind::Open`].
+/// A replica's response to [`crate::wire::Kind::Open`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Info {
-    /// Volatile state now (R9).
+    /// The current cache identity (R9).
     pub cache: CacheId,
-    /// When it lost acknowledged writes, if it was not made good since (R8).
+    /// The lost-write marker, if the replica has not been repaired since the loss (R8).
     pub loss: Loss,
-    /// The view it had stored before this engine came.
+    /// The view that the replica had stored before this Open.
     pub stored: View,
-    /// Whether that view's in-sync set held this replica.
+    /// Whether the in-sync set of that view contains this replica.
     pub in_sync: bool,
-    /// History of its data.
+    /// The lineage of the replica's data.
     pub lineage: Lineage,
-    /// Bytes it can hold.
+    /// The capacity of the replica in bytes.
     pub size: u64,
-    /// Set bits of its dirty map.
+    /// Number of dirty regions.
     pub dirty: u64,
-    /// Absent replicas it keeps a map for, and the config where each begins.
+    /// The absent replicas for which it keeps an out-of-sync map, each with the membership version at which
+    /// the map starts.
     pub maps: Vec<(ReplicaId, ConfigSeq)>,
 }
 
-/// Who is in sync and who is absent since when, for [`crate::wire::Kind::StoreView`].
+/// The in-sync and absent replicas of a volume. The payload of [`crate::wire::Kind::StoreView`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Roster {
-    /// The in-sync set, and the replica about to join it, rising.
+    /// The in-sync set and any joining replica, in ascending order.
     pub in_sync: Vec<ReplicaId>,
-    /// Replicas that were in the set, and the config that removed each.
+    /// The replicas that left the in-sync set, each with the membership version that removed it.
     pub absent: Vec<(ReplicaId, ConfigSeq)>,
 }
 
 impl Info {
-    /// As bytes.
+    /// Encodes the payload.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(80 + self.maps.len() * 12);
         out.extend(self.cache.0.as_bytes());
@@ -51,7 +52,7 @@ impl Info {
         out
     }
 
-    /// From bytes; `None` if they are not what [`Info::encode`] makes.
+    /// Decodes the output of [`Info::encode`]. Returns `None` for malformed input.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut from = Reader(bytes);
         let info = Self {
@@ -75,7 +76,7 @@ impl Info {
 }
 
 impl Roster {
-    /// As bytes.
+    /// Encodes the payload.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend(
@@ -90,7 +91,7 @@ impl Roster {
         out
     }
 
-    /// From bytes; `None` if they are not what [`Roster::encode`] makes.
+    /// Decodes the output of [`Roster::encode`]. Returns `None` for malformed input.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut from = Reader(bytes);
         let count = from.u16().filter(|count| usize::from(*count) <= MAX_REPLICAS)?;

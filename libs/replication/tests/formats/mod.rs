@@ -1,5 +1,5 @@
-//! Bytes from outside: pages of the metadata file, headers and payloads of the wire. Damage is noticed, what
-//! an earlier version stored is read, and nothing that comes in makes a decoder panic.
+//! Tests of the metadata and wire formats. Corruption is detected, files of earlier versions can be read, and
+//! no input makes a decoder panic.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -15,7 +15,7 @@ use stor_replication::ids::{
     CacheId, ConfigSeq, Epoch, Lineage, Loss, Milestone, OpId, ReplicaId, View, VolumeId,
 };
 use stor_replication::metadata_format::{
-    BODY, Copy, FormatError, PAGE, PageId, SLOTS, Superblock, VERSION, decode_copy, decode_superblock,
+    BODY, FormatError, PAGE, PageCopy, PageId, SLOTS, Superblock, VERSION, decode_copy, decode_superblock,
     encode_page, newest,
 };
 use stor_replication::range::MAX_VOLUME;
@@ -30,7 +30,7 @@ use uuid::Uuid;
 const VOLUME: VolumeId = VolumeId(Uuid::from_u128(0x1111_2222_3333_4444_5555_6666_7777_8888));
 const REPLICA: ReplicaId = ReplicaId(2);
 const SIZE: u64 = 8 << 20;
-/// A metadata file as version 1 writes it, as `(page number u32, page)` one after the other.
+/// A metadata file written by format version 1, stored as a sequence of `(page number u32, page)`.
 const VERSION_1: &[u8] = include_bytes!("version-1.bin");
 
 fn superblock() -> Superblock {
@@ -61,8 +61,8 @@ fn page(seq: u64, superblock: &Superblock) -> Vec<u8> {
     encode_page(PageId::Superblock, VOLUME, REPLICA, seq, &superblock.encode()).to_vec()
 }
 
-/// With a version byte and a checksum to match.
-fn of_version(mut page: Vec<u8>, version: u8) -> Vec<u8> {
+/// Sets the version byte of a page and updates its checksum.
+fn with_version(mut page: Vec<u8>, version: u8) -> Vec<u8> {
     page[4] = version;
     page[60..64].fill(0);
     let crc = crc32c(&page);
@@ -74,7 +74,7 @@ fn read(a: &[u8], b: &[u8]) -> Result<(u64, Superblock), FormatError> {
     decode_superblock(a, b, VOLUME, REPLICA)
 }
 
-/// A metadata file in which every kind of page is used.
+/// Builds a metadata file that contains every kind of page.
 fn version_1_file() -> Vec<(u32, Vec<u8>)> {
     let number = |id: PageId, second| u32::try_from(id.offset(second) / PAGE as u64).unwrap();
     let mut old = superblock();
@@ -96,7 +96,7 @@ fn version_1_file() -> Vec<(u32, Vec<u8>)> {
 }
 
 #[test]
-fn a_file_of_version_1_opens() {
+fn version_1_metadata_file_opens() {
     let mut pages = std::collections::BTreeMap::new();
     for chunk in VERSION_1.chunks(4 + PAGE) {
         let (number, page) = chunk.split_at(4);
@@ -118,7 +118,7 @@ fn a_file_of_version_1_opens() {
 }
 
 #[test]
-fn version_1_is_written_as_it_was() {
+fn version_1_encoding_is_unchanged() {
     let written: Vec<u8> = version_1_file()
         .into_iter()
         .flat_map(|(number, page)| [number.to_le_bytes().to_vec(), page].concat())
@@ -128,13 +128,13 @@ fn version_1_is_written_as_it_was() {
     }
     assert_eq!(
         VERSION, 1,
-        "a new version needs a file of its own, and this one must still open"
+        "a new format version needs its own fixture, and the version 1 fixture must still open"
     );
     assert!(written == VERSION_1, "the format changed without a new version");
 }
 
 #[test]
-fn the_later_of_two_good_copies_counts() {
+fn valid_copy_with_higher_sequence_number_wins() {
     let (old, new) = (
         superblock(),
         Superblock {
@@ -147,7 +147,7 @@ fn the_later_of_two_good_copies_counts() {
 }
 
 #[test]
-fn a_torn_page_leaves_the_other() {
+fn torn_page_falls_back_to_other_copy() {
     let (old, new) = (
         superblock(),
         Superblock {
@@ -155,13 +155,13 @@ fn a_torn_page_leaves_the_other() {
             ..superblock()
         },
     );
-    let whole = page(7, &new);
-    // Sectors of the new page over what was there before.
+    let complete = page(7, &new);
+    // Simulate a torn write: only the first sectors of the new page replace the previous content.
     let before = page(5, &old);
     for torn in 1..8 {
         let mut bytes = before.clone();
-        bytes[..torn * 512].copy_from_slice(&whole[..torn * 512]);
-        let expected = if bytes == whole {
+        bytes[..torn * 512].copy_from_slice(&complete[..torn * 512]);
+        let expected = if bytes == complete {
             (7, new.clone())
         } else {
             (6, old.clone())
@@ -175,7 +175,7 @@ fn a_torn_page_leaves_the_other() {
 }
 
 #[test]
-fn without_a_good_copy_nothing_is_believed() {
+fn superblock_without_valid_copy_is_rejected() {
     let good = page(6, &superblock());
     let mut bad = good.clone();
     bad[2000] ^= 1;
@@ -190,9 +190,10 @@ fn without_a_good_copy_nothing_is_believed() {
     assert_eq!(read(&bad, &good), Ok((6, superblock())));
 }
 
-/// Maps are made by the size: one that no volume can have must not make the satellite ask for terabytes.
+/// The maps are allocated from the size, so an impossible size must not make the satellite allocate
+/// terabytes.
 #[test]
-fn a_size_no_volume_can_have_is_damage() {
+fn size_above_maximum_is_rejected_as_corrupt() {
     let of = |size: u64| page(6, &Superblock { size, ..superblock() });
     for size in [MAX_VOLUME + 1, 1 << 63, u64::MAX] {
         assert_eq!(read(&of(size), &of(size)), Err(FormatError::Superblock), "{size}");
@@ -201,9 +202,9 @@ fn a_size_no_volume_can_have_is_damage() {
 }
 
 #[test]
-fn a_later_version_is_named_not_guessed() {
+fn newer_format_version_is_reported() {
     let good = page(6, &superblock());
-    let newer = of_version(page(7, &superblock()), VERSION + 1);
+    let newer = with_version(page(7, &superblock()), VERSION + 1);
     assert_eq!(read(&good, &newer), Err(FormatError::Newer(VERSION + 1)));
     let mut file = |offset: u64, _: usize| -> Result<Vec<u8>, Infallible> {
         Ok(if offset == 0 {
@@ -219,12 +220,12 @@ fn a_later_version_is_named_not_guessed() {
 }
 
 #[test]
-fn a_page_counts_only_in_its_place_and_for_its_owner() {
+fn page_of_other_position_or_owner_is_rejected() {
     let id = PageId::Dirty(3);
     let page = encode_page(id, VOLUME, REPLICA, 9, &[1; BODY]);
     assert_eq!(
         decode_copy(&page[..], id, VOLUME, REPLICA),
-        Copy::Good {
+        PageCopy::Valid {
             seq: 9,
             body: &[1; BODY]
         }
@@ -235,12 +236,12 @@ fn a_page_counts_only_in_its_place_and_for_its_owner() {
         (id, VolumeId(Uuid::from_u128(5)), REPLICA),
         (id, VOLUME, ReplicaId(9)),
     ] {
-        assert_eq!(decode_copy(&page[..], id, volume, replica), Copy::Bad);
+        assert_eq!(decode_copy(&page[..], id, volume, replica), PageCopy::Corrupt);
     }
 }
 
 #[test]
-fn places_do_not_overlap() {
+fn page_offsets_do_not_overlap() {
     let last = 64_u64 << 40;
     let regions = (last >> 20).div_ceil(stor_replication::metadata_format::BITS);
     let blocks = (last >> 16).div_ceil(stor_replication::metadata_format::BITS);
@@ -254,9 +255,9 @@ fn places_do_not_overlap() {
 }
 
 #[test]
-fn damaged_beside_blank_is_damage() {
-    assert_eq!(newest(Copy::Bad, Copy::Blank), Copy::Bad);
-    assert_eq!(newest(Copy::Blank, Copy::Blank), Copy::Blank);
+fn corrupt_copy_next_to_blank_copy_is_corrupt() {
+    assert_eq!(newest(PageCopy::Corrupt, PageCopy::Blank), PageCopy::Corrupt);
+    assert_eq!(newest(PageCopy::Blank, PageCopy::Blank), PageCopy::Blank);
 }
 
 fn kinds() -> impl Strategy<Value = Kind> {
@@ -285,7 +286,7 @@ prop_compose! {
     }
 }
 
-/// The payload a message of this kind has.
+/// Returns a valid payload length for `header`.
 fn payload_of(header: &Header) -> u32 {
     match (header.kind, header.is_reply()) {
         (Kind::Write, false) => header.length,
@@ -296,14 +297,14 @@ fn payload_of(header: &Header) -> u32 {
 
 proptest! {
     #[test]
-    fn a_header_comes_back(header in headers(), crc in any::<u32>()) {
+    fn header_round_trips(header in headers(), crc in any::<u32>()) {
         let payload = payload_of(&header);
         let framed = Framed::try_from(&header.encode(payload, crc)).unwrap();
         prop_assert_eq!(framed, Framed { header, payload, payload_crc: crc, features: Features::SUPPORTED });
     }
 
     #[test]
-    fn a_payload_that_does_not_fit_its_kind_is_refused(header in headers(), extra in 1..=MAX_PAYLOAD) {
+    fn payload_length_invalid_for_kind_is_rejected(header in headers(), extra in 1..=MAX_PAYLOAD) {
         let payload = payload_of(&header).wrapping_add(extra);
         let result = Framed::try_from(&header.encode(payload, 0));
         let may_carry = !matches!(header.kind, Kind::Write | Kind::Read | Kind::Zero | Kind::Flush | Kind::Ping | Kind::Close);
@@ -314,9 +315,9 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_no_header(mut bytes in proptest::collection::vec(any::<u8>(), HEADER), sign in any::<bool>()) {
+    fn random_header_bytes_decode_safely(mut bytes in proptest::collection::vec(any::<u8>(), HEADER), sign in any::<bool>()) {
         if sign {
-            // With a good magic and checksum: what follows has to be judged field by field.
+            // With a valid magic number and checksum, the decoder has to validate each remaining field.
             bytes[..4].copy_from_slice(b"StW1");
             let crc = crc32c(&bytes[..HEADER - 4]);
             bytes[HEADER - 4..].copy_from_slice(&crc.to_le_bytes());
@@ -329,7 +330,7 @@ proptest! {
     }
 
     #[test]
-    fn damage_to_a_header_is_noticed(header in headers(), at in 0..HEADER, bit in 0_u8..8) {
+    fn header_bit_flip_is_detected(header in headers(), at in 0..HEADER, bit in 0_u8..8) {
         let mut bytes = header.encode(payload_of(&header), 0);
         bytes[at] ^= 1_u8 << bit;
         let noticed = matches!(Framed::try_from(&bytes), Err(WireError::HeaderChecksum { .. } | WireError::Magic(_)));
@@ -337,41 +338,41 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_no_payload(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn random_payload_is_rejected_or_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         if let Some(info) = Info::decode(&bytes) {
             prop_assert_eq!(info.encode(), bytes.clone());
         }
         if let Some(roster) = Roster::decode(&bytes) {
             prop_assert_eq!(roster.encode(), bytes.clone());
         }
-        // Longer than a superblock needs is right: a page is.
+        // Trailing bytes are allowed, because a page body is longer than the superblock.
         if let Some(superblock) = Superblock::decode(&bytes) {
             prop_assert_eq!(&superblock.encode()[..], &bytes[..superblock.encode().len()]);
         }
     }
 
     #[test]
-    fn garbage_is_no_page(
+    fn random_page_is_rejected(
         mut bytes in proptest::collection::vec(any::<u8>(), PAGE), len in 0..=PAGE, sign in any::<bool>(),
     ) {
         if sign {
             bytes[..4].copy_from_slice(b"StP1");
-            bytes = of_version(bytes, VERSION);
+            bytes = with_version(bytes, VERSION);
         }
         let copy = decode_copy(&bytes[..len], PageId::Superblock, VOLUME, REPLICA);
-        prop_assert!(!matches!(copy, Copy::Good { .. }), "a random page is not ours");
+        prop_assert!(!matches!(copy, PageCopy::Valid { .. }), "a random page must not be valid");
         prop_assert!(read(&bytes, &bytes[..len]).is_err());
     }
 
     #[test]
-    fn damage_to_a_page_is_noticed(at in 0..PAGE, bit in 0_u8..8) {
+    fn page_bit_flip_is_detected(at in 0..PAGE, bit in 0_u8..8) {
         let mut bytes = page(6, &superblock());
         bytes[at] ^= 1_u8 << bit;
-        prop_assert_eq!(decode_copy(&bytes, PageId::Superblock, VOLUME, REPLICA), Copy::Bad);
+        prop_assert_eq!(decode_copy(&bytes, PageId::Superblock, VOLUME, REPLICA), PageCopy::Corrupt);
     }
 
     #[test]
-    fn a_superblock_comes_back(
+    fn superblock_round_trips(
         fence in any::<u64>(), view in any::<(u64, u64)>(), members in proptest::collection::vec(any::<u32>(), 0..8),
         slot in 0..SLOTS, absent in any::<(u32, u64)>(), failed in any::<bool>(), loss in any::<(u64, u64)>(),
     ) {
@@ -390,7 +391,8 @@ proptest! {
 }
 
 proptest! {
-    /// Release 0.1.0 sends no features; a later version sends some that this one does not know.
+    /// Release 0.1.0 sends no features, and a newer version may send features that this version does not
+    /// know.
     #[test]
     fn any_features_are_accepted_and_only_known_ones_are_shared(header in headers(), bits in any::<u16>()) {
         let mut bytes = header.encode(payload_of(&header), 0);

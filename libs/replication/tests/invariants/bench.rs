@@ -1,4 +1,5 @@
-//! A replica on a bench, and an engine with hand-made replicas: events in, commands out, nothing between.
+//! Test fixtures that drive the state machines directly: [`Bench`] for a replica, and [`Rig`] for an engine
+//! with mock replicas.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use stor_replication::authorization::Authorised;
 use stor_replication::body::Body;
 use stor_replication::digest::{self, Digests, Unit};
-use stor_replication::engine::{self, Engine, IoError, LinkId, Request, SnapshotAsk, Start};
+use stor_replication::engine::{self, Engine, IoError, LinkId, Request, SnapshotTask, Start};
 use stor_replication::extents::{self, Extent};
 use stor_replication::ids::{
     CacheId, ConfigSeq, ConnId, Epoch, IoId, Lineage, Loss, Milestone, OpId, ReplicaId, ScrubRun, SnapshotId,
@@ -16,9 +17,11 @@ use stor_replication::ids::{
 use stor_replication::metadata_format::{PAGE, PageId, Superblock, encode_page};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{self, DiskAction, DiskError, Replica};
-use stor_replication::scrub::{Finding, ScrubAsk, ScrubEnd};
+use stor_replication::scrub::{Finding, ScrubEnd, ScrubTask};
 use stor_replication::time::Time;
-use stor_replication::volume_row::{Change, EjectReason, Member, MemberState, Refusal, VolumeRow, decide};
+use stor_replication::volume_row::{
+    Change, EjectReason, Rejection, ReplicaEntry, SyncState, VolumeRow, decide,
+};
 use stor_replication::wire::payloads::{Info, Roster};
 use stor_replication::wire::{DIRTY_MAP, Header, Kind, Status, flags};
 use uuid::Uuid;
@@ -30,14 +33,14 @@ pub(crate) const A: ReplicaId = ReplicaId(1);
 pub(crate) const B: ReplicaId = ReplicaId(2);
 pub(crate) const C: ReplicaId = ReplicaId(3);
 
-/// What stands for data.
+/// A number that stands in for a data buffer.
 pub(crate) type Data = u64;
 
 pub(crate) fn cache(number: u128) -> CacheId {
     CacheId(Uuid::from_u128(number))
 }
 
-/// Found by the engine of epoch 2 with its `op`th message.
+/// Returns the marker of a loss that the engine of epoch 2 detected with message `op`.
 pub(crate) fn lost(op: u64) -> Loss {
     Loss {
         epoch: Epoch(2),
@@ -64,7 +67,7 @@ pub(crate) fn block(index: u64) -> ByteRange {
     ByteRange::new(index * 4096, 4096)
 }
 
-/// One replica and its metadata.
+/// A replica state machine with an in-memory metadata file.
 pub(crate) struct Bench {
     pub(crate) replica: Replica<Data>,
     pub(crate) meta: BTreeMap<u64, Vec<u8>>,
@@ -91,7 +94,7 @@ impl Bench {
                 .flat_map(|n| page(offset + n * PAGE as u64))
                 .collect())
         };
-        let replica = Replica::load(VOLUME, A, cache, now, &mut read).expect("opens");
+        let replica = Replica::load(VOLUME, A, cache, now, &mut read).expect("the replica loads");
         Self {
             replica,
             meta,
@@ -101,7 +104,7 @@ impl Bench {
         }
     }
 
-    /// The process or the machine ends; the metadata is as stored.
+    /// Simulates a process or machine restart. Only the stored metadata survives.
     pub(crate) fn restart(self, cache: CacheId) -> Self {
         Self::load(self.meta, cache, self.now)
     }
@@ -122,7 +125,7 @@ impl Bench {
         self.step(replica::Event::Tick)
     }
 
-    /// The batch under way is durable, and whatever follows from it.
+    /// Completes the metadata batch in flight and all batches that follow from it.
     pub(crate) fn stored(&mut self) -> ReplicaCommands {
         let mut all = Vec::new();
         while let Some(pages) = self.pending.pop_front() {
@@ -149,8 +152,8 @@ impl Bench {
         }
     }
 
-    /// As the shell hands it on: an Open after its right was checked.
-    pub(crate) fn ask(&mut self, conn: u64, header: Header, body: Body<Data>) -> ReplicaCommands {
+    /// Delivers a request as the driver does. An Open is delivered as already authorized.
+    pub(crate) fn request(&mut self, conn: u64, header: Header, body: Body<Data>) -> ReplicaCommands {
         if header.kind == Kind::Open {
             return self.open_with(conn, header, authorised(header.volume, header.view.epoch));
         }
@@ -169,27 +172,28 @@ impl Bench {
         })
     }
 
-    /// An engine opens as member and stores its view; `absent` are gone since their configs.
+    /// Opens the replica as in sync and stores `view`. `absent` lists the removed replicas with the
+    /// membership version of their removal.
     pub(crate) fn open(&mut self, conn: u64, view: View, absent: &[(ReplicaId, ConfigSeq)]) {
         let mut header = self.header(Kind::Open, view);
-        header.flags = flags::MEMBER;
-        let mut out = self.ask(conn, header, Body::None);
+        header.flags = flags::IN_SYNC;
+        let mut out = self.request(conn, header, Body::None);
         out.extend(self.stored());
         out.extend(self.tick(1000));
-        assert_eq!(status(&out, header.op), Some(Status::Ok), "not opened: {out:?}");
+        assert_eq!(status(&out, header.op), Some(Status::Ok), "open failed: {out:?}");
         self.store_view(conn, view, absent);
     }
 
     pub(crate) fn store_view(&mut self, conn: u64, view: View, absent: &[(ReplicaId, ConfigSeq)]) {
         let mut in_sync = vec![A, B, C];
-        in_sync.retain(|id| absent.iter().all(|(gone, _)| gone != id));
+        in_sync.retain(|id| absent.iter().all(|(removed, _)| removed != id));
         let roster = Roster {
             in_sync,
             absent: absent.to_vec(),
         };
         let mut header = self.header(Kind::StoreView, view);
-        header.flags = flags::MEMBER | flags::WHOLE;
-        let mut out = self.ask(conn, header, Body::Bytes(roster.encode()));
+        header.flags = flags::IN_SYNC | flags::AUTHORITATIVE;
+        let mut out = self.request(conn, header, Body::Bytes(roster.encode()));
         out.extend(self.stored());
         assert_eq!(
             status(&out, header.op),
@@ -208,14 +212,14 @@ impl Bench {
         let mut header = self.header(Kind::Write, view);
         header.offset = range.offset;
         header.length = u32::try_from(range.len).unwrap();
-        (header.op, self.ask(conn, header, Body::Data(data)))
+        (header.op, self.request(conn, header, Body::Data(data)))
     }
 
     pub(crate) fn disk_done(&mut self, op: u64, result: Result<Option<Data>, DiskError>) -> ReplicaCommands {
         self.step(replica::Event::DiskDone { op, result })
     }
 
-    /// The words of a map, or how it was refused.
+    /// Returns the words of a map, or the error status.
     pub(crate) fn map(
         &mut self,
         conn: u64,
@@ -227,7 +231,7 @@ impl Bench {
         let body = of.map_or(Body::None, |(_, since)| {
             Body::Bytes(since.0.to_le_bytes().to_vec())
         });
-        let out = self.ask(conn, header, body);
+        let out = self.request(conn, header, body);
         for command in out {
             if let replica::Command::Reply { header, body, .. } = command {
                 return if header.status == Status::Ok {
@@ -237,19 +241,19 @@ impl Bench {
                 };
             }
         }
-        panic!("no answer to a request for a map");
+        panic!("no response to the map request");
     }
 }
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "the tests stand for the shell that checked"
+    reason = "the tests stand in for the driver that verifies the token"
 )]
 pub(crate) fn authorised(volume: VolumeId, epoch: Epoch) -> Authorised {
     Authorised::checked(volume, epoch)
 }
 
-/// How a request was answered, if it was.
+/// Returns the status of the response to `op`, if there is one.
 pub(crate) fn status(out: &ReplicaCommands, op: OpId) -> Option<Status> {
     out.iter().find_map(|command| match command {
         replica::Command::Reply { header, .. } if header.op == op => Some(header.status),
@@ -257,7 +261,7 @@ pub(crate) fn status(out: &ReplicaCommands, op: OpId) -> Option<Status> {
     })
 }
 
-/// Disk operations asked for.
+/// Returns the disk operations in `out`.
 pub(crate) fn disk(out: &ReplicaCommands) -> Vec<(u64, DiskAction<Data>)> {
     out.iter()
         .filter_map(|command| match command {
@@ -267,7 +271,7 @@ pub(crate) fn disk(out: &ReplicaCommands) -> Vec<(u64, DiskAction<Data>)> {
         .collect()
 }
 
-/// Pages asked to be stored.
+/// Returns the IDs of the pages that `out` stores.
 pub(crate) fn pages(out: &ReplicaCommands) -> Vec<PageId> {
     out.iter()
         .filter_map(|command| match command {
@@ -280,26 +284,26 @@ pub(crate) fn pages(out: &ReplicaCommands) -> Vec<PageId> {
 
 pub(crate) fn row(members: &[ReplicaId], stale: &[ReplicaId], min_in_sync: u8) -> VolumeRow {
     let member = |id: &ReplicaId, state| {
-        let joined = (state == MemberState::InSync).then_some(ConfigSeq(0));
+        let joined = (state == SyncState::InSync).then_some(ConfigSeq(0));
         (
             *id,
-            Member {
+            ReplicaEntry {
                 node: format!("n{id}"),
                 joined: joined.or(Some(ConfigSeq(0))),
                 state,
-                leaving: false,
+                pending_removal: false,
                 milestone: Milestone(0),
             },
         )
     };
-    let gone = MemberState::Stale {
+    let removed = SyncState::Stale {
         since: Some(ConfigSeq(1)),
         reason: EjectReason::Unreachable,
     };
     let replicas = members
         .iter()
-        .map(|id| member(id, MemberState::InSync))
-        .chain(stale.iter().map(|id| member(id, gone)))
+        .map(|id| member(id, SyncState::InSync))
+        .chain(stale.iter().map(|id| member(id, removed)))
         .collect();
     VolumeRow {
         volume: VOLUME,
@@ -315,7 +319,7 @@ pub(crate) fn row(members: &[ReplicaId], stale: &[ReplicaId], min_in_sync: u8) -
     }
 }
 
-/// What a message was and where it went.
+/// A message that the engine sent, with its destination.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Sent {
     pub(crate) replica: ReplicaId,
@@ -324,7 +328,7 @@ pub(crate) struct Sent {
     pub(crate) body: Body<Data>,
 }
 
-/// An engine whose replicas are answered for by the test.
+/// An engine whose replicas and catalogue are simulated by the test.
 pub(crate) struct Rig {
     pub(crate) engine: Engine<Data>,
     pub(crate) now: Time,
@@ -335,35 +339,36 @@ pub(crate) struct Rig {
     pub(crate) row: VolumeRow,
     pub(crate) links: BTreeMap<ReplicaId, LinkId>,
     pub(crate) closed: Vec<ReplicaId>,
-    /// Replicas that answer nothing and can't be connected to.
-    pub(crate) away: Vec<ReplicaId>,
+    /// Replicas that neither respond nor accept connections.
+    pub(crate) offline: Vec<ReplicaId>,
     pub(crate) info: BTreeMap<ReplicaId, Info>,
-    /// First word of the dirty map of each.
+    /// The first word of each replica's dirty map.
     pub(crate) dirty: BTreeMap<ReplicaId, u64>,
-    /// What each has stored of these.
+    /// The milestone that each replica has stored.
     pub(crate) milestones: BTreeMap<ReplicaId, Milestone>,
-    /// What sectors of each are; zeroes where it is not said.
+    /// The sector digests of each replica. Sectors that are not listed are zeroes.
     units: BTreeMap<(ReplicaId, u64), Unit>,
-    /// Bytes a scrub may read a second.
+    /// The scrub rate limit in bytes per second.
     pub(crate) rate: u64,
-    /// Whose copy is right where nobody can know it.
+    /// The replica that is authoritative for mismatches without a majority.
     pub(crate) prefer: Option<ReplicaId>,
-    /// Reports of it that the catalogue says it has heard.
+    /// Number of scrub reports that the catalogue has recorded.
     pub(crate) reports: u32,
-    /// Digests answered; reads and writes of copies.
+    /// Number of digest responses. The next two fields list the replicas that copy jobs read from and wrote
+    /// to.
     pub(crate) digested: u64,
     pub(crate) copied_from: Vec<ReplicaId>,
     pub(crate) copied_to: Vec<ReplicaId>,
-    /// Copies change nothing.
-    pub(crate) stubborn: bool,
-    /// What was told of scrubs and heard: places, how many were mended and left, how it ended.
+    /// Repair writes have no effect on the sector digests.
+    pub(crate) ignore_repairs: bool,
+    /// The findings of the accepted scrub reports. `outcome` counts the repaired and unrepaired ones.
     pub(crate) found: Vec<Finding>,
     pub(crate) outcome: (u32, u32),
     pub(crate) ended: Option<ScrubEnd>,
 }
 
 impl Rig {
-    pub(crate) fn new(row: VolumeRow, guest_alive: bool, local: Option<ReplicaId>) -> Self {
+    pub(crate) fn new(row: VolumeRow, inherited_client: bool, local: Option<ReplicaId>) -> Self {
         let now = at(1000);
         let info = row
             .replicas
@@ -387,7 +392,7 @@ impl Rig {
                 now,
                 Start {
                     row: row.clone(),
-                    guest_alive,
+                    inherited_client,
                     local,
                 },
             ),
@@ -399,7 +404,7 @@ impl Rig {
             row,
             links: BTreeMap::new(),
             closed: Vec::new(),
-            away: Vec::new(),
+            offline: Vec::new(),
             info,
             dirty: BTreeMap::new(),
             milestones: BTreeMap::new(),
@@ -410,14 +415,14 @@ impl Rig {
             digested: 0,
             copied_from: Vec::new(),
             copied_to: Vec::new(),
-            stubborn: false,
+            ignore_repairs: false,
             found: Vec::new(),
             outcome: (0, 0),
             ended: None,
         }
     }
 
-    /// An engine that serves.
+    /// Creates an engine and runs it until it is serving.
     pub(crate) fn serving(row: VolumeRow) -> Self {
         let mut rig = Self::new(row, true, None);
         rig.run(200);
@@ -432,7 +437,7 @@ impl Rig {
             match command {
                 engine::Command::Connect { replica, link } => {
                     self.links.insert(replica, link);
-                    if !self.away.contains(&replica) {
+                    if !self.offline.contains(&replica) {
                         self.step(engine::Event::Connected { replica, link });
                     }
                 }
@@ -483,8 +488,8 @@ impl Rig {
         );
     }
 
-    /// Answers one message as a healthy replica would.
-    pub(crate) fn answer(&mut self, sent: &Sent) {
+    /// Responds to one message as a healthy replica would.
+    pub(crate) fn respond(&mut self, sent: &Sent) {
         let body = match sent.header.kind {
             Kind::Open => {
                 let mut info = self.info[&sent.replica].clone();
@@ -512,11 +517,11 @@ impl Rig {
             _ => Body::None,
         };
         self.note_copy(sent);
-        self.answer_with(sent, Status::Ok, body);
+        self.respond_with(sent, Status::Ok, body);
     }
 
-    /// A sector of a replica is this.
-    pub(crate) fn units(&mut self, replica: ReplicaId, sector: u64, unit: Unit) {
+    /// Sets the digest of one sector of a replica.
+    pub(crate) fn set_sector(&mut self, replica: ReplicaId, sector: u64, unit: Unit) {
         self.units.insert((replica, sector), unit);
     }
 
@@ -539,21 +544,22 @@ impl Rig {
                         .unwrap_or(Unit::Zeroes)
                 })
                 .collect();
-            let told = match sectors[..] {
+            let summary = match sectors[..] {
                 [one] => one,
                 _ if sectors.contains(&Unit::Unreadable) => Unit::Unreadable,
                 _ if sectors.iter().all(|one| *one == Unit::Zeroes) => Unit::Zeroes,
                 _ => Unit::of(format!("{sectors:?}").as_bytes()),
             };
-            if told != Unit::Zeroes {
+            if summary != Unit::Zeroes {
                 digests.read += u32::try_from(of.len).unwrap();
             }
-            digests.units.push(told);
+            digests.units.push(summary);
         }
         digests
     }
 
-    /// What the copies of a scrub do: the only ones here with such data, durable when they are answered.
+    /// Records the reads and writes of copy jobs and applies them to the sector digests. Only copies carry
+    /// data in `100..110`. They are durable on response.
     fn note_copy(&mut self, sent: &Sent) {
         match (sent.header.kind, &sent.body) {
             (Kind::Read, _) if sent.header.op.0 > 0 => self.copied_from.push(sent.replica),
@@ -561,36 +567,36 @@ impl Rig {
                 self.copied_to.push(sent.replica);
                 let Body::Data(data) = sent.body else { return };
                 let from = ReplicaId(u32::try_from(data - 100).unwrap());
-                for sector in sent.header.range().units(4096).filter(|_| !self.stubborn) {
-                    let is = self.units.get(&(from, sector)).copied().unwrap_or(Unit::Zeroes);
-                    self.units.insert((sent.replica, sector), is);
+                for sector in sent.header.range().units(4096).filter(|_| !self.ignore_repairs) {
+                    let digest = self.units.get(&(from, sector)).copied().unwrap_or(Unit::Zeroes);
+                    self.units.insert((sent.replica, sector), digest);
                 }
             }
             _ => {}
         }
     }
 
-    /// The catalogue wants this scrub made, from here on.
-    pub(crate) fn ask_scrub(&mut self, run: Option<u64>, from: u64) {
-        let ask = run.map(|run| ScrubAsk {
+    /// Requests scrub `run` starting at offset `from`, or cancels the scrub with `None`.
+    pub(crate) fn request_scrub(&mut self, run: Option<u64>, from: u64) {
+        let task = run.map(|run| ScrubTask {
             run: ScrubRun(run),
             from,
             reports: self.reports,
             found: 0,
             rate: self.rate,
-            mend: true,
+            repair: true,
             prefer: self.prefer,
         });
-        self.step(engine::Event::Scrub(ask));
+        self.step(engine::Event::Scrub(task));
         self.step(engine::Event::Tick);
     }
 
-    /// Lets time pass, answering all; the catalogue hears every report.
+    /// Advances time and responds to all messages. The catalogue accepts every scrub report.
     pub(crate) fn scrub(&mut self, millis: u64) {
         for _ in 0..millis / 10 {
             while let Some((_, Change::Scrubbed { report, .. })) = self.proposed.first().cloned() {
-                self.outcome.0 += report.mended;
-                self.outcome.1 += report.left;
+                self.outcome.0 += report.repaired;
+                self.outcome.1 += report.unrepaired;
                 self.found.extend(report.findings);
                 self.ended = report.end;
                 self.decide();
@@ -599,22 +605,26 @@ impl Rig {
         }
     }
 
-    /// The catalogue refuses the oldest proposal.
-    pub(crate) fn refuse_change(&mut self) {
+    /// Rejects the oldest proposal.
+    pub(crate) fn reject_change(&mut self) {
         let (proposal, _) = self.proposed.remove(0);
         let (row, run) = (self.row.clone(), ScrubRun(1));
-        let refusal = Some(Refusal::NoSuchScrub { run, report: 0 });
+        let rejection = Some(Rejection::NoSuchScrub { run, report: 0 });
         self.step(engine::Event::Outcome {
             proposal,
             row,
-            refusal,
+            rejection,
         });
     }
 
-    /// Takes a message that waits for its answer.
+    /// Removes and returns the first pending message of `kind` to `replica`.
     pub(crate) fn take(&mut self, kind: Kind, replica: ReplicaId) -> Sent {
         let of = |sent: &Sent| sent.header.kind == kind && sent.replica == replica;
-        let at = self.sent.iter().position(of).expect("no such message");
+        let at = self
+            .sent
+            .iter()
+            .position(of)
+            .expect("a pending message of this kind for this replica");
         self.sent.remove(at).unwrap()
     }
 
@@ -622,23 +632,23 @@ impl Rig {
         self.submit(io, Request::Read(range));
     }
 
-    /// Takes a message out and refuses it.
-    pub(crate) fn refuse(&mut self, sent: &Sent, status: Status) {
+    /// Removes a pending message and responds to it with an error status.
+    pub(crate) fn reject(&mut self, sent: &Sent, status: Status) {
         self.sent.retain(|other| other != sent);
-        self.answer_with(sent, status, Body::None);
+        self.respond_with(sent, status, Body::None);
     }
 
-    /// The catalogue wants this snapshot made.
-    pub(crate) fn ask_snapshot(&mut self, number: Option<u128>, hold: bool) {
-        let ask = number.map(|number| SnapshotAsk {
+    /// Requests a snapshot, or cancels the request with `None`.
+    pub(crate) fn request_snapshot(&mut self, number: Option<u128>, hold: bool) {
+        let task = number.map(|number| SnapshotTask {
             snapshot: snapshot(number),
             hold,
         });
-        self.step(engine::Event::Snapshot(ask));
+        self.step(engine::Event::Snapshot(task));
         self.step(engine::Event::Tick);
     }
 
-    pub(crate) fn answer_with(&mut self, sent: &Sent, status: Status, body: Body<Data>) {
+    pub(crate) fn respond_with(&mut self, sent: &Sent, status: Status, body: Body<Data>) {
         let mut header = sent.header.reply(status);
         let stored = self.milestones.entry(sent.replica).or_insert(Milestone(1));
         match header.kind {
@@ -646,7 +656,7 @@ impl Rig {
             Kind::Open => header.offset = stored.0,
             _ => {}
         }
-        self.step(engine::Event::Answer {
+        self.step(engine::Event::Response {
             replica: sent.replica,
             link: sent.link,
             header,
@@ -654,36 +664,36 @@ impl Rig {
         });
     }
 
-    /// Answers everything `which` allows, until nothing of that kind is left.
-    pub(crate) fn answer_if(&mut self, which: impl Fn(&Sent) -> bool) {
+    /// Responds to the messages that match `filter` until none is pending. Offline replicas do not respond.
+    pub(crate) fn respond_if(&mut self, filter: impl Fn(&Sent) -> bool) {
         while let Some(index) = self
             .sent
             .iter()
-            .position(|s| which(s) && !self.away.contains(&s.replica))
+            .position(|s| filter(s) && !self.offline.contains(&s.replica))
         {
             let sent = self.sent.remove(index).unwrap();
-            self.answer(&sent);
+            self.respond(&sent);
         }
     }
 
-    /// Lets time pass, answering all; proposals are left to the test.
+    /// Advances time and responds to all messages. Proposals stay pending for the test to decide.
     pub(crate) fn run(&mut self, millis: u64) {
         self.run_if(millis, |_| true);
     }
 
-    pub(crate) fn run_if(&mut self, millis: u64, which: impl Fn(&Sent) -> bool) {
+    pub(crate) fn run_if(&mut self, millis: u64, filter: impl Fn(&Sent) -> bool) {
         self.step(engine::Event::Tick);
         for _ in 0..millis.div_ceil(10) {
-            self.answer_if(&which);
+            self.respond_if(&filter);
             self.now = self.now + Duration::from_millis(10);
             if self.engine.deadline() <= self.now {
                 self.step(engine::Event::Tick);
             }
         }
-        self.answer_if(&which);
+        self.respond_if(&filter);
     }
 
-    /// The catalogue has a replica more, all of which is dirty.
+    /// Delivers a row with an additional replica whose regions are all dirty.
     pub(crate) fn add(&mut self, replica: ReplicaId, row: VolumeRow) {
         let info = Info {
             in_sync: false,
@@ -694,40 +704,40 @@ impl Rig {
         self.step(engine::Event::Row(row));
     }
 
-    /// A replica's connection breaks and no new one is made.
-    pub(crate) fn lose(&mut self, replica: ReplicaId) {
-        self.away.push(replica);
+    /// Closes a replica's connection and takes the replica offline.
+    pub(crate) fn take_offline(&mut self, replica: ReplicaId) {
+        self.offline.push(replica);
         self.sent.retain(|sent| sent.replica != replica);
         let link = self.links[&replica];
         self.step(engine::Event::Lost { replica, link });
     }
 
-    /// It can be reached again.
-    pub(crate) fn back(&mut self, replica: ReplicaId) {
-        self.away.retain(|id| *id != replica);
+    /// Makes an offline replica reachable again.
+    pub(crate) fn bring_online(&mut self, replica: ReplicaId) {
+        self.offline.retain(|id| *id != replica);
         let link = self.links[&replica];
         self.step(engine::Event::Lost { replica, link });
     }
 
-    /// The catalogue decides the oldest proposal.
+    /// Applies the oldest proposal as the catalogue would, and delivers the outcome.
     pub(crate) fn decide(&mut self) {
         let (proposal, change) = self.proposed.remove(0);
-        let refusal = match decide(&self.row, &change) {
+        let rejection = match decide(&self.row, &change) {
             Ok(row) => {
                 self.row = row;
                 None
             }
-            Err(refusal) => Some(refusal),
+            Err(rejection) => Some(rejection),
         };
         let row = self.row.clone();
         self.step(engine::Event::Outcome {
             proposal,
             row,
-            refusal,
+            rejection,
         });
     }
 
-    /// Messages of a kind not answered yet, and to whom.
+    /// Returns the destination replicas of the pending messages of `kind`.
     pub(crate) fn waiting(&self, kind: Kind) -> Vec<ReplicaId> {
         self.sent
             .iter()

@@ -1,4 +1,5 @@
-//! Which parts are holes is asked as a read is: of one member, under a lock, released under the leases of all.
+//! Extent queries. Like a read, a query goes to one in-sync replica, holds a range lock, and needs the leases
+//! of all in-sync replicas.
 
 use std::time::Duration;
 
@@ -16,61 +17,70 @@ fn hole(length: u32) -> Extent {
 }
 
 #[test]
-fn one_member_is_asked_and_its_answer_is_the_answer() {
+fn extent_query_is_served_by_one_replica() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.submit(1, Request::Extents(ByteRange::new(4096, 3 * 4096)));
     assert_eq!(rig.waiting(Kind::Extents).len(), 1);
     let sent = rig.sent.pop_back().unwrap();
     assert_eq!((sent.header.offset, sent.header.length), (4096, 3 * 4096));
     let found = [hole(4096), Extent::data(4096)];
-    rig.answer_with(&sent, Status::Ok, Body::Bytes(extents::encode(&found)));
+    rig.respond_with(&sent, Status::Ok, Body::Bytes(extents::encode(&found)));
     rig.run(10);
-    assert_eq!(rig.extents[&1], found, "a beginning of the range will do");
+    assert_eq!(
+        rig.extents[&1], found,
+        "a response may cover only a prefix of the range"
+    );
 }
 
 //= docs/replication.md#R6
 #[test]
-fn without_leases_it_waits() {
+fn extent_query_waits_for_leases() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.run(1000);
     rig.submit(1, Request::Extents(block(0)));
-    let asked = |sent: &&super::bench::Sent| sent.header.kind == Kind::Extents;
-    let question = rig.sent.iter().find(asked).unwrap().clone();
-    rig.sent.retain(|sent| !asked(&sent));
+    let is_query = |sent: &&super::bench::Sent| sent.header.kind == Kind::Extents;
+    let query = rig.sent.iter().find(is_query).unwrap().clone();
+    rig.sent.retain(|sent| !is_query(&sent));
     rig.now = rig.now + Duration::from_secs(5);
-    rig.answer(&question);
-    assert!(!rig.extents.contains_key(&1), "told without any lease");
+    rig.respond(&query);
+    assert!(
+        !rig.extents.contains_key(&1),
+        "the query must not complete without any lease"
+    );
     rig.run_if(50, |sent| sent.replica == A);
     assert!(
         !rig.extents.contains_key(&1),
-        "told without the lease of the other member"
+        "the query must not complete without the lease of B"
     );
     rig.run(50);
-    assert!(rig.extents.contains_key(&1), "leases are there again");
+    assert!(
+        rig.extents.contains_key(&1),
+        "the query must complete once the leases are renewed"
+    );
 }
 
 //= docs/replication.md#R12
 #[test]
-fn it_waits_for_writes_under_way_and_writes_wait_for_it() {
+fn extent_query_and_overlapping_writes_exclude_each_other() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(2));
     rig.submit(2, Request::Extents(ByteRange::new(0, REGION)));
     assert!(
         rig.waiting(Kind::Extents).is_empty(),
-        "asked while a write is under way"
+        "the query must wait for the write in flight"
     );
-    rig.answer_if(|sent| sent.header.kind == Kind::Write);
+    rig.respond_if(|sent| sent.header.kind == Kind::Write);
     assert_eq!(rig.waiting(Kind::Extents).len(), 1);
     rig.write(3, block(3));
     assert!(
         rig.waiting(Kind::Write).is_empty(),
-        "written while the question is open"
+        "an overlapping write must wait for the query"
     );
     rig.write(4, ByteRange::new(REGION, 4096));
     assert_eq!(
         rig.waiting(Kind::Write).len(),
         2,
-        "beside the range anything may happen"
+        "a write outside the range must not wait"
     );
     rig.run(10);
     assert!(rig.extents.contains_key(&2) && rig.is_done(3));
@@ -78,7 +88,7 @@ fn it_waits_for_writes_under_way_and_writes_wait_for_it() {
 
 //= docs/replication.md#R8
 #[test]
-fn what_may_differ_is_never_a_hole() {
+fn divergent_blocks_are_never_reported_as_holes() {
     let mut rig = Rig::new(row(&[A, B], &[], 1), true, None);
     rig.dirty.insert(A, 0b10);
     let no_data = |sent: &super::bench::Sent| !matches!(sent.header.kind, Kind::Read | Kind::Write);
@@ -92,29 +102,29 @@ fn what_may_differ_is_never_a_hole() {
     assert_eq!(
         rig.extents[&1],
         [hole(u32::try_from(REGION).unwrap())],
-        "up to what may differ"
+        "the hole must end at the first divergent block"
     );
     let data = Extent::data(REGION - 4096);
     assert_eq!(
         rig.extents[&2],
         [data],
-        "where it begins with that, as long as that is"
+        "a divergent run at the start of the range must be reported as data"
     );
     rig.run(500);
-    assert_eq!(rig.engine.unequal_bytes(), 0, "repaired");
+    assert_eq!(rig.engine.divergent_bytes(), 0, "the repair must have finished");
     rig.submit(3, Request::Extents(ByteRange::new(REGION, BLOCK)));
     rig.run(10);
     assert_eq!(rig.extents[&3], [hole(65536)]);
 }
 
 #[test]
-fn another_member_is_asked_when_the_first_is_gone() {
+fn extent_query_moves_to_another_replica_on_disconnect() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.submit(1, Request::Extents(block(0)));
     let [first] = rig.waiting(Kind::Extents)[..] else {
-        panic!("asked of one");
+        panic!("expected a query to exactly one replica");
     };
-    rig.lose(first);
+    rig.take_offline(first);
     let other = if first == A { B } else { A };
     assert_eq!(rig.waiting(Kind::Extents), [other]);
     rig.run_if(700, |sent| sent.replica == other);
@@ -124,8 +134,8 @@ fn another_member_is_asked_when_the_first_is_gone() {
 }
 
 #[test]
-fn an_answer_that_makes_no_sense_says_nothing() {
-    for wrong in [
+fn invalid_extent_response_is_treated_as_data() {
+    for invalid in [
         Body::None,
         Body::Bytes(vec![1; 7]),
         Body::Bytes(extents::encode(&[hole(8192)])),
@@ -133,19 +143,19 @@ fn an_answer_that_makes_no_sense_says_nothing() {
         let mut rig = Rig::serving(row(&[A, B], &[], 1));
         rig.submit(1, Request::Extents(block(0)));
         let sent = rig.sent.pop_back().unwrap();
-        rig.answer_with(&sent, Status::Ok, wrong);
+        rig.respond_with(&sent, Status::Ok, invalid);
         rig.run(10);
         assert_eq!(rig.extents[&1], [Extent::data(4096)]);
     }
 }
 
 #[test]
-fn a_replica_looks_and_answers_with_a_lease() {
+fn replica_reports_data_when_the_disk_returns_no_extents() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     let mut header = bench.header(Kind::Extents, view(1, 0));
     header.length = u32::try_from(SIZE).unwrap();
-    let out = bench.ask(1, header, Body::None);
+    let out = bench.request(1, header, Body::None);
     let [(op, DiskAction::Extents { range })] = disk(&out)[..] else {
         panic!("{out:?}");
     };
@@ -156,23 +166,23 @@ fn a_replica_looks_and_answers_with_a_lease() {
     });
     assert_eq!(status(&out, header.op), Some(Status::Ok));
     let all = extents::encode(&[Extent::data(SIZE)]);
-    let answered = |body: &Body<u64>| body.bytes() == all;
+    let is_all_data = |body: &Body<u64>| body.bytes() == all;
     assert!(
         out.iter().any(
-            |command| matches!(command, stor_replication::replica::Command::Reply { body, .. } if answered(body))
+            |command| matches!(command, stor_replication::replica::Command::Reply { body, .. } if is_all_data(body))
         ),
-        "what is not known is data: {out:?}"
+        "unknown extents must be reported as data: {out:?}"
     );
 }
 
 #[test]
-fn a_replica_refuses_a_range_it_has_not() {
+fn replica_rejects_extent_query_with_invalid_range() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     for (offset, length) in [(0, 0), (0, 100), (SIZE, 4096), (SIZE - 4096, 8192)] {
         let mut header = bench.header(Kind::Extents, view(1, 0));
         (header.offset, header.length) = (offset, length);
-        let out = bench.ask(1, header, Body::None);
+        let out = bench.request(1, header, Body::None);
         assert_eq!(
             status(&out, header.op),
             Some(Status::Invalid),

@@ -1,15 +1,16 @@
-//! A replica that fails again and again is taken back later each time: every resync costs its volume something.
+//! Resync backoff: a flapping replica waits longer before each resync, because every resync adds load to its
+//! volume.
 
 use stor_replication::wire::{Kind, Status};
 
 use super::bench::{A, B, Rig, block, row};
 
-/// It leaves the set, and can be reached again at once. After how many seconds it is to join.
-fn seconds_out(rig: &mut Rig) -> u64 {
-    rig.lose(B);
+/// Has B removed from the in-sync set and reconnects it immediately. Returns the seconds until it rejoins.
+fn seconds_until_rejoin(rig: &mut Rig) -> u64 {
+    rig.take_offline(B);
     rig.run(700);
     rig.decide();
-    rig.back(B);
+    rig.bring_online(B);
     for second in 0..2000 {
         rig.run(1000);
         if !rig.proposed.is_empty() {
@@ -18,37 +19,37 @@ fn seconds_out(rig: &mut Rig) -> u64 {
             return second;
         }
     }
-    panic!("it is never taken back");
+    panic!("the replica never rejoined the in-sync set");
 }
 
 #[test]
-fn each_time_it_waits_twice_as_long() {
+fn resync_backoff_doubles_after_each_failure() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    let waits: Vec<u64> = (0..9).map(|_| seconds_out(&mut rig)).collect();
+    let waits: Vec<u64> = (0..9).map(|_| seconds_until_rejoin(&mut rig)).collect();
     assert!(waits[0] <= 1, "{waits:?}");
-    for (wait, held) in waits[1..].iter().zip([10, 20, 40, 80, 160, 320, 600, 600]) {
-        assert!((held - 1..=held + 2).contains(wait), "{waits:?}");
+    for (wait, expected) in waits[1..].iter().zip([10, 20, 40, 80, 160, 320, 600, 600]) {
+        assert!((expected - 1..=expected + 2).contains(wait), "{waits:?}");
     }
-    // Steady for long enough, it is no nuisance any more.
+    // The backoff is reset after the replica has been stable for five minutes.
     rig.run(301_000);
-    assert!(seconds_out(&mut rig) <= 1);
+    assert!(seconds_until_rejoin(&mut rig) <= 1);
 }
 
 #[test]
-fn waiting_for_room_is_no_flapping() {
+fn waiting_for_free_space_does_not_increase_the_backoff() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    let no_room = |rig: &mut Rig, kind| {
-        let asked = rig.take(kind, B);
-        rig.refuse(&asked, Status::NoSpace);
+    let reject_no_space = |rig: &mut Rig, kind| {
+        let request = rig.take(kind, B);
+        rig.reject(&request, Status::NoSpace);
         rig.run_if(1200, |sent| sent.replica == A);
     };
     rig.write(1, block(0));
-    no_room(&mut rig, Kind::Write);
+    reject_no_space(&mut rig, Kind::Write);
     rig.decide();
     rig.run_if(1200, |sent| sent.replica == A);
     for _ in 0..100 {
         rig.sent.retain(|sent| sent.header.kind == Kind::Open);
-        no_room(&mut rig, Kind::Open);
+        reject_no_space(&mut rig, Kind::Open);
     }
     assert!(rig.is_done(1) && rig.proposed.is_empty());
     rig.run(2000);

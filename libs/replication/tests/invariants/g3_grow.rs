@@ -1,5 +1,5 @@
 //= docs/replication.md#G3
-//! A volume grows: its replicas first, durably, then the row, then whoever uses it.
+//! Volume growth: the replicas grow durably first, then the volume row, and then the engine.
 
 use stor_replication::bitmap::Bitmap;
 use stor_replication::engine;
@@ -7,18 +7,18 @@ use stor_replication::ids::ConfigSeq;
 use stor_replication::metadata_format::BITS;
 use stor_replication::range::{BLOCK, ByteRange, REGION};
 use stor_replication::replica;
-use stor_replication::volume_row::{Change, Refusal, VolumeRow, decide};
+use stor_replication::volume_row::{Change, Rejection, VolumeRow, decide};
 use stor_replication::wire::{Kind, Status};
 
 use super::bench::{A, B, Bench, Rig, SIZE, cache, disk, row, status, view};
 
 const LARGER: u64 = SIZE + 3 * REGION;
 
-fn grown(row: &VolumeRow, size: u64) -> Result<VolumeRow, Refusal> {
+fn grown(row: &VolumeRow, size: u64) -> Result<VolumeRow, Rejection> {
     decide(row, &Change::Grow { size })
 }
 
-fn tell(rig: &mut Rig) {
+fn grow_volume(rig: &mut Rig) {
     rig.row = grown(&rig.row, LARGER).unwrap();
     let row = rig.row.clone();
     rig.step(engine::Event::Row(row));
@@ -29,42 +29,54 @@ fn beyond() -> ByteRange {
 }
 
 #[test]
-fn a_replica_is_larger_when_that_is_durable() {
+fn replica_reports_new_size_only_once_it_is_durable() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     bench.step(replica::Event::Grown { size: LARGER });
-    assert_eq!(bench.replica.size(), SIZE, "told before it is stored");
+    assert_eq!(
+        bench.replica.size(),
+        SIZE,
+        "the new size must not be reported before it is stored"
+    );
     bench.stored();
     assert_eq!(bench.replica.size(), LARGER);
     let (op, out) = bench.write(1, view(1, 0), beyond(), 7);
     let mut all = out;
     all.extend(bench.stored());
     let [(disk_op, _)] = disk(&all)[..] else {
-        panic!("not written: {all:?}");
+        panic!("expected exactly one disk write: {all:?}");
     };
     let out = bench.disk_done(disk_op, Ok(None));
     assert_eq!(status(&out, op), Some(Status::Ok));
-    let again = bench.restart(cache(1));
-    assert_eq!(again.replica.size(), LARGER);
-    assert_eq!(again.replica.dirty_regions(), 1, "the new part has its bits");
+    let restarted = bench.restart(cache(1));
+    assert_eq!(restarted.replica.size(), LARGER);
+    assert_eq!(
+        restarted.replica.dirty_regions(),
+        1,
+        "the dirty map must cover the new range"
+    );
 }
 
 #[test]
-fn one_that_dies_before_is_as_it_was() {
+fn crash_before_storing_new_size_keeps_the_old_size() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     bench.step(replica::Event::Grown { size: LARGER });
-    let mut again = bench.restart(cache(1));
-    assert_eq!(again.replica.size(), SIZE);
-    again.step(replica::Event::Grown { size: LARGER });
-    again.stored();
-    assert_eq!(again.replica.size(), LARGER, "and does it again");
-    again.step(replica::Event::Grown { size: SIZE });
-    assert_eq!(again.replica.size(), LARGER, "never back");
+    let mut restarted = bench.restart(cache(1));
+    assert_eq!(restarted.replica.size(), SIZE);
+    restarted.step(replica::Event::Grown { size: LARGER });
+    restarted.stored();
+    assert_eq!(
+        restarted.replica.size(),
+        LARGER,
+        "growing must succeed when it is repeated"
+    );
+    restarted.step(replica::Event::Grown { size: SIZE });
+    assert_eq!(restarted.replica.size(), LARGER, "a replica must never shrink");
 }
 
 #[test]
-fn what_an_absent_one_has_of_the_new_part_is_not_known() {
+fn new_range_is_out_of_sync_for_an_absent_replica() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     bench.store_view(1, view(1, 1), &[(B, ConfigSeq(1))]);
@@ -73,18 +85,18 @@ fn what_an_absent_one_has_of_the_new_part_is_not_known() {
     let mut bench = bench.restart(cache(1));
     bench.open(2, view(2, 1), &[(B, ConfigSeq(1))]);
     let words = bench.map(2, view(2, 1), Some((B, ConfigSeq(1)))).unwrap();
-    let mut missed = Bitmap::new(LARGER / BLOCK);
-    missed.or_bytes(0, &words);
+    let mut out_of_sync = Bitmap::new(LARGER / BLOCK);
+    out_of_sync.or_bytes(0, &words);
     assert!(
-        missed.all(SIZE / BLOCK..LARGER / BLOCK),
-        "it would keep what it has there"
+        out_of_sync.all(SIZE / BLOCK..LARGER / BLOCK),
+        "the resync must overwrite the new range on the absent replica"
     );
-    assert!(!missed.any(0..SIZE / BLOCK));
+    assert!(!out_of_sync.any(0..SIZE / BLOCK));
 }
 
-/// A page of the dirty map tells of 31.5 GiB.
+/// One page of the dirty map covers 31.5 GiB.
 #[test]
-fn it_grows_beyond_the_first_pages_of_its_maps() {
+fn maps_grow_beyond_their_first_page() {
     let (edge, size) = (BITS * REGION, BITS * REGION + 100 * REGION);
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
@@ -105,27 +117,32 @@ fn it_grows_beyond_the_first_pages_of_its_maps() {
     dirty.or_bytes(0, &bench.map(2, view(2, 1), None).unwrap());
     assert_eq!(dirty.iter().collect::<Vec<_>>(), [BITS - 1, BITS]);
     let words = bench.map(2, view(2, 1), Some((B, ConfigSeq(1)))).unwrap();
-    let told = words.len() as u64 * 8;
-    assert!(told > BITS, "more than a page");
-    let mut missed = Bitmap::new(size / BLOCK);
-    missed.or_bytes(0, &words);
-    assert!(missed.all(SIZE / BLOCK..told.min(size / BLOCK)) && !missed.any(0..SIZE / BLOCK));
+    let returned_bits = words.len() as u64 * 8;
+    assert!(returned_bits > BITS, "the response must cover more than one page");
+    let mut out_of_sync = Bitmap::new(size / BLOCK);
+    out_of_sync.or_bytes(0, &words);
+    assert!(
+        out_of_sync.all(SIZE / BLOCK..returned_bits.min(size / BLOCK)) && !out_of_sync.any(0..SIZE / BLOCK)
+    );
 }
 
 #[test]
-fn the_row_only_grows() {
+fn catalogue_accepts_only_a_larger_size() {
     let row = row(&[A, B], &[], 1);
-    assert_eq!(grown(&row, SIZE), Err(Refusal::Smaller { size: SIZE }));
-    assert_eq!(grown(&row, SIZE - REGION), Err(Refusal::Smaller { size: SIZE }));
+    assert_eq!(grown(&row, SIZE), Err(Rejection::CannotShrink { size: SIZE }));
+    assert_eq!(
+        grown(&row, SIZE - REGION),
+        Err(Rejection::CannotShrink { size: SIZE })
+    );
     let after = grown(&row, LARGER).unwrap();
     assert_eq!((after.size, after.view), (LARGER, row.view));
 }
 
 #[test]
-fn the_engine_goes_on_with_what_is_new() {
+fn engine_serves_the_new_range_without_reconnecting() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, ByteRange::new(0, 4096));
-    tell(&mut rig);
+    grow_volume(&mut rig);
     rig.write(2, beyond());
     assert_eq!(rig.waiting(Kind::Write), [A, B, A, B]);
     rig.run(8000);
@@ -135,35 +152,41 @@ fn the_engine_goes_on_with_what_is_new() {
         .iter()
         .filter(|sent| sent.header.kind == Kind::Clean)
         .count();
-    assert_eq!(cleaned, 0, "all answered");
-    assert!(rig.closed.is_empty(), "members stay connected");
+    assert_eq!(cleaned, 0, "no Clean request may remain pending");
+    assert!(rig.closed.is_empty(), "in-sync replicas must stay connected");
 }
 
 #[test]
-fn a_member_that_comes_back_smaller_is_none() {
+fn replica_that_reconnects_undersized_is_removed() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    tell(&mut rig);
-    rig.lose(B);
-    rig.back(B);
+    grow_volume(&mut rig);
+    rig.take_offline(B);
+    rig.bring_online(B);
     rig.run(2000);
-    let (_, change) = rig.proposed.first().expect("it is taken for a member");
+    let (_, change) = rig
+        .proposed
+        .first()
+        .expect("the undersized replica's removal is proposed");
     assert!(matches!(change, Change::Remove { members, .. } if members[0].0 == B));
 }
 
 #[test]
-fn a_copy_under_way_begins_again_with_the_new_part() {
+fn growth_restarts_a_running_resync() {
     let mut rig = Rig::new(row(&[A], &[B], 1), true, None);
     rig.dirty.insert(B, 0b11);
     rig.run_if(1500, |sent| {
         !sent.header.kind.is_read() || sent.header.length == 4096
     });
-    assert_eq!(rig.engine.progress().len(), 1, "no resync runs");
-    tell(&mut rig);
+    assert_eq!(rig.engine.progress().len(), 1, "a resync must be running");
+    grow_volume(&mut rig);
     assert!(rig.engine.progress().is_empty());
-    assert!(rig.closed.contains(&B), "nothing of it may arrive late");
+    assert!(
+        rig.closed.contains(&B),
+        "the connection must be closed so that no copy arrives late"
+    );
     rig.run(1500);
-    assert!(rig.proposed.is_empty(), "it is too small, and joins all the same");
-    // Nothing tells the engine.
+    assert!(rig.proposed.is_empty(), "an undersized replica must not join");
+    // The engine is not notified that the replica has grown, so it has to poll.
     rig.info.get_mut(&B).unwrap().size = LARGER;
     rig.run(30_000);
     assert!(matches!(
@@ -173,7 +196,7 @@ fn a_copy_under_way_begins_again_with_the_new_part() {
 }
 
 #[test]
-fn nobody_joins_who_caught_up_with_less() {
+fn catalogue_rejects_addition_resynced_at_the_old_size() {
     let before = row(&[A], &[B], 1);
     let after = grown(&before, LARGER).unwrap();
     let join = |size| Change::Add {
@@ -181,6 +204,9 @@ fn nobody_joins_who_caught_up_with_less() {
         member: B,
         size: Some(size),
     };
-    assert_eq!(decide(&after, &join(SIZE)), Err(Refusal::TooSmall { replica: B }));
+    assert_eq!(
+        decide(&after, &join(SIZE)),
+        Err(Rejection::TooSmall { replica: B })
+    );
     decide(&after, &join(LARGER)).unwrap();
 }

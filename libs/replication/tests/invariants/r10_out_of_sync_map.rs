@@ -1,6 +1,6 @@
 //= docs/replication.md#R10
-//! The map of what an absent replica missed starts with the dirty regions, grows before a dirty bit goes,
-//! and is cleared only by copies.
+//! Out-of-sync maps. The map of an absent replica starts as the dirty regions, records each write before the
+//! dirty bit is cleared, and is cleared only by a resync.
 
 use stor_replication::body::Body;
 use stor_replication::ids::{ConfigSeq, ConnId};
@@ -13,8 +13,8 @@ use super::bench::{A, B, Bench, C, Rig, block, cache, pages, row, view};
 
 const SINCE: ConfigSeq = ConfigSeq(1);
 
-/// B leaves while region 1 is dirty.
-fn removed() -> Bench {
+/// Returns replica A after B was removed while region 1 was dirty.
+fn after_removal() -> Bench {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     let (_, _) = bench.write(1, view(1, 0), block(300), 7);
@@ -25,33 +25,33 @@ fn removed() -> Bench {
 }
 
 #[test]
-fn it_starts_as_the_dirty_regions() {
-    let mut bench = removed();
+fn map_starts_as_the_dirty_regions() {
+    let mut bench = after_removal();
     let map = bench.map(1, view(1, 1), Some((B, SINCE))).unwrap();
     assert_eq!(map, [0xffff_u64 << 16, 0].map(u64::to_le_bytes).concat());
 }
 
 #[test]
-fn it_grows_with_every_write_before_the_dirty_bit_goes() {
-    let mut bench = removed();
+fn map_records_writes_before_the_dirty_bit_is_cleared() {
+    let mut bench = after_removal();
     let (_, _) = bench.write(1, view(1, 1), block(0), 7);
     let out = bench.stored();
     bench.disk_done(super::bench::disk(&out)[0].0, Ok(None));
     let clean = bench.header(Kind::Clean, view(1, 1));
-    bench.ask(1, clean, Body::None);
+    bench.request(1, clean, Body::None);
     let out = bench.tick(5000);
     assert!(
         pages(&out)
             .iter()
             .all(|page| matches!(page, PageId::OutOfSync(..))),
-        "the dirty bit went first"
+        "the out-of-sync map must be stored before the dirty bit is cleared"
     );
     assert!(!pages(&out).is_empty());
     bench.stored();
     bench.tick(5000);
     bench.stored();
     assert_eq!(bench.replica.dirty_regions(), 0);
-    // All of it is there after a restart.
+    // The whole map survives a restart.
     let mut bench = bench.restart(cache(1));
     bench.open(2, view(2, 1), &[(B, SINCE)]);
     let map = bench.map(2, view(2, 1), Some((B, SINCE))).unwrap();
@@ -59,8 +59,8 @@ fn it_grows_with_every_write_before_the_dirty_bit_goes() {
 }
 
 #[test]
-fn after_a_crash_it_has_the_dirty_regions_again() {
-    let mut bench = removed();
+fn map_includes_the_dirty_regions_after_a_crash() {
+    let mut bench = after_removal();
     let (_, _) = bench.write(1, view(1, 1), block(0), 7);
     bench.stored();
     let mut bench = bench.restart(cache(2));
@@ -69,14 +69,14 @@ fn after_a_crash_it_has_the_dirty_regions_again() {
     assert_eq!(
         map[..8],
         (0xffff_ffff_u64).to_le_bytes(),
-        "region 0 was dirty when it crashed"
+        "region 0 was dirty at the time of the crash"
     );
 }
 
-/// The region at hand is clean, and its bit goes.
-fn cleaned(bench: &mut Bench, conn: u64, at: stor_replication::ids::View) {
+/// Declares all regions clean and waits until their dirty bits are cleared.
+fn clear_dirty_bits(bench: &mut Bench, conn: u64, at: stor_replication::ids::View) {
     let clean = bench.header(Kind::Clean, at);
-    bench.ask(conn, clean, Body::None);
+    bench.request(conn, clean, Body::None);
     for _ in 0..2 {
         bench.tick(5000);
         bench.stored();
@@ -85,15 +85,15 @@ fn cleaned(bench: &mut Bench, conn: u64, at: stor_replication::ids::View) {
 }
 
 #[test]
-fn an_older_map_in_its_place_is_not_taken_for_it() {
-    // B's first map is stored twice, and ends.
-    let mut bench = removed();
+fn reused_slot_does_not_return_an_older_map() {
+    // B's first map is stored twice, and is dropped when B rejoins.
+    let mut bench = after_removal();
     let (_, _) = bench.write(1, view(1, 1), block(0), 7);
     let out = bench.stored();
     bench.disk_done(super::bench::disk(&out)[0].0, Ok(None));
-    cleaned(&mut bench, 1, view(1, 1));
+    clear_dirty_bits(&mut bench, 1, view(1, 1));
     bench.store_view(1, view(1, 2), &[]);
-    // A process that has never seen it begins the next one.
+    // A restarted process, which has no record of the first map, starts the next one.
     let mut bench = bench.restart(cache(1));
     bench.open(2, view(2, 2), &[]);
     let (_, _) = bench.write(2, view(2, 2), block(600), 7);
@@ -101,7 +101,7 @@ fn an_older_map_in_its_place_is_not_taken_for_it() {
     bench.disk_done(super::bench::disk(&out)[0].0, Ok(None));
     let since = ConfigSeq(3);
     bench.store_view(2, view(2, 3), &[(B, since)]);
-    cleaned(&mut bench, 2, view(2, 3));
+    clear_dirty_bits(&mut bench, 2, view(2, 3));
     let mut bench = bench.restart(cache(1));
     bench.open(3, view(3, 3), &[(B, since)]);
     let map = bench.map(3, view(3, 3), Some((B, since))).unwrap();
@@ -109,18 +109,18 @@ fn an_older_map_in_its_place_is_not_taken_for_it() {
 }
 
 #[test]
-fn only_a_copy_clears_it() {
-    let mut bench = removed();
+fn clear_map_request_clears_only_the_listed_blocks() {
+    let mut bench = after_removal();
     let mut clear = bench.header(Kind::ClearMap, view(1, 1));
     clear.length = B.0;
     let runs = [16_u64, 4].map(u64::to_le_bytes).concat();
-    bench.ask(1, clear, Body::Bytes(runs));
+    bench.request(1, clear, Body::Bytes(runs));
     let map = bench.map(1, view(1, 1), Some((B, SINCE))).unwrap();
     assert_eq!(map[..8], (0xfff0_0000_u64).to_le_bytes());
 }
 
-/// A resync of everything, and a client's write to what was copied first.
-fn syncing() -> Rig {
+/// Returns an engine in a full resync of B, with the flush of the first checkpoint pending.
+fn resyncing() -> Rig {
     let mut rig = Rig::new(row(&[A], &[B], 1), true, None);
     rig.dirty.insert(B, 0xff);
     rig.run_if(300, |sent| {
@@ -130,25 +130,29 @@ fn syncing() -> Rig {
 }
 
 #[test]
-fn it_lets_go_of_what_was_copied_and_flushed() {
-    let mut rig = syncing();
-    assert_eq!(rig.waiting(Kind::Flush), [B], "no checkpoint");
+fn checkpoint_clears_copied_blocks_only_after_the_flush() {
+    let mut rig = resyncing();
+    assert_eq!(
+        rig.waiting(Kind::Flush),
+        [B],
+        "the checkpoint must flush the target"
+    );
     assert_eq!(
         rig.waiting(Kind::ClearMap),
         [],
-        "let go of before the flush was answered"
+        "the map must not be cleared before the flush completes"
     );
-    rig.answer_if(|sent| sent.header.kind == Kind::Flush);
+    rig.respond_if(|sent| sent.header.kind == Kind::Flush);
     assert_eq!(rig.waiting(Kind::ClearMap)[0], A);
 }
 
 #[test]
-fn it_keeps_what_was_written_again_after_the_copy() {
-    let mut rig = syncing();
+fn checkpoint_keeps_blocks_written_after_their_copy() {
+    let mut rig = resyncing();
     rig.write(1, block(0));
-    rig.answer_if(|sent| sent.header.kind == Kind::Write);
+    rig.respond_if(|sent| sent.header.kind == Kind::Write);
     assert!(rig.is_done(1));
-    rig.answer_if(|sent| sent.header.kind == Kind::Flush);
+    rig.respond_if(|sent| sent.header.kind == Kind::Flush);
     let clear = rig
         .sent
         .iter()
@@ -164,9 +168,9 @@ fn it_keeps_what_was_written_again_after_the_copy() {
 }
 
 #[test]
-fn who_joins_is_given_the_maps_of_those_who_stay_away() {
+fn joining_replica_receives_the_maps_of_absent_replicas() {
     let mut rig = Rig::new(row(&[A], &[B, C], 1), true, None);
-    rig.away.push(C);
+    rig.offline.push(C);
     rig.run_if(3000, |sent| sent.header.kind != Kind::PutMap);
     assert_eq!(rig.waiting(Kind::PutMap), [B]);
     assert_eq!(rig.proposed, []);
@@ -176,16 +180,16 @@ fn who_joins_is_given_the_maps_of_those_who_stay_away() {
 
 //= docs/replication.md#R15
 #[test]
-fn a_member_without_space_for_it_goes_on_without_it() {
+fn replica_drops_the_map_when_it_has_no_space() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     let mut header = bench.header(Kind::StoreView, view(1, 1));
-    header.flags = flags::MEMBER;
+    header.flags = flags::IN_SYNC;
     let roster = Roster {
         in_sync: vec![A, C],
         absent: vec![(B, SINCE)],
     };
-    bench.ask(1, header, Body::Bytes(roster.encode()));
+    bench.request(1, header, Body::Bytes(roster.encode()));
     bench.pending.clear();
     let out = bench.step(Event::PagesStored {
         result: Err(DiskError::NoSpace),

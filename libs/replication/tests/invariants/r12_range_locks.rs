@@ -1,5 +1,6 @@
 //= docs/replication.md#R12
-//! Overlapping writes are never in flight together, a read waits for one, a copy excludes both.
+//! Range locks: overlapping writes are never in flight together, a read waits for an overlapping write, and a
+//! copy job excludes both.
 
 use stor_replication::engine::Request;
 use stor_replication::ids::ReplicaId;
@@ -9,73 +10,77 @@ use stor_replication::wire::{Kind, Status};
 use super::bench::{A, B, C, Rig, Sent, block, row};
 
 #[test]
-fn an_overlapping_write_waits_for_the_first() {
+fn overlapping_write_waits_for_the_first() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));
     rig.write(2, block(0));
     rig.write(3, block(1));
     let sent: Vec<_> = rig.sent.iter().map(|sent| sent.header.offset).collect();
-    assert_eq!(sent, [0, 0, 4096, 4096], "two overlapping writes under way");
-    rig.answer_if(|sent| sent.replica == A);
+    assert_eq!(
+        sent,
+        [0, 0, 4096, 4096],
+        "overlapping writes must not be in flight together"
+    );
+    rig.respond_if(|sent| sent.replica == A);
     assert_eq!(rig.waiting(Kind::Write), [B, B]);
     rig.run(20);
     assert!(rig.is_done(1) && rig.is_done(2) && rig.is_done(3));
 }
 
 #[test]
-fn a_read_waits_for_an_overlapping_write() {
+fn read_waits_for_an_overlapping_write() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));
     rig.submit(2, Request::Read(block(0)));
     assert_eq!(rig.waiting(Kind::Read), []);
-    rig.answer_if(|sent| sent.replica == A);
+    rig.respond_if(|sent| sent.replica == A);
     assert_eq!(rig.waiting(Kind::Read), []);
     rig.run(20);
     assert!(rig.is_done(2));
 }
 
 #[test]
-fn the_order_holds_at_a_replica_that_catches_up() {
+fn overlapping_writes_stay_ordered_on_a_resync_target() {
     let mut rig = Rig::new(row(&[A], &[B], 1), true, None);
     rig.dirty.insert(B, 1);
     let copy = |sent: &Sent| sent.header.kind.is_read() && sent.header.length > 4096;
     rig.run_if(1500, |sent| !copy(sent));
-    assert!(rig.sent.iter().any(copy), "no resync runs");
+    assert!(rig.sent.iter().any(copy), "a resync must be running");
     rig.write(1, block(1000));
     assert_eq!(rig.waiting(Kind::Write), [A, B]);
-    rig.answer_if(|sent| sent.header.kind == Kind::Write && sent.replica == A);
-    assert!(
-        rig.is_done(1),
-        "a replica that catches up must not hold a client up"
-    );
+    rig.respond_if(|sent| sent.header.kind == Kind::Write && sent.replica == A);
+    assert!(rig.is_done(1), "a resync target must not delay the client");
     rig.write(2, block(1000));
     assert_eq!(
         rig.waiting(Kind::Write),
         [B],
-        "the second write could overtake the first there"
+        "the second write could overtake the first on the resync target"
     );
-    rig.answer_if(|sent| sent.header.kind == Kind::Write);
+    rig.respond_if(|sent| sent.header.kind == Kind::Write);
     assert!(rig.is_done(2));
 }
 
 #[test]
-fn one_that_is_lost_while_it_joins_gives_its_bytes_back() {
+fn disconnect_of_joining_replica_releases_range_locks() {
     let mut rig = Rig::new(row(&[A], &[B], 1), true, None);
-    // All is copied; its flush, before the addition is proposed, is not answered.
+    // All blocks are copied. The flush that precedes the proposal of the addition gets no response.
     rig.run_if(3000, |sent| sent.replica == A || sent.header.kind != Kind::Flush);
-    assert_eq!(rig.waiting(Kind::Flush), [B], "it is not about to join");
+    assert_eq!(rig.waiting(Kind::Flush), [B], "B must be about to join");
     rig.write(1, block(0));
-    rig.answer_if(|sent| sent.replica == A);
-    assert!(!rig.is_done(1), "answered without one that is about to join");
-    rig.lose(B);
+    rig.respond_if(|sent| sent.replica == A);
+    assert!(!rig.is_done(1), "the write must wait for the joining replica");
+    rig.take_offline(B);
     assert!(rig.is_done(1));
     rig.write(2, block(0));
-    rig.answer_if(|sent| sent.replica == A);
-    assert!(rig.is_done(2), "waits for a replica that is gone");
+    rig.respond_if(|sent| sent.replica == A);
+    assert!(
+        rig.is_done(2),
+        "the write must not wait for the disconnected replica"
+    );
 }
 
 #[test]
-fn a_write_waits_for_a_copy_of_its_bytes() {
+fn write_waits_for_an_overlapping_copy() {
     let mut rig = Rig::new(row(&[A, B], &[], 1), true, None);
     rig.dirty.insert(A, 1);
     rig.run_if(100, |sent| sent.header.kind != Kind::Read);
@@ -87,16 +92,20 @@ fn a_write_waits_for_a_copy_of_its_bytes() {
 
 const D: ReplicaId = ReplicaId(4);
 
-/// Two of three must be in sync, one is away and the other has a write; a third comes back.
+/// Returns an engine that needs two in-sync replicas. A write has reached A and waits for the offline B. The
+/// out-of-sync replica C has just been added to the row.
 fn stalled() -> Rig {
     let mut rig = Rig::serving(row(&[A, B], &[], 2));
-    rig.lose(B);
+    rig.take_offline(B);
     rig.write(1, block(0));
     rig.run(2000);
-    // Held for the lease of the one that is away, with its lock.
+    // This read keeps its lock while it waits for the lease of the offline replica.
     rig.submit(2, Request::Read(block(40)));
     rig.run(100);
-    assert!(!rig.is_done(1) && !rig.is_done(2), "answered by one of two");
+    assert!(
+        !rig.is_done(1) && !rig.is_done(2),
+        "requests must not complete with only one of two replicas"
+    );
     let mut row = row(&[A, B], &[C], 2);
     row.revision = rig.row.revision + 1;
     rig.row = row.clone();
@@ -105,12 +114,12 @@ fn stalled() -> Rig {
 }
 
 #[test]
-fn a_copy_passes_a_write_that_waits_for_a_member_that_is_away() {
+fn resync_bypasses_a_write_stalled_on_an_offline_replica() {
     let mut rig = stalled();
     rig.run(3000);
     assert!(
         matches!(rig.proposed.as_slice(), [(_, Change::Add { member: C, .. })]),
-        "who is there is not brought up to date: {:?}",
+        "C must be resynced and proposed for addition: {:?}",
         rig.proposed
     );
     rig.decide();
@@ -122,31 +131,34 @@ fn a_copy_passes_a_write_that_waits_for_a_member_that_is_away() {
     );
     rig.decide();
     rig.run(100);
-    assert!(rig.is_done(1) && rig.is_done(2), "waits though two are in sync");
+    assert!(
+        rig.is_done(1) && rig.is_done(2),
+        "requests must complete once two replicas are in sync"
+    );
 }
 
 #[test]
-fn who_takes_the_place_of_a_member_has_what_that_one_lacks() {
+fn replacement_replica_receives_the_stalled_write() {
     let mut rig = stalled();
     let write =
         |sent: &Sent| sent.replica == C && sent.header.kind == Kind::Write && sent.header.length == 4096;
     rig.run_if(3000, |sent| !write(sent));
+    assert!(rig.sent.iter().any(write), "the stalled write must be sent to C");
     assert!(
-        rig.sent.iter().any(write),
-        "the write that waits is not sent to it"
+        rig.proposed.is_empty(),
+        "C must not be added before it has the write"
     );
-    assert!(rig.proposed.is_empty(), "added without it");
 }
 
 #[test]
-fn a_region_with_such_a_write_stays_dirty() {
+fn region_with_a_stalled_write_stays_dirty() {
     let mut rig = stalled();
     rig.run_if(3000, |sent| sent.header.kind != Kind::Clean);
-    let told = rig
+    let clean_requests = rig
         .sent
         .iter()
         .filter(|sent| sent.header.kind == Kind::Clean && sent.replica == C);
-    let regions: Vec<u32> = told
+    let regions: Vec<u32> = clean_requests
         .flat_map(|sent| sent.body.bytes().chunks(4))
         .map(|word| u32::from_le_bytes(word.try_into().unwrap()))
         .collect();
@@ -154,46 +166,50 @@ fn a_region_with_such_a_write_stays_dirty() {
 }
 
 #[test]
-fn a_copy_that_passes_a_write_comes_from_a_member_that_has_it() {
+fn bypassing_copy_reads_from_a_replica_with_the_write() {
     let mut rig = Rig::serving(row(&[A, B, C], &[], 3));
-    rig.lose(B);
-    rig.lose(C);
+    rig.take_offline(B);
+    rig.take_offline(C);
     rig.write(1, block(0));
-    rig.answer_if(|sent| sent.header.kind == Kind::Write);
+    rig.respond_if(|sent| sent.header.kind == Kind::Write);
     let mut row = row(&[A, B, C], &[D], 3);
     row.revision = rig.row.revision + 1;
     rig.row = row.clone();
     rig.add(D, row);
-    let asked = |sent: &Sent| sent.header.kind == Kind::Extents;
-    rig.run_if(3000, |sent| !asked(sent));
-    let from = |rig: &Rig| {
+    let is_query = |sent: &Sent| sent.header.kind == Kind::Extents;
+    rig.run_if(3000, |sent| !is_query(sent));
+    let sources = |rig: &Rig| {
         rig.sent
             .iter()
-            .filter(|sent| asked(sent))
+            .filter(|sent| is_query(sent))
             .map(|sent| sent.replica)
             .collect::<Vec<_>>()
     };
-    assert_eq!(from(&rig), [A]);
-    // That one goes, another comes back and has not written it yet.
-    let waits = |sent: &Sent| asked(sent) || (sent.replica == C && sent.header.kind == Kind::Write);
-    rig.lose(A);
-    rig.back(C);
-    rig.run_if(1000, |sent| !waits(sent));
-    assert_eq!(rig.waiting(Kind::Write), [C], "it is not sent again");
-    assert_eq!(from(&rig), [], "copied from a member that lacks the write");
-    rig.answer_if(|sent| sent.header.kind == Kind::Write);
-    rig.run_if(1000, |sent| !asked(sent));
-    assert_eq!(from(&rig), [C]);
+    assert_eq!(sources(&rig), [A]);
+    // A disconnects. C reconnects but has not executed the write yet.
+    let withheld = |sent: &Sent| is_query(sent) || (sent.replica == C && sent.header.kind == Kind::Write);
+    rig.take_offline(A);
+    rig.bring_online(C);
+    rig.run_if(1000, |sent| !withheld(sent));
+    assert_eq!(rig.waiting(Kind::Write), [C], "the write must be resent to C");
+    assert_eq!(
+        sources(&rig),
+        [],
+        "the source must not be a replica that lacks the write"
+    );
+    rig.respond_if(|sent| sent.header.kind == Kind::Write);
+    rig.run_if(1000, |sent| !is_query(sent));
+    assert_eq!(sources(&rig), [C]);
 }
 
 #[test]
-fn it_passes_one_that_all_have_done_and_one_of_them_is_not_heard() {
+fn resync_bypasses_a_write_acknowledged_by_a_disconnected_replica() {
     let mut rig = Rig::serving(row(&[A, B], &[], 2));
     rig.write(1, block(0));
-    rig.answer_if(|sent| sent.replica == B);
-    rig.lose(B);
-    rig.answer_if(|sent| sent.replica == A);
-    assert!(!rig.is_done(1), "what B did it may have lost since");
+    rig.respond_if(|sent| sent.replica == B);
+    rig.take_offline(B);
+    rig.respond_if(|sent| sent.replica == A);
+    assert!(!rig.is_done(1), "B may have lost the write since it disconnected");
     let mut row = row(&[A, B], &[C], 2);
     row.revision = rig.row.revision + 1;
     rig.row = row.clone();
@@ -207,7 +223,7 @@ fn it_passes_one_that_all_have_done_and_one_of_them_is_not_heard() {
 }
 
 #[test]
-fn what_is_mended_on_a_member_that_goes_holds_nobody_up() {
+fn read_repair_releases_its_lock_when_its_target_disconnects() {
     let mut rig = Rig::serving(row(&[A, B], &[], 2));
     rig.submit(1, Request::Read(block(0)));
     let read = rig
@@ -216,20 +232,20 @@ fn what_is_mended_on_a_member_that_goes_holds_nobody_up() {
         .find(|sent| sent.header.kind == Kind::Read)
         .unwrap()
         .clone();
-    rig.refuse(&read, Status::MediaError);
+    rig.reject(&read, Status::MediaError);
     rig.run_if(100, |sent| sent.header.kind != Kind::Write);
     assert!(rig.is_done(1));
     assert_eq!(
         rig.waiting(Kind::Write),
         [read.replica],
-        "it is not written again"
+        "the unreadable range must be rewritten"
     );
     let other = if read.replica == A { B } else { A };
-    rig.lose(read.replica);
+    rig.take_offline(read.replica);
     rig.write(2, block(0));
     assert_eq!(
         rig.waiting(Kind::Write).first(),
         Some(&other),
-        "waits for the mend"
+        "the write must not wait for the read repair"
     );
 }

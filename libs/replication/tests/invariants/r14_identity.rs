@@ -1,20 +1,21 @@
 //= docs/replication.md#R14
-//! A request for another volume, replica, epoch, config, from a stranger or without a right does nothing.
+//! Message identity and authorization. A request has no effect if it names another volume, replica, epoch or
+//! membership version, arrives on an unopened connection, or lacks a valid attach token.
 
-use stor_replication::authorization::RightRefusal;
+use stor_replication::authorization::AttachTokenRejection;
 use stor_replication::body::Body;
 use stor_replication::engine::State;
 use stor_replication::ids::{ConnId, Epoch, ReplicaId, VolumeId};
 use stor_replication::replica;
-use stor_replication::wire::{Framed, Header, Kind, MAX_RIGHT, Status, WireError, crc32c, flags};
+use stor_replication::wire::{Framed, Header, Kind, MAX_TOKEN_SIZE, Status, WireError, crc32c, flags};
 
 use super::bench::{A, B, Bench, Rig, Sent, VOLUME, authorised, block, disk, row, status, view};
 
 type Change = fn(&mut Header);
 
 #[test]
-fn a_replica_serves_only_what_is_meant_for_it() {
-    let wrong: [(Change, u64, Status); 5] = [
+fn replica_rejects_request_with_wrong_identity_or_view() {
+    let cases: [(Change, u64, Status); 5] = [
         (
             |header| header.volume = VolumeId(uuid::Uuid::from_u128(99)),
             1,
@@ -25,13 +26,13 @@ fn a_replica_serves_only_what_is_meant_for_it() {
         (|header| header.view = view(9, 0), 1, Status::WrongView),
         (|_| {}, 2, Status::NotOpen),
     ];
-    for (index, (change, conn, expected)) in wrong.into_iter().enumerate() {
+    for (index, (change, conn, expected)) in cases.into_iter().enumerate() {
         let mut bench = Bench::new();
         bench.open(1, view(1, 0), &[]);
         let mut header = bench.header(Kind::Write, view(1, 0));
         header.length = 4096;
         change(&mut header);
-        let mut out = bench.ask(conn, header, Body::Data(7));
+        let mut out = bench.request(conn, header, Body::Data(7));
         out.extend(bench.stored());
         assert_eq!(status(&out, header.op), Some(expected), "case {index}");
         assert_eq!(disk(&out), [], "case {index}");
@@ -39,24 +40,24 @@ fn a_replica_serves_only_what_is_meant_for_it() {
 }
 
 #[test]
-fn an_engine_ignores_answers_of_other_volumes_and_connections() {
+fn engine_ignores_responses_for_other_volumes_and_connections() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));
-    rig.answer_if(|sent| sent.replica == A);
+    rig.respond_if(|sent| sent.replica == A);
     let good = rig.sent.iter().find(|sent| sent.replica == B).unwrap().clone();
     let mut other = good.clone();
     other.header.volume = VolumeId(uuid::Uuid::from_u128(99));
-    rig.answer(&other);
+    rig.respond(&other);
     let mut other = good.clone();
     other.link = stor_replication::engine::LinkId(12345);
-    rig.answer(&other);
+    rig.respond(&other);
     assert!(!rig.is_done(1));
-    rig.answer(&good);
+    rig.respond(&good);
     assert!(rig.is_done(1));
 }
 
 #[test]
-fn a_damaged_header_is_no_message() {
+fn corrupt_header_is_rejected() {
     let mut bench = Bench::new();
     let header = bench.header(Kind::Ping, view(1, 0));
     let good = header.encode(0, 0);
@@ -75,24 +76,25 @@ fn a_damaged_header_is_no_message() {
     }
 }
 
-/// Whoever is not authorised changes nothing: not the fence, not the set, not the maps, not the session there is.
+/// An unauthorized Open must not change the fence, the in-sync set, the maps or the current session.
 #[test]
-fn an_open_without_a_right_to_it_does_nothing() {
-    let stranger = VolumeId(uuid::Uuid::from_u128(99));
-    let rights = [
+fn unauthorized_open_has_no_effect() {
+    let other_volume = VolumeId(uuid::Uuid::from_u128(99));
+    let tokens = [
         None,
         Some(authorised(VOLUME, Epoch(1))),
         Some(authorised(VOLUME, Epoch(u64::MAX))),
-        Some(authorised(stranger, Epoch(7))),
+        Some(authorised(other_volume, Epoch(7))),
     ];
-    for (index, right) in rights.into_iter().enumerate() {
+    for (index, token) in tokens.into_iter().enumerate() {
         let mut bench = Bench::new();
         bench.open(1, view(1, 0), &[(B, stor_replication::ids::ConfigSeq(0))]);
         let before = bench.replica.superblock().clone();
-        // Not as a member: it would forget that it is one, and the maps of the absent.
+        // Without the in-sync flag, an accepted Open would clear the stored in-sync set and the out-of-sync
+        // maps.
         let header = bench.header(Kind::Open, view(7, 0));
-        let out = match right {
-            Some(right) => bench.open_with(2, header, right),
+        let out = match token {
+            Some(token) => bench.open_with(2, header, token),
             None => bench.step(replica::Event::Request {
                 conn: ConnId(2),
                 header,
@@ -115,55 +117,60 @@ fn an_open_without_a_right_to_it_does_nothing() {
         assert_eq!(
             status(&out, op),
             Some(Status::Ok),
-            "case {index}: the engine goes on"
+            "case {index}: the current engine's session must continue"
         );
     }
 }
 
-fn refuse(rig: &mut Rig, sent: &Sent, why: RightRefusal) {
-    rig.step(stor_replication::engine::Event::Answer {
+fn reject_token(rig: &mut Rig, sent: &Sent, rejection: AttachTokenRejection) {
+    rig.step(stor_replication::engine::Event::Response {
         replica: sent.replica,
         link: sent.link,
-        header: sent.header.refuse_right(why),
+        header: sent.header.reject_token(rejection),
         body: Body::None,
     });
 }
 
-/// A node that has not heard of a controller's key yet does not cost its replica the place in the set.
+/// A replica must not be removed immediately because its node has not received a controller's signing key
+/// yet.
 #[test]
-fn a_replica_that_refuses_the_right_is_asked_again_before_it_is_removed() {
+fn replica_that_rejects_the_token_is_retried_before_removal() {
     let mut rig = Rig::new(row(&[A, B], &[], 1), false, None);
-    let mut refused = 0;
+    let mut rejections = 0;
     rig.step(stor_replication::engine::Event::Tick);
     for _ in 0..50 {
         let to_b = |sent: &Sent| sent.replica == B && sent.header.kind == Kind::Open;
         while let Some(at) = rig.sent.iter().position(to_b) {
             let sent = rig.sent.remove(at).unwrap();
-            refuse(&mut rig, &sent, RightRefusal::UnknownKey);
-            refused += 1;
+            reject_token(&mut rig, &sent, AttachTokenRejection::UnknownKey);
+            rejections += 1;
         }
         rig.run_if(100, |sent| sent.replica == A);
     }
-    assert!(refused >= 4, "asked {refused} times in 5 s");
-    assert_eq!(rig.proposed, [], "it was to be removed after 5 s");
+    assert!(rejections >= 4, "only {rejections} open attempts in 5 s");
+    assert_eq!(rig.proposed, [], "the replica must not be removed within 5 s");
     assert_eq!(rig.engine.state(rig.now), State::Starting);
-    let told = rig.engine.barred();
-    assert!(told.contains("replica 2 on node n2 refuses the right"), "{told}");
+    let description = rig.engine.token_rejections();
+    assert!(
+        description.contains("replica 2 on node n2 refuses the right"),
+        "{description}"
+    );
     rig.run(1500);
     assert_eq!(rig.engine.state(rig.now), State::Serving);
-    assert_eq!(rig.engine.barred(), "");
+    assert_eq!(rig.engine.token_rejections(), "");
 }
 
-/// All refuse until the right was renewed. Who hears of it first must not be the end of the others.
+/// All replicas reject the token until it is renewed. The first replica that accepts it must not trigger the
+/// removal of the others.
 #[test]
-fn a_renewed_right_is_shown_to_all_before_anybody_is_removed() {
+fn renewed_token_is_presented_to_all_replicas_before_any_removal() {
     let mut rig = Rig::new(row(&[A, B], &[], 1), false, None);
     rig.step(stor_replication::engine::Event::Tick);
     let open = |sent: &Sent| sent.header.kind == Kind::Open;
     for _ in 0..150 {
         while let Some(at) = rig.sent.iter().position(open) {
             let sent = rig.sent.remove(at).unwrap();
-            refuse(&mut rig, &sent, RightRefusal::Expired);
+            reject_token(&mut rig, &sent, AttachTokenRejection::Expired);
         }
         rig.run_if(100, |_| false);
     }
@@ -174,38 +181,47 @@ fn a_renewed_right_is_shown_to_all_before_anybody_is_removed() {
     assert_eq!(rig.proposed, []);
 }
 
-/// The address of a replica may be another's by now. That one says so, which is nothing about ours: it may be the last that has everything.
+/// A replica's address may now belong to another replica. Its rejection gives no information about the
+/// expected replica, which may be the last one with all writes.
 #[test]
-fn what_another_answers_at_its_address_does_not_count() {
+fn wrong_replica_at_the_address_is_treated_as_unreachable() {
     let mut unclean = row(&[A, B], &[], 1);
     unclean.clean_before = false;
     let mut rig = Rig::new(unclean, false, None);
     rig.step(stor_replication::engine::Event::Tick);
     let to_b = |sent: &Sent| sent.replica == B && sent.header.kind == Kind::Open;
-    let mut strangers = 0;
+    let mut attempts = 0;
     for _ in 0..200 {
         while let Some(at) = rig.sent.iter().position(to_b) {
             let sent = rig.sent.remove(at).unwrap();
-            rig.answer_with(&sent, Status::WrongReplica, Body::None);
-            strangers += 1;
+            rig.respond_with(&sent, Status::WrongReplica, Body::None);
+            attempts += 1;
         }
         rig.run_if(100, |sent| sent.replica == A);
     }
-    assert!(strangers > 3, "asked {strangers} times in 20 s");
-    assert_eq!(rig.proposed, [], "removed for what another one said");
+    assert!(attempts > 3, "only {attempts} open attempts in 20 s");
+    assert_eq!(
+        rig.proposed,
+        [],
+        "a response from another replica must not cause a removal"
+    );
     rig.run(1500);
-    assert_eq!(rig.engine.state(rig.now), State::Serving, "it is there again");
+    assert_eq!(
+        rig.engine.state(rig.now),
+        State::Serving,
+        "the engine must serve once B is reachable"
+    );
 }
 
 #[test]
-fn one_that_goes_on_refusing_is_removed_like_one_that_is_away() {
+fn replica_that_keeps_rejecting_the_token_is_removed() {
     let mut rig = Rig::new(row(&[A, B], &[], 1), false, None);
     rig.step(stor_replication::engine::Event::Tick);
     for _ in 0..110 {
         let to_b = |sent: &Sent| sent.replica == B && sent.header.kind == Kind::Open;
         while let Some(at) = rig.sent.iter().position(to_b) {
             let sent = rig.sent.remove(at).unwrap();
-            refuse(&mut rig, &sent, RightRefusal::Expired);
+            reject_token(&mut rig, &sent, AttachTokenRejection::Expired);
         }
         rig.run_if(100, |sent| sent.replica == A);
     }
@@ -216,24 +232,24 @@ fn one_that_goes_on_refusing_is_removed_like_one_that_is_away() {
 }
 
 #[test]
-fn an_open_carries_a_right_and_nothing_larger() {
+fn open_limits_token_size_and_rejection_codes_round_trip() {
     let mut bench = Bench::new();
     let mut header = bench.header(Kind::Open, view(1, 0));
-    header.flags = flags::MEMBER;
-    assert!(Framed::try_from(&header.encode(MAX_RIGHT, 0)).is_ok());
-    let larger = Framed::try_from(&header.encode(MAX_RIGHT + 1, 0));
+    header.flags = flags::IN_SYNC;
+    assert!(Framed::try_from(&header.encode(MAX_TOKEN_SIZE, 0)).is_ok());
+    let larger = Framed::try_from(&header.encode(MAX_TOKEN_SIZE + 1, 0));
     assert_eq!(larger, Err(WireError::Malformed(Kind::Open)));
     for code in 0..20 {
-        let why = RightRefusal::from_code(code);
+        let rejection = AttachTokenRejection::from_code(code);
         assert!(
-            why.code() == code || why == RightRefusal::Unknown,
-            "{code}: {why:?}"
+            rejection.code() == code || rejection == AttachTokenRejection::Unknown,
+            "{code}: {rejection:?}"
         );
     }
 }
 
 #[test]
-fn a_damaged_payload_is_no_message() {
+fn corrupt_payload_is_rejected() {
     let mut bench = Bench::new();
     let header = bench.header(Kind::PutMap, view(1, 0));
     let framed = Framed::try_from(&header.encode(4, crc32c(b"good"))).unwrap();

@@ -1,14 +1,14 @@
 //= docs/replication.md#R16
-//! Rather than shrink below its minimum the set waits.
+//! Minimum in-sync count: I/O is suspended if the in-sync set would otherwise shrink below the minimum.
 
 use stor_replication::engine::State;
 use stor_replication::ids::Milestone;
-use stor_replication::volume_row::{Change, EjectReason, Refusal, decide};
+use stor_replication::volume_row::{Change, EjectReason, Rejection, decide};
 
 use super::bench::{A, B, C, Rig, block, cache, lost, row, view};
 
 #[test]
-fn the_catalogue_refuses_to_shrink_below_the_minimum() {
+fn catalogue_rejects_removal_below_the_minimum() {
     let row = row(&[A, B, C], &[], 2);
     let members = vec![(B, EjectReason::Unreachable), (C, EjectReason::Unreachable)];
     let remove = Change::Remove {
@@ -18,7 +18,7 @@ fn the_catalogue_refuses_to_shrink_below_the_minimum() {
     };
     assert_eq!(
         decide(&row, &remove),
-        Err(Refusal::TooFewInSync { left: 1, min: 2 })
+        Err(Rejection::TooFewInSync { left: 1, min: 2 })
     );
     let remove = Change::Remove {
         expect: view(3, 1),
@@ -32,50 +32,53 @@ fn the_catalogue_refuses_to_shrink_below_the_minimum() {
 }
 
 #[test]
-fn the_engine_suspends_and_says_why_and_goes_on_when_the_member_is_back() {
+fn engine_suspends_with_reason_and_resumes_on_reconnect() {
     let mut rig = Rig::serving(row(&[A, B], &[], 2));
     rig.write(1, block(0));
-    rig.answer_if(|sent| sent.replica == A);
-    rig.lose(B);
+    rig.respond_if(|sent| sent.replica == A);
+    rig.take_offline(B);
     rig.run(60_000);
     assert_eq!(rig.proposed, []);
     assert!(!rig.is_done(1));
-    let State::Suspended(why) = rig.engine.state(rig.now) else {
-        panic!("not suspended")
+    let State::Suspended(reason) = rig.engine.state(rig.now) else {
+        panic!("the engine must be suspended")
     };
-    assert!(why.contains("n2") && why.contains("unreachable"), "{why}");
-    rig.back(B);
+    assert!(
+        reason.contains("n2") && reason.contains("unreachable"),
+        "{reason}"
+    );
+    rig.bring_online(B);
     rig.run(2000);
     assert_eq!(rig.done[&1], Ok(None));
     assert_eq!(rig.engine.state(rig.now), State::Serving);
 }
 
 #[test]
-fn the_last_member_is_never_removed() {
+fn last_in_sync_replica_is_never_removed() {
     let mut rig = Rig::serving(row(&[A], &[], 1));
     rig.write(1, block(0));
-    rig.lose(A);
+    rig.take_offline(A);
     rig.run(60_000);
     assert_eq!(rig.proposed, []);
     assert!(!rig.is_done(1));
-    rig.back(A);
+    rig.bring_online(A);
     rig.run(2000);
     assert_eq!(rig.done[&1], Ok(None));
 }
 
 #[test]
-fn a_member_that_reboots_while_another_is_away_for_good_stays_and_is_made_good() {
+fn rebooted_replica_is_repaired_while_another_stays_offline() {
     let mut rig = Rig::serving(row(&[A, B, C], &[], 2));
     rig.write(1, block(0));
     rig.run(20);
     assert!(rig.is_done(1));
-    rig.lose(C);
-    rig.lose(A);
+    rig.take_offline(C);
+    rig.take_offline(A);
     rig.run(1000);
     assert_eq!(rig.proposed, []);
     let info = rig.info.get_mut(&A).unwrap();
     (info.cache, info.loss) = (cache(9), lost(3));
-    rig.back(A);
+    rig.bring_online(A);
     rig.write(2, block(9));
     rig.run(5000);
     let remove = Change::Remove {
@@ -84,9 +87,9 @@ fn a_member_that_reboots_while_another_is_away_for_good_stays_and_is_made_good()
         milestone: Milestone(0),
     };
     let proposed: Vec<Change> = rig.proposed.iter().map(|(_, change)| change.clone()).collect();
-    assert_eq!(proposed, [remove], "with A and B there are enough");
+    assert_eq!(proposed, [remove], "A and B together meet the minimum");
     rig.decide();
     rig.run(2000);
     assert!(rig.is_done(2));
-    assert_eq!(rig.engine.unequal_bytes(), 0);
+    assert_eq!(rig.engine.divergent_bytes(), 0);
 }

@@ -1,5 +1,6 @@
 //= docs/replication.md#R2
-//! A member is left out only after the catalogue has removed it and a remaining one has stored that.
+//! Removal before completion: writes complete without a replica only after the catalogue has removed it and a
+//! remaining replica has stored the new view.
 
 use stor_replication::engine::{FailReason, IoError, State};
 use stor_replication::ids::Milestone;
@@ -9,41 +10,45 @@ use stor_replication::wire::{Kind, Status};
 use super::bench::{A, B, C, Rig, block, row, view};
 
 #[test]
-fn a_member_that_stays_answers_before_another_is_removed() {
+fn removal_requires_a_response_from_a_remaining_replica() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));
-    rig.answer_if(|sent| sent.header.kind == Kind::Write);
+    rig.respond_if(|sent| sent.header.kind == Kind::Write);
     assert!(rig.is_done(1));
-    // Nothing comes from A any more: it may have rebooted, and B may be the last that has the write.
+    // A stops responding. It may have rebooted, so B may be the last replica with the write.
     rig.run_if(1000, |sent| sent.replica == B);
-    rig.lose(B);
+    rig.take_offline(B);
     rig.run_if(1500, |sent| sent.replica == B);
-    assert_eq!(rig.proposed, [], "nobody vouches for what it acknowledged");
+    assert_eq!(
+        rig.proposed,
+        [],
+        "no remaining replica has confirmed that it still has the write"
+    );
     assert_eq!(rig.waiting(Kind::StoreView), [A]);
     rig.run(100);
     assert_eq!(rig.proposed.len(), 1);
 }
 
 #[test]
-fn a_member_whose_disk_does_not_answer_vouches_for_nothing() {
+fn ping_responses_are_not_enough_for_a_removal() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.run(5000);
-    // A's disk dies while nobody uses it. Its process lives, and answers what it has in memory.
+    // A's disk fails while the volume is idle. Its process keeps running and responds to pings from memory.
     let from_memory = |sent: &super::bench::Sent| sent.header.kind == Kind::Ping;
     rig.run_if(1000, from_memory);
-    rig.lose(B);
+    rig.take_offline(B);
     rig.run_if(5000, from_memory);
-    assert_eq!(rig.proposed, [], "B is the last that has anything");
-    rig.back(B);
+    assert_eq!(rig.proposed, [], "B is the last replica with a working disk");
+    rig.bring_online(B);
     rig.run_if(1000, |sent| sent.replica == B || from_memory(sent));
     assert_eq!(rig.proposed, []);
 }
 
 #[test]
-fn an_answer_waits_for_the_catalogue_and_for_one_stored_view() {
+fn write_waits_for_committed_removal_and_stored_view() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));
-    rig.lose(B);
+    rig.take_offline(B);
     rig.run(700);
     let remove = Change::Remove {
         expect: view(3, 1),
@@ -59,39 +64,42 @@ fn an_answer_waits_for_the_catalogue_and_for_one_stored_view() {
     );
     assert!(matches!(rig.engine.state(rig.now), State::Suspended(_)));
     rig.run(5000);
-    assert!(!rig.is_done(1), "answered before the catalogue did");
+    assert!(
+        !rig.is_done(1),
+        "the write must wait until the removal is committed"
+    );
     assert_eq!(
         rig.proposed.len(),
         1,
-        "asked again though the outcome is not known"
+        "the removal must not be proposed again while its outcome is unknown"
     );
 
     rig.decide();
     assert_eq!(rig.waiting(Kind::StoreView), [A]);
     assert!(
         !rig.is_done(1),
-        "answered before a member has stored the new view"
+        "the write must wait until a replica has stored the new view"
     );
-    rig.answer_if(|sent| sent.header.kind == Kind::StoreView);
+    rig.respond_if(|sent| sent.header.kind == Kind::StoreView);
     assert_eq!(rig.done[&1], Ok(None));
 }
 
 #[test]
-fn a_new_engine_answers_no_write_before_one_member_has_stored_its_view() {
-    // The one before may have removed a member and died before any other had stored that.
+fn new_engine_completes_no_write_before_its_view_is_stored() {
+    // The previous engine may have removed a replica and crashed before another replica stored the new view.
     let mut rig = Rig::new(row(&[A], &[B], 1), false, None);
     rig.write(1, block(0));
     rig.run_if(200, |sent| sent.header.kind != Kind::StoreView);
     assert_eq!(rig.engine.state(rig.now), State::Serving);
     assert!(!rig.is_done(1));
-    rig.answer_if(|sent| sent.header.kind == Kind::StoreView);
+    rig.respond_if(|sent| sent.header.kind == Kind::StoreView);
     rig.run(20);
     assert!(rig.is_done(1));
 }
 
 #[test]
-fn a_replica_of_a_later_config_stops_the_engine() {
-    // The catalogue was restored from a copy: it does not know any more who was removed.
+fn replica_with_newer_membership_version_fails_the_engine() {
+    // The catalogue was restored from a backup and has lost the record of later removals.
     for later in [A, C] {
         let mut rig = Rig::new(row(&[A, B], &[C], 1), true, None);
         rig.info.get_mut(&later).unwrap().stored = view(2, 7);
@@ -107,27 +115,32 @@ fn a_replica_of_a_later_config_stops_the_engine() {
     }
 }
 
-/// No controller answers. What was asked for is decided some time, whatever has become of the others by then.
+/// No controller responds. The pending removal could be committed at any later time, regardless of the state
+/// of the other replicas by then.
 #[test]
-fn a_removal_whose_reason_is_gone_is_taken_back() {
+fn pending_removal_is_cancelled_when_the_replica_reconnects() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    rig.lose(B);
+    rig.take_offline(B);
     rig.run(700);
     assert_eq!(rig.proposed.len(), 1);
-    rig.back(B);
+    rig.bring_online(B);
     rig.run(5000);
-    let nobody = Change::Remove {
+    let cancellation = Change::Remove {
         expect: view(3, 1),
         members: Vec::new(),
         milestone: Milestone(0),
     };
-    assert_eq!(rig.proposed.len(), 2, "once");
-    assert_eq!(rig.proposed[1].1, nobody);
+    assert_eq!(
+        rig.proposed.len(),
+        2,
+        "the cancellation must be proposed exactly once"
+    );
+    assert_eq!(rig.proposed[1].1, cancellation);
     rig.write(1, block(0));
     rig.run(100);
-    assert!(rig.is_done(1), "both have it");
+    assert!(rig.is_done(1), "both replicas have acknowledged the write");
 
-    // In this order the first is void.
+    // If the cancellation is committed first, the removal is rejected.
     rig.proposed.swap(0, 1);
     rig.decide();
     rig.decide();
@@ -139,34 +152,42 @@ fn a_removal_whose_reason_is_gone_is_taken_back() {
 }
 
 #[test]
-fn a_removal_is_taken_back_when_the_disk_of_the_one_that_stays_dies() {
+fn pending_removal_is_cancelled_when_the_remaining_disk_fails() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    rig.lose(B);
+    rig.take_offline(B);
     rig.run(5000);
-    assert_eq!(rig.proposed.len(), 1, "A is well");
-    // Nobody uses the volume: only who asks A's disk hears that it is dead.
+    assert_eq!(
+        rig.proposed.len(),
+        1,
+        "the removal must stay pending while A is healthy"
+    );
+    // The volume is idle, so only a probe of A's disk can detect its failure.
     rig.run_if(1000, |sent| sent.header.kind == Kind::Ping);
-    let asked = rig.sent.iter().find(|sent| sent.header.kind == Kind::StoreView);
-    let asked = asked.expect("nobody asks").clone();
-    rig.refuse(&asked, Status::DiskFailed);
+    let probe = rig.sent.iter().find(|sent| sent.header.kind == Kind::StoreView);
+    let probe = probe.expect("the engine probes the disk of A").clone();
+    rig.reject(&probe, Status::DiskFailed);
     rig.run_if(1000, |sent| sent.header.kind == Kind::Ping);
     assert!(rig.proposed[1].1.withdraws());
 }
 
 #[test]
-fn a_removal_is_taken_back_when_nobody_stays() {
+fn pending_removal_is_cancelled_when_no_replica_remains_online() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    rig.lose(B);
+    rig.take_offline(B);
     rig.run(700);
     rig.run(5000);
-    assert_eq!(rig.proposed.len(), 1, "A is there");
-    rig.lose(A);
+    assert_eq!(
+        rig.proposed.len(),
+        1,
+        "the removal must stay pending while A is online"
+    );
+    rig.take_offline(A);
     rig.run(100);
     assert!(rig.proposed[1].1.withdraws());
     rig.proposed.remove(0);
     rig.decide();
-    rig.back(B);
+    rig.bring_online(B);
     rig.run(3000);
-    // B has everything; A may have rebooted.
+    // B has all writes, while A may have rebooted.
     assert!(matches!(&rig.proposed[0].1, Change::Remove { members, .. } if members[0].0 == A));
 }

@@ -1,5 +1,6 @@
 //= docs/replication.md#R6
-//! A read is released only under leases of all members, as they stand when it completes.
+//! Read leases: a read completes only if the leases of all in-sync replicas are valid at the time of
+//! completion.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use stor_replication::wire::Kind;
 use super::bench::{A, B, Rig, block, row};
 
 #[test]
-fn a_read_waits_for_the_lease_of_every_member() {
+fn read_waits_for_the_lease_of_every_in_sync_replica() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.run(1000);
     rig.submit(1, Request::Read(block(0)));
@@ -19,48 +20,54 @@ fn a_read_waits_for_the_lease_of_every_member() {
         .find(|sent| sent.header.kind == Kind::Read)
         .unwrap()
         .clone();
-    // The holder sleeps; both leases run out. One member answers.
+    // The engine's machine sleeps until both leases have expired. One replica then responds to the read.
     rig.now = rig.now + Duration::from_secs(5);
     rig.sent.retain(|sent| sent.header.kind != Kind::Read);
-    rig.answer(&read);
-    assert!(!rig.is_done(1), "released without any lease");
-    rig.answer_if(|sent| sent.replica == A);
+    rig.respond(&read);
+    assert!(!rig.is_done(1), "the read must not complete without any lease");
+    rig.respond_if(|sent| sent.replica == A);
     rig.run_if(50, |sent| sent.replica == A);
-    assert!(!rig.is_done(1), "released without the lease of the other member");
+    assert!(
+        !rig.is_done(1),
+        "the read must not complete without the lease of B"
+    );
     rig.run(50);
-    assert!(rig.is_done(1), "leases are there again");
+    assert!(
+        rig.is_done(1),
+        "the read must complete once the leases are renewed"
+    );
 }
 
 #[test]
-fn a_lease_counts_from_the_question_not_from_the_answer() {
+fn lease_starts_at_the_request_not_the_response() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.run(1000);
     rig.submit(1, Request::Read(block(0)));
-    // All answers arrive five seconds later.
+    // All responses arrive five seconds later.
     let old: Vec<_> = rig.sent.drain(..).collect();
     rig.now = rig.now + Duration::from_secs(5);
     for sent in old {
-        rig.answer(&sent);
+        rig.respond(&sent);
     }
-    assert!(!rig.is_done(1), "an old question gave a new lease");
+    assert!(!rig.is_done(1), "a late response must not renew the lease");
     rig.run(50);
     assert!(rig.is_done(1));
 }
 
 #[test]
-fn a_lease_is_a_tenth_shorter_than_its_second() {
-    for (millis, holds) in [(890, true), (950, false)] {
+fn engine_shortens_the_lease_by_a_tenth() {
+    for (millis, valid) in [(890, true), (950, false)] {
         let mut rig = Rig::serving(row(&[A, B], &[], 1));
-        // No lease is left; both are asked for at the same moment.
+        // Both leases have expired, and both renewals are requested at the same time.
         rig.now = rig.now + Duration::from_secs(2);
         rig.sent.clear();
         rig.submit(1, Request::Read(block(0)));
         assert_eq!(rig.waiting(Kind::Ping), [A, B]);
-        let asked: Vec<_> = rig.sent.drain(..).collect();
+        let requests: Vec<_> = rig.sent.drain(..).collect();
         rig.now = rig.now + Duration::from_millis(millis);
-        for sent in asked {
-            rig.answer(&sent);
+        for sent in requests {
+            rig.respond(&sent);
         }
-        assert_eq!(rig.is_done(1), holds, "{millis} ms after the question");
+        assert_eq!(rig.is_done(1), valid, "{millis} ms after the request");
     }
 }

@@ -1,5 +1,5 @@
-//! Any event at any time: nothing a peer, a disk, a catalogue or a client may say makes a state machine panic,
-//! go round in circles, or keep more than it was given.
+//! Property tests with arbitrary event sequences. No input from a peer, a disk, the catalogue or a client may
+//! cause a state machine to panic, loop, or accumulate more state than its input accounts for.
 
 use proptest::prelude::*;
 use stor_replication::body::Body;
@@ -7,26 +7,26 @@ use stor_replication::engine::{self, Engine, LinkId, Request, Start};
 use stor_replication::ids::{ConnId, IoId, OpId, ReplicaId};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{self, DiskError, MAX_IN_FLIGHT};
-use stor_replication::volume_row::{EjectReason, MemberState, Refusal};
+use stor_replication::volume_row::{EjectReason, Rejection, SyncState};
 use stor_replication::wire::{DIRTY_MAP, Header, Kind, Status, flags};
 
 use super::bench::{A, B, Bench, C, SIZE, VOLUME, at, row, view};
 
-/// What an event is made of; which numbers count depends on it.
-type Raw = (u8, u8, u8, u8, u64, Vec<u8>);
+/// The random values from which an event is built. Each kind of event uses only some of them.
+type RawEvent = (u8, u8, u8, u8, u64, Vec<u8>);
 
-fn raw() -> impl Strategy<Value = Raw> {
+fn raw() -> impl Strategy<Value = RawEvent> {
     let bytes = proptest::collection::vec(any::<u8>(), 0..80);
-    let far = prop_oneof![0_u64..20, Just(u64::MAX), any::<u64>()];
-    (any::<u8>(), any::<u8>(), any::<u8>(), any::<u8>(), far, bytes)
+    let number = prop_oneof![0_u64..20, Just(u64::MAX), any::<u64>()];
+    (any::<u8>(), any::<u8>(), any::<u8>(), any::<u8>(), number, bytes)
 }
 
 fn kind(byte: u8) -> Kind {
     Kind::try_from(1 + byte % 12).unwrap()
 }
 
-fn header(raw: &Raw, replica: ReplicaId) -> Header {
-    let (_, first, second, third, far, _) = raw;
+fn header(raw: &RawEvent, replica: ReplicaId) -> Header {
+    let (_, first, second, third, number, _) = raw;
     let lengths = [0, 1, 4096, 1 << 20, 32 << 20, DIRTY_MAP];
     Header {
         kind: kind(*first),
@@ -36,16 +36,16 @@ fn header(raw: &Raw, replica: ReplicaId) -> Header {
         view: view(u64::from(third % 6), u64::from(second % 3)),
         op: OpId(u64::from(*third)),
         offset: if second % 2 == 0 {
-            far.saturating_mul(4096)
+            number.saturating_mul(4096)
         } else {
-            *far
+            *number
         },
         length: lengths[usize::from(*third) % lengths.len()],
         status: Status::try_from(u16::from(second % 11)).unwrap(),
     }
 }
 
-fn body(raw: &Raw) -> Body<u64> {
+fn body(raw: &RawEvent) -> Body<u64> {
     match raw.1 % 3 {
         0 => Body::None,
         1 => Body::Data(raw.4),
@@ -53,7 +53,7 @@ fn body(raw: &Raw) -> Body<u64> {
     }
 }
 
-fn of_replica(raw: &Raw) -> replica::Event<u64> {
+fn replica_event(raw: &RawEvent) -> replica::Event<u64> {
     let error = [DiskError::NoSpace, DiskError::Transient, DiskError::Failed][usize::from(raw.1 % 3)];
     let failed = raw.2.is_multiple_of(4);
     let conn = ConnId(u64::from(raw.3 % 3));
@@ -69,7 +69,7 @@ fn of_replica(raw: &Raw) -> replica::Event<u64> {
                 body: body(raw),
             }
         }
-        7 => replica::Event::Gone { conn },
+        7 => replica::Event::Disconnected { conn },
         8 | 9 => {
             let result = if failed {
                 Err(error)
@@ -88,7 +88,7 @@ fn of_replica(raw: &Raw) -> replica::Event<u64> {
     }
 }
 
-fn of_engine(raw: &Raw) -> engine::Event<u64> {
+fn engine_event(raw: &RawEvent) -> engine::Event<u64> {
     let replica = [A, B, C, ReplicaId(9)][usize::from(raw.3 % 4)];
     let link = LinkId(u64::from(raw.1 % 12));
     let range = ByteRange::new(
@@ -103,7 +103,7 @@ fn of_engine(raw: &Raw) -> engine::Event<u64> {
     }
     if raw.1 % 5 == 1 {
         let since = Some(other.view.config);
-        other.replicas.get_mut(&B).unwrap().state = MemberState::Stale {
+        other.replicas.get_mut(&B).unwrap().state = SyncState::Stale {
             since,
             reason: EjectReason::Unreachable,
         };
@@ -137,7 +137,7 @@ fn of_engine(raw: &Raw) -> engine::Event<u64> {
         6 => engine::Event::Lost { replica, link },
         7..=9 => {
             let header = header(raw, replica);
-            engine::Event::Answer {
+            engine::Event::Response {
                 replica,
                 link,
                 header: header.reply(header.status),
@@ -146,11 +146,11 @@ fn of_engine(raw: &Raw) -> engine::Event<u64> {
         }
         10 => engine::Event::Row(other),
         11 => {
-            let refusal = (raw.1.is_multiple_of(2)).then_some(Refusal::NoSuchReplica { replica });
+            let rejection = (raw.1.is_multiple_of(2)).then_some(Rejection::NoSuchReplica { replica });
             engine::Event::Outcome {
                 proposal: raw.4 % 4,
                 row: other,
-                refusal,
+                rejection,
             }
         }
         12 if raw.1.is_multiple_of(16) => engine::Event::Stop,
@@ -162,32 +162,33 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_replica_takes_any_event(events in proptest::collection::vec((0_u64..400, raw()), 0..150)) {
+    fn replica_handles_arbitrary_events(events in proptest::collection::vec((0_u64..400, raw()), 0..150)) {
         let mut bench = Bench::new();
         bench.open(1, view(1, 0), &[]);
         let mut now = 10_000;
         for (index, (millis, raw)) in events.iter().enumerate() {
             now += millis;
             let mut out = Vec::new();
-            bench.replica.step(at(now), of_replica(raw), &mut out);
-            // Whatever was due is done: a thread that waits for the next time does wait.
+            bench.replica.step(at(now), replica_event(raw), &mut out);
+            // All due work is done, so a driver that sleeps until the next deadline does not spin.
             prop_assert!(bench.replica.deadline().is_none_or(|due| due > at(now)));
-            // An event answers at most what waited, and no more can wait than came before.
+            // An event completes at most the pending requests, and their number cannot exceed that of the
+            // earlier events.
             prop_assert!(out.len() <= index + 8 && out.len() <= MAX_IN_FLIGHT + 8);
         }
     }
 
     #[test]
-    fn an_engine_takes_any_event(events in proptest::collection::vec((0_u64..400, raw()), 0..250)) {
-        let start = Start { row: row(&[A, B], &[C], 1), guest_alive: true, local: Some(A) };
+    fn engine_handles_arbitrary_events(events in proptest::collection::vec((0_u64..400, raw()), 0..250)) {
+        let start = Start { row: row(&[A, B], &[C], 1), inherited_client: true, local: Some(A) };
         let mut engine = Engine::<u64>::new(at(1000), start);
         let mut now = 1000;
         let mut submitted = std::collections::BTreeSet::new();
         for (millis, raw) in &events {
             now += millis;
-            let event = of_engine(raw);
+            let event = engine_event(raw);
             if let engine::Event::Submit { io, .. } = &event {
-                // A shell gives no number twice while the first is under way.
+                // A driver never reuses the ID of a request that is still in flight.
                 if !submitted.insert(*io) {
                     continue;
                 }
@@ -196,7 +197,7 @@ proptest! {
             engine.step(at(now), event, &mut out);
             for command in &out {
                 if let engine::Command::Complete { io, .. } = command {
-                    prop_assert!(submitted.remove(io), "{io} was answered twice, or never asked");
+                    prop_assert!(submitted.remove(io), "request {io} was completed twice or never submitted");
                 }
             }
             prop_assert_eq!(engine.in_flight(), submitted.len());

@@ -1,17 +1,17 @@
-//! Every rule of the document is a sentence there, kept by some code and broken by some test, and each names the others:
-//! the section names places in the code and a file of tests, code and tests quote the rule. Nothing quotes a rule
-//! that does not exist.
+//! Traceability of the rules in `docs/replication.md`. Each rule has a description, an implementation and a
+//! test. Its section names the source locations and a test file, and both the code and the test cite the
+//! rule. No source file cites a rule that does not exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-const QUOTE: &str = "//= docs/replication.md#";
-/// Fewer letters than this say nothing.
-const SENTENCE: usize = 40;
+const CITATION_PREFIX: &str = "//= docs/replication.md#";
+/// Minimum number of letters in the description of a rule.
+const MIN_DESCRIPTION_LETTERS: usize = 40;
 
-/// What is compared: the document, and the sources that matter, by their path below the repository's root.
+/// The document and the relevant source files, keyed by their path relative to the repository root.
 #[derive(Clone)]
-struct Written {
+struct Corpus {
     document: String,
     sources: BTreeMap<String, String>,
 }
@@ -24,12 +24,12 @@ fn root() -> &'static Path {
         .unwrap()
 }
 
-fn written() -> Written {
+fn load_corpus() -> Corpus {
     let mut sources = BTreeMap::new();
     for part in ["libs", "satellite", "controller", "tests"] {
         collect(&root().join(part), part, &mut sources);
     }
-    Written {
+    Corpus {
         document: std::fs::read_to_string(root().join("docs/replication.md")).unwrap(),
         sources,
     }
@@ -44,23 +44,23 @@ fn collect(folder: &Path, name: &str, sources: &mut BTreeMap<String, String>) {
         } else if path.extension().is_some_and(|end| end == "rs") {
             let text = std::fs::read_to_string(&path).unwrap();
             let is_core = name.starts_with("libs/replication/src/");
-            let names_others =
+            let declares_modules =
                 name.ends_with("/main.rs") || name.ends_with("/mod.rs") || path.with_extension("").is_dir();
-            if is_core || names_others || text.contains(QUOTE) {
+            if is_core || declares_modules || text.contains(CITATION_PREFIX) {
                 sources.insert(name, text);
             }
         }
     }
 }
 
-/// A letter and a number.
+/// Returns `text` if it is a rule ID: an uppercase letter followed by a number.
 fn id(text: &str) -> Option<&str> {
     let (letter, number) = text.split_at_checked(1)?;
     let is_id = letter.chars().all(|c| c.is_ascii_uppercase()) && number.parse::<u32>().is_ok();
     is_id.then_some(text)
 }
 
-/// The rules' sections: what is below the heading, by the rule's id.
+/// Returns the text of each rule's section without its heading, keyed by rule ID.
 fn sections(document: &str) -> BTreeMap<&str, &str> {
     document
         .split("\n### ")
@@ -73,25 +73,27 @@ fn sections(document: &str) -> BTreeMap<&str, &str> {
         .collect()
 }
 
-/// The rules quoted in a source.
-fn quoted(source: &str) -> BTreeSet<&str> {
-    let quotes = source.lines().filter_map(|line| line.trim().strip_prefix(QUOTE));
-    quotes.collect()
+/// Returns the IDs of the rules that a source file cites.
+fn cited_rules(source: &str) -> BTreeSet<&str> {
+    let citations = source
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix(CITATION_PREFIX));
+    citations.collect()
 }
 
-/// What is between backquotes, in order.
+/// Iterates over the spans of `text` that are enclosed in backquotes.
 fn in_backquotes(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// Whether a section says something beside the names of places.
-fn is_sentence(section: &str) -> bool {
-    let said: String = section.split('`').step_by(2).collect();
-    let letters = said.chars().filter(|c| c.is_alphabetic()).count();
-    letters >= SENTENCE && said.contains('.')
+/// Returns whether a section has a description in addition to the names in backquotes.
+fn has_description(section: &str) -> bool {
+    let prose: String = section.split('`').step_by(2).collect();
+    let letters = prose.chars().filter(|c| c.is_alphabetic()).count();
+    letters >= MIN_DESCRIPTION_LETTERS && prose.contains('.')
 }
 
-/// Whether a file of tests is compiled: it is `main.rs`, or named by the file that its folder belongs to.
+/// Returns whether a test file is compiled: it is `main.rs`, or its parent module declares it.
 fn is_compiled(path: &str, sources: &BTreeMap<String, String>) -> bool {
     let Some((folder, file)) = path.rsplit_once('/') else {
         return false;
@@ -109,39 +111,40 @@ fn has_test(source: &str) -> bool {
     tests.next().is_some() && !source.contains("#[ignore")
 }
 
-/// What is missing, in words; nothing when all is as it has to be.
-fn complaints(written: &Written) -> Vec<String> {
-    let sections = sections(&written.document);
+/// Returns a message for each traceability violation.
+fn violations(corpus: &Corpus) -> Vec<String> {
+    let sections = sections(&corpus.document);
     let mut found = Vec::new();
-    let mut kept = BTreeSet::new();
-    let mut broken: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (path, source) in &written.sources {
-        for rule in quoted(source) {
+    let mut implemented = BTreeSet::new();
+    let mut test_files: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (path, source) in &corpus.sources {
+        for rule in cited_rules(source) {
             if !sections.contains_key(rule) {
-                found.push(format!("{path} quotes {rule}, which the document does not have"));
+                found.push(format!("{path} cites {rule}, which is not in the document"));
             }
             if !path.contains("/tests/") {
-                kept.insert(rule);
-            } else if has_test(source) && is_compiled(path, &written.sources) {
-                broken.entry(rule).or_default().push(path);
+                implemented.insert(rule);
+            } else if has_test(source) && is_compiled(path, &corpus.sources) {
+                test_files.entry(rule).or_default().push(path);
             }
         }
     }
     for (rule, section) in sections {
-        if !is_sentence(section) {
-            found.push(format!("{rule} has no sentence in the document"));
+        if !has_description(section) {
+            found.push(format!("{rule} has no description in the document"));
         }
-        if !kept.contains(rule) {
-            found.push(format!("{rule} is quoted by no code"));
+        if !implemented.contains(rule) {
+            found.push(format!("{rule} is not cited by any code"));
         }
         let names: BTreeSet<&str> = in_backquotes(section).collect();
-        let named = broken.get(rule).into_iter().flatten().any(|path| {
+        let named = test_files.get(rule).into_iter().flatten().any(|path| {
             let file = path.rsplit('/').next().unwrap_or_default();
             names.contains(file.trim_end_matches(".rs"))
         });
         if !named {
             found.push(format!(
-                "{rule} has no test: a file that its section names, that quotes it, is compiled and has a test"
+                "{rule} has no test: its section must name a compiled file that cites the rule and \
+                 contains a test"
             ));
         }
     }
@@ -149,48 +152,48 @@ fn complaints(written: &Written) -> Vec<String> {
 }
 
 #[test]
-fn each_rule_is_written_kept_and_tested() {
-    let written = written();
-    assert_eq!(complaints(&written), Vec::<String>::new());
-    assert!(sections(&written.document).len() >= 16);
+fn each_rule_is_documented_implemented_and_tested() {
+    let corpus = load_corpus();
+    assert_eq!(violations(&corpus), Vec::<String>::new());
+    assert!(sections(&corpus.document).len() >= 16);
 }
 
-/// Each of the complaints comes when there is reason for it.
+/// Breaks the document or the sources in each possible way, and checks that the violation is reported.
 #[test]
-fn what_is_missing_is_noticed() {
-    let whole = written();
-    let complains = |what: &str, broken: &Written| {
-        let found = complaints(broken);
-        let is_told = found.iter().any(|complaint| complaint.contains(what));
-        assert!(is_told, "not told: {what}: {found:?}");
+fn each_kind_of_violation_is_detected() {
+    let intact = load_corpus();
+    let assert_reports = |expected: &str, broken: &Corpus| {
+        let found = violations(broken);
+        let is_reported = found.iter().any(|violation| violation.contains(expected));
+        assert!(is_reported, "violation not reported: {expected}: {found:?}");
     };
-    for (rule, section) in sections(&whole.document) {
-        let mut broken = whole.clone();
-        let places: Vec<&str> = in_backquotes(section).collect();
-        broken.document = whole
+    for (rule, section) in sections(&intact.document) {
+        let mut broken = intact.clone();
+        let names: Vec<&str> = in_backquotes(section).collect();
+        broken.document = intact
             .document
-            .replace(section, &format!("`{}`\n", places.join("`, `")));
-        complains(&format!("{rule} has no sentence"), &broken);
+            .replace(section, &format!("`{}`\n", names.join("`, `")));
+        assert_reports(&format!("{rule} has no description"), &broken);
 
-        let quote = format!("{QUOTE}{rule}");
+        let citation = format!("{CITATION_PREFIX}{rule}");
         let without = |is_code: bool| {
-            let mut broken = whole.clone();
+            let mut broken = intact.clone();
             for (path, source) in &mut broken.sources {
                 if path.contains("/tests/") != is_code {
-                    let lines = source.lines().filter(|line| line.trim() != quote);
+                    let lines = source.lines().filter(|line| line.trim() != citation);
                     *source = lines.collect::<Vec<&str>>().join("\n");
                 }
             }
             broken
         };
-        complains(&format!("{rule} is quoted by no code"), &without(true));
-        complains(&format!("{rule} has no test"), &without(false));
+        assert_reports(&format!("{rule} is not cited by any code"), &without(true));
+        assert_reports(&format!("{rule} has no test"), &without(false));
 
-        let mut broken = whole.clone();
-        broken.document = whole.document.replace(&format!("\n### {rule}. "), "\n#### ");
-        complains(&format!("quotes {rule}, which"), &broken);
+        let mut broken = intact.clone();
+        broken.document = intact.document.replace(&format!("\n### {rule}. "), "\n#### ");
+        assert_reports(&format!("cites {rule}, which"), &broken);
     }
-    // A file of tests that is not compiled, and one in which nothing is run, are none.
+    // A test file does not count if it is not compiled or contains no test.
     let path = "libs/replication/tests/invariants/r1_all_members_ack.rs";
     for (rule, parent, module) in [
         (
@@ -201,39 +204,42 @@ fn what_is_missing_is_noticed() {
         ("H7", "controller/catalogue/src/tests/mod.rs", "guests"),
         ("H6", "satellite/src/attach/next_step/tests.rs", "guest"),
     ] {
-        let mut broken = whole.clone();
-        let named = broken.sources[parent].replace(&format!("mod {module};\n"), "");
-        broken.sources.insert(parent.to_owned(), named);
-        complains(&format!("{rule} has no test"), &broken);
+        let mut broken = intact.clone();
+        let undeclared = broken.sources[parent].replace(&format!("mod {module};\n"), "");
+        broken.sources.insert(parent.to_owned(), undeclared);
+        assert_reports(&format!("{rule} has no test"), &broken);
     }
-    let mut broken = whole.clone();
-    let idle = broken.sources[path].replace("#[test]", "");
-    broken.sources.insert(path.to_owned(), idle);
-    complains("R1 has no test", &broken);
+    let mut broken = intact.clone();
+    let without_tests = broken.sources[path].replace("#[test]", "");
+    broken.sources.insert(path.to_owned(), without_tests);
+    assert_reports("R1 has no test", &broken);
 }
 
 #[test]
-fn places_named_by_the_document_exist() {
-    let Written { document, sources } = written();
-    let mut named = 0;
+fn source_locations_in_the_document_exist() {
+    let Corpus { document, sources } = load_corpus();
+    let mut checked = 0;
     for section in sections(&document).values() {
         let mut source: Option<(&str, &str)> = None;
         for name in in_backquotes(section) {
             if Path::new(name).extension().is_some_and(|end| end == "rs") {
-                // Of the core, if no other place is told.
+                // A path is relative to the repository root or to the sources of `stor-replication`.
                 let core = format!("libs/replication/src/{name}");
                 let text = sources.get(name).or_else(|| sources.get(&core));
-                let text = text.unwrap_or_else(|| panic!("there is no {name}"));
+                let text = text.unwrap_or_else(|| panic!("source file {name} not found"));
                 source = Some((name, text));
             } else if let Some((file, text)) = source
                 && [')', ',']
                     .iter()
                     .any(|end| section.contains(&format!("`{name}`{end}")))
             {
-                assert!(text.contains(name), "{file} has no {name}");
-                named += 1;
+                assert!(text.contains(name), "{name} not found in {file}");
+                checked += 1;
             }
         }
     }
-    assert!(named > 20, "{named} places named");
+    assert!(
+        checked > 20,
+        "only {checked} source locations found in the document"
+    );
 }

@@ -1,19 +1,20 @@
 //= docs/replication.md#S4
-//! A snapshot is ready when every member has its copy of one undisturbed attempt and the catalogue agrees.
+//! Snapshot atomicity: a snapshot is ready when every in-sync replica has created it in the same
+//! uninterrupted attempt and the catalogue has accepted it.
 
-use stor_replication::volume_row::{Change, Refusal, SnapshotTrouble, decide};
+use stor_replication::volume_row::{Change, Rejection, SnapshotFailReason, decide};
 use stor_replication::wire::{Kind, Status};
 
 use super::bench::{A, B, C, Rig, block, row, snapshot, view};
 
-fn failed(rig: &Rig, why: SnapshotTrouble) -> bool {
-    matches!(rig.proposed[..], [(_, Change::SnapshotFailed { why: told, .. })] if told == why)
+fn has_failed_with(rig: &Rig, expected: SnapshotFailReason) -> bool {
+    matches!(rig.proposed[..], [(_, Change::SnapshotFailed { reason: reported, .. })] if reported == expected)
 }
 
 #[test]
-fn one_member_is_not_enough() {
+fn snapshot_needs_every_in_sync_replica() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    rig.ask_snapshot(Some(1), false);
+    rig.request_snapshot(Some(1), false);
     rig.run_if(1000, |sent| {
         sent.header.kind != Kind::Snapshot || sent.replica == A
     });
@@ -25,33 +26,37 @@ fn one_member_is_not_enough() {
 }
 
 #[test]
-fn a_lost_connection_makes_it_void_and_lets_writes_go_on() {
+fn lost_connection_aborts_the_snapshot_and_resumes_writes() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    rig.ask_snapshot(Some(1), false);
+    rig.request_snapshot(Some(1), false);
     rig.run_if(100, |sent| sent.header.kind != Kind::Snapshot);
     rig.write(1, block(0));
     assert_eq!(rig.waiting(Kind::Write), []);
-    rig.lose(B);
-    rig.back(B);
+    rig.take_offline(B);
+    rig.bring_online(B);
     rig.run(300);
     assert!(rig.is_done(1));
-    assert!(failed(&rig, SnapshotTrouble::Disturbed), "{:?}", rig.proposed);
+    assert!(
+        has_failed_with(&rig, SnapshotFailReason::Interrupted),
+        "{:?}",
+        rig.proposed
+    );
 }
 
 #[test]
-fn a_refusal_says_at_whom_and_removes_nobody() {
+fn rejected_snapshot_names_the_replica_without_removing_it() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    rig.ask_snapshot(Some(1), false);
-    let asked = rig.sent.iter().find(|sent| sent.replica == B).cloned().unwrap();
-    assert_eq!(asked.header.kind, Kind::MaySnapshot);
-    rig.refuse(&asked, Status::SnapshotUnsupported);
-    let told = Change::SnapshotFailed {
+    rig.request_snapshot(Some(1), false);
+    let precheck = rig.sent.iter().find(|sent| sent.replica == B).cloned().unwrap();
+    assert_eq!(precheck.header.kind, Kind::MaySnapshot);
+    rig.reject(&precheck, Status::SnapshotUnsupported);
+    let expected = Change::SnapshotFailed {
         expect: view(3, 1).epoch,
         snapshot: snapshot(1),
-        why: SnapshotTrouble::NotSupported,
+        reason: SnapshotFailReason::NotSupported,
         replica: Some(B),
     };
-    assert_eq!(rig.proposed, [(rig.proposed[0].0, told)]);
+    assert_eq!(rig.proposed, [(rig.proposed[0].0, expected)]);
     rig.write(1, block(0));
     rig.run(2000);
     assert!(rig.is_done(1));
@@ -59,13 +64,13 @@ fn a_refusal_says_at_whom_and_removes_nobody() {
 }
 
 #[test]
-fn one_that_has_not_heard_of_it_yet_is_asked_again() {
+fn precheck_is_retried_while_the_snapshot_is_unknown() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    rig.ask_snapshot(Some(1), false);
+    rig.request_snapshot(Some(1), false);
     for _ in 0..3 {
-        let asked = rig.sent.iter().find(|sent| sent.replica == B).cloned().unwrap();
-        rig.sent.retain(|sent| *sent != asked);
-        rig.refuse(&asked, Status::SnapshotUnknown);
+        let precheck = rig.sent.iter().find(|sent| sent.replica == B).cloned().unwrap();
+        rig.sent.retain(|sent| *sent != precheck);
+        rig.reject(&precheck, Status::SnapshotUnknown);
         rig.run_if(250, |sent| sent.replica == A);
     }
     assert_eq!(rig.proposed, []);
@@ -74,7 +79,7 @@ fn one_that_has_not_heard_of_it_yet_is_asked_again() {
 }
 
 #[test]
-fn the_catalogue_takes_none_of_another_view_or_without_a_member() {
+fn catalogue_rejects_snapshot_with_wrong_view_or_missing_replica() {
     let row = row(&[A, B], &[C], 1);
     let ready = |expect, members: &[_]| Change::SnapshotReady {
         expect,
@@ -84,20 +89,20 @@ fn the_catalogue_takes_none_of_another_view_or_without_a_member() {
     };
     assert!(matches!(
         decide(&row, &ready(view(3, 0), &[A, B])),
-        Err(Refusal::ViewChanged { .. })
+        Err(Rejection::ViewChanged { .. })
     ));
     assert!(matches!(
         decide(&row, &ready(view(3, 1), &[A])),
-        Err(Refusal::SnapshotIncomplete { replica: B, .. })
+        Err(Rejection::SnapshotIncomplete { replica: B, .. })
     ));
     let next = decide(&row, &ready(view(3, 1), &[A, B])).unwrap();
     assert!(next.revision > row.revision);
 }
 
 #[test]
-fn what_was_answered_to_an_earlier_attempt_does_not_count() {
+fn responses_to_an_earlier_attempt_are_ignored() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
-    rig.ask_snapshot(Some(1), false);
+    rig.request_snapshot(Some(1), false);
     rig.run_if(20, |sent| sent.header.kind != Kind::Snapshot);
     let first: Vec<_> = rig
         .sent
@@ -106,12 +111,12 @@ fn what_was_answered_to_an_earlier_attempt_does_not_count() {
         .cloned()
         .collect();
     assert_eq!(first.len(), 2);
-    rig.ask_snapshot(Some(2), false);
+    rig.request_snapshot(Some(2), false);
     rig.run_if(300, |sent| sent.header.kind != Kind::Snapshot);
     assert_eq!(rig.waiting(Kind::Snapshot).len(), 4);
     rig.write(1, block(0));
     for sent in first {
-        rig.answer(&sent);
+        rig.respond(&sent);
     }
     assert_eq!(rig.proposed, []);
     rig.run(50);

@@ -1,4 +1,4 @@
-//! Replicas that can be reached but hold a volume up: lost packets, slow answers, a full pool.
+//! Replicas that are reachable but stall a volume: lost packets, slow responses, or a full pool.
 
 use stor_replication::engine::{Event, REQUEST_DEADLINE, ReplicaFault, Request};
 use stor_replication::range::ByteRange;
@@ -11,7 +11,8 @@ fn is_write_to(sent: &Sent, replica: stor_replication::ids::ReplicaId) -> bool {
     sent.replica == replica && sent.header.kind == Kind::Write
 }
 
-/// Runs for 10 ms. A message of `kind` to `B` is too large for the path, and nothing behind it arrives either.
+/// Runs for 10 ms with an MTU black hole: a message of `kind` to `B` is too large for the path, and blocks
+/// all later messages on its connection.
 fn run_with_black_hole(rig: &mut Rig, kind: Kind) {
     let large = |sent: &Sent| sent.replica == B && sent.header.kind == kind;
     let blocked = rig.sent.iter().find(|sent| large(sent)).map(|sent| sent.link);
@@ -23,11 +24,14 @@ fn expect_removal_within_the_deadline(rig: &mut Rig, mut step: impl FnMut(&mut R
     while rig.proposed.is_empty() {
         assert!(
             rig.now.since(start).as_secs() <= REQUEST_DEADLINE.as_secs() + 1,
-            "not removed"
+            "the replica was not removed within the request deadline"
         );
         step(rig);
     }
-    assert!(rig.closed.len() >= 2, "it has reconnected");
+    assert!(
+        rig.closed.len() >= 2,
+        "the replica must have reconnected before its removal"
+    );
     let Change::Remove { members, .. } = &rig.proposed[0].1 else {
         panic!("{:?}", rig.proposed)
     };
@@ -35,7 +39,7 @@ fn expect_removal_within_the_deadline(rig: &mut Rig, mut step: impl FnMut(&mut R
 }
 
 #[test]
-fn a_member_that_reconnects_but_takes_no_write_is_removed_within_the_deadline() {
+fn reconnecting_replica_that_stalls_writes_is_removed_within_deadline() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));
     expect_removal_within_the_deadline(&mut rig, |rig| run_with_black_hole(rig, Kind::Write));
@@ -47,7 +51,7 @@ fn a_member_that_reconnects_but_takes_no_write_is_removed_within_the_deadline() 
 }
 
 #[test]
-fn a_member_that_reconnects_but_answers_no_read_is_removed_within_the_deadline() {
+fn reconnecting_replica_that_stalls_reads_is_removed_within_deadline() {
     let mut rig = Rig::new(row(&[A, B], &[], 1), true, Some(B));
     rig.run(200);
     let mut io = 0;
@@ -61,14 +65,14 @@ fn a_member_that_reconnects_but_answers_no_read_is_removed_within_the_deadline()
 }
 
 #[test]
-fn a_member_gets_the_whole_deadline_again_after_an_outage_of_all() {
+fn request_deadline_restarts_after_outage_of_all_replicas() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));
-    rig.lose(A);
-    rig.lose(B);
+    rig.take_offline(A);
+    rig.take_offline(B);
     rig.run(20_000);
-    rig.back(A);
-    rig.back(B);
+    rig.bring_online(A);
+    rig.bring_online(B);
     rig.run_if(2500, |sent| !is_write_to(sent, B));
     assert_eq!(rig.proposed, []);
     rig.run(100);
@@ -76,7 +80,7 @@ fn a_member_gets_the_whole_deadline_again_after_an_outage_of_all() {
 }
 
 #[test]
-fn a_member_is_not_stalled_once_it_has_answered_what_timed_out() {
+fn stall_fault_clears_once_the_timed_out_request_completes() {
     let mut rig = Rig::serving(row(&[A], &[], 1));
     rig.submit(1, Request::Flush);
     rig.run_if(4000, |_| false);
@@ -86,7 +90,7 @@ fn a_member_is_not_stalled_once_it_has_answered_what_timed_out() {
 }
 
 #[test]
-fn a_member_is_slow_while_its_writes_lag_behind_another() {
+fn replica_is_slow_while_its_writes_lag_behind_another() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     for io in 1..5 {
         rig.write(io, block(0));
@@ -103,11 +107,16 @@ fn a_member_is_slow_while_its_writes_lag_behind_another() {
         rig.run_if(200, |sent| sent.header.kind != Kind::Write);
         rig.run(10);
     }
-    assert_eq!(rig.engine.replica_faults(rig.now), [], "equally slow");
+    assert_eq!(
+        rig.engine.replica_faults(rig.now),
+        [],
+        "equally slow replicas must not be reported"
+    );
 }
 
-/// Runs while `A` refuses every write for lack of space. Returns the ranges and data that were written to `B`.
-fn resync_from_a_full_member(rig: &mut Rig, millis: u64) -> Vec<(ByteRange, Option<u64>)> {
+/// Runs while `A` rejects every write for lack of space. Returns the ranges and data that were written to
+/// `B`.
+fn resync_from_full_replica(rig: &mut Rig, millis: u64) -> Vec<(ByteRange, Option<u64>)> {
     let mut received = Vec::new();
     for _ in 0..millis / 10 {
         rig.run_if(10, |sent| !matches!(sent.header.kind, Kind::Write | Kind::Zero));
@@ -118,7 +127,7 @@ fn resync_from_a_full_member(rig: &mut Rig, millis: u64) -> Vec<(ByteRange, Opti
         {
             let sent = rig.sent.remove(at).unwrap();
             if sent.replica == A {
-                rig.refuse(&sent, Status::NoSpace);
+                rig.reject(&sent, Status::NoSpace);
             } else {
                 let data = if let stor_replication::body::Body::Data(data) = sent.body {
                     Some(data)
@@ -126,7 +135,7 @@ fn resync_from_a_full_member(rig: &mut Rig, millis: u64) -> Vec<(ByteRange, Opti
                     None
                 };
                 received.push((sent.header.range(), data));
-                rig.answer(&sent);
+                rig.respond(&sent);
             }
         }
     }
@@ -136,25 +145,25 @@ fn resync_from_a_full_member(rig: &mut Rig, millis: u64) -> Vec<(ByteRange, Opti
 //= docs/replication.md#R12
 //= docs/replication.md#R15
 #[test]
-fn a_new_replica_takes_the_place_of_the_last_member_when_its_pool_is_full() {
+fn new_replica_replaces_last_replica_whose_pool_is_full() {
     let mut rig = Rig::serving(row(&[A], &[], 1));
     rig.write(7, block(3));
-    resync_from_a_full_member(&mut rig, 2000);
+    resync_from_full_replica(&mut rig, 2000);
     assert!(!rig.is_done(7));
     assert_eq!(rig.engine.replica_faults(rig.now), [(A, ReplicaFault::NoSpace)]);
 
-    let place = Change::Place {
+    let add_replica = Change::Place {
         replica: B,
         node: "n2".into(),
     };
-    rig.row = stor_replication::volume_row::decide(&rig.row, &place).unwrap();
+    rig.row = stor_replication::volume_row::decide(&rig.row, &add_replica).unwrap();
     rig.add(B, rig.row.clone());
-    let received = resync_from_a_full_member(&mut rig, 4000);
+    let received = resync_from_full_replica(&mut rig, 4000);
     let last = received.iter().rfind(|(range, _)| range.overlaps(block(3)));
     assert_eq!(
         last,
         Some(&(block(3), Some(7))),
-        "a copy without the write came last"
+        "a resync copy must not overwrite the deferred write"
     );
 
     assert!(
@@ -165,7 +174,7 @@ fn a_new_replica_takes_the_place_of_the_last_member_when_its_pool_is_full() {
     rig.decide();
     for _ in 0..20 {
         if rig.proposed.is_empty() {
-            resync_from_a_full_member(&mut rig, 100);
+            resync_from_full_replica(&mut rig, 100);
         }
     }
     assert!(

@@ -1,4 +1,4 @@
-//! Step by step: a state, an event, and exactly the commands that follow.
+//! Single-step tests: each checks the exact commands that an event produces in a given state.
 
 use stor_replication::body::Body;
 use stor_replication::engine::{Command, Event, IoError, LinkId, Request, Start, State};
@@ -38,14 +38,14 @@ fn new_engine() -> Engine {
         at(1000),
         Start {
             row: row(&[A, B], &[], 1),
-            guest_alive: true,
+            inherited_client: true,
             local: None,
         },
     )
 }
 
 #[test]
-fn an_engine_begins_by_connecting_to_all() {
+fn engine_starts_by_connecting_to_all_replicas() {
     let mut engine = new_engine();
     assert_eq!(
         engine_step(&mut engine, 1000, Event::Tick),
@@ -72,11 +72,11 @@ fn connected(link: u64) -> Event<u64> {
 }
 
 #[test]
-fn a_connection_is_opened_then_told_the_view() {
+fn engine_sends_open_and_then_the_view() {
     let mut engine = new_engine();
     engine_step(&mut engine, 1000, Event::Tick);
     let open = Header {
-        flags: flags::MEMBER,
+        flags: flags::IN_SYNC,
         ..header(Kind::Open, A, 1)
     };
     assert_eq!(
@@ -89,7 +89,7 @@ fn a_connection_is_opened_then_told_the_view() {
         }]
     );
     let info = Rig::new(row(&[A, B], &[], 1), true, None).info[&A].clone();
-    let answer = Event::Answer {
+    let response = Event::Response {
         replica: A,
         link: LinkId(1),
         header: open.reply(Status::Ok),
@@ -100,11 +100,11 @@ fn a_connection_is_opened_then_told_the_view() {
         absent: Vec::new(),
     };
     let store = Header {
-        flags: flags::MEMBER,
+        flags: flags::IN_SYNC,
         ..header(Kind::StoreView, A, 2)
     };
     assert_eq!(
-        engine_step(&mut engine, 1002, answer),
+        engine_step(&mut engine, 1002, response),
         [Command::Send {
             replica: A,
             link: LinkId(1),
@@ -115,11 +115,11 @@ fn a_connection_is_opened_then_told_the_view() {
 }
 
 #[test]
-fn an_attempt_that_came_too_late_is_nobodys() {
+fn events_of_an_unknown_link_are_ignored() {
     let mut engine = new_engine();
     engine_step(&mut engine, 1000, Event::Tick);
     assert_eq!(engine_step(&mut engine, 1001, connected(77)), []);
-    let late = Event::Answer {
+    let late = Event::Response {
         replica: A,
         link: LinkId(77),
         header: header(Kind::Ping, A, 1).reply(Status::Ok),
@@ -129,7 +129,7 @@ fn an_attempt_that_came_too_late_is_nobodys() {
 }
 
 #[test]
-fn a_write_goes_to_all_under_the_view() {
+fn write_is_sent_to_all_replicas_with_the_view() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.sent.clear();
     let mut out = Vec::new();
@@ -160,7 +160,7 @@ fn a_write_goes_to_all_under_the_view() {
 }
 
 #[test]
-fn a_fenced_engine_ends_everything() {
+fn fenced_engine_disconnects_and_fails_all_requests() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));
     let sent = rig
@@ -172,13 +172,13 @@ fn a_fenced_engine_ends_everything() {
     let mut fenced = sent.header.reply(Status::Fenced);
     fenced.view.epoch = Epoch(4);
     let mut out = Vec::new();
-    let answer = Event::Answer {
+    let response = Event::Response {
         replica: sent.replica,
         link: sent.link,
         header: fenced,
         body: Body::None,
     };
-    rig.engine.step(rig.now, answer, &mut out);
+    rig.engine.step(rig.now, response, &mut out);
     assert_eq!(
         out,
         [
@@ -216,17 +216,21 @@ fn a_fenced_engine_ends_everything() {
 }
 
 #[test]
-fn a_stop_flushes_declares_all_clean_and_gives_the_leases_back() {
+fn shutdown_flushes_clears_dirty_regions_and_releases_leases() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.write(1, block(0));
-    rig.answer_if(|_| true);
+    rig.respond_if(|_| true);
     rig.step(Event::Stop);
     assert_eq!(rig.waiting(Kind::Flush), [A, B]);
     assert_eq!(rig.engine.state(rig.now), State::Stopping);
-    rig.answer_if(|sent| sent.header.kind == Kind::Flush);
-    assert_eq!(rig.waiting(Kind::StoreView), [A, B], "the final milestones");
+    rig.respond_if(|sent| sent.header.kind == Kind::Flush);
+    assert_eq!(
+        rig.waiting(Kind::StoreView),
+        [A, B],
+        "the final milestones must be sent"
+    );
     assert_eq!(rig.engine.state(rig.now), State::Stopping);
-    rig.answer_if(|sent| sent.header.kind == Kind::StoreView);
+    rig.respond_if(|sent| sent.header.kind == Kind::StoreView);
     let last: Vec<_> = rig
         .sent
         .iter()
@@ -245,10 +249,10 @@ fn a_stop_flushes_declares_all_clean_and_gives_the_leases_back() {
 }
 
 #[test]
-fn a_stop_waits_for_clients_then_for_nobody() {
+fn shutdown_waits_for_requests_until_its_timeout() {
     let mut rig = Rig::serving(row(&[A, B], &[], 2));
     rig.write(1, block(0));
-    rig.lose(B);
+    rig.take_offline(B);
     rig.step(Event::Stop);
     rig.run(19_000);
     assert_eq!(rig.engine.state(rig.now), State::Stopping);
@@ -258,7 +262,7 @@ fn a_stop_waits_for_clients_then_for_nobody() {
 }
 
 #[test]
-fn a_stop_before_the_start_leaves_things_as_they_were() {
+fn shutdown_during_startup_keeps_the_previous_clean_flag() {
     for clean in [true, false] {
         let mut row = row(&[A, B], &[], 1);
         row.clean_before = clean;
@@ -270,7 +274,7 @@ fn a_stop_before_the_start_leaves_things_as_they_were() {
 }
 
 #[test]
-fn the_last_member_without_room_is_asked_until_there_is() {
+fn write_to_full_last_replica_is_retried_until_it_succeeds() {
     let mut rig = Rig::serving(row(&[A], &[], 1));
     rig.write(1, block(0));
     for _ in 0..5 {
@@ -281,14 +285,14 @@ fn the_last_member_without_room_is_asked_until_there_is() {
             .unwrap()
             .clone();
         rig.sent.clear();
-        rig.answer_with(&full, Status::NoSpace, Body::None);
-        let State::Suspended(why) = rig.engine.state(rig.now) else {
-            panic!("not suspended")
+        rig.respond_with(&full, Status::NoSpace, Body::None);
+        let State::Suspended(reason) = rig.engine.state(rig.now) else {
+            panic!("the engine must be suspended")
         };
-        assert!(why.contains("no-space"), "{why}");
+        assert!(reason.contains("no-space"), "{reason}");
         rig.run_if(1500, |sent| sent.header.kind != Kind::Write);
         assert!(!rig.is_done(1));
-        assert_eq!(rig.waiting(Kind::Write), [A], "it has to be asked again");
+        assert_eq!(rig.waiting(Kind::Write), [A], "the write must be retried");
     }
     rig.run(100);
     assert_eq!(rig.done[&1], Ok(None));
@@ -296,7 +300,7 @@ fn the_last_member_without_room_is_asked_until_there_is() {
 }
 
 #[test]
-fn a_block_one_member_can_not_read_comes_from_another_and_is_written_again() {
+fn unreadable_block_is_read_from_another_replica_and_rewritten() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.submit(1, Request::Read(block(7)));
     let bad = rig
@@ -307,92 +311,92 @@ fn a_block_one_member_can_not_read_comes_from_another_and_is_written_again() {
         .clone();
     let other = if bad.replica == A { B } else { A };
     rig.sent.clear();
-    rig.answer_with(&bad, Status::MediaError, Body::None);
+    rig.respond_with(&bad, Status::MediaError, Body::None);
     assert_eq!(rig.waiting(Kind::Read), [other]);
     rig.run_if(20, |sent| sent.header.kind != Kind::Write);
     assert_eq!(rig.done[&1], Ok(Some(100 + u64::from(other.0))));
-    let mended = rig
+    let repair = rig
         .sent
         .iter()
         .find(|sent| sent.header.kind == Kind::Write)
         .unwrap();
-    assert_eq!((mended.replica, mended.header.range()), (bad.replica, block(7)));
+    assert_eq!((repair.replica, repair.header.range()), (bad.replica, block(7)));
 }
 
 #[test]
-fn a_block_nobody_can_read_is_an_error_once() {
+fn block_unreadable_on_all_replicas_fails_only_that_read() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.submit(1, Request::Read(block(7)));
     while let Some(index) = rig.sent.iter().position(|sent| sent.header.kind == Kind::Read) {
         let read = rig.sent.remove(index).unwrap();
-        rig.answer_with(&read, Status::MediaError, Body::None);
+        rig.respond_with(&read, Status::MediaError, Body::None);
     }
     assert_eq!(rig.done[&1], Err(IoError::Media));
     rig.write(2, block(7));
     rig.run(50);
-    assert_eq!(rig.done[&2], Ok(None), "a lock was left behind");
+    assert_eq!(rig.done[&2], Ok(None), "the failed read must release its lock");
 }
 
 #[test]
-fn a_large_dirty_map_is_read_page_by_page() {
+fn large_dirty_map_is_read_page_by_page() {
     let mut big = row(&[A], &[], 1);
     big.size = 16 << 40;
     let mut rig = Rig::new(big, true, None);
     rig.info.get_mut(&A).unwrap().size = 16 << 40;
     rig.dirty.insert(A, 1);
     rig.step(Event::Tick);
-    rig.answer_if(|sent| sent.header.kind != Kind::GetMap);
+    rig.respond_if(|sent| sent.header.kind != Kind::GetMap);
     let words = u64::from(MAX_CONTROL) / 8;
     for from in [0, words] {
-        let ask = rig.sent.pop_back().unwrap();
+        let request = rig.sent.pop_back().unwrap();
         assert_eq!(
-            (ask.header.kind, ask.header.offset, ask.header.length),
+            (request.header.kind, request.header.offset, request.header.length),
             (Kind::GetMap, from, DIRTY_MAP)
         );
         assert_eq!(rig.engine.state(rig.now), State::Starting);
-        rig.answer_with(&ask, Status::Ok, Body::Bytes(vec![0; MAX_CONTROL as usize]));
+        rig.respond_with(&request, Status::Ok, Body::Bytes(vec![0; MAX_CONTROL as usize]));
     }
     assert_eq!(rig.engine.state(rig.now), State::Serving);
 }
 
 #[test]
-fn a_promise_is_one_page_then_one_answer_then_the_page_again() {
+fn promise_stores_superblock_responds_and_stores_second_copy() {
     let mut bench = Bench::new();
     bench.now = at(5000);
     let mut open = bench.header(Kind::Open, view(1, 0));
-    open.flags = flags::MEMBER;
-    let out = bench.ask(1, open, Body::None);
+    open.flags = flags::IN_SYNC;
+    let out = bench.request(1, open, Body::None);
     assert_eq!(pages(&out), [PageId::Superblock]);
     assert_eq!(out.len(), 1);
     let out = bench.stored();
-    // And, after the answer, the same page in its other place.
+    // The second copy of the superblock is stored after the response.
     let [
         replica::Command::Reply { conn, header, .. },
         replica::Command::StorePages(_),
     ] = &out[..]
     else {
-        panic!("{} commands", out.len())
+        panic!("expected 2 commands, got {}", out.len())
     };
-    // It shows the milestone of a new replica.
+    // The response reports the milestone of a new replica.
     open.offset = 1;
     assert_eq!((*conn, *header), (ConnId(1), open.reply(Status::Ok)));
     assert_eq!(pages(&out), [PageId::Superblock]);
 }
 
 #[test]
-fn a_newer_engine_ends_the_older_ones_connection() {
+fn newer_engine_closes_the_connection_of_the_older_one() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     let open = Header {
-        flags: flags::MEMBER,
+        flags: flags::IN_SYNC,
         ..bench.header(Kind::Open, view(2, 0))
     };
-    let out = bench.ask(2, open, Body::None);
+    let out = bench.request(2, open, Body::None);
     assert_eq!(out[0], replica::Command::Drop { conn: ConnId(1) });
 }
 
 #[test]
-fn a_read_is_one_disk_operation_and_one_answer() {
+fn read_causes_one_disk_operation_and_one_response() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     let read = Header {
@@ -400,22 +404,22 @@ fn a_read_is_one_disk_operation_and_one_answer() {
         length: 4096,
         ..bench.header(Kind::Read, view(1, 0))
     };
-    let out = bench.ask(1, read, Body::None);
+    let out = bench.request(1, read, Body::None);
     let [(op, DiskAction::Read { range })] = disk(&out)[..] else {
         panic!("{out:?}")
     };
     assert_eq!(range, block(2));
     let body = Body::Data(9);
-    let answer = replica::Command::Reply {
+    let response = replica::Command::Reply {
         conn: ConnId(1),
         header: read.reply(Status::Ok),
         body,
     };
-    assert_eq!(bench.disk_done(op, Ok(Some(9))), [answer]);
+    assert_eq!(bench.disk_done(op, Ok(Some(9))), [response]);
 }
 
 #[test]
-fn a_request_outside_the_replica_is_invalid() {
+fn out_of_range_or_unaligned_request_is_invalid() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     for (offset, length) in [
@@ -431,42 +435,46 @@ fn a_request_outside_the_replica_is_invalid() {
             length,
             ..bench.header(Kind::Read, view(1, 0))
         };
-        let out = bench.ask(1, read, Body::None);
+        let out = bench.request(1, read, Body::None);
         assert_eq!(status(&out, read.op), Some(Status::Invalid), "{offset}+{length}");
         assert_eq!(disk(&out), []);
     }
 }
 
 #[test]
-fn dirty_bits_are_committed_in_groups() {
+fn dirty_bits_are_stored_in_batches() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     let (_, out) = bench.write(1, view(1, 0), ByteRange::new(0, 4096), 1);
     assert_eq!(pages(&out), [PageId::Dirty(0)]);
     for region in 1..4 {
         let (_, out) = bench.write(1, view(1, 0), ByteRange::new(region << 20, 4096), 1);
-        assert_eq!(out, [], "a second batch while one is under way");
+        assert_eq!(out, [], "a second batch must not start while one is in flight");
     }
     let batch = bench.pending.pop_front().unwrap();
     assert_eq!(batch.len(), 1);
     let out = bench.step(replica::Event::PagesStored { result: Ok(()) });
-    assert_eq!(disk(&out).len(), 1, "the first write");
-    assert_eq!(pages(&out), [PageId::Dirty(0)], "one batch for the other three");
+    assert_eq!(disk(&out).len(), 1, "only the first write may proceed");
+    assert_eq!(
+        pages(&out),
+        [PageId::Dirty(0)],
+        "the other three dirty bits must share one batch"
+    );
     let out = bench.stored();
     assert_eq!(disk(&out).len(), 3);
 }
 
 #[test]
-fn what_a_lost_connection_had_not_brought_to_the_disk_is_dropped() {
+fn parked_write_is_dropped_when_its_connection_closes() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     bench.write(1, view(1, 0), block(0), 7);
-    bench.step(replica::Event::Gone { conn: ConnId(1) });
+    bench.step(replica::Event::Disconnected { conn: ConnId(1) });
     let out = bench.stored();
     assert_eq!(disk(&out), []);
     assert_eq!(
         bench.replica.dirty_regions(),
         1,
-        "the bit stays: to copy too much is safe"
+        "the dirty bit must stay set, because an extra copy is harmless"
     );
 }

@@ -1,94 +1,97 @@
-//! What blocks of 4 KiB read as, and what else a loss of power may leave of those that were not flushed.
+//! Model of a volatile write cache: the content of each 4 KiB block, and the versions that a power loss may
+//! leave of unflushed blocks.
 
 use std::collections::BTreeMap;
 
-/// See the module.
+/// The blocks of a disk or a snapshot replica, each represented by one number.
 #[derive(Clone, Debug)]
 pub(crate) struct Blocks {
-    /// What each reads as.
-    now: Vec<u64>,
-    /// Of those that may be several things: each of them and when it was written, the durable one first, the one that is
-    /// read last.
-    open: BTreeMap<usize, Vec<(u64, u64)>>,
+    /// The content that a read of each block returns.
+    current: Vec<u64>,
+    /// The possible versions of each unflushed block, as content and write time. The durable version is
+    /// first, and the current one is last.
+    unflushed: BTreeMap<usize, Vec<(u64, u64)>>,
 }
 
 impl Blocks {
     pub(crate) fn new(count: usize, fill: u64) -> Self {
         Self {
-            now: vec![fill; count],
-            open: BTreeMap::new(),
+            current: vec![fill; count],
+            unflushed: BTreeMap::new(),
         }
     }
 
-    /// The same to read, and durable.
-    pub(crate) fn settled(&self) -> Self {
+    /// Returns a copy with the same content in which all blocks are durable.
+    pub(crate) fn durable_copy(&self) -> Self {
         Self {
-            now: self.now.clone(),
-            open: BTreeMap::new(),
+            current: self.current.clone(),
+            unflushed: BTreeMap::new(),
         }
     }
 
-    /// What they read as.
+    /// Returns the current content of all blocks.
     pub(crate) fn all(&self) -> &[u64] {
-        &self.now
+        &self.current
     }
 
-    /// What a loss of power may leave of one.
+    /// Iterates over the contents that `block` may have after a power loss.
     pub(crate) fn versions(&self, block: usize) -> impl Iterator<Item = u64> {
-        let open = self.open.get(&block);
-        let only = open.is_none().then(|| self.now[block]);
-        open.into_iter()
+        let unflushed = self.unflushed.get(&block);
+        let only = unflushed.is_none().then(|| self.current[block]);
+        unflushed
+            .into_iter()
             .flatten()
             .map(|(content, _)| *content)
             .chain(only)
     }
 
-    /// Those of which it may leave several things.
-    pub(crate) fn open(&self) -> impl Iterator<Item = usize> {
-        self.open.keys().copied()
+    /// Iterates over the blocks that have more than one possible version.
+    pub(crate) fn unflushed(&self) -> impl Iterator<Item = usize> {
+        self.unflushed.keys().copied()
     }
 
-    /// One is written, and not durable yet; answers how many things it may be.
+    /// Writes a block without making it durable. Returns the number of its possible versions.
     pub(crate) fn put(&mut self, block: usize, content: u64, at: u64) -> usize {
-        let before = std::mem::replace(&mut self.now[block], content);
-        let versions = self.open.entry(block).or_insert_with(|| vec![(before, 0)]);
+        let before = std::mem::replace(&mut self.current[block], content);
+        let versions = self.unflushed.entry(block).or_insert_with(|| vec![(before, 0)]);
         versions.push((content, at));
         versions.len()
     }
 
-    /// One is this and nothing else.
+    /// Writes a block durably and discards its other versions.
     pub(crate) fn set(&mut self, block: usize, content: u64) {
-        self.now[block] = content;
-        self.open.remove(&block);
+        self.current[block] = content;
+        self.unflushed.remove(&block);
     }
 
-    /// One of the things a block may be is none any more.
+    /// Removes one possible version of a block.
     pub(crate) fn drop_version(&mut self, block: usize, version: usize) {
-        if let Some(versions) = self.open.get_mut(&block) {
+        if let Some(versions) = self.unflushed.get_mut(&block) {
             versions.remove(version);
         }
     }
 
-    /// What was written by then is durable.
+    /// Makes all writes up to time `covers` durable.
     pub(crate) fn flush(&mut self, covers: u64) {
-        self.open.retain(|_, versions| {
+        self.unflushed.retain(|_, versions| {
             let keep = versions.iter().rposition(|(_, at)| *at <= covers);
             versions.drain(..keep.unwrap_or(0));
             versions.len() > 1
         });
     }
 
-    /// Everything is.
+    /// Makes all writes durable.
     pub(crate) fn flush_all(&mut self) {
-        self.open.clear();
+        self.unflushed.clear();
     }
 
-    /// The power goes: `pick` chooses among so many for each block that may be several things. Whether there was any.
-    pub(crate) fn lose(&mut self, mut pick: impl FnMut(usize) -> usize) -> bool {
-        let open = std::mem::take(&mut self.open);
-        for (block, versions) in &open {
-            self.now[*block] = versions[pick(versions.len())].0;
+    /// Simulates a power loss. For each unflushed block, `pick` gets the number of versions and returns the
+    /// index of the one that survives. Returns whether any block was unflushed.
+    pub(crate) fn lose_cache(&mut self, mut pick: impl FnMut(usize) -> usize) -> bool {
+        let unflushed = std::mem::take(&mut self.unflushed);
+        for (block, versions) in &unflushed {
+            self.current[*block] = versions[pick(versions.len())].0;
         }
-        !open.is_empty()
+        !unflushed.is_empty()
     }
 }

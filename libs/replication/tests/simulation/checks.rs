@@ -1,20 +1,21 @@
-//! What must hold at any moment, and what must have come true after the healing.
+//! Invariant checks of the simulation: those that hold at all times, and those that must hold after the
+//! faults have ended.
 
 use stor_replication::engine::{Request, State};
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::{EjectReason, MemberState};
+use stor_replication::volume_row::{EjectReason, SyncState};
 
 use super::disk::{BLOCK, Data, Disk};
 use super::world::{SECOND, SIZE, World};
 
 impl World {
-    fn member_nodes(&self) -> Vec<usize> {
+    fn in_sync_nodes(&self) -> Vec<usize> {
         self.row.in_sync().filter_map(|id| self.node_of(id)).collect()
     }
 
-    /// A member's disk is an older copy of it, put in its place while it was being taken in: whoever opens it sees that
-    /// (R11), and nobody has yet.
-    fn is_old(&self, node: usize) -> bool {
+    /// Returns whether the node's disk was replaced by an older copy while its replica was joining. The next
+    /// engine that opens it will detect this (R11), but none has yet.
+    fn predates_join(&self, node: usize) -> bool {
         let Some((id, disk)) = &self.nodes[node].store else {
             return false;
         };
@@ -25,14 +26,15 @@ impl World {
             .is_some_and(|(joined, stored)| stored.next() < joined)
     }
 
-    /// In-sync members are equal on regions that are clean on all of them; with `everywhere`, on all.
-    pub(crate) fn check_equal(&mut self, everywhere: bool) {
-        let mut members = self.member_nodes();
-        members.retain(|node| (everywhere || !self.is_old(*node)) && !self.is_rolled_back(*node));
+    /// Checks that the in-sync replicas are identical in all regions that are clean on all of them. With
+    /// `everywhere`, checks dirty regions too.
+    pub(crate) fn check_consistent(&mut self, everywhere: bool) {
+        let mut members = self.in_sync_nodes();
+        members.retain(|node| (everywhere || !self.predates_join(*node)) && !self.is_rolled_back(*node));
         let [first, rest @ ..] = members.as_slice() else {
             return;
         };
-        let mut wrong = None;
+        let mut violation = None;
         let per_region = (1 << 20) / BLOCK;
         for region in 0..SIZE >> 20 {
             let dirty = |node: &usize| {
@@ -56,37 +58,45 @@ impl World {
                 continue;
             }
             for block in region * per_region..(region + 1) * per_region {
-                if self.has_rotted(block) {
+                if self.is_corrupted(block) {
                     continue;
                 }
                 let block = usize::try_from(block).unwrap();
                 let read = |node: &usize| self.nodes[*node].store.as_ref().unwrap().1.block(block);
                 if let Some(other) = rest.iter().find(|node| read(node) != read(first)) {
-                    wrong = Some(format!(
-                        "block {block} is {} on n{first} and {} on n{other}, both in sync, the region clean on all",
+                    violation = Some(format!(
+                        "block {block} is {} on n{first} and {} on n{other}, but both are in sync and the \
+                         region is clean",
                         read(first),
                         read(other)
                     ));
                 }
             }
         }
-        if let Some(wrong) = wrong {
-            self.violate(wrong);
+        if let Some(violation) = violation {
+            self.violate(violation);
         }
     }
 
-    /// What a read returned, or a snapshot holds. A block that one member could not read and another had lost may be older
-    /// than what was acknowledged, but not than what was flushed.
-    pub(crate) fn judge_read(&mut self, begun: u64, at: u64, block: u64, content: u64) -> Result<(), String> {
-        let told = self.oracle.read(begun, at, block, content);
-        if told.is_err() && self.last_wiped > 0 && self.ever_bad.contains_key(&block) {
-            return self.oracle.may_be_left(block, content);
+    /// Checks the content of a block that a read returned or a snapshot holds. If one replica could not read
+    /// the block and another lost it, the content may be older than the last acknowledged write, but not
+    /// older than the last flushed one.
+    pub(crate) fn check_read(
+        &mut self,
+        started: u64,
+        at: u64,
+        block: u64,
+        content: u64,
+    ) -> Result<(), String> {
+        let result = self.oracle.read(started, at, block, content);
+        if result.is_err() && self.last_loss_seq > 0 && self.ever_bad.contains_key(&block) {
+            return self.oracle.check_crash_survivor(block, content);
         }
-        told
+        result
     }
 
-    /// Blocks that could not be read somewhere are written, and can be read everywhere.
-    pub(crate) fn note_cured(&mut self, at: u64, request: &Request<Data>) {
+    /// Records that a completed write has made previously unreadable blocks readable on all replicas.
+    pub(crate) fn record_rewritten_bad_blocks(&mut self, at: u64, request: &Request<Data>) {
         let (Request::Write { range, .. } | Request::Zero { range, .. }) = request else {
             return;
         };
@@ -96,116 +106,125 @@ impl World {
         {
             let mut disks = self.nodes.iter().filter_map(|node| node.store.as_ref());
             if !disks.any(|(_, disk)| disk.bad.contains(&block)) {
-                self.cured.entry(block).or_insert(at);
+                self.rewritten.entry(block).or_insert(at);
             }
         }
     }
 
-    /// The nodes of the members that are left without these.
-    fn staying(&self, gone: &[(ReplicaId, EjectReason)]) -> Vec<usize> {
-        let stay = self
+    /// Returns the nodes of the in-sync replicas that remain after a removal.
+    fn remaining_nodes(&self, removed: &[(ReplicaId, EjectReason)]) -> Vec<usize> {
+        let remaining = self
             .row
             .in_sync()
-            .filter(|id| gone.iter().all(|(gone, _)| gone != id));
-        stay.filter_map(|id| self.node_of(id)).collect()
+            .filter(|id| removed.iter().all(|(removed, _)| removed != id));
+        remaining.filter_map(|id| self.node_of(id)).collect()
     }
 
-    /// Who asks for a removal has heard of a disk that goes on: those that stay are not all dead for long.
-    pub(crate) fn check_vouched(&mut self, gone: &[(ReplicaId, EjectReason)]) {
-        let stay = self.staying(gone);
-        let dead = |node: &usize| {
+    /// Checks that an engine proposes a removal only after confirming a working disk (R2): the disks of the
+    /// remaining replicas must not all have failed more than three seconds ago.
+    pub(crate) fn check_remaining_disks(&mut self, removed: &[(ReplicaId, EjectReason)]) {
+        let remaining = self.remaining_nodes(removed);
+        let failed = |node: &usize| {
             let disk = self.nodes[*node].store.as_ref().map(|(_, disk)| disk);
-            disk.and_then(|disk| disk.broken)
+            disk.and_then(|disk| disk.failed_since)
                 .is_some_and(|since| self.now - since > 3 * SECOND)
         };
-        if !gone.is_empty() && !stay.is_empty() && stay.iter().all(dead) {
+        if !removed.is_empty() && !remaining.is_empty() && remaining.iter().all(failed) {
             self.violate(format!(
-                "{gone:?} are to go, and the disks of all others are dead"
+                "removal of {removed:?} was proposed, but the disks of all remaining replicas have failed"
             ));
         }
     }
 
-    /// Who is removed, and never lost anything, does not take along what was acknowledged and nobody who stays has. Unless it was away for as long as it is
-    /// waited for, its disk is dead, or the others lost theirs while it was being decided.
-    pub(crate) fn check_last_copy(&mut self, gone: &[(ReplicaId, EjectReason)]) {
+    /// Checks that a removed replica without lost writes is not the last one with an acknowledged write. This
+    /// is allowed if it was offline for the whole grace period, its disk has failed, or a remaining replica
+    /// lost its cache while the removal was pending.
+    pub(crate) fn check_removal_keeps_data(&mut self, removed: &[(ReplicaId, EjectReason)]) {
         let now = self.tick();
-        let stay = self.staying(gone);
-        let just_now = |node: &usize| self.now < self.nodes[*node].wiped_at + 5 * SECOND;
-        if stay.is_empty() || stay.iter().any(just_now) || self.scrubs.rotting {
+        let remaining = self.remaining_nodes(removed);
+        let lost_cache_recently = |node: &usize| self.now < self.nodes[*node].loss_time + 5 * SECOND;
+        if remaining.is_empty() || remaining.iter().any(lost_cache_recently) || self.scrubs.corruption_active
+        {
             return;
         }
-        let has = |node: usize, block: u64| {
+        let has_current = |node: usize, block: u64| {
             let (_, disk) = self.nodes[node].store.as_ref().unwrap();
             let content = disk.block(usize::try_from(block).unwrap());
             self.oracle.may_be_read(now, block, content)
         };
-        let mut wrong = None;
-        for (replica, reason) in gone {
+        let mut violation = None;
+        for (replica, reason) in removed {
             let Some(node) = self.node_of(*replica) else {
                 continue;
             };
-            let late = self.now > self.nodes[node].heard + 25 * SECOND;
-            let dead = matches!(reason, EjectReason::DiskFailed | EjectReason::CacheLost);
-            if late || dead || self.is_failed(node) || self.nodes[node].wiped > 0 {
+            let grace_expired = self.now > self.nodes[node].last_response + 25 * SECOND;
+            let failed = matches!(reason, EjectReason::DiskFailed | EjectReason::CacheLost);
+            if grace_expired || failed || self.is_failed(node) || self.nodes[node].loss_seq > 0 {
                 continue;
             }
             let touched = self.oracle.touched().into_iter();
             let mut readable = touched.filter(|block| !self.ever_bad.contains_key(block));
-            let last =
-                readable.find(|block| has(node, *block) && !stay.iter().any(|other| has(*other, *block)));
+            let last = readable.find(|block| {
+                has_current(node, *block) && !remaining.iter().any(|other| has_current(*other, *block))
+            });
             if let Some(block) = last {
-                wrong = Some(format!(
-                    "block {block}: {replica} is removed, and was the last that had it ({reason})"
+                violation = Some(format!(
+                    "block {block}: replica {replica} was removed although only it had the current data \
+                     ({reason})"
                 ));
             }
         }
-        if let Some(wrong) = wrong {
-            self.violate(wrong);
+        if let Some(violation) = violation {
+            self.violate(violation);
         }
     }
 
-    /// A flush was answered: whatever a loss of power leaves on a member whose disk works is not older than what was flushed.
-    /// Of `blocks`: those in which something became durable by it, or all.
+    /// Checks after a completed flush that a power loss cannot leave data older than the flushed data on any
+    /// in-sync replica with a working disk. `blocks` are those that the flush may have made durable, or all
+    /// blocks.
     pub(crate) fn check_flushed(&mut self, blocks: &[u64]) {
         let members: Vec<usize> = self
-            .member_nodes()
+            .in_sync_nodes()
             .into_iter()
             .filter(|node| !self.is_failed(*node))
             .collect();
-        let left = |node: usize, block: u64| {
+        let check_versions = |node: usize, block: u64| {
             let (_, disk) = self.nodes[node].store.as_ref().unwrap();
             let mut versions = disk.blocks.versions(usize::try_from(block).unwrap());
-            versions.find_map(|content| self.oracle.may_be_left(block, content).err())
+            versions.find_map(|content| self.oracle.check_crash_survivor(block, content).err())
         };
-        let mut places = blocks
+        let mut pairs = blocks
             .iter()
             .flat_map(|block| members.iter().map(move |node| (*node, *block)));
-        if let Some((node, wrong)) = places.find_map(|(node, block)| Some((node, left(node, block)?))) {
-            self.violate(format!("n{node}: {wrong}"));
+        if let Some((node, violation)) =
+            pairs.find_map(|(node, block)| Some((node, check_versions(node, block)?)))
+        {
+            self.violate(format!("n{node}: {violation}"));
         }
     }
 
-    /// Where the dirty bit that a replica has stored is off, a loss of power leaves one thing only.
+    /// Checks that a replica has no unflushed block in a region whose stored dirty bit is clear.
     pub(crate) fn check_clean_regions(&mut self, node: usize) {
         let disk = self.nodes[node].store.as_ref().map(|(_, disk)| disk);
         if let Some(block) = disk.and_then(Disk::unflushed_and_clean) {
             self.violate(format!(
-                "n{node}: block {block} was not flushed, and its region is not dirty"
+                "n{node}: block {block} is unflushed, but its region is not dirty"
             ));
         }
     }
 
-    /// Nobody is left who could serve: all in-sync replicas' disks failed for good, or are with the machine that stays away.
+    /// Returns whether no replica can serve the volume: every in-sync replica has a failed disk or is on the
+    /// permanently offline machine.
     pub(crate) fn is_lost(&self) -> bool {
-        let gone = |node: &usize| self.forsaken == Some(*node) || self.is_failed(*node);
-        self.member_nodes().iter().all(gone)
+        let unavailable = |node: &usize| self.lost_machine == Some(*node) || self.is_failed(*node);
+        self.in_sync_nodes().iter().all(unavailable)
     }
 
-    /// Everything is as it was before the faults: `None`, or what is not.
-    pub(crate) fn unsettled(&self) -> Option<String> {
-        let away = |id: ReplicaId| self.forsaken.is_some() && self.forsaken == self.node_of(id);
-        for (id, member) in self.row.replicas.iter().filter(|(id, _)| !away(**id)) {
-            if member.state != MemberState::InSync {
+    /// Returns the reason why the volume has not recovered from the faults yet, or `None` if it has.
+    pub(crate) fn recovery_blocker(&self) -> Option<String> {
+        let is_offline = |id: ReplicaId| self.lost_machine.is_some() && self.lost_machine == self.node_of(id);
+        for (id, member) in self.row.replicas.iter().filter(|(id, _)| !is_offline(**id)) {
+            if member.state != SyncState::InSync {
                 return Some(format!("replica {id} is {:?}", member.state));
             }
         }
@@ -214,17 +233,17 @@ impl World {
             .values()
             .find(|process| process.epoch == self.row.view.epoch)
         else {
-            return Some("there is no engine".into());
+            return Some("no engine is running for the current epoch".into());
         };
         let state = process.engine.state(self.nodes[process.node].clock(self.now));
         if state != State::Serving {
             return Some(format!("the engine is {state:?}"));
         }
-        if self.guests.values().any(|guest| !guest.ops.is_empty()) {
-            return Some("requests are not answered".into());
+        if self.clients.values().any(|client| !client.ops.is_empty()) {
+            return Some("client requests are still pending".into());
         }
-        if process.engine.unequal_bytes() > 0 {
-            return Some("members are not equal yet".into());
+        if process.engine.divergent_bytes() > 0 {
+            return Some("divergent blocks are not repaired yet".into());
         }
         None
     }
@@ -245,9 +264,9 @@ impl World {
         text
     }
 
-    /// After a clean stop: no dirty region, all replicas equal.
+    /// Checks after a clean shutdown that no region is dirty and all replicas are identical.
     pub(crate) fn check_clean(&mut self) {
-        self.check_equal(true);
+        self.check_consistent(true);
         let dirty: Vec<ReplicaId> = self
             .nodes
             .iter()
@@ -257,12 +276,12 @@ impl World {
                     .is_some_and(|s| s.replica.dirty_regions() > 0)
             })
             .filter_map(|node| node.store.as_ref().map(|(id, _)| *id))
-            // One that left is about to be deleted.
+            // Ignore a removed replica, which is about to be deleted.
             .filter(|id| self.row.replicas.contains_key(id))
             .collect();
         if !dirty.is_empty() {
             self.violate(format!(
-                "dirty maps of {dirty:?} are not empty after a clean stop"
+                "dirty maps of {dirty:?} are not empty after a clean shutdown"
             ));
         }
     }

@@ -1,8 +1,9 @@
-//! A disk with a volatile cache, as hostile as the documentation of disks allows.
+//! Simulated disk with a volatile write cache. It shows the worst behaviour that disk specifications allow.
 //!
-//! Data: 4 KiB blocks, each with what it held at the last flush and everything written since; a crash of
-//! the machine leaves any of these, for every block on its own. Metadata: pages, durable once their batch
-//! is done; a crash in between leaves each of them old, new or torn.
+//! Data consists of 4 KiB blocks. Each block keeps its content at the last flush and every version written
+//! since. After a machine crash, each block independently has any of these versions. Metadata consists of
+//! pages that are durable once their batch completes. A crash during a batch leaves each page old, new or
+//! torn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use stor_replication::digest::{self, Digests, Unit};
 use stor_replication::extents::Extent;
 use stor_replication::ids::{ConfigSeq, Epoch, Milestone, ReplicaId, SnapshotId, VolumeId};
 use stor_replication::metadata_format::{
-    BITS, Copy, PAGE, PageId, WORDS, decode_copy, decode_superblock, newest,
+    BITS, PAGE, PageCopy, PageId, WORDS, decode_copy, decode_superblock, newest,
 };
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{DiskAction, DiskError, StoredPage};
@@ -20,35 +21,35 @@ use stor_replication::replica::{DiskAction, DiskError, StoredPage};
 use super::blocks::Blocks;
 use super::rng::Rng;
 
-/// Bytes of a block here.
+/// Size of a simulated block in bytes.
 pub(crate) const BLOCK: u64 = 4096;
 
-/// The payload: a number for each 4 KiB, and the epoch that sent it.
+/// The data payload: one number per 4 KiB block, and the epoch of the sender.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Data {
     pub(crate) epoch: Epoch,
     pub(crate) blocks: Arc<[u64]>,
 }
 
-/// A batch or operation under way.
+/// A disk operation in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Running {
     pub(crate) action: DiskAction<Data>,
-    /// What a flush will have made durable: everything that ended before it began.
+    /// The write count when the operation started. A flush makes all writes up to it durable.
     covers: u64,
 }
 
-/// A copy of a snapshot that is being made anew.
+/// The target of a snapshot rebuild in progress.
 #[derive(Clone)]
-pub(crate) struct Unfinished {
-    /// The boot in which it was last written to.
+pub(crate) struct RebuildTarget {
+    /// The boot ID of the machine when the target was last written.
     pub(crate) boot: u64,
     pub(crate) blocks: Blocks,
-    /// A flush failed: no later one makes anything durable, or fails.
-    pub(crate) spoiled: bool,
+    /// A flush has failed. Later flushes report success but make nothing durable.
+    pub(crate) flush_failed: bool,
 }
 
-/// See the module.
+/// The simulated disk of one replica: its data, metadata pages, snapshots and injected faults.
 #[derive(Clone)]
 pub(crate) struct Disk {
     pub(crate) blocks: Blocks,
@@ -59,17 +60,17 @@ pub(crate) struct Disk {
     pub(crate) bad: BTreeSet<u64>,
     pub(crate) full: bool,
     pub(crate) full_for_pages: bool,
-    /// Since when writes and flushes fail.
-    pub(crate) broken: Option<u64>,
+    /// The time since which writes and flushes fail.
+    pub(crate) failed_since: Option<u64>,
     pub(crate) hangs_until: u64,
-    /// Operations fail for want of something that is not the disk's.
-    pub(crate) short_until: u64,
+    /// Until this time, operations may fail with a transient error that is not caused by the disk.
+    pub(crate) transient_errors_until: u64,
     pub(crate) running: BTreeMap<u64, Running>,
     pub(crate) batch: Option<Vec<StoredPage>>,
-    /// Copies made for snapshots, and those that are other than when they were last looked at.
+    /// The snapshot replicas on this disk. `changed` lists those that were modified since their last check.
     pub(crate) snapshots: BTreeMap<SnapshotId, Blocks>,
     pub(crate) changed: BTreeSet<SnapshotId>,
-    unfinished: BTreeMap<SnapshotId, Unfinished>,
+    rebuild_targets: BTreeMap<SnapshotId, RebuildTarget>,
     /// The dirty map as it would be read after a crash.
     pub(crate) stored_dirty: Bitmap,
 }
@@ -85,45 +86,50 @@ impl Disk {
             bad: BTreeSet::new(),
             full: false,
             full_for_pages: false,
-            broken: None,
+            failed_since: None,
             hangs_until: 0,
-            short_until: 0,
+            transient_errors_until: 0,
             running: BTreeMap::new(),
             batch: None,
             snapshots: BTreeMap::new(),
             changed: BTreeSet::new(),
-            unfinished: BTreeMap::new(),
+            rebuild_targets: BTreeMap::new(),
             stored_dirty: Bitmap::new(size.div_ceil(1 << 20)),
         }
     }
 
-    /// What a block reads as.
+    /// Returns the current content of a block.
     pub(crate) fn block(&self, block: usize) -> u64 {
         self.blocks.all()[block]
     }
 
-    /// What a new copy of a snapshot shares blocks with, and that copy; it is begun in `boot`, if there is none yet.
-    pub(crate) fn unfinished(&mut self, snapshot: SnapshotId, boot: u64) -> (&Blocks, &mut Unfinished) {
-        let begun = || Unfinished {
+    /// Returns the volume's blocks and the rebuild target of `snapshot`. If there is no target yet, creates
+    /// it in `boot` as a clone of those blocks.
+    pub(crate) fn rebuild_target(
+        &mut self,
+        snapshot: SnapshotId,
+        boot: u64,
+    ) -> (&Blocks, &mut RebuildTarget) {
+        let create = || RebuildTarget {
             boot,
-            blocks: self.blocks.settled(),
-            spoiled: false,
+            blocks: self.blocks.durable_copy(),
+            flush_failed: false,
         };
-        let copy = self.unfinished.entry(snapshot).or_insert_with(begun);
-        (&self.blocks, copy)
+        let target = self.rebuild_targets.entry(snapshot).or_insert_with(create);
+        (&self.blocks, target)
     }
 
-    /// That copy has its name.
-    pub(crate) fn finish_copy(&mut self, snapshot: SnapshotId) {
-        let made = self.unfinished.remove(&snapshot).unwrap();
-        self.snapshots.insert(snapshot, made.blocks);
+    /// Publishes the rebuild target as a snapshot replica.
+    pub(crate) fn publish_rebuild(&mut self, snapshot: SnapshotId) {
+        let target = self.rebuild_targets.remove(&snapshot).unwrap();
+        self.snapshots.insert(snapshot, target.blocks);
         self.changed.insert(snapshot);
     }
 
-    /// A block that may be several things after a loss of power, and its region's dirty bit is off.
+    /// Returns an unflushed block in a region whose stored dirty bit is clear, if one exists.
     pub(crate) fn unflushed_and_clean(&self) -> Option<usize> {
         let is_dirty = |block: usize| self.stored_dirty.get((block as u64 * BLOCK) >> 20);
-        self.blocks.open().find(|block| !is_dirty(*block))
+        self.blocks.unflushed().find(|block| !is_dirty(*block))
     }
 
     pub(crate) fn begin(&mut self, op: u64, action: DiskAction<Data>) {
@@ -138,7 +144,7 @@ impl Disk {
             self.blocks.set(index, content);
         } else {
             let versions = self.blocks.put(index, content, self.writes);
-            // Not while a flush may need what is forgotten.
+            // Limit the number of versions, except during a flush, which may need the dropped version.
             let flushing = self
                 .running
                 .values()
@@ -150,7 +156,7 @@ impl Disk {
         self.bad.remove(&block);
     }
 
-    /// Does a share of an operation: `percent` of its blocks.
+    /// Applies part of a write: each block with a probability of `percent`.
     fn apply_some(&mut self, rng: &mut Rng, action: &DiskAction<Data>, percent: u64) {
         let (range, data, fua) = match action {
             DiskAction::Write { range, data, fua } => (*range, Some(data), *fua),
@@ -170,8 +176,8 @@ impl Disk {
         }
     }
 
-    /// What a file system says of a range: blocks that read as zeroes are holes, or happen to be allocated.
-    /// The list may end early.
+    /// Returns the extents of a range as a file system would. A block of zeroes is reported as a hole or, at
+    /// random, as allocated. The list may cover only a prefix of the range.
     pub(crate) fn extents(&self, rng: &mut Rng, range: ByteRange) -> Vec<Extent> {
         let allocated = rng.below(30);
         let mut extents: Vec<Extent> = Vec::new();
@@ -191,7 +197,7 @@ impl Disk {
         extents
     }
 
-    /// What a range holds, in short. The list may end early.
+    /// Returns the digests of a range. The list may cover only a prefix of the range.
     pub(crate) fn digests(&self, rng: &mut Rng, range: ByteRange) -> Digests {
         let unit = digest::unit(range);
         let mut digests = Digests::default();
@@ -217,17 +223,18 @@ impl Disk {
         digests
     }
 
-    /// A block becomes something that nobody wrote.
-    pub(crate) fn put_rotten(&mut self, block: u64, content: u64) {
+    /// Silently corrupts a block by replacing it with content that no client wrote.
+    pub(crate) fn corrupt_block(&mut self, block: u64, content: u64) {
         self.blocks.set(usize::try_from(block).unwrap(), content);
     }
 
-    /// Ends an operation; for a read, its data. An unreadable block is an error.
+    /// Completes an operation and returns the data of a read. A read of an unreadable block fails.
     pub(crate) fn finish(&mut self, rng: &mut Rng, running: &Running) -> Result<Option<Data>, DiskError> {
         match &running.action {
             DiskAction::Extents { .. } | DiskAction::Digest { .. } | DiskAction::MaySnapshot(_) => Ok(None),
             DiskAction::Snapshot(snapshot) => {
-                // Blocks are shared: what of them was not flushed is lost with them. Writes under way may be in it.
+                // The snapshot shares blocks with the volume, so it can lose their unflushed data too. It may
+                // also contain parts of writes in flight.
                 let running: Vec<DiskAction<Data>> = self
                     .running
                     .values()
@@ -265,52 +272,53 @@ impl Disk {
         }
     }
 
-    /// An operation ends badly: some of it may have been done.
-    pub(crate) fn spoil(&mut self, rng: &mut Rng, running: &Running) {
+    /// Fails an operation. A write may be partly applied, and a flush may lose unflushed data.
+    pub(crate) fn fail(&mut self, rng: &mut Rng, running: &Running) {
         let share = [0, 50, 99][rng.index(3)];
         self.apply_some(rng, &running.action, share);
         if running.action == DiskAction::Flush {
-            self.lose_some(rng);
+            self.lose_unflushed(rng);
         }
     }
 
-    /// An operation was not done, or only in part; nothing that was there is lost.
-    pub(crate) fn leave_off(&mut self, rng: &mut Rng, running: &Running) {
+    /// Interrupts an operation. A write may be partly applied, but no earlier data is lost.
+    pub(crate) fn interrupt(&mut self, rng: &mut Rng, running: &Running) {
         let share = [0, 50][rng.index(2)];
         self.apply_some(rng, &running.action, share);
     }
 
-    /// A bit of one copy of a page turns over, if that page can be told from what is left: a page of a map
-    /// always, the superblock when its copies say the same, as they do but for one write's time.
-    pub(crate) fn rot(&mut self, rng: &mut Rng) {
-        let places: Vec<u64> = self.meta.keys().copied().collect();
-        let place = places[rng.index(places.len())];
-        if place < 2 * PAGE as u64 {
+    /// Flips one bit in one copy of a metadata page, provided that the replica can recover from it. This is
+    /// always true for a map page. For the superblock, both copies must be identical, which they are except
+    /// between their two writes.
+    pub(crate) fn corrupt_metadata(&mut self, rng: &mut Rng) {
+        let offsets: Vec<u64> = self.meta.keys().copied().collect();
+        let offset = offsets[rng.index(offsets.len())];
+        if offset < 2 * PAGE as u64 {
             let (a, b) = (self.read_meta(0, PAGE), self.read_meta(PAGE as u64, PAGE));
             let body = |bytes: &[u8]| match decode_copy(bytes, PageId::Superblock, self.volume, self.replica)
             {
-                Copy::Good { body, .. } => Some(body.to_vec()),
-                Copy::Blank | Copy::Bad | Copy::Newer(_) => None,
+                PageCopy::Valid { body, .. } => Some(body.to_vec()),
+                PageCopy::Blank | PageCopy::Corrupt | PageCopy::Newer(_) => None,
             };
             if body(&a).is_none() || body(&a) != body(&b) {
                 return;
             }
         }
         let bit = rng.index(PAGE * 8);
-        if let Some(page) = self.meta.get_mut(&place) {
+        if let Some(page) = self.meta.get_mut(&offset) {
             page[bit / 8] ^= 1 << (bit % 8);
         }
         self.read_dirty();
     }
 
-    /// Whether the superblock's other copy is damaged.
-    fn other_is_bad(&self, offset: u64) -> bool {
+    /// Returns whether `offset` is a copy of the superblock and the other copy is corrupt.
+    fn other_copy_is_corrupt(&self, offset: u64) -> bool {
         let other = self.read_meta(offset ^ PAGE as u64, PAGE);
         let copy = decode_copy(&other, PageId::Superblock, self.volume, self.replica);
-        offset < 2 * PAGE as u64 && copy == Copy::Bad
+        offset < 2 * PAGE as u64 && copy == PageCopy::Corrupt
     }
 
-    /// Config and milestone of the stored superblock.
+    /// Returns the membership version and milestone of the stored superblock.
     pub(crate) fn stored(&self) -> Option<(ConfigSeq, Milestone)> {
         let (a, b) = (self.read_meta(0, PAGE), self.read_meta(PAGE as u64, PAGE));
         decode_superblock(&a, &b, self.volume, self.replica)
@@ -318,27 +326,28 @@ impl Disk {
             .map(|(_, stored)| (stored.view.config, stored.milestone))
     }
 
-    /// Whether its superblock says that it is in sync: no resync has opened it.
-    pub(crate) fn claims_membership(&self) -> bool {
+    /// Returns whether the stored superblock lists this replica as in sync, which means that no resync has
+    /// opened it.
+    pub(crate) fn claims_in_sync(&self) -> bool {
         let (a, b) = (self.read_meta(0, PAGE), self.read_meta(PAGE as u64, PAGE));
         decode_superblock(&a, &b, self.volume, self.replica)
             .is_ok_and(|(_, stored)| stored.in_sync.contains(&self.replica))
     }
 
-    /// What a copy for a snapshot reads as.
+    /// Returns the content of a snapshot replica.
     pub(crate) fn snapshot(&self, snapshot: SnapshotId) -> Option<&[u64]> {
         self.snapshots.get(&snapshot).map(Blocks::all)
     }
 
-    /// What was not flushed may be gone.
-    fn lose_some(&mut self, rng: &mut Rng) {
+    /// Loses a random part of the unflushed writes.
+    fn lose_unflushed(&mut self, rng: &mut Rng) {
         for (snapshot, copy) in &mut self.snapshots {
-            if copy.lose(|versions| rng.index(versions)) {
+            if copy.lose_cache(|versions| rng.index(versions)) {
                 self.changed.insert(*snapshot);
             }
         }
         let lossy = rng.below(101);
-        self.blocks.lose(|versions| {
+        self.blocks.lose_cache(|versions| {
             if rng.chance(lossy) {
                 rng.index(versions)
             } else {
@@ -347,7 +356,7 @@ impl Disk {
         });
     }
 
-    /// The process is gone: what it had asked for may have happened or not.
+    /// Simulates a process crash. Each operation in flight is applied completely, partly or not at all.
     pub(crate) fn abandon(&mut self, rng: &mut Rng) {
         for running in std::mem::take(&mut self.running).into_values() {
             let share = [0, 50, 99, 100][rng.index(4)];
@@ -361,15 +370,19 @@ impl Disk {
         self.read_dirty();
     }
 
-    /// The machine is gone.
+    /// Simulates a machine crash, which also loses unflushed writes and may tear metadata pages.
     pub(crate) fn crash(&mut self, rng: &mut Rng) {
         for running in std::mem::take(&mut self.running).into_values() {
             self.apply_some(rng, &running.action, 50);
         }
-        self.lose_some(rng);
+        self.lose_unflushed(rng);
         for page in self.batch.take().into_iter().flatten() {
-            // Where the other copy rots, a torn one would be the second failure at once.
-            let choices = if self.other_is_bad(page.offset) { 2 } else { 3 };
+            // Do not tear a page whose other copy is corrupt, because that would be a double fault.
+            let choices = if self.other_copy_is_corrupt(page.offset) {
+                2
+            } else {
+                3
+            };
             match rng.below(choices) {
                 0 => {}
                 1 => {
@@ -386,15 +399,15 @@ impl Disk {
                 }
             }
         }
-        self.broken = None;
+        self.failed_since = None;
         self.read_dirty();
     }
 
-    /// A batch ends, well or badly.
-    pub(crate) fn finish_batch(&mut self, rng: &mut Rng, good: bool) {
+    /// Completes a batch of metadata pages. If the batch fails, a random subset of its pages is stored.
+    pub(crate) fn finish_batch(&mut self, rng: &mut Rng, succeeded: bool) {
         let mut dirty = false;
         for page in self.batch.take().into_iter().flatten() {
-            if good || rng.chance(50) {
+            if succeeded || rng.chance(50) {
                 dirty |= matches!(page.id, PageId::Dirty(_));
                 self.meta.insert(page.offset, page.page.to_vec());
             }
@@ -429,10 +442,10 @@ impl Disk {
             );
             let copy = |bytes| decode_copy(bytes, id, self.volume, self.replica);
             let (a, b) = (copy(&a), copy(&b));
-            if let Copy::Good { body, .. } = newest(a, b) {
+            if let PageCopy::Valid { body, .. } = newest(a, b) {
                 map.or_bytes(index * WORDS, body);
             }
-            if a == Copy::Bad || b == Copy::Bad {
+            if a == PageCopy::Corrupt || b == PageCopy::Corrupt {
                 map.set_range(index * BITS..(index + 1) * BITS);
             }
         }

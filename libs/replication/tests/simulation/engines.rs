@@ -1,4 +1,4 @@
-//! Engine processes: shells around an engine, and the guests that use them.
+//! Simulated engine processes: the driver around each engine, and the clients that submit I/O to it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,24 +11,24 @@ use stor_replication::range::ByteRange;
 use stor_replication::volume_row::{Change, VolumeRow};
 use stor_replication::wire::{Kind, flags};
 
-use super::aims::Moment;
 use super::disk::{BLOCK, Data};
-use super::world::{Dir, EngineProcess, Guest, MS, Op, SECOND, SIZE, Victim, What, World};
+use super::targeted_faults::Trigger;
+use super::world::{Client, Dir, EngineProcess, MS, Op, SECOND, SIZE, SimEvent, Victim, World};
 
 impl World {
-    /// The agent starts an engine: for a guest that lives, or with a new one.
-    pub(crate) fn start_engine(&mut self, node: usize, row: VolumeRow, guest: Option<u64>) {
-        // One of an older epoch that starts late does not end the wait for the present one: the agent would ask for another
-        // restart, and two engines would have the same guest.
+    /// Starts an engine as the agent would, for a surviving client or with a new client.
+    pub(crate) fn start_engine(&mut self, node: usize, row: VolumeRow, client: Option<u64>) {
+        // A late start of an older epoch must not end the wait for the current engine. The agent would
+        // otherwise request another restart, and two engines would share one client.
         self.starting = self.starting.filter(|epoch| *epoch != row.view.epoch);
-        let guest = guest.filter(|guest| self.guests.contains_key(guest));
+        let client = client.filter(|client| self.clients.contains_key(client));
         if !self.nodes[node].up {
             return;
         }
         let (id, clock, epoch) = (self.id(), self.nodes[node].clock(self.now), row.view.epoch);
         self.log(|| {
             format!(
-                "e{epoch} starts on n{node}, guest {guest:?}: {}",
+                "e{epoch} starts on n{node}, client {client:?}: {}",
                 super::trace::row(&row)
             )
         });
@@ -37,42 +37,42 @@ impl World {
             clock,
             Start {
                 row,
-                guest_alive: guest.is_some(),
+                inherited_client: client.is_some(),
                 local,
             },
         );
-        let guest = guest.unwrap_or_else(|| self.new_guest(node));
+        let client = client.unwrap_or_else(|| self.new_client(node));
         self.engines.insert(
             id,
             EngineProcess {
                 node,
                 epoch,
                 engine,
-                guest,
+                client,
                 paused: false,
                 waiting: VecDeque::new(),
                 links: BTreeMap::new(),
                 closed: BTreeSet::new(),
-                asks: BTreeMap::new(),
+                proposals: BTreeMap::new(),
                 tick: u64::MAX,
                 served: false,
-                ending: false,
+                stopping: false,
             },
         );
-        self.guests.get_mut(&guest).unwrap().engine = Some(id);
+        self.clients.get_mut(&client).unwrap().engine = Some(id);
         self.engine_event(id, engine::Event::Tick);
-        // What the old engine never answered is asked again.
-        let Some(asking) = self.guests.get(&guest) else {
+        // Resubmit the requests that the previous engine did not complete.
+        let Some(owner) = self.clients.get(&client) else {
             return;
         };
-        let asked: Vec<(u64, Request<Data>)> = asking
+        let pending: Vec<(u64, Request<Data>)> = owner
             .ops
             .iter()
             .map(|(id, op)| (*id, op.request.clone()))
             .collect();
-        for (op, request) in asked {
-            if let Some(had) = self.unanswered.get_mut(&op) {
-                *had = epoch;
+        for (op, request) in pending {
+            if let Some(write_epoch) = self.incomplete_writes.get_mut(&op) {
+                *write_epoch = epoch;
             }
             self.engine_event(
                 id,
@@ -84,9 +84,9 @@ impl World {
         }
     }
 
-    fn new_guest(&mut self, node: usize) -> u64 {
+    fn new_client(&mut self, node: usize) -> u64 {
         let id = self.id();
-        let guest = Guest {
+        let client = Client {
             node,
             engine: None,
             ops: BTreeMap::new(),
@@ -95,18 +95,18 @@ impl World {
             } else {
                 1 + self.rng.index(self.plan.depth)
             },
-            bursts_until: self.now + self.rng.spread(50 * MS, 6 * SECOND),
+            bursts_until: self.now + self.rng.log_uniform(50 * MS, 6 * SECOND),
             stopping: false,
             served: false,
         };
-        self.guests.insert(id, guest);
-        self.after(MS, What::Guest(id));
+        self.clients.insert(id, client);
+        self.after(MS, SimEvent::Client(id));
         id
     }
 
-    pub(crate) fn guest_dies(&mut self, id: u64) {
-        if self.guests.remove(&id).is_some() {
-            self.log(|| format!("guest {id} dies"));
+    pub(crate) fn kill_client(&mut self, id: u64) {
+        if self.clients.remove(&id).is_some() {
+            self.log(|| format!("client {id} exits"));
         }
     }
 
@@ -114,20 +114,20 @@ impl World {
         let Some(process) = self.engines.remove(&id) else {
             return;
         };
-        self.log(|| format!("e{} process ends", process.epoch));
+        self.log(|| format!("e{} process exits", process.epoch));
         for conn in process.links.values() {
             self.close_at_engine(*conn);
         }
-        let Some(guest) = self
-            .guests
-            .get_mut(&process.guest)
-            .filter(|guest| guest.engine == Some(id))
+        let Some(client) = self
+            .clients
+            .get_mut(&process.client)
+            .filter(|client| client.engine == Some(id))
         else {
             return;
         };
-        guest.engine = None;
+        client.engine = None;
         if self.row.view.epoch != process.epoch {
-            self.guest_dies(process.guest);
+            self.kill_client(process.client);
         }
     }
 
@@ -161,7 +161,7 @@ impl World {
             return;
         }
         for event in std::mem::take(&mut process.waiting) {
-            if self.wrong.is_none() {
+            if self.violation.is_none() {
                 self.engine_event(id, event);
             }
         }
@@ -179,13 +179,13 @@ impl World {
         let mut out = Vec::new();
         process.engine.step(clock, event, &mut out);
         for command in out {
-            match self.dies_now([Victim::Engine, Victim::Machine]) {
+            match self.take_due_crash([Victim::Engine, Victim::Machine]) {
                 None => {}
-                Some((Victim::Machine, back)) => {
+                Some((Victim::Machine, downtime)) => {
                     let Some(node) = self.engines.get(&id).map(|process| process.node) else {
                         return;
                     };
-                    return self.crash_machine(node, back);
+                    return self.crash_machine(node, downtime);
                 }
                 Some(_) => return self.kill_engine(id),
             }
@@ -203,7 +203,7 @@ impl World {
             .max(self.now + 1);
         if at < process.tick {
             process.tick = at;
-            self.at(at, What::EngineTick(id));
+            self.at(at, SimEvent::EngineTick(id));
         }
     }
 
@@ -224,7 +224,9 @@ impl World {
             } => {
                 let Some(conn) = process.links.get(&link).copied() else {
                     if process.closed.contains(&link) {
-                        self.violate(format!("e{epoch}: sends on a connection it closed: {header:?}"));
+                        self.violate(format!(
+                            "e{epoch}: sent a message on a connection that it had closed: {header:?}"
+                        ));
                     }
                     return;
                 };
@@ -236,27 +238,30 @@ impl World {
                     other => other,
                 };
                 match header.kind {
-                    Kind::Clean => self.moment(Moment::Clean),
-                    Kind::StoreView if header.flags & flags::WHOLE != 0 => self.moment(Moment::Joins),
+                    Kind::Clean => self.trigger(Trigger::Clean),
+                    Kind::StoreView if header.flags & flags::AUTHORITATIVE != 0 => {
+                        self.trigger(Trigger::Joining)
+                    }
                     _ => {}
                 }
-                self.put_message(conn, Dir::ToReplica, header, body);
+                self.send_message(conn, Dir::ToReplica, header, body);
             }
             Command::Propose { proposal, change } => {
                 if let Change::Remove { expect, members, .. } = &change
                     && *expect == self.row.view
                 {
-                    self.check_vouched(members);
+                    self.check_remaining_disks(members);
                 }
                 let Some(process) = self.engines.get_mut(&id) else {
                     return;
                 };
-                // What is on its way may still be heard.
+                // Stop retrying a cancelled removal. A request that is already in flight may still reach the
+                // catalogue.
                 if change.withdraws() {
-                    process.asks.retain(|_, asked| !asked.removes());
+                    process.proposals.retain(|_, pending| !pending.removes());
                 }
-                process.asks.insert(proposal, change);
-                self.ask(id, proposal);
+                process.proposals.insert(proposal, change);
+                self.send_proposal(id, proposal);
             }
             Command::Complete { io, result } => self.complete(id, epoch, io.0, result),
             Command::CompleteExtents { io, extents } => self.complete_extents(id, epoch, io.0, &extents),
@@ -266,115 +271,132 @@ impl World {
 
     fn complete(&mut self, id: u64, epoch: Epoch, op: u64, result: Result<Option<Data>, IoError>) {
         let at = self.tick();
-        let guest = self.engines[&id].guest;
+        let client = self.engines[&id].client;
         let Some(done) = self
-            .guests
-            .get_mut(&guest)
-            .and_then(|guest| guest.ops.remove(&op))
+            .clients
+            .get_mut(&client)
+            .and_then(|client| client.ops.remove(&op))
         else {
             return;
         };
-        self.answered += 1;
+        self.completed += 1;
         if result.is_ok() {
-            // A write or flush of the old epoch that every replica had done may still be answered: a reader
-            // of the new one has seen it.
-            let reads = matches!(done.request, Request::Read(_));
-            if epoch < self.acking && reads {
-                return self.violate(format!("epoch {epoch} answers after epoch {}", self.acking));
+            // A write or flush of an old epoch may still complete if every replica had executed it, because
+            // reads of the new epoch return its data.
+            let is_read = matches!(done.request, Request::Read(_));
+            if epoch < self.acking && is_read {
+                return self.violate(format!(
+                    "epoch {epoch} completed a read after epoch {} had completed a request",
+                    self.acking
+                ));
             }
             self.acking = self.acking.max(epoch);
         }
         match (&done.request, result) {
             (_, Err(IoError::Fenced | IoError::Failed)) => {}
             (Request::Read(range), Err(IoError::Media)) => {
-                // Blocks of 64 KiB are made equal as a whole: a bad neighbour may be in the way.
+                // Repairs work on whole 64 KiB blocks, so an unreadable neighbour can fail this read.
                 let mut near = range.units(16 * BLOCK).flat_map(|of| of * 16..(of + 1) * 16);
                 if !near.any(|block| self.ever_bad.contains_key(&block)) {
                     self.violate(format!(
-                        "op {op} could not be read though no block there was ever bad"
+                        "op {op}: media error, but no block in or near the range was ever unreadable"
                     ));
                 }
             }
-            (_, Err(IoError::Media)) => self.violate(format!("op {op}: a media error for what is no read")),
-            (Request::Extents(_), Ok(_)) => self.violate(format!("op {op}: extents were asked for")),
+            (_, Err(IoError::Media)) => {
+                self.violate(format!("op {op}: media error for a request that is not a read"))
+            }
+            (Request::Extents(_), Ok(_)) => {
+                self.violate(format!("op {op}: an extent query completed without extents"))
+            }
             (Request::Read(range), Ok(data)) => {
                 let blocks = data.map(|data| data.blocks).unwrap_or_default();
                 if blocks.len() as u64 != range.len / BLOCK {
                     return self.violate(format!(
-                        "op {op}: a read of {range} was answered with {} blocks",
+                        "op {op}: a read of {range} returned {} blocks",
                         blocks.len()
                     ));
                 }
                 for (block, content) in range.units(BLOCK).zip(blocks.iter()) {
-                    if let Err(wrong) = self.judge_read(done.begun, at, block, *content) {
-                        return self.violate(format!("op {op}, epoch {epoch}: {wrong}"));
+                    if let Err(violation) = self.check_read(done.started, at, block, *content) {
+                        return self.violate(format!("op {op}, epoch {epoch}: {violation}"));
                     }
                 }
             }
             (Request::Write { fua, .. } | Request::Zero { fua, .. }, Ok(_)) => {
-                self.unanswered.remove(&op);
-                let counts = epoch >= self.promised;
-                self.oracle.write_ends(at, op, *fua, counts);
-                self.note_cured(at, &done.request);
+                self.incomplete_writes.remove(&op);
+                let epoch_is_current = epoch >= self.promised;
+                self.oracle.write_ends(at, op, *fua, epoch_is_current);
+                self.record_rewritten_bad_blocks(at, &done.request);
             }
             (Request::Flush, Ok(_)) => {
-                let open = self
-                    .guests
+                let oldest_pending = self
+                    .clients
                     .values()
-                    .flat_map(|guest| guest.ops.values())
-                    .map(|op| op.begun)
-                    .chain(self.snapshots.begun())
+                    .flat_map(|client| client.ops.values())
+                    .map(|op| op.started)
+                    .chain(self.snapshots.requested_at())
                     .min();
-                let oldest = open.unwrap_or(at).min(done.begun);
-                let (bad, wiped) = (&self.ever_bad, self.last_wiped);
-                let lost = |block: u64| if bad.contains_key(&block) { wiped } else { 0 };
-                let flushed = self.oracle.flushed(done.begun, oldest, lost);
+                let oldest = oldest_pending.unwrap_or(at).min(done.started);
+                let (bad, last_loss) = (&self.ever_bad, self.last_loss_seq);
+                let lost = |block: u64| if bad.contains_key(&block) { last_loss } else { 0 };
+                let flushed = self.oracle.flushed(done.started, oldest, lost);
                 self.check_flushed(&flushed);
-                let durable = |cured: &u64| *cured < done.begun;
-                let over = self.cured.extract_if(.., |_, cured| durable(cured));
-                for (block, _) in over {
+                let durable = |rewritten_at: &u64| *rewritten_at < done.started;
+                let recovered = self
+                    .rewritten
+                    .extract_if(.., |_, rewritten_at| durable(rewritten_at));
+                for (block, _) in recovered {
                     self.ever_bad.remove(&block);
                 }
             }
         }
     }
 
-    /// A hole is as good as a read of zeroes.
+    /// Completes an extent query. Each hole is checked like a read that returned zeroes.
     fn complete_extents(&mut self, id: u64, epoch: Epoch, op: u64, extents: &[Extent]) {
         let at = self.tick();
-        let guest = self.engines[&id].guest;
+        let client = self.engines[&id].client;
         let Some(done) = self
-            .guests
-            .get_mut(&guest)
-            .and_then(|guest| guest.ops.remove(&op))
+            .clients
+            .get_mut(&client)
+            .and_then(|client| client.ops.remove(&op))
         else {
             return;
         };
-        self.answered += 1;
-        let Request::Extents(asked) = done.request else {
-            return self.violate(format!("op {op}: nobody asked for extents"));
+        self.completed += 1;
+        let Request::Extents(queried) = done.request else {
+            return self.violate(format!(
+                "op {op}: extents returned for a request that is not an extent query"
+            ));
         };
-        // That all of it is data is true at any time, and told without asking while all is unequal.
+        // Reporting the whole range as data is always correct. The engine does so for divergent blocks
+        // without querying a replica.
         if extents.iter().any(|extent| extent.hole) {
             if epoch < self.acking {
-                return self.violate(format!("epoch {epoch} tells a hole after epoch {}", self.acking));
+                return self.violate(format!(
+                    "epoch {epoch} reported a hole after epoch {} had completed a request",
+                    self.acking
+                ));
             }
             self.acking = self.acking.max(epoch);
         }
-        let mut next = asked.offset;
+        let mut next = queried.offset;
         for extent in extents {
             let range = ByteRange::new(next, u64::from(extent.length));
             next = range.end();
             let blocks = range.units(BLOCK).filter(|_| extent.hole);
             for block in blocks {
-                if let Err(wrong) = self.judge_read(done.begun, at, block, 0) {
-                    return self.violate(format!("op {op}, epoch {epoch}: a hole at {block}: {wrong}"));
+                if let Err(violation) = self.check_read(done.started, at, block, 0) {
+                    return self.violate(format!(
+                        "op {op}, epoch {epoch}: hole at block {block}: {violation}"
+                    ));
                 }
             }
         }
-        if next == asked.offset || next > asked.end() {
+        if next == queried.offset || next > queried.end() {
             self.violate(format!(
-                "op {op}: extents of {asked} that end at {next}: {extents:?}"
+                "op {op}: the extents for {queried} have the invalid end {next}: {extents:?}"
             ));
         }
     }
@@ -383,113 +405,115 @@ impl World {
         let at = self.tick();
         let process = self.engines.get_mut(&id).unwrap();
         let state = process.engine.state(self.nodes[process.node].clock(self.now));
-        let (epoch, guest) = (process.epoch, process.guest);
-        let (first, milestone) = (!process.served, process.engine.least_milestone());
+        let (epoch, client) = (process.epoch, process.client);
+        let (first, milestone) = (!process.served, process.engine.min_milestone());
         self.log(|| format!("e{epoch} is {state:?}"));
         match state {
             State::Serving | State::Suspended(_) => {
                 self.engines.get_mut(&id).unwrap().served = true;
                 if first {
                     let served = self
-                        .guests
-                        .get_mut(&guest)
-                        .map(|guest| std::mem::replace(&mut guest.served, true));
-                    self.first_serves(at, epoch, served == Some(false));
-                    self.moment(Moment::Serves);
+                        .clients
+                        .get_mut(&client)
+                        .map(|client| std::mem::replace(&mut client.served, true));
+                    self.on_epoch_serving(at, epoch, served == Some(false));
+                    self.trigger(Trigger::Serving);
                 }
             }
             State::Fenced => {
                 if self.row.view.epoch <= epoch && self.row.owner.is_some() {
-                    self.violate(format!("e{epoch} was fenced though it is the owner"));
+                    self.violate(format!("e{epoch} was fenced although its epoch is current"));
                 }
-                self.guest_dies(guest);
-                self.after(MS, What::EngineEnds(id));
+                self.kill_client(client);
+                self.after(MS, SimEvent::EngineExits(id));
             }
             State::Failed(reason) => {
                 let lost =
-                    |id| self.wiped(id) > 0 || self.node_of(id).is_none_or(|node| self.is_failed(node));
-                // One that is right, and can't read what another has lost.
+                    |id| self.last_loss(id) > 0 || self.node_of(id).is_none_or(|node| self.is_failed(node));
+                // The failure is also justified if the authoritative replica cannot read a block that another
+                // replica has lost.
                 let unreadable = |id| self.ever_bad.values().any(|replicas| replicas.contains(&id));
                 let all_lost =
                     self.row.in_sync().all(|id| lost(id) || unreadable(id)) && self.row.in_sync().any(lost);
-                let caused = all_lost || epoch != self.row.view.epoch;
-                if reason == FailReason::CatalogueBehind || !caused {
+                let justified = all_lost || epoch != self.row.view.epoch;
+                if reason == FailReason::CatalogueBehind || !justified {
                     self.violate(format!("e{epoch} failed without cause: {reason}"));
                 }
-                self.guest_dies(guest);
+                self.kill_client(client);
                 self.detach = Some((epoch, false, milestone));
-                self.after(MS, What::EngineEnds(id));
+                self.after(MS, SimEvent::EngineExits(id));
             }
             State::Stopped { clean } => {
-                self.guest_dies(guest);
+                self.kill_client(client);
                 if epoch == self.row.view.epoch {
                     self.stopped_clean = Some(clean);
                     self.detach = Some((epoch, clean, milestone));
                     if clean && first {
-                        // It never served: as clean as it was before.
+                        // The engine never served, so the volume is as clean as it was before.
                     } else if clean {
-                        self.check_equal(true);
+                        self.check_consistent(true);
                     }
                 }
-                let delay = self.rng.spread(MS, 100 * MS);
-                self.after(delay, What::EngineEnds(id));
+                let delay = self.rng.log_uniform(MS, 100 * MS);
+                self.after(delay, SimEvent::EngineExits(id));
             }
             State::Starting | State::Stopping => {}
         }
     }
 
-    /// An epoch begins to serve: what older ones left unanswered has happened by now or never will.
-    fn first_serves(&mut self, at: u64, epoch: Epoch, new_guest: bool) {
+    /// Handles the start of service of a new epoch. Incomplete writes of older epochs have taken effect by
+    /// now or never will.
+    fn on_epoch_serving(&mut self, at: u64, epoch: Epoch, is_new_client: bool) {
         if epoch <= self.serving {
             return;
         }
         self.serving = epoch;
         let closed: Vec<u64> = self
-            .unanswered
+            .incomplete_writes
             .iter()
-            .filter(|(_, had)| **had < epoch)
+            .filter(|(_, write_epoch)| **write_epoch < epoch)
             .map(|(write, _)| *write)
             .collect();
         for write in closed {
-            self.unanswered.remove(&write);
+            self.incomplete_writes.remove(&write);
             self.oracle.close(at, write);
         }
-        if new_guest {
-            self.guest_since = at;
-            self.note_lost();
+        if is_new_client {
+            self.client_since = at;
+            self.record_lost_writes();
         }
     }
 
-    pub(crate) fn guest_acts(&mut self, id: u64) {
-        let (now, quiet) = (self.now, self.quiet);
-        let Some(guest) = self.guests.get_mut(&id) else {
+    pub(crate) fn step_client(&mut self, id: u64) {
+        let (now, paused) = (self.now, self.io_paused);
+        let Some(client) = self.clients.get_mut(&id) else {
             return;
         };
-        let engine = guest.engine.filter(|engine| self.engines.contains_key(engine));
-        let mut next = self.rng.spread(200, 30 * MS);
+        let engine = client.engine.filter(|engine| self.engines.contains_key(engine));
+        let mut next = self.rng.log_uniform(200, 30 * MS);
         match engine {
-            Some(engine) if guest.stopping && guest.ops.is_empty() => {
+            Some(engine) if client.stopping && client.ops.is_empty() => {
                 let process = self.engines.get_mut(&engine).unwrap();
-                if !std::mem::replace(&mut process.ending, true) {
+                if !std::mem::replace(&mut process.stopping, true) {
                     self.engine_event(engine, engine::Event::Stop);
                 }
             }
-            Some(engine) if !guest.stopping && !quiet => {
-                if now > guest.bursts_until && !self.plan.steady {
-                    let least = if self.plan.rests { 7 * SECOND } else { 50 * MS };
-                    next = self.rng.spread(least, 15 * SECOND);
-                    guest.bursts_until = now + next + self.rng.spread(50 * MS, 6 * SECOND);
-                } else if guest.ops.len() < guest.depth {
+            Some(engine) if !client.stopping && !paused => {
+                if now > client.bursts_until && !self.plan.steady {
+                    let min_idle = if self.plan.long_idle { 7 * SECOND } else { 50 * MS };
+                    next = self.rng.log_uniform(min_idle, 15 * SECOND);
+                    client.bursts_until = now + next + self.rng.log_uniform(50 * MS, 6 * SECOND);
+                } else if client.ops.len() < client.depth {
                     self.submit(id, engine);
                 }
             }
             _ => next = 20 * MS,
         }
-        self.after(next, What::Guest(id));
+        self.after(next, SimEvent::Client(id));
     }
 
-    fn submit(&mut self, guest: u64, engine: u64) {
-        let (begun, op) = (self.tick(), self.id());
+    fn submit(&mut self, client: u64, engine: u64) {
+        let (started, op) = (self.tick(), self.id());
         let hot = self.plan.hot[self.rng.index(self.plan.hot.len())];
         let len = match self.rng.below(20) {
             0 => self.rng.between(16, 96),
@@ -528,14 +552,14 @@ impl World {
                 op
             };
             self.oracle
-                .write_begins(begun, op, content, range.units(BLOCK), epoch < self.serving);
-            self.unanswered.insert(op, epoch);
+                .write_begins(started, op, content, range.units(BLOCK), epoch < self.serving);
+            self.incomplete_writes.insert(op, epoch);
         }
-        self.guests.get_mut(&guest).unwrap().ops.insert(
+        self.clients.get_mut(&client).unwrap().ops.insert(
             op,
             Op {
                 request: request.clone(),
-                begun,
+                started,
             },
         );
         self.engine_event(

@@ -1,15 +1,15 @@
-//! What goes wrong, and when: each seed has its own selection.
+//! Fault injection: the kinds of faults and their schedule. Each seed selects its own subset.
 
 use stor_replication::metadata_format::{PAGE, PageId, decode_superblock};
-use stor_replication::volume_row::MemberState;
+use stor_replication::volume_row::SyncState;
 
 use stor_replication::ids::{ConfigSeq, Milestone};
 
-use super::aims::Moment;
 use super::disk::BLOCK;
-use super::oracle::OPEN;
+use super::oracle::NEVER;
 use super::rng::Rng;
-use super::world::{CONTROLLER, Doom, MS, NODES, SECOND, SIZE, VOLUME, Victim, What, World};
+use super::targeted_faults::Trigger;
+use super::world::{CONTROLLER, MS, NODES, SECOND, SIZE, ScheduledCrash, SimEvent, VOLUME, Victim, World};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fault {
@@ -19,33 +19,33 @@ pub(crate) enum Fault {
     SatellitePause,
     MachineCrash,
     PowerLoss,
-    Cut,
-    CutOneWay,
-    CutController,
+    Partition,
+    PartitionOneWay,
+    PartitionController,
     BreakConnection,
     Takeover,
-    /// The engine's node is cut from the other nodes and taken over by one of them.
+    /// The engine's node is partitioned from all other nodes, and one of them takes over the volume.
     Split,
     Stop,
-    CatalogueAway,
+    CatalogueOutage,
     BadBlocks,
     BrokenDisk,
     FullDisk,
     DiskHang,
-    /// The system is short of something for a while: operations fail and are worth trying again.
-    ShortOf,
-    /// The machine of the owner's engine crashes.
-    OwnerDies,
-    /// A process or machine dies between two commands of one step.
-    DieMidway,
-    /// A machine sleeps: its processes stop, its clock goes on.
+    /// A temporary resource shortage: disk operations fail with an error that can be retried.
+    TransientErrors,
+    /// The machine of the current engine crashes.
+    PrimaryCrash,
+    /// A process or machine crashes between two commands of one step.
+    CrashMidStep,
+    /// A machine is suspended: its processes stop while its clock keeps running.
     Sleep,
-    /// Messages are damaged on the wire for a while.
+    /// Messages are corrupted in transit for some time.
     FlipBits,
-    /// One copy of a stored page is damaged.
-    Rot,
-    /// A disk is copied; later an absent replica comes back as the copy.
-    OldCopy,
+    /// One copy of a metadata page is corrupted.
+    CorruptMetadata,
+    /// A disk is backed up. Later, the backup replaces the disk while its replica is out of sync.
+    RestoreBackup,
 }
 
 const ALL: [Fault; 25] = [
@@ -55,60 +55,60 @@ const ALL: [Fault; 25] = [
     Fault::SatellitePause,
     Fault::MachineCrash,
     Fault::PowerLoss,
-    Fault::Cut,
-    Fault::CutOneWay,
-    Fault::CutController,
+    Fault::Partition,
+    Fault::PartitionOneWay,
+    Fault::PartitionController,
     Fault::BreakConnection,
     Fault::Takeover,
     Fault::Split,
     Fault::Stop,
-    Fault::CatalogueAway,
+    Fault::CatalogueOutage,
     Fault::BadBlocks,
     Fault::BrokenDisk,
     Fault::FullDisk,
     Fault::DiskHang,
-    Fault::ShortOf,
-    Fault::OwnerDies,
-    Fault::DieMidway,
+    Fault::TransientErrors,
+    Fault::PrimaryCrash,
+    Fault::CrashMidStep,
     Fault::Sleep,
     Fault::FlipBits,
-    Fault::Rot,
-    Fault::OldCopy,
+    Fault::CorruptMetadata,
+    Fault::RestoreBackup,
 ];
 
-/// What a seed has chosen.
+/// The configuration, workload and faults that a seed has selected.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    pub(crate) copies: usize,
+    pub(crate) replicas: usize,
     pub(crate) min_in_sync: u8,
     pub(crate) begin_stale: bool,
-    /// In a hundred.
+    /// Percentage of messages with a long delay.
     pub(crate) slow_net: u64,
     pub(crate) lossy_catalogue: u64,
     pub(crate) faults: Vec<Fault>,
-    /// Longest time between faults.
-    pub(crate) pause: u64,
-    /// Longest fault.
-    pub(crate) longest: u64,
+    /// Maximum time between faults.
+    pub(crate) max_fault_interval: u64,
+    /// Maximum duration of a fault.
+    pub(crate) max_fault_duration: u64,
     pub(crate) length: u64,
-    /// Where guests write: first blocks.
+    /// The first blocks of the areas that clients access.
     pub(crate) hot: Vec<u64>,
-    /// What strikes when.
-    pub(crate) strikes: Vec<(Moment, Fault)>,
-    /// Guests rest long between bursts.
-    pub(crate) rests: bool,
-    /// They never do.
+    /// The faults that protocol events trigger.
+    pub(crate) triggers: Vec<(Trigger, Fault)>,
+    /// Clients are idle for a long time between bursts.
+    pub(crate) long_idle: bool,
+    /// Clients are never idle.
     pub(crate) steady: bool,
-    /// Requests a guest has under way at most.
+    /// Maximum number of requests in flight per client.
     pub(crate) depth: usize,
-    /// Clocks run as differently as is provided for.
+    /// Clock rates differ by the maximum that the protocol tolerates.
     pub(crate) clocks_differ: bool,
     pub(crate) slow_disk: bool,
-    /// Connections that reach another replica's node, in a hundred.
+    /// Percentage of connections that reach the node of another replica.
     pub(crate) misrouted: u64,
-    /// Messages that are damaged, in ten thousand.
-    pub(crate) damaged: u64,
-    /// How often a snapshot is asked for when somebody thinks of it, in a hundred.
+    /// Number of corrupted messages per ten thousand.
+    pub(crate) corrupted: u64,
+    /// Probability, in percent, that a snapshot is requested at each opportunity.
     pub(crate) snapshots: u64,
 }
 
@@ -131,41 +131,41 @@ impl Plan {
                 }
             })
             .collect();
-        let copies = if rng.chance(60) { 3 } else { 2 };
+        let replicas = if rng.chance(60) { 3 } else { 2 };
         let mut plan = Self {
-            copies,
+            replicas,
             min_in_sync: if rng.chance(70) { 1 } else { 2 },
             begin_stale: rng.chance(20),
             slow_net: [0, 1, 10][rng.index(3)],
             lossy_catalogue: [0, 5, 30][rng.index(3)],
             faults,
-            pause: rng.spread(200 * MS, 10 * SECOND),
-            longest: rng.spread(100 * MS, 60 * SECOND),
+            max_fault_interval: rng.log_uniform(200 * MS, 10 * SECOND),
+            max_fault_duration: rng.log_uniform(100 * MS, 60 * SECOND),
             length: rng.between(10, 60) * SECOND + if split { 30 * SECOND } else { 0 },
             hot,
-            strikes: Vec::new(),
-            rests: false,
+            triggers: Vec::new(),
+            long_idle: false,
             steady: false,
             depth: 8,
             clocks_differ: false,
             slow_disk: false,
             misrouted: 0,
-            damaged: 0,
+            corrupted: 0,
             snapshots: 0,
         };
         match rng.below(6) {
-            0 | 1 => plan.aim(rng),
-            2 | 3 => plan.aim_somewhere(rng),
+            0 | 1 => plan.choose_targeted_plan(rng),
+            2 | 3 => plan.add_random_triggers(rng),
             _ => {}
         }
         plan
     }
 
-    /// Nothing goes wrong by itself.
-    pub(crate) fn calm(rng: &mut Rng) -> Self {
+    /// Creates a plan with a steady workload and no random faults.
+    pub(crate) fn without_faults(rng: &mut Rng) -> Self {
         let mut plan = Self::new(rng);
         plan.faults.clear();
-        plan.strikes.clear();
+        plan.triggers.clear();
         (plan.slow_net, plan.lossy_catalogue, plan.misrouted) = (0, 0, 0);
         plan.steady = true;
         plan
@@ -174,40 +174,40 @@ impl Plan {
 
 impl World {
     pub(crate) fn fault(&mut self) {
-        if self.healing || self.plan.faults.is_empty() {
+        if self.faults_ended || self.plan.faults.is_empty() {
             return;
         }
-        let pause = self.plan.pause;
-        let next = self.rng.spread(20 * MS, pause);
-        self.after(next, What::Fault);
+        let max_interval = self.plan.max_fault_interval;
+        let next = self.rng.log_uniform(20 * MS, max_interval);
+        self.after(next, SimEvent::Fault);
         let fault = self.plan.faults[self.rng.index(self.plan.faults.len())];
-        self.strike(fault);
+        self.inject(fault);
     }
 
-    /// Something goes wrong somewhere, now.
-    pub(crate) fn strike(&mut self, fault: Fault) {
-        if self.healing {
+    /// Injects `fault` now, on random nodes and for a random duration.
+    pub(crate) fn inject(&mut self, fault: Fault) {
+        if self.faults_ended {
             return;
         }
-        let longest = self.plan.longest;
-        let length = self.rng.spread(20 * MS, longest);
-        let node = self.rng.index(self.plan.copies);
+        let max_duration = self.plan.max_fault_duration;
+        let length = self.rng.log_uniform(20 * MS, max_duration);
+        let node = self.rng.index(self.plan.replicas);
         let other = self.rng.index(NODES);
         self.log(|| format!("FAULT {fault:?} n{node} n{other} for {} ms", length / MS));
-        self.inflict(fault, node, other, length);
+        self.apply_fault(fault, node, other, length);
     }
 
-    fn inflict(&mut self, fault: Fault, node: usize, other: usize, length: u64) {
+    fn apply_fault(&mut self, fault: Fault, node: usize, other: usize, length: u64) {
         match fault {
             Fault::EngineCrash => {
-                if let Some(engine) = self.some_engine() {
+                if let Some(engine) = self.random_engine() {
                     self.kill_engine(engine);
                 }
             }
             Fault::EnginePause => {
-                if let Some(engine) = self.some_engine() {
+                if let Some(engine) = self.random_engine() {
                     self.engines.get_mut(&engine).unwrap().paused = true;
-                    self.after(length, What::ResumeEngine(engine));
+                    self.after(length, SimEvent::ResumeEngine(engine));
                 }
             }
             Fault::SatelliteCrash => {
@@ -216,32 +216,32 @@ impl World {
             Fault::SatellitePause => {
                 if let Some(satellite) = &mut self.nodes[node].satellite {
                     satellite.paused = true;
-                    self.after(length, What::ResumeSatellite(node));
+                    self.after(length, SimEvent::ResumeSatellite(node));
                 }
             }
             Fault::MachineCrash => self.crash_machine(other, length),
             Fault::PowerLoss => {
-                let longest = self.plan.longest;
+                let max_duration = self.plan.max_fault_duration;
                 for node in 0..NODES {
-                    let back = self.rng.spread(20 * MS, longest);
-                    self.crash_machine(node, back);
+                    let downtime = self.rng.log_uniform(20 * MS, max_duration);
+                    self.crash_machine(node, downtime);
                 }
             }
-            Fault::Cut if node != other => {
-                self.cut(node, other, length);
-                self.cut(other, node, length);
+            Fault::Partition if node != other => {
+                self.partition(node, other, length);
+                self.partition(other, node, length);
             }
-            Fault::CutOneWay if node != other => {
+            Fault::PartitionOneWay if node != other => {
                 if self.rng.chance(50) {
-                    self.cut(node, other, length);
+                    self.partition(node, other, length);
                 } else {
-                    self.cut(other, node, length);
+                    self.partition(other, node, length);
                 }
             }
-            Fault::CutController => {
-                self.cut(other, CONTROLLER, length);
+            Fault::PartitionController => {
+                self.partition(other, CONTROLLER, length);
                 if self.rng.chance(70) {
-                    self.cut(CONTROLLER, other, length);
+                    self.partition(CONTROLLER, other, length);
                 }
             }
             Fault::BreakConnection => {
@@ -252,23 +252,27 @@ impl World {
                 }
             }
             Fault::Takeover if self.catalogue_up => self.attach(true),
-            Fault::Takeover | Fault::Cut | Fault::CutOneWay => {}
+            Fault::Takeover | Fault::Partition | Fault::PartitionOneWay => {}
             Fault::Split => self.split(),
             Fault::Stop => {
-                let guests: Vec<u64> = self.guests.keys().copied().collect();
-                if !guests.is_empty() {
-                    let id = guests[self.rng.index(guests.len())];
-                    self.guests.get_mut(&id).unwrap().stopping = true;
+                let clients: Vec<u64> = self.clients.keys().copied().collect();
+                if !clients.is_empty() {
+                    let id = clients[self.rng.index(clients.len())];
+                    self.clients.get_mut(&id).unwrap().stopping = true;
                 }
             }
-            Fault::CatalogueAway => {
+            Fault::CatalogueOutage => {
                 self.catalogue_up = false;
-                self.after(length, What::CatalogueBack);
+                self.after(length, SimEvent::CatalogueRecovers);
             }
-            Fault::BadBlocks | Fault::BrokenDisk | Fault::FullDisk | Fault::DiskHang | Fault::ShortOf => {
-                self.hurt_disk(fault, node, length);
+            Fault::BadBlocks
+            | Fault::BrokenDisk
+            | Fault::FullDisk
+            | Fault::DiskHang
+            | Fault::TransientErrors => {
+                self.inject_disk_fault(fault, node, length);
             }
-            Fault::OwnerDies => {
+            Fault::PrimaryCrash => {
                 let owner = self
                     .engines
                     .values()
@@ -277,26 +281,26 @@ impl World {
                     self.crash_machine(node, length);
                 }
             }
-            Fault::DieMidway => {
-                let after = self.rng.spread(1, 3000);
-                let who = [Victim::Engine, Victim::Satellite, Victim::Machine][self.rng.index(3)];
-                self.doom = Some(Doom {
-                    who,
+            Fault::CrashMidStep => {
+                let after = self.rng.log_uniform(1, 3000);
+                let victim = [Victim::Engine, Victim::Satellite, Victim::Machine][self.rng.index(3)];
+                self.scheduled_crash = Some(ScheduledCrash {
+                    victim,
                     after,
-                    back: length,
+                    downtime: length,
                 });
             }
             Fault::Sleep => self.sleep(other, length),
             Fault::FlipBits => {
-                self.plan.damaged = self.rng.spread(1, 300);
-                self.after(length, What::CleanWire);
+                self.plan.corrupted = self.rng.log_uniform(1, 300);
+                self.after(length, SimEvent::EndWireCorruption);
             }
-            Fault::Rot => self.rot(node),
-            Fault::OldCopy => self.old_copy(node),
+            Fault::CorruptMetadata => self.corrupt_metadata(node),
+            Fault::RestoreBackup => self.back_up_or_restore(node),
         }
     }
 
-    /// Every process of a machine stops for a while; its clock does not.
+    /// Suspends all processes of a machine for `length`. Its clock keeps running.
     fn sleep(&mut self, node: usize, length: u64) {
         let engines: Vec<u64> = self
             .engines
@@ -306,27 +310,28 @@ impl World {
             .collect();
         for engine in engines {
             self.engines.get_mut(&engine).unwrap().paused = true;
-            self.after(length, What::ResumeEngine(engine));
+            self.after(length, SimEvent::ResumeEngine(engine));
         }
         if let Some(satellite) = &mut self.nodes[node].satellite {
             satellite.paused = true;
-            self.after(length, What::ResumeSatellite(node));
+            self.after(length, SimEvent::ResumeSatellite(node));
         }
     }
 
-    /// A bit turns over in a stored page that has a second copy to tell by.
-    fn rot(&mut self, node: usize) {
-        // The process has its maps in memory: what it stores anew is good again.
+    /// Flips a bit in a metadata page that the replica can recover from its second copy.
+    fn corrupt_metadata(&mut self, node: usize) {
+        // The process keeps its maps in memory, so the page is valid again after its next write.
         if let Some((_, disk)) = self.nodes[node].store.as_mut()
             && disk.batch.is_none()
         {
-            disk.rot(&mut self.rng);
+            disk.corrupt_metadata(&mut self.rng);
         }
     }
 
-    /// A copy of the whole disk is made; or the one there is takes the place of the disk. Only where the
-    /// copy's age can be told: the replica has joined or stored a milestone since, and is absent now.
-    fn old_copy(&mut self, node: usize) {
+    /// Backs up the whole disk, or replaces the disk with the existing backup. The backup is restored only if
+    /// the rollback is detectable: the replica is out of sync, and has joined or stored a milestone since the
+    /// backup.
+    fn back_up_or_restore(&mut self, node: usize) {
         let Some((id, disk)) = &self.nodes[node].store else {
             return;
         };
@@ -334,33 +339,33 @@ impl World {
         let Some(member) = self.row.replicas.get(&id) else {
             return;
         };
-        let absent = member.state != MemberState::InSync;
-        let (joined, least) = (member.joined, member.milestone);
+        let absent = member.state != SyncState::InSync;
+        let (joined, min_milestone) = (member.joined, member.milestone);
         let Some(stored) = stored else { return };
-        let tellable = |(config, milestone): (ConfigSeq, Milestone)| {
-            joined.is_some_and(|joined| config.next() < joined) || milestone < least
+        let detectable = |(config, milestone): (ConfigSeq, Milestone)| {
+            joined.is_some_and(|joined| config.next() < joined) || milestone < min_milestone
         };
-        let place = &mut self.nodes[node];
-        let idle = place.satellite.is_none();
-        match place.copy.take() {
-            Some((of, stored, mut copy)) if of == id && absent && idle && tellable(stored) => {
-                copy.crash(&mut self.rng);
-                place.store = Some((id, copy));
+        let host = &mut self.nodes[node];
+        let idle = host.satellite.is_none();
+        match host.backup.take() {
+            Some((of, stored, mut backup)) if of == id && absent && idle && detectable(stored) => {
+                backup.crash(&mut self.rng);
+                host.store = Some((id, backup));
                 self.snapshots.forget(id);
-                self.log(|| format!("n{node} has an old copy of its disk"));
+                self.log(|| format!("n{node} disk is restored from an old backup"));
             }
-            Some((of, stored, copy)) if of == id => place.copy = Some((of, stored, copy)),
-            _ => place.copy = place.store.as_ref().map(|(_, disk)| (id, stored, disk.clone())),
+            Some((of, stored, backup)) if of == id => host.backup = Some((of, stored, backup)),
+            _ => host.backup = host.store.as_ref().map(|(_, disk)| (id, stored, disk.clone())),
         }
     }
 
-    fn hurt_disk(&mut self, fault: Fault, node: usize, length: u64) {
+    fn inject_disk_fault(&mut self, fault: Fault, node: usize, length: u64) {
         let (now, hot) = (self.now, self.plan.hot[self.rng.index(self.plan.hot.len())]);
-        let others = (0..self.plan.copies)
+        let others_healthy = (0..self.plan.replicas)
             .filter(|n| *n != node)
             .all(|n| !self.is_failed(n));
-        let set = self.row.in_sync().count();
-        let many_pages = self.rng.chance(50);
+        let in_sync = self.row.in_sync().count();
+        let full_for_pages = self.rng.chance(50);
         let bad = hot + self.rng.below(8);
         let Some((replica, disk)) = &mut self.nodes[node].store else {
             return;
@@ -371,27 +376,29 @@ impl World {
                 let bad = bad.min(SIZE / BLOCK - 1);
                 disk.bad.insert(bad);
                 self.ever_bad.entry(bad).or_default().insert(replica);
-                self.cured.remove(&bad);
+                self.rewritten.remove(&bad);
             }
-            // More than one disk lost for good is another's story.
-            Fault::BrokenDisk if others && set > 1 && disk.broken.is_none() => {
-                disk.broken = Some(now);
-                // Its next flush may lose what was not flushed, the last write that began too.
-                let moment = self.tick();
-                self.nodes[node].wiped = moment;
-                self.nodes[node].wiped_at = now;
-                self.nodes[node].reopened = OPEN;
-                self.last_wiped = moment;
-                self.note_lost();
-                self.after(length, What::DiskRecovers(node));
+            // Fail at most one disk at a time. Multiple disk failures are out of scope.
+            Fault::BrokenDisk if others_healthy && in_sync > 1 && disk.failed_since.is_none() => {
+                disk.failed_since = Some(now);
+                // The next flush may lose all unflushed writes, including the most recently started one.
+                let seq = self.tick();
+                self.nodes[node].loss_seq = seq;
+                self.nodes[node].loss_time = now;
+                self.nodes[node].reopened = NEVER;
+                self.last_loss_seq = seq;
+                self.record_lost_writes();
+                self.after(length, SimEvent::DiskRecovers(node));
             }
             Fault::FullDisk => {
                 disk.full = true;
-                disk.full_for_pages = many_pages;
-                self.after(length, What::DiskRoom(node));
+                disk.full_for_pages = full_for_pages;
+                self.after(length, SimEvent::DiskSpaceFreed(node));
             }
             Fault::DiskHang => disk.hangs_until = disk.hangs_until.max(now + length),
-            Fault::ShortOf => disk.short_until = disk.short_until.max(now + length.min(5 * SECOND)),
+            Fault::TransientErrors => {
+                disk.transient_errors_until = disk.transient_errors_until.max(now + length.min(5 * SECOND))
+            }
             _ => {}
         }
     }
@@ -400,7 +407,7 @@ impl World {
         let broken = self.nodes[node]
             .store
             .as_ref()
-            .is_some_and(|(_, disk)| disk.broken.is_some());
+            .is_some_and(|(_, disk)| disk.failed_since.is_some());
         broken
             || self.is_rolled_back(node)
             || self.nodes[node]
@@ -409,7 +416,8 @@ impl World {
                 .is_some_and(|s| s.replica.superblock().failed)
     }
 
-    /// The owner's node with its replica on one side, a new engine and the other replicas on the other.
+    /// Partitions the engine's node, with its replica, from all other nodes, and starts a new engine on one
+    /// of them.
     fn split(&mut self) {
         let owner = self
             .engines
@@ -419,10 +427,10 @@ impl World {
             return;
         };
         let length = self.rng.between(31, 45) * SECOND;
-        // Without the controllers the old engine does not learn that it is superseded.
+        // Cut off the controllers too, so that the old engine does not learn that it is superseded.
         for there in (0..=CONTROLLER).filter(|node| *node != here) {
-            self.cut(here, there, length);
-            self.cut(there, here, length);
+            self.partition(here, there, length);
+            self.partition(there, here, length);
         }
         let there = (here + 1 + self.rng.index(NODES - 1)) % NODES;
         if self.catalogue_up && self.nodes[there].up {
@@ -434,20 +442,20 @@ impl World {
         let Some((id, disk)) = &self.nodes[node].store else {
             return false;
         };
-        let place = PageId::Superblock;
+        let page = PageId::Superblock;
         let (a, b) = (
-            disk.read_meta(place.offset(false), PAGE),
-            disk.read_meta(place.offset(true), PAGE),
+            disk.read_meta(page.offset(false), PAGE),
+            disk.read_meta(page.offset(true), PAGE),
         );
         decode_superblock(&a, &b, VOLUME, *id).is_ok_and(|(_, superblock)| superblock.failed)
     }
 
-    fn cut(&mut self, from: usize, to: usize, length: u64) {
-        self.cut[from][to] = true;
-        self.after(length, What::Uncut(from, to));
+    fn partition(&mut self, from: usize, to: usize, length: u64) {
+        self.partitioned[from][to] = true;
+        self.after(length, SimEvent::EndPartition(from, to));
     }
 
-    fn some_engine(&mut self) -> Option<u64> {
+    fn random_engine(&mut self) -> Option<u64> {
         let ids: Vec<u64> = self.engines.keys().copied().collect();
         if ids.is_empty() {
             None
@@ -456,41 +464,42 @@ impl World {
         }
     }
 
-    /// A machine that is never seen again; the others have all it had, or are enough to go on.
-    fn forsake(&mut self) {
-        if !self.forsakes {
+    /// Takes a random machine offline permanently, if the seed allows it and enough healthy in-sync replicas
+    /// remain.
+    fn lose_machine(&mut self) {
+        if !self.loses_machine {
             return;
         }
-        let node = self.rng.index(self.plan.copies);
+        let node = self.rng.index(self.plan.replicas);
         let others = self.row.in_sync().filter_map(|id| self.node_of(id));
         let others = others.filter(|other| *other != node && !self.is_failed(*other));
-        if others.count() >= self.row.least_in_sync() {
-            self.crash_machine(node, OPEN / 2);
-            self.log(|| format!("n{node} stays away"));
-            (self.forsaken, self.forsaken_at) = (Some(node), self.now);
+        if others.count() >= self.row.effective_min_in_sync() {
+            self.crash_machine(node, NEVER / 2);
+            self.log(|| format!("n{node} stays offline permanently"));
+            (self.lost_machine, self.lost_machine_at) = (Some(node), self.now);
         }
     }
 
-    /// Everything works again, but for replicas whose disks failed for good.
+    /// Ends all faults. Replicas that have recorded a disk failure stay failed.
     pub(crate) fn heal(&mut self) {
         self.log(|| "HEAL".into());
-        self.healing = true;
-        self.cut = [[false; NODES + 1]; NODES + 1];
+        self.faults_ended = true;
+        self.partitioned = [[false; NODES + 1]; NODES + 1];
         self.catalogue_up = true;
         self.plan.slow_net = 0;
         self.plan.lossy_catalogue = 0;
-        (self.plan.misrouted, self.plan.damaged, self.doom) = (0, 0, None);
-        self.forsake();
+        (self.plan.misrouted, self.plan.corrupted, self.scheduled_crash) = (0, 0, None);
+        self.lose_machine();
         for node in 0..NODES {
-            if self.forsaken == Some(node) {
+            if self.lost_machine == Some(node) {
                 continue;
             }
             self.reboot(node);
             if let Some((_, disk)) = &mut self.nodes[node].store {
                 disk.bad.clear();
                 disk.full = false;
-                disk.broken = None;
-                (disk.hangs_until, disk.short_until) = (0, 0);
+                disk.failed_since = None;
+                (disk.hangs_until, disk.transient_errors_until) = (0, 0);
             }
             self.resume_satellite(node);
         }
@@ -498,8 +507,8 @@ impl World {
         for engine in engines {
             self.resume_engine(engine);
         }
-        for guest in self.guests.values_mut() {
-            guest.stopping = false;
+        for client in self.clients.values_mut() {
+            client.stopping = false;
         }
     }
 }

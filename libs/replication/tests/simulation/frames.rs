@@ -1,5 +1,5 @@
-//! Messages as bytes: every one must survive the wire as it is, and one damaged on the way must not be
-//! believed.
+//! Wire encoding of simulated messages. Every message must survive a round trip unchanged, and a corrupted
+//! one must be rejected.
 
 use std::sync::Arc;
 
@@ -10,18 +10,19 @@ use stor_replication::wire::{Framed, HEADER, Header, WireError, crc32c};
 use super::disk::{BLOCK, Data};
 use super::rng::Rng;
 
-/// A message on its way, as bytes.
+/// An encoded message in transit.
 #[derive(Clone, Debug)]
 pub(crate) struct Frame {
     header: [u8; HEADER],
-    /// Of data, eight bytes stand for each 4 KiB.
+    /// The encoded payload. For volume data, eight bytes represent each 4 KiB block.
     payload: Vec<u8>,
-    /// The sender of data, which no real message tells: for the checks.
+    /// For volume data, the epoch of the sender. Only the checks use it, and a real payload does not contain
+    /// it.
     data: Option<Epoch>,
 }
 
-/// What a header is after its way over the wire.
-pub(crate) fn read_again(header: &Header, body: &Body<Data>) -> Result<Header, WireError> {
+/// Encodes a header and decodes it again.
+pub(crate) fn round_trip(header: &Header, body: &Body<Data>) -> Result<Header, WireError> {
     let length = match body {
         Body::None => 0,
         Body::Data(data) => data.blocks.len() as u64 * BLOCK,
@@ -41,7 +42,7 @@ impl Frame {
             }
             Body::Bytes(bytes) => (bytes.clone(), bytes.len() as u64, None),
         };
-        // As a shell does: no payload has no checksum.
+        // As in the real driver, an empty payload has no checksum.
         let crc = if payload.is_empty() { 0 } else { crc32c(&payload) };
         let header = header.encode(u32::try_from(length).unwrap(), crc);
         Self {
@@ -51,7 +52,7 @@ impl Frame {
         }
     }
 
-    /// What the receiver makes of it.
+    /// Decodes and verifies the message as the receiver does.
     pub(crate) fn read(&self) -> Result<(Header, Body<Data>), WireError> {
         let framed = Framed::try_from(&self.header)?;
         if framed.payload == 0 {
@@ -69,9 +70,10 @@ impl Frame {
         Ok((framed.header, body))
     }
 
-    /// One bit turns over.
-    pub(crate) fn damage(&mut self, rng: &mut Rng) {
-        // As often in the header as in the payload, whose length says nothing about real ones.
+    /// Flips one random bit.
+    pub(crate) fn corrupt(&mut self, rng: &mut Rng) {
+        // Choose the header and the payload equally often, because simulated payload lengths are not
+        // realistic.
         let bytes = if self.payload.is_empty() || rng.chance(50) {
             &mut self.header[..]
         } else {

@@ -1,17 +1,18 @@
-//! The real state machines in a hostile world, decided by one number.
+//! Deterministic simulation: runs the real state machines under random faults that are derived from one seed.
 //!
-//! Each seed makes its own world: two or three replicas, engines that crash, pause and are superseded,
-//! machines that lose what was not flushed, a network that stalls, breaks and damages, a catalogue that is slow
-//! to answer. While it lasts an oracle judges every read; afterwards everything is healed and the volume must
-//! become whole again, serve, and stop cleanly.
+//! Each seed creates its own world with two or three replicas. Engines crash, pause and are superseded.
+//! Machines lose unflushed writes. The network stalls, drops connections and corrupts messages, and the
+//! catalogue responds slowly. An oracle checks every read. After all faults have ended, the volume must
+//! recover, serve I/O, and shut down cleanly.
 //!
-//! In two fifths of the seeds scrubs run beside all that, and blocks rot at the end that another scrub has to mend.
-//! In a third of the seeds snapshots are made; a seed plus 2^40 is the same world with them.
+//! Two fifths of the seeds also run scrubs, and finally corrupt blocks that another scrub has to repair. A
+//! third of the seeds create snapshots. Adding 2^40 to a seed gives the same world with snapshots.
 //!
-//! `STOR_SIM_SEEDS=n` runs n seeds from `STOR_SIM_FIRST` (default: 2000 from 1, in four tests). The tests
-//! in `quick` run the first 300 of them. `night` runs many and
-//! collects what fails, `history` prints what happened in one (`STOR_SIM_SEED=n`). A seed that once failed is
-//! a line in `seeds.txt` and always runs, in the world it failed in. `sweep` kills at every place instead of at some.
+//! `STOR_SIM_SEEDS=n` runs n seeds starting at `STOR_SIM_FIRST` (default: 2000 seeds starting at 1, in four
+//! tests). The tests in `quick` run the first 300 of them. `night` runs many seeds and collects the failures.
+//! `history` prints the trace of one seed (`STOR_SIM_SEED=n`). Regression seeds are listed in `seeds.txt` and
+//! always run, with the features that were enabled when they failed. `sweep` injects crashes systematically
+//! instead of at random.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -20,26 +21,26 @@
     clippy::cast_possible_truncation,
     clippy::cast_precision_loss,
     clippy::print_stdout,
-    reason = "a test"
+    reason = "test code"
 )]
 
-mod aims;
 mod blocks;
 mod checks;
+mod control_plane;
 mod disk;
 mod engines;
 mod faults;
 mod frames;
 mod net;
 mod oracle;
-mod owner;
-mod recopies;
 mod replicas;
 mod rng;
 mod rollbacks;
 mod scrubs;
+mod snapshot_rebuilds;
 mod snapshots;
 mod sweep;
+mod targeted_faults;
 mod trace;
 mod world;
 
@@ -50,29 +51,29 @@ use std::sync::{Mutex, Once};
 
 use world::{SECOND, World};
 
-/// Lines of history kept.
-pub(crate) const TAIL: usize = 200_000;
+/// Maximum number of trace lines that are kept.
+pub(crate) const MAX_TRACE_LINES: usize = 200_000;
 pub(crate) const SEEDS: &str = include_str!("seeds.txt");
-/// Above this line of the list are seeds of worlds without snapshots, replicas that leave, machines that stay away and
-/// scrubs, which had not been thought of: they play without them still. A seed below it plays what every seed does.
-const AS_FOUND: &str = "# As found:";
-/// Tests that share the seeds.
+/// Separator in the seed list. Seeds above it run without snapshots, planned removals, permanently offline
+/// machines, rollbacks and scrubs, as they did when they failed. Seeds below it run like any other seed.
+const LEGACY_SEEDS_END: &str = "# As found:";
+/// Number of tests among which the seeds are divided.
 const SHARDS: u64 = 4;
-/// Seeds of a full run, in addition to the listed ones.
+/// Number of seeds in a full run, in addition to the regression seeds.
 const FULL_SEEDS: u64 = 2000;
-/// Seeds of a quick run, in addition to the listed ones.
+/// Number of seeds in a quick run, in addition to the regression seeds.
 const QUICK_SEEDS: u64 = 300;
 
-/// What became of a seed.
+/// The result of simulating one seed.
 pub(crate) struct Outcome {
-    pub(crate) wrong: Option<String>,
-    pub(crate) answered: u64,
+    pub(crate) violation: Option<String>,
+    pub(crate) completed: u64,
     pub(crate) lost: bool,
-    /// Snapshots that became ready, and that did not.
+    /// Numbers of snapshots that became ready and that failed.
     pub(crate) snapshots: (u64, u64),
-    /// Copies of snapshots made anew.
-    pub(crate) recopied: u64,
-    /// Scrubs that came to their end, and places they mended.
+    /// Number of rebuilt snapshot replicas.
+    pub(crate) rebuilt: u64,
+    /// Numbers of finished scrubs and of extents that they repaired.
     pub(crate) scrubs: (u64, u64),
     pub(crate) rollbacks: u64,
     pub(crate) log: Vec<String>,
@@ -84,7 +85,7 @@ pub(crate) fn run(seed: u64, trace: bool) -> Outcome {
 
 pub(crate) fn run_world(mut world: World) -> Outcome {
     let mut lost = false;
-    let result = quietly(|| catch_unwind(AssertUnwindSafe(|| lost = scenario(&mut world))));
+    let result = without_panic_output(|| catch_unwind(AssertUnwindSafe(|| lost = scenario(&mut world))));
     if let Err(panic) = result {
         let text = panic
             .downcast_ref::<String>()
@@ -93,12 +94,12 @@ pub(crate) fn run_world(mut world: World) -> Outcome {
         world.violate(format!("panic: {}", text.unwrap_or_default()));
     }
     Outcome {
-        wrong: world.wrong,
-        answered: world.answered,
+        violation: world.violation,
+        completed: world.completed,
         lost,
         snapshots: (world.snapshots.ready.len() as u64, world.snapshots.failed),
-        recopied: world.snapshots.recopied,
-        scrubs: (world.scrubs.ended, world.scrubs.mended),
+        rebuilt: world.snapshots.rebuilt,
+        scrubs: (world.scrubs.finished, world.scrubs.repaired),
         rollbacks: world.rollbacks.count,
         log: world.log.into_iter().flatten().collect(),
     }
@@ -108,14 +109,14 @@ thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Panics inside of `work` are findings, told with their seed, and not printed.
-fn quietly<T>(work: impl FnOnce() -> T) -> T {
+/// Runs `work` without printing panics. They are reported as violations, together with their seed.
+fn without_panic_output<T>(work: impl FnOnce() -> T) -> T {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let loud = std::panic::take_hook();
+        let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             if !QUIET.get() {
-                loud(info);
+                default_hook(info);
             }
         }));
     });
@@ -125,8 +126,8 @@ fn quietly<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Runs the world until `done`; `false`: something went wrong or the time is over.
-fn until(world: &mut World, limit: u64, mut done: impl FnMut(&World) -> bool) -> bool {
+/// Runs the world until `done` returns true. Returns `false` after a violation or when `limit` has elapsed.
+fn run_until(world: &mut World, limit: u64, mut done: impl FnMut(&World) -> bool) -> bool {
     let end = world.now + limit;
     let mut steps = 0_u64;
     while world.now < end {
@@ -135,10 +136,10 @@ fn until(world: &mut World, limit: u64, mut done: impl FnMut(&World) -> bool) ->
         }
         steps += 1;
         if steps.is_multiple_of(64) {
-            world.check_equal(false);
+            world.check_consistent(false);
             world.check_changed_snapshots();
         }
-        if world.wrong.is_some() {
+        if world.violation.is_some() {
             return false;
         }
         if done(world) {
@@ -148,77 +149,79 @@ fn until(world: &mut World, limit: u64, mut done: impl FnMut(&World) -> bool) ->
     false
 }
 
-/// Says whether the volume was lost: no healthy member left, which is no defect.
+/// Runs the fault phase, the recovery and a clean shutdown. Returns whether the volume was lost because no
+/// healthy in-sync replica remained, which is not a violation.
 fn scenario(world: &mut World) -> bool {
     let length = world.plan.length;
-    until(world, length, |_| false);
-    if world.wrong.is_some() {
+    run_until(world, length, |_| false);
+    if world.violation.is_some() {
         return false;
     }
     world.heal();
-    until(world, 3 * SECOND, |_| false);
-    world.quiet = true;
-    let mut at = 0;
-    let settled = until(world, 2700 * SECOND, |world| {
-        at += 1;
-        at % 16 == 0 && (world.unsettled().is_none() || world.is_lost())
+    run_until(world, 3 * SECOND, |_| false);
+    world.io_paused = true;
+    let mut steps = 0;
+    let recovered = run_until(world, 2700 * SECOND, |world| {
+        steps += 1;
+        steps % 16 == 0 && (world.recovery_blocker().is_none() || world.is_lost())
     });
-    if world.wrong.is_some() {
+    if world.violation.is_some() {
         return false;
     }
     if world.is_lost() {
         return true;
     }
-    if !settled {
-        let why = world.unsettled().unwrap_or_default();
+    if !recovered {
+        let reason = world.recovery_blocker().unwrap_or_default();
         let state = world.describe();
-        world.violate(format!("does not recover: {why}; {state}"));
+        world.violate(format!("the volume does not recover: {reason}; {state}"));
         return false;
     }
-    world.check_equal(false);
+    world.check_consistent(false);
     let all = world.oracle.touched();
     world.check_flushed(&all);
     world.check_snapshots();
-    world.check_recopied();
-    if world.may_rot() && !(world.scrub_what_rots() && whole_again(world)) {
-        return world.wrong.is_none();
+    world.check_rebuilds_finish();
+    if world.may_corrupt() && !(world.corrupt_and_scrub() && recover_after_scrub(world)) {
+        return world.violation.is_none();
     }
     world.finished = true;
     world.stopped_clean = None;
-    for guest in world.guests.values_mut() {
-        guest.stopping = true;
+    for client in world.clients.values_mut() {
+        client.stopping = true;
     }
-    until(world, 60 * SECOND, |world| world.stopped_clean.is_some());
-    if world.wrong.is_none() && world.stopped_clean != Some(true) {
+    run_until(world, 60 * SECOND, |world| world.stopped_clean.is_some());
+    if world.violation.is_none() && world.stopped_clean != Some(true) {
         let state = world.describe();
         world.violate(format!(
-            "does not stop cleanly: {:?}; {state}",
+            "the engine does not shut down cleanly: {:?}; {state}",
             world.stopped_clean
         ));
     }
-    until(world, 10 * SECOND, |_| false);
-    if world.wrong.is_none() {
+    run_until(world, 10 * SECOND, |_| false);
+    if world.violation.is_none() {
         world.check_clean();
     }
     false
 }
 
-/// After what died beside the last scrub. `false`: something went wrong, or the volume is lost.
-fn whole_again(world: &mut World) -> bool {
-    let mut at = 0;
-    let settled = until(world, 2700 * SECOND, |world| {
-        at += 1;
-        at % 16 == 0 && (world.unsettled().is_none() || world.is_lost())
+/// Waits for recovery from the crashes during the last scrub. Returns `false` after a violation or if the
+/// volume is lost.
+fn recover_after_scrub(world: &mut World) -> bool {
+    let mut steps = 0;
+    let recovered = run_until(world, 2700 * SECOND, |world| {
+        steps += 1;
+        steps % 16 == 0 && (world.recovery_blocker().is_none() || world.is_lost())
     });
-    if world.wrong.is_none() && !settled {
+    if world.violation.is_none() && !recovered {
         let state = world.describe();
-        world.violate(format!("does not recover after a scrub: {state}"));
+        world.violate(format!("the volume does not recover after a scrub: {state}"));
     }
-    world.check_equal(false);
-    world.wrong.is_none() && !world.is_lost()
+    world.check_consistent(false);
+    world.violation.is_none() && !world.is_lost()
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
@@ -227,46 +230,52 @@ fn seeds_of(list: &str) -> Vec<u64> {
     list.lines().filter_map(seed).collect()
 }
 
-/// Whether a seed is of a world with less in it.
-pub(crate) fn is_older(list: &str, seed: u64) -> bool {
-    let older = list.split_once(AS_FOUND).map_or("", |(older, _)| older);
-    seeds_of(older).contains(&seed)
+/// Returns whether `seed` is listed above [`LEGACY_SEEDS_END`] and so runs with fewer features.
+pub(crate) fn is_legacy_seed(list: &str, seed: u64) -> bool {
+    let legacy = list.split_once(LEGACY_SEEDS_END).map_or("", |(legacy, _)| legacy);
+    seeds_of(legacy).contains(&seed)
 }
 
 #[test]
-fn a_listed_seed_plays_the_world_it_was_found_in() {
+fn regression_seed_runs_with_its_original_features() {
     let world = |seed: u64, list: &str| {
-        let world = World::listed(seed, false, list);
-        let made = (world.leaves.is_some(), world.forsakes, world.scrubs.are_made());
-        format!("{:?} {made:?}", world.plan)
+        let world = World::with_seed_list(seed, false, list);
+        let features = (
+            world.removals.is_some(),
+            world.loses_machine,
+            world.scrubs.is_enabled(),
+        );
+        format!("{:?} {features:?}", world.plan)
     };
-    let (older, found) = SEEDS.split_once(AS_FOUND).expect("the line between them");
-    assert!(seeds_of(found).len() >= 5);
-    for seed in seeds_of(found) {
+    let (legacy, current) = SEEDS
+        .split_once(LEGACY_SEEDS_END)
+        .expect("the seed list has a separator line");
+    assert!(seeds_of(current).len() >= 5);
+    for seed in seeds_of(current) {
         assert_eq!(world(seed, SEEDS), world(seed, ""), "{seed}");
     }
     let differs = |seed: &u64| world(*seed, SEEDS) != world(*seed, "");
-    assert!(seeds_of(older).iter().any(differs));
+    assert!(seeds_of(legacy).iter().any(differs));
 }
 
 #[test]
-fn one_seed_gives_one_history() {
+fn same_seed_produces_the_same_trace() {
     let (first, second) = (run(5, true), run(5, true));
-    assert!(first.log.len() > 1000, "the history is empty");
+    assert!(first.log.len() > 1000, "the trace is too short");
     assert_eq!(first.log, second.log);
 }
 
-/// Totals of many seeds.
+/// Statistics and failures accumulated over many seeds.
 #[derive(Default)]
 struct Totals {
     seeds: AtomicU64,
-    answered: AtomicU64,
+    completed: AtomicU64,
     lost: Mutex<Vec<u64>>,
     snapshots: AtomicU64,
-    void: AtomicU64,
-    recopied: AtomicU64,
+    aborted_snapshots: AtomicU64,
+    rebuilt: AtomicU64,
     scrubs: AtomicU64,
-    mended: AtomicU64,
+    repaired: AtomicU64,
     rollbacks: AtomicU64,
     failed: Mutex<Vec<(u64, String)>>,
 }
@@ -275,63 +284,67 @@ impl Totals {
     fn run(&self, seed: u64) {
         let outcome = run(seed, false);
         self.seeds.fetch_add(1, Ordering::Relaxed);
-        self.answered.fetch_add(outcome.answered, Ordering::Relaxed);
+        self.completed.fetch_add(outcome.completed, Ordering::Relaxed);
         if outcome.lost {
             self.lost.lock().unwrap().push(seed);
         }
         self.snapshots.fetch_add(outcome.snapshots.0, Ordering::Relaxed);
-        self.void.fetch_add(outcome.snapshots.1, Ordering::Relaxed);
-        self.recopied.fetch_add(outcome.recopied, Ordering::Relaxed);
+        self.aborted_snapshots
+            .fetch_add(outcome.snapshots.1, Ordering::Relaxed);
+        self.rebuilt.fetch_add(outcome.rebuilt, Ordering::Relaxed);
         self.scrubs.fetch_add(outcome.scrubs.0, Ordering::Relaxed);
-        self.mended.fetch_add(outcome.scrubs.1, Ordering::Relaxed);
+        self.repaired.fetch_add(outcome.scrubs.1, Ordering::Relaxed);
         self.rollbacks.fetch_add(outcome.rollbacks, Ordering::Relaxed);
-        if let Some(wrong) = outcome.wrong {
-            println!("{seed:<8}# {wrong}");
-            self.failed.lock().unwrap().push((seed, wrong));
+        if let Some(violation) = outcome.violation {
+            println!("{seed:<8}# {violation}");
+            self.failed.lock().unwrap().push((seed, violation));
         }
     }
 
-    /// Prints what there is to say, and the end of the history of the first seed that failed.
-    fn judge(self) {
-        let (seeds, answered) = (self.seeds.into_inner(), self.answered.into_inner());
+    /// Prints the statistics and the end of the trace of the lowest failing seed. Panics if a seed has failed
+    /// or the seeds exercised too little.
+    fn report_and_check(self) {
+        let (seeds, completed) = (self.seeds.into_inner(), self.completed.into_inner());
         let mut all_lost = self.lost.into_inner().unwrap();
         all_lost.sort_unstable();
         let lost = all_lost.len() as u64;
         println!(
-            "{seeds} seeds, {answered} requests answered, {lost} volumes lost with their disks: {all_lost:?}"
+            "{seeds} seeds, {completed} requests completed, {lost} volumes lost to disk failures: \
+             {all_lost:?}"
         );
-        let (snapshots, void) = (self.snapshots.into_inner(), self.void.into_inner());
-        let recopied = self.recopied.into_inner();
-        println!("{recopied} copies made anew");
-        let (scrubs, mended) = (self.scrubs.into_inner(), self.mended.into_inner());
-        println!("{snapshots} snapshots, {void} void; {scrubs} scrubs, {mended} places mended");
+        let (snapshots, aborted) = (self.snapshots.into_inner(), self.aborted_snapshots.into_inner());
+        let rebuilt = self.rebuilt.into_inner();
+        println!("{rebuilt} snapshot replicas rebuilt");
+        let (scrubs, repaired) = (self.scrubs.into_inner(), self.repaired.into_inner());
+        println!("{snapshots} snapshots, {aborted} aborted; {scrubs} scrubs, {repaired} extents repaired");
         let rollbacks = self.rollbacks.into_inner();
         println!("{rollbacks} disks rolled back");
         let failed = self.failed.into_inner().unwrap();
-        if let Some((seed, wrong)) = failed.iter().min() {
+        if let Some((seed, violation)) = failed.iter().min() {
             let log = run(*seed, true).log;
             println!(
-                "--- the end of the history of seed {seed}; all of it: {}",
+                "--- end of the trace of seed {seed}; for the full trace, run: {}",
                 command(*seed)
             );
             for line in log.iter().skip(log.len().saturating_sub(150)) {
                 println!("{line}");
             }
             panic!(
-                "{} of {seeds} seeds fail; the first, {seed}: {wrong}",
+                "{} of {seeds} seeds failed; the first is seed {seed}: {violation}",
                 failed.len()
             );
         }
-        assert!(answered > 10 * seeds, "hardly anything happened");
-        // None in 4,000 is; what is lost is not judged any further.
+        assert!(completed > 10 * seeds, "too few requests were completed");
+        // A sample of 4,000 seeds lost no volume. A lost volume skips all further checks, so losses must stay
+        // rare.
         assert!(
             lost <= 1 + seeds / 1000,
-            "{lost} volumes lost, too many to be all their disks' fault"
+            "{lost} volumes lost, more than disk failures can explain"
         );
-        assert!(snapshots > seeds / 3, "hardly any snapshot was made");
-        assert!(recopied > seeds / 10, "hardly any copy was made anew");
-        assert!(rollbacks > seeds / 10, "hardly any disk was rolled back");
-        assert!(mended > seeds, "hardly anything was mended");
+        assert!(snapshots > seeds / 3, "too few snapshots were created");
+        assert!(rebuilt > seeds / 10, "too few snapshot replicas were rebuilt");
+        assert!(rollbacks > seeds / 10, "too few disks were rolled back");
+        assert!(repaired > seeds, "too few extents were repaired");
     }
 }
 
@@ -341,9 +354,9 @@ fn command(seed: u64) -> String {
     )
 }
 
-/// A share of the seeds: those committed, and `count` more.
+/// Runs shard `index` of the regression seeds and of `count` further seeds.
 fn shard(index: u64, count: u64) {
-    let first = number("STOR_SIM_FIRST").unwrap_or(1);
+    let first = env_number("STOR_SIM_FIRST").unwrap_or(1);
     let totals = Totals::default();
     let seeds = seeds_of(SEEDS).into_iter().chain(first..first + count);
     for (_, seed) in (0..).zip(seeds).filter(|(at, _)| at % SHARDS == index) {
@@ -352,74 +365,76 @@ fn shard(index: u64, count: u64) {
             break;
         }
     }
-    totals.judge();
+    totals.report_and_check();
 }
 
-/// The listed seeds and the first few hundred. Each test runs a subset of the seeds of its namesake in [`full`].
+/// The regression seeds and the first few hundred. Each test runs a subset of the seeds of the same shard in
+/// [`full`].
 mod quick {
     fn run_shard(index: u64) {
         super::shard(index, super::QUICK_SEEDS);
     }
 
     #[test]
-    fn the_volume_survives_1_of_4() {
+    fn volume_survives_quick_run_1_of_4() {
         run_shard(0);
     }
 
     #[test]
-    fn the_volume_survives_2_of_4() {
+    fn volume_survives_quick_run_2_of_4() {
         run_shard(1);
     }
 
     #[test]
-    fn the_volume_survives_3_of_4() {
+    fn volume_survives_quick_run_3_of_4() {
         run_shard(2);
     }
 
     #[test]
-    fn the_volume_survives_4_of_4() {
+    fn volume_survives_quick_run_4_of_4() {
         run_shard(3);
     }
 }
 
-/// The listed seeds and `STOR_SIM_SEEDS` more.
+/// The regression seeds and `STOR_SIM_SEEDS` further seeds.
 mod full {
     fn run_shard(index: u64) {
         super::shard(
             index,
-            super::number("STOR_SIM_SEEDS").unwrap_or(super::FULL_SEEDS),
+            super::env_number("STOR_SIM_SEEDS").unwrap_or(super::FULL_SEEDS),
         );
     }
 
     #[test]
-    fn the_volume_survives_1_of_4() {
+    fn volume_survives_full_run_1_of_4() {
         run_shard(0);
     }
 
     #[test]
-    fn the_volume_survives_2_of_4() {
+    fn volume_survives_full_run_2_of_4() {
         run_shard(1);
     }
 
     #[test]
-    fn the_volume_survives_3_of_4() {
+    fn volume_survives_full_run_3_of_4() {
         run_shard(2);
     }
 
     #[test]
-    fn the_volume_survives_4_of_4() {
+    fn volume_survives_full_run_4_of_4() {
         run_shard(3);
     }
 }
 
-/// Many seeds, on all processors, to the end: what fails is printed as a line for `seeds.txt`.
+/// Runs many seeds on all CPUs without stopping at a failure. Each failure is printed as a line for
+/// `seeds.txt`.
 #[test]
-#[ignore = "takes a night; see docs/testing.md"]
+#[ignore = "long-running; see docs/testing.md"]
 fn night() {
-    let first = number("STOR_SIM_FIRST").unwrap_or(10_000);
-    let count = number("STOR_SIM_SEEDS").unwrap_or(100_000);
-    let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get) as u64;
-    let threads = number("STOR_SIM_THREADS").unwrap_or(processors);
+    let first = env_number("STOR_SIM_FIRST").unwrap_or(10_000);
+    let count = env_number("STOR_SIM_SEEDS").unwrap_or(100_000);
+    let cpus = std::thread::available_parallelism().map_or(2, std::num::NonZero::get) as u64;
+    let threads = env_number("STOR_SIM_THREADS").unwrap_or(cpus);
     let (totals, next) = (Totals::default(), AtomicU64::new(first));
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -438,17 +453,17 @@ fn night() {
             });
         }
     });
-    totals.judge();
+    totals.report_and_check();
 }
 
-/// What happened in one world.
+/// Prints the trace of one seed.
 #[test]
-#[ignore = "prints the history of STOR_SIM_SEED"]
+#[ignore = "prints the trace of STOR_SIM_SEED"]
 fn history() {
-    let seed = number("STOR_SIM_SEED").unwrap_or(1);
+    let seed = env_number("STOR_SIM_SEED").unwrap_or(1);
     let outcome = run(seed, true);
     for line in &outcome.log {
         println!("{line}");
     }
-    assert_eq!(outcome.wrong, None, "seed {seed}");
+    assert_eq!(outcome.violation, None, "seed {seed}");
 }

@@ -1,4 +1,5 @@
-//! Connections: in order each way, delayed, stalled by a cut, ended with messages under way lost or not.
+//! Simulated network. A connection delivers messages in order in each direction, with random delays. A
+//! partition stalls it, and closing it may lose messages in flight.
 
 use stor_replication::authorization::Authorised;
 use stor_replication::body::Body;
@@ -9,13 +10,13 @@ use stor_replication::wire::{Header, Kind, WireError};
 
 use super::disk::Data;
 use super::frames::{self, Frame};
-use super::world::{Conn, Dir, MS, Packet, Pipe, SECOND, Satellite, What, World};
+use super::world::{Conn, Dir, MS, Packet, Pipe, SECOND, Satellite, SimEvent, World};
 
 impl World {
     fn delay(&mut self) -> u64 {
         let slow = self.plan.slow_net;
         if self.rng.chance(slow) {
-            self.rng.spread(MS, 200 * MS)
+            self.rng.log_uniform(MS, 200 * MS)
         } else {
             self.rng.between(20, 400)
         }
@@ -27,12 +28,12 @@ impl World {
             .nodes
             .iter()
             .position(|n| n.store.as_ref().is_some_and(|(id, _)| *id == replica));
-        // An address of a replica that was replaced: nobody answers.
+        // The replica was replaced, so the connection attempt gets no response.
         let Some(mut node) = node else { return };
-        // The address is another's by now.
+        // The address may now belong to another replica.
         let misrouted = self.rng.chance(self.plan.misrouted);
         if misrouted {
-            node = self.rng.index(self.plan.copies);
+            node = self.rng.index(self.plan.replicas);
         }
         let id = self.id();
         self.conns.insert(
@@ -52,7 +53,7 @@ impl World {
         );
         self.engines.get_mut(&engine).unwrap().links.insert(link, id);
         let delay = self.delay();
-        self.after(delay, What::Syn(id));
+        self.after(delay, SimEvent::Syn(id));
     }
 
     pub(crate) fn syn(&mut self, id: u64) {
@@ -63,11 +64,11 @@ impl World {
             return;
         }
         let delay = self.delay();
-        if !self.nodes[node].up || self.cut[from][node] {
-            // The engine gives up by itself, or the kernel does.
+        if !self.nodes[node].up || self.partitioned[from][node] {
+            // Either the engine's own timeout or the kernel's ends the connection attempt.
             if self.rng.chance(30) {
                 let delay = self.rng.between(SECOND, 5 * SECOND);
-                self.after(delay, What::ConnectFailed(id));
+                self.after(delay, SimEvent::ConnectFailed(id));
             }
             return;
         }
@@ -77,11 +78,11 @@ impl World {
             .is_some_and(|(id, _)| *id == replica);
         let serves = serves || self.conns[&id].misrouted;
         match self.nodes[node].satellite.as_mut().filter(|_| serves) {
-            None => self.after(delay, What::ConnectFailed(id)),
+            None => self.after(delay, SimEvent::ConnectFailed(id)),
             Some(satellite) => {
                 satellite.conns.insert(ConnId(id), id);
                 self.conns.get_mut(&id).unwrap().process = Some(satellite.process);
-                self.after(delay, What::Accepted(id));
+                self.after(delay, SimEvent::Accepted(id));
             }
         }
     }
@@ -90,30 +91,30 @@ impl World {
         let Some(conn) = self.conns.get(&id) else { return };
         let (from, node, engine, replica, link) =
             (conn.from, conn.node, conn.engine, conn.replica, conn.link);
-        if self.cut[node][from] {
-            return self.after(50 * MS, What::Accepted(id));
+        if self.partitioned[node][from] {
+            return self.after(50 * MS, SimEvent::Accepted(id));
         }
         if conn.engine_side {
             self.engine_event(engine, engine::Event::Connected { replica, link });
         }
     }
 
-    /// Sends a message: as bytes, if they are damaged on the way.
-    pub(crate) fn put_message(&mut self, id: u64, dir: Dir, header: Header, body: Body<Data>) {
-        match frames::read_again(&header, &body) {
+    /// Sends a message. It is encoded only if it is to be corrupted in transit.
+    pub(crate) fn send_message(&mut self, id: u64, dir: Dir, header: Header, body: Body<Data>) {
+        match frames::round_trip(&header, &body) {
             Ok(same) if same == header => {}
-            other => return self.violate(format!("{header:?} comes back as {other:?}")),
+            other => return self.violate(format!("{header:?} decodes as {other:?} after a round trip")),
         }
-        let damaged = self.plan.damaged;
-        if self.rng.below(10_000) < damaged {
+        let corrupted = self.plan.corrupted;
+        if self.rng.below(10_000) < corrupted {
             let mut frame = Frame::new(&header, &body);
-            frame.damage(&mut self.rng);
-            return self.put(id, dir, Packet::Damaged(frame));
+            frame.corrupt(&mut self.rng);
+            return self.send_packet(id, dir, Packet::Corrupted(frame));
         }
-        self.put(id, dir, Packet::Message(header, body));
+        self.send_packet(id, dir, Packet::Message(header, body));
     }
 
-    pub(crate) fn put(&mut self, id: u64, dir: Dir, packet: Packet) {
+    pub(crate) fn send_packet(&mut self, id: u64, dir: Dir, packet: Packet) {
         let delay = self.delay();
         let now = self.now;
         let Some(conn) = self.conns.get_mut(&id) else {
@@ -128,21 +129,21 @@ impl World {
         pipe.packets.push_back((at, packet));
         if !pipe.pumping {
             pipe.pumping = true;
-            self.at(at, What::Pump(id, dir));
+            self.at(at, SimEvent::Pump(id, dir));
         }
     }
 
     pub(crate) fn pump(&mut self, id: u64, dir: Dir) {
         let now = self.now;
-        let cut = {
+        let partitioned = {
             let Some(conn) = self.conns.get(&id) else { return };
             match dir {
-                Dir::ToReplica => self.cut[conn.from][conn.node],
-                Dir::ToEngine => self.cut[conn.node][conn.from],
+                Dir::ToReplica => self.partitioned[conn.from][conn.node],
+                Dir::ToEngine => self.partitioned[conn.node][conn.from],
             }
         };
-        if cut {
-            return self.after(30 * MS, What::Pump(id, dir));
+        if partitioned {
+            return self.after(30 * MS, SimEvent::Pump(id, dir));
         }
         let conn = self.conns.get_mut(&id).unwrap();
         let (engine, node, process, link, replica) =
@@ -157,36 +158,38 @@ impl World {
         };
         if at > now {
             pipe.packets.push_front((at, packet));
-            return self.at(at, What::Pump(id, dir));
+            return self.at(at, SimEvent::Pump(id, dir));
         }
         let next = pipe.packets.front().map(|(at, _)| *at);
         pipe.pumping = next.is_some();
         if let Some(next) = next {
-            self.at(next, What::Pump(id, dir));
+            self.at(next, SimEvent::Pump(id, dir));
         }
         let packet = match packet {
-            Packet::Damaged(frame) => match frame.read() {
+            Packet::Corrupted(frame) => match frame.read() {
                 Ok((header, body)) => Packet::Message(header, body),
-                Err(error) => return self.refuse_damaged(id, dir, &error),
+                Err(error) => return self.reject_corrupt(id, dir, &error),
             },
             other => other,
         };
         match (dir, packet) {
             (Dir::ToReplica, packet) => {
-                let here = self.nodes[node].satellite.as_ref();
-                if here.is_none_or(|s| Some(s.process) != process || !s.conns.contains_key(&ConnId(id))) {
-                    // Nobody there: the machine, if it is up, says so.
+                let satellite = self.nodes[node].satellite.as_ref();
+                if satellite.is_none_or(|s| Some(s.process) != process || !s.conns.contains_key(&ConnId(id)))
+                {
+                    // The accepting process or its socket no longer exists. The machine resets the connection
+                    // if it is up.
                     if self.nodes[node].up {
-                        self.put(id, Dir::ToEngine, Packet::End);
+                        self.send_packet(id, Dir::ToEngine, Packet::End);
                     }
                     return;
                 }
                 match packet {
                     Packet::Message(header, body) => {
                         let conn = ConnId(id);
-                        self.note_whole(id, engine, node, &header);
+                        self.record_authoritative_request(id, engine, node, &header);
                         let event = if header.kind == Kind::Open {
-                            let authorised = granted(&header);
+                            let authorised = authorise(&header);
                             replica::Event::Open {
                                 conn,
                                 header,
@@ -197,7 +200,7 @@ impl World {
                         };
                         self.replica_event(node, event);
                     }
-                    Packet::Damaged(_) => {}
+                    Packet::Corrupted(_) => {}
                     Packet::End => {
                         self.nodes[node]
                             .satellite
@@ -205,22 +208,22 @@ impl World {
                             .unwrap()
                             .conns
                             .remove(&ConnId(id));
-                        self.replica_event(node, replica::Event::Gone { conn: ConnId(id) });
+                        self.replica_event(node, replica::Event::Disconnected { conn: ConnId(id) });
                         self.forget_conn(id);
                     }
                 }
             }
-            (Dir::ToEngine, Packet::Damaged(_)) => {}
+            (Dir::ToEngine, Packet::Corrupted(_)) => {}
             (Dir::ToEngine, Packet::End) => self.end_at_engine(id),
             (Dir::ToEngine, Packet::Message(header, body)) => {
                 if self.conns[&id].engine_side {
-                    let of = self.engines.get(&engine);
-                    if of.is_some_and(|process| process.epoch == self.row.view.epoch) {
-                        self.nodes[node].heard = now;
+                    let receiver = self.engines.get(&engine);
+                    if receiver.is_some_and(|process| process.epoch == self.row.view.epoch) {
+                        self.nodes[node].last_response = now;
                     }
                     self.engine_event(
                         engine,
-                        engine::Event::Answer {
+                        engine::Event::Response {
                             replica,
                             link,
                             header,
@@ -232,8 +235,8 @@ impl World {
         }
     }
 
-    /// Bytes that are no message end their connection, on both sides.
-    fn refuse_damaged(&mut self, id: u64, dir: Dir, error: &WireError) {
+    /// Closes both sides of a connection after an invalid message.
+    fn reject_corrupt(&mut self, id: u64, dir: Dir, error: &WireError) {
         self.log(|| format!("c{id} {dir:?}: {error}"));
         let Some(conn) = self.conns.get(&id) else { return };
         let node = conn.node;
@@ -242,7 +245,7 @@ impl World {
                 let known = |satellite: &Satellite| satellite.conns.contains_key(&ConnId(id));
                 if self.nodes[node].satellite.as_ref().is_some_and(known) {
                     self.close_at_replica(id);
-                    self.replica_event(node, replica::Event::Gone { conn: ConnId(id) });
+                    self.replica_event(node, replica::Event::Disconnected { conn: ConnId(id) });
                 }
             }
             Dir::ToEngine => {
@@ -250,13 +253,13 @@ impl World {
                 if lost && let Some(conn) = self.conns.get_mut(&id) {
                     conn.to_replica.packets.clear();
                 }
-                self.put(id, Dir::ToReplica, Packet::End);
+                self.send_packet(id, Dir::ToReplica, Packet::End);
                 self.end_at_engine(id);
             }
         }
     }
 
-    /// The engine learns that a connection is gone.
+    /// Notifies the engine that a connection has closed.
     pub(crate) fn end_at_engine(&mut self, id: u64) {
         let Some(conn) = self.conns.get_mut(&id) else {
             return;
@@ -271,7 +274,7 @@ impl World {
         self.forget_conn(id);
     }
 
-    /// The engine, or its kernel, closes a connection: what it sent may still arrive.
+    /// Closes the engine's side of a connection. Messages that were already sent may still arrive.
     pub(crate) fn close_at_engine(&mut self, id: u64) {
         let lost = self.rng.chance(50);
         let Some(conn) = self.conns.get_mut(&id) else {
@@ -282,20 +285,21 @@ impl World {
             let kept = self.rng.index(conn.to_replica.packets.len() + 1);
             conn.to_replica.packets.truncate(kept);
         }
-        self.put(id, Dir::ToReplica, Packet::End);
+        self.send_packet(id, Dir::ToReplica, Packet::End);
     }
 
-    /// The replica's side closes.
+    /// Closes the replica's side of a connection.
     pub(crate) fn close_at_replica(&mut self, id: u64) {
         let Some(conn) = self.conns.get(&id) else { return };
         let node = conn.node;
         if let Some(satellite) = &mut self.nodes[node].satellite {
             satellite.conns.remove(&ConnId(id));
         }
-        self.put(id, Dir::ToEngine, Packet::End);
+        self.send_packet(id, Dir::ToEngine, Packet::End);
     }
 
-    /// The connection breaks: each side learns it some time, what is under way is partly lost.
+    /// Breaks a connection. Some messages in flight are lost, and each side detects the break after a random
+    /// delay.
     pub(crate) fn break_conn(&mut self, id: u64) {
         for dir in [Dir::ToReplica, Dir::ToEngine] {
             let Some(conn) = self.conns.get_mut(&id) else {
@@ -307,29 +311,30 @@ impl World {
             };
             let kept = self.rng.index(pipe.packets.len() + 1);
             pipe.packets.truncate(kept);
-            let late = self.rng.spread(MS, 4 * SECOND);
-            pipe.last = pipe.last.max(self.now + late);
-            self.put(id, dir, Packet::End);
+            let delay = self.rng.log_uniform(MS, 4 * SECOND);
+            pipe.last = pipe.last.max(self.now + delay);
+            self.send_packet(id, dir, Packet::End);
         }
     }
 
     fn forget_conn(&mut self, id: u64) {
         let Some(conn) = self.conns.get(&id) else { return };
-        let there = self.nodes[conn.node]
+        let open_at_replica = self.nodes[conn.node]
             .satellite
             .as_ref()
             .is_some_and(|satellite| satellite.conns.contains_key(&ConnId(id)));
-        if !conn.engine_side && !there && conn.to_replica.packets.is_empty() {
+        if !conn.engine_side && !open_at_replica && conn.to_replica.packets.is_empty() {
             self.conns.remove(&id);
         }
     }
 }
 
-/// Engines of this world have their epochs from its catalogue, and with them the right to them.
+/// Authorizes an Open. Simulated engines get their epochs from the catalogue, so they always have a valid
+/// attach token.
 #[expect(
     clippy::disallowed_methods,
-    reason = "the world stands for the shell that checked"
+    reason = "the simulation stands in for the driver that verifies the token"
 )]
-fn granted(header: &Header) -> Authorised {
+fn authorise(header: &Header) -> Authorised {
     Authorised::checked(header.volume, header.view.epoch)
 }

@@ -1,4 +1,4 @@
-//! Storage nodes: the satellite process as a shell around a replica, its disk, its machine.
+//! Simulated storage nodes: the satellite process that drives a replica, its disk and its machine.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,15 +8,15 @@ use stor_replication::metadata_format::{PageId, Superblock, encode_page};
 use stor_replication::replica::{self, Command, DiskAction, DiskError, Replica};
 use stor_replication::wire::{Kind, Status};
 
-use super::aims::Moment;
 use super::disk::Disk;
-use super::oracle::OPEN;
-use super::world::{Dir, LINEAGE, MS, Packet, SECOND, SIZE, Satellite, VOLUME, Victim, What, World};
+use super::oracle::NEVER;
+use super::targeted_faults::Trigger;
+use super::world::{Dir, LINEAGE, MS, Packet, SECOND, SIZE, Satellite, SimEvent, VOLUME, Victim, World};
 
-/// A disk with a replica just made on it. One that was never a member holds rubbish.
-pub(crate) fn fresh_disk(id: ReplicaId, cache: CacheId, member: bool) -> Disk {
-    let mut disk = Disk::new(VOLUME, id, SIZE, if member { 0 } else { 3 });
-    let superblock = Superblock::fresh(SIZE, LINEAGE, cache, member.then_some(id));
+/// Creates a disk with a new replica. A replica that does not start in sync holds garbage data.
+pub(crate) fn fresh_disk(id: ReplicaId, cache: CacheId, in_sync: bool) -> Disk {
+    let mut disk = Disk::new(VOLUME, id, SIZE, if in_sync { 0 } else { 3 });
+    let superblock = Superblock::fresh(SIZE, LINEAGE, cache, in_sync.then_some(id));
     let page = encode_page(PageId::Superblock, VOLUME, id, 0, &superblock.encode());
     disk.put_page(PageId::Superblock.offset(false), page.to_vec());
     disk
@@ -26,17 +26,17 @@ impl World {
     pub(crate) fn start_satellite(&mut self, node: usize) {
         let clock = self.nodes[node].clock(self.now);
         let (cache, process) = (self.nodes[node].cache(node), self.id());
-        let place = &mut self.nodes[node];
-        place.starting = false;
-        if !place.up || place.satellite.is_some() {
+        let host = &mut self.nodes[node];
+        host.starting = false;
+        if !host.up || host.satellite.is_some() {
             return;
         }
-        let Some((id, disk)) = &place.store else { return };
+        let Some((id, disk)) = &host.store else { return };
         let mut read = |offset, len| Ok::<_, Infallible>(disk.read_meta(offset, len));
         match Replica::load(VOLUME, *id, cache, clock, &mut read) {
             Ok(replica) => {
                 let promised = replica.superblock().fence;
-                place.satellite = Some(Satellite {
+                host.satellite = Some(Satellite {
                     process,
                     replica,
                     paused: false,
@@ -47,9 +47,9 @@ impl World {
                     disk_failed: false,
                 });
                 self.log(|| format!("n{node} satellite starts"));
-                self.plan_replica_tick(node);
+                self.schedule_replica_tick(node);
             }
-            Err(error) => self.violate(format!("n{node}: the replica can't be opened: {error}")),
+            Err(error) => self.violate(format!("n{node}: cannot open the replica: {error}")),
         }
     }
 
@@ -79,17 +79,17 @@ impl World {
         }
     }
 
-    fn plan_replica_tick(&mut self, node: usize) {
-        let place = &mut self.nodes[node];
-        let Some(deadline) = place.satellite.as_ref().and_then(|s| s.replica.deadline()) else {
+    fn schedule_replica_tick(&mut self, node: usize) {
+        let host = &mut self.nodes[node];
+        let Some(deadline) = host.satellite.as_ref().and_then(|s| s.replica.deadline()) else {
             return;
         };
-        let at = place.when(deadline).max(self.now + 1);
-        let satellite = place.satellite.as_mut().unwrap();
+        let at = host.when(deadline).max(self.now + 1);
+        let satellite = host.satellite.as_mut().unwrap();
         if at < satellite.tick {
             satellite.tick = at;
             let process = satellite.process;
-            self.at(at, What::ReplicaTick(node, process));
+            self.at(at, SimEvent::ReplicaTick(node, process));
         }
     }
 
@@ -111,25 +111,27 @@ impl World {
             satellite.replica.superblock().view,
         );
         let process = satellite.process;
-        // Much is excused where a disk has failed: it is not the replica's word that counts.
+        // Many checks are relaxed after a disk failure, so verify that the disk has really failed.
         if satellite.replica.superblock().failed && !satellite.disk_failed {
-            self.violate(format!("n{node} takes its disk for failed, which it did not"));
+            self.violate(format!("n{node} reports a disk failure that did not occur"));
             return;
         }
         let due = satellite.replica.deadline().is_some_and(|at| at <= clock);
         if due {
-            self.violate(format!("n{node} wants to be woken again at once, without end"));
+            self.violate(format!(
+                "n{node} would spin: its next deadline has already passed"
+            ));
         }
         if after.0 < before.0 || after.1 < before.1 {
             self.violate(format!(
-                "n{node}: fence or view went back, from {before:?} to {after:?}"
+                "n{node}: fence or view decreased from {before:?} to {after:?}"
             ));
         }
         for command in out {
-            match self.dies_now([Victim::Satellite, Victim::Machine]) {
+            match self.take_due_crash([Victim::Satellite, Victim::Machine]) {
                 None => {}
-                Some((Victim::Machine, back)) => return self.crash_machine(node, back),
-                Some((_, back)) => return self.crash_satellite(node, back),
+                Some((Victim::Machine, downtime)) => return self.crash_machine(node, downtime),
+                Some((_, downtime)) => return self.crash_satellite(node, downtime),
             }
             if self.log.is_some() {
                 let line = format!("n{node} -> {}", super::trace::replica_command(&command));
@@ -137,7 +139,7 @@ impl World {
             }
             self.replica_command(node, process, command);
         }
-        self.plan_replica_tick(node);
+        self.schedule_replica_tick(node);
     }
 
     fn replica_command(&mut self, node: usize, process: u64, command: Command<super::disk::Data>) {
@@ -147,53 +149,57 @@ impl World {
                 if header.kind == Kind::Open && header.status == Status::Ok {
                     satellite.promised = satellite.promised.max(header.view.epoch);
                     self.promised = self.promised.max(header.view.epoch);
-                    let moment = self.tick();
-                    let place = &mut self.nodes[node];
-                    if place.store.as_ref().is_none_or(|(_, disk)| disk.broken.is_none()) {
-                        place.reopened = place.reopened.min(moment);
+                    let seq = self.tick();
+                    let host = &mut self.nodes[node];
+                    if host
+                        .store
+                        .as_ref()
+                        .is_none_or(|(_, disk)| disk.failed_since.is_none())
+                    {
+                        host.reopened = host.reopened.min(seq);
                     }
-                    self.moment(Moment::Promise);
+                    self.trigger(Trigger::Promise);
                 }
-                self.note_made_good(node, conn, &header);
+                self.record_authoritative_stored(node, conn, &header);
                 let satellite = self.nodes[node].satellite.as_ref().unwrap();
                 if let Some(id) = satellite.conns.get(&conn).copied() {
-                    self.put_message(id, Dir::ToEngine, header, body);
+                    self.send_message(id, Dir::ToEngine, header, body);
                 }
             }
             Command::Drop { conn } => self.close_at_replica(conn.0),
-            Command::LookForRoom => {
-                let delay = self.rng.spread(30, 4 * MS);
-                self.after(delay, What::LookedForRoom(node, process));
+            Command::CheckFreeSpace => {
+                let delay = self.rng.log_uniform(30, 4 * MS);
+                self.after(delay, SimEvent::FreeSpaceChecked(node, process));
             }
             Command::Disk { op, action } => {
                 let promised = self.nodes[node].satellite.as_ref().unwrap().promised;
                 self.check_disk_action(node, promised, &action);
                 let slow = matches!(action, DiskAction::Flush | DiskAction::Snapshot(_));
                 if action == DiskAction::Flush {
-                    self.nodes[node].flush_begun = self.moment;
+                    self.nodes[node].flush_started = self.seq;
                 }
                 let delay = if slow {
-                    self.rng.spread(100, 20 * MS)
+                    self.rng.log_uniform(100, 20 * MS)
                 } else {
-                    self.rng.spread(30, 4 * MS)
+                    self.rng.log_uniform(30, 4 * MS)
                 };
-                let often = if self.plan.slow_disk { 20 } else { 1 };
-                let delay = if self.rng.chance(often) {
-                    delay + self.rng.spread(MS, 300 * MS)
+                let slow_percent = if self.plan.slow_disk { 20 } else { 1 };
+                let delay = if self.rng.chance(slow_percent) {
+                    delay + self.rng.log_uniform(MS, 300 * MS)
                 } else {
                     delay
                 };
                 let (_, disk) = self.nodes[node].store.as_mut().unwrap();
                 disk.begin(op, action);
-                self.after(delay, What::DiskDone(node, process, op));
+                self.after(delay, SimEvent::DiskDone(node, process, op));
             }
             Command::StorePages(pages) => {
-                let delay = self.rng.spread(50, 10 * MS);
+                let delay = self.rng.log_uniform(50, 10 * MS);
                 let (_, disk) = self.nodes[node].store.as_mut().unwrap();
                 if disk.batch.replace(pages).is_some() {
-                    self.violate(format!("n{node}: two batches of pages at once"));
+                    self.violate(format!("n{node}: two metadata batches are in flight at once"));
                 }
-                self.after(delay, What::PagesDone(node, process));
+                self.after(delay, SimEvent::PagesDone(node, process));
             }
         }
     }
@@ -214,12 +220,12 @@ impl World {
         let marked = regions.all(|region| disk.stored_dirty.get(region));
         if epoch < promised {
             self.violate(format!(
-                "n{node}: a write of epoch {epoch} after the promise for {promised}"
+                "n{node}: a write of epoch {epoch} started after the promise for epoch {promised}"
             ));
         }
         if !marked {
             self.violate(format!(
-                "n{node}: a write to {range} before its dirty bit is durable"
+                "n{node}: a write to {range} started before its dirty bit was durable"
             ));
         }
     }
@@ -237,7 +243,7 @@ impl World {
         let (_, disk) = self.nodes[node].store.as_mut().unwrap();
         if disk.hangs_until > now {
             let at = disk.hangs_until.min(now + 100 * MS);
-            return self.at(at, What::DiskDone(node, process, op));
+            return self.at(at, SimEvent::DiskDone(node, process, op));
         }
         let Some(running) = disk.running.remove(&op) else {
             return;
@@ -246,7 +252,7 @@ impl World {
             && data.epoch < promised
         {
             return self.violate(format!(
-                "n{node}: a write of epoch {} reaches the disk after the promise for {promised}",
+                "n{node}: a write of epoch {} reached the disk after the promise for epoch {promised}",
                 data.epoch
             ));
         }
@@ -256,26 +262,26 @@ impl World {
             return self.replica_event(node, replica::Event::ExtentsFound { op, extents });
         }
         if let DiskAction::Digest { range } = running.action {
-            let short = disk.short_until > now && self.rng.chance(50);
-            let digests = (!short).then(|| disk.digests(&mut self.rng, range));
+            let transient_error = disk.transient_errors_until > now && self.rng.chance(50);
+            let digests = (!transient_error).then(|| disk.digests(&mut self.rng, range));
             return self.replica_event(node, replica::Event::Digested { op, digests });
         }
         if let DiskAction::MaySnapshot(_) | DiskAction::Snapshot(_) = running.action {
             return self.snapshot_done(node, op, &running);
         }
-        let writes = matches!(running.action, DiskAction::Write { .. } | DiskAction::Zero { .. });
-        let reads = matches!(running.action, DiskAction::Read { .. });
-        let result = if disk.short_until > now && self.rng.chance(50) {
-            disk.leave_off(&mut self.rng, &running);
+        let is_write = matches!(running.action, DiskAction::Write { .. } | DiskAction::Zero { .. });
+        let is_read = matches!(running.action, DiskAction::Read { .. });
+        let result = if disk.transient_errors_until > now && self.rng.chance(50) {
+            disk.interrupt(&mut self.rng, &running);
             Err(DiskError::Transient)
-        } else if disk.broken.is_some() && !reads {
-            disk.spoil(&mut self.rng, &running);
-            self.last_wiped = self.tick();
-            self.tell_failed(node);
-            self.moment(Moment::DiskError);
+        } else if disk.failed_since.is_some() && !is_read {
+            disk.fail(&mut self.rng, &running);
+            self.last_loss_seq = self.tick();
+            self.record_disk_failure(node);
+            self.trigger(Trigger::DiskError);
             Err(DiskError::Failed)
-        } else if disk.full && writes {
-            disk.spoil(&mut self.rng, &running);
+        } else if disk.full && is_write {
+            disk.fail(&mut self.rng, &running);
             Err(DiskError::NoSpace)
         } else {
             disk.finish(&mut self.rng, &running)
@@ -295,13 +301,13 @@ impl World {
         let (_, disk) = self.nodes[node].store.as_mut().unwrap();
         if disk.hangs_until > now {
             let at = disk.hangs_until.min(now + 100 * MS);
-            return self.at(at, What::PagesDone(node, process));
+            return self.at(at, SimEvent::PagesDone(node, process));
         }
-        let result = if disk.short_until > now && self.rng.chance(50) {
+        let result = if disk.transient_errors_until > now && self.rng.chance(50) {
             Err(DiskError::Transient)
-        } else if disk.broken.is_some() {
-            self.tell_failed(node);
-            self.moment(Moment::DiskError);
+        } else if disk.failed_since.is_some() {
+            self.record_disk_failure(node);
+            self.trigger(Trigger::DiskError);
             Err(DiskError::Failed)
         } else if disk.full && disk.full_for_pages {
             Err(DiskError::NoSpace)
@@ -314,22 +320,23 @@ impl World {
         self.replica_event(node, replica::Event::PagesStored { result });
     }
 
-    pub(crate) fn looked_for_room(&mut self, node: usize, process: u64) {
-        let place = &self.nodes[node];
-        let asks = place.satellite.as_ref().is_some_and(|s| s.process == process);
-        if asks && place.store.as_ref().is_some_and(|(_, disk)| !disk.full) {
-            self.replica_event(node, replica::Event::Room);
+    pub(crate) fn free_space_checked(&mut self, node: usize, process: u64) {
+        let host = &self.nodes[node];
+        let same_process = host.satellite.as_ref().is_some_and(|s| s.process == process);
+        if same_process && host.store.as_ref().is_some_and(|(_, disk)| !disk.full) {
+            self.replica_event(node, replica::Event::SpaceAvailable);
         }
     }
 
-    fn tell_failed(&mut self, node: usize) {
+    fn record_disk_failure(&mut self, node: usize) {
         if let Some(satellite) = &mut self.nodes[node].satellite {
             satellite.disk_failed = true;
         }
     }
 
-    /// The satellite process crashes; its machine does, where the failure of a disk would be forgotten with
-    /// the process: that window is in the document.
+    /// Crashes the satellite process. If a disk failure has not been stored yet, crashes the whole machine
+    /// instead, because the failure would be forgotten. `docs/replication.md` lists that window as a known
+    /// limitation.
     pub(crate) fn crash_satellite(&mut self, node: usize, restart: u64) {
         if self.is_failed(node) && !self.failure_is_stored(node) {
             self.crash_machine(node, restart);
@@ -338,13 +345,13 @@ impl World {
         }
     }
 
-    /// The satellite process is killed. What it had asked its disk for happens or not, and is over when
-    /// it comes back: its shell waits for that.
+    /// Kills the satellite process. Its disk operations in flight may or may not take effect. They have ended
+    /// when the process restarts, because the driver waits for them.
     pub(crate) fn kill_satellite(&mut self, node: usize, restart: u64) {
         let Some(satellite) = self.nodes[node].satellite.take() else {
             return;
         };
-        self.log(|| format!("n{node} satellite killed, back in {} ms", restart / MS));
+        self.log(|| format!("n{node} satellite killed, restarts in {} ms", restart / MS));
         let now = self.now;
         let (_, disk) = self.nodes[node].store.as_mut().unwrap();
         disk.abandon(&mut self.rng);
@@ -353,26 +360,26 @@ impl World {
             self.close_at_replica(id);
         }
         self.nodes[node].starting = true;
-        self.after(restart.max(hang), What::StartSatellite(node));
+        self.after(restart.max(hang), SimEvent::StartSatellite(node));
     }
 
-    pub(crate) fn crash_machine(&mut self, node: usize, back: u64) {
+    pub(crate) fn crash_machine(&mut self, node: usize, downtime: u64) {
         if !self.nodes[node].up {
             return;
         }
-        self.log(|| format!("n{node} machine crashes, back in {} ms", back / MS));
-        let moment = self.tick();
-        self.last_wiped = moment;
-        let place = &mut self.nodes[node];
-        place.up = false;
-        place.satellite = None;
-        place.boot = self.rng.next();
-        place.wiped = moment;
-        place.wiped_at = self.now;
-        place.reopened = OPEN;
-        if let Some((_, disk)) = &mut place.store {
+        self.log(|| format!("n{node} machine crashes, reboots in {} ms", downtime / MS));
+        let seq = self.tick();
+        self.last_loss_seq = seq;
+        let host = &mut self.nodes[node];
+        host.up = false;
+        host.satellite = None;
+        host.boot = self.rng.next();
+        host.loss_seq = seq;
+        host.loss_time = self.now;
+        host.reopened = NEVER;
+        if let Some((_, disk)) = &mut host.store {
             disk.crash(&mut self.rng);
-            (disk.hangs_until, disk.short_until) = (0, 0);
+            (disk.hangs_until, disk.transient_errors_until) = (0, 0);
         }
         let engines: Vec<u64> = self
             .engines
@@ -383,28 +390,29 @@ impl World {
         for engine in engines {
             self.engines.remove(&engine);
         }
-        let guests: Vec<u64> = self
-            .guests
+        let clients: Vec<u64> = self
+            .clients
             .iter()
             .filter(|(_, g)| g.node == node)
             .map(|(id, _)| *id)
             .collect();
-        for guest in guests {
-            self.guest_dies(guest);
+        for client in clients {
+            self.kill_client(client);
         }
-        self.note_lost();
-        self.after(back, What::Reboot(node));
+        self.record_lost_writes();
+        self.after(downtime, SimEvent::Reboot(node));
     }
 
     pub(crate) fn reboot(&mut self, node: usize) {
-        if self.nodes[node].up || self.forsaken == Some(node) {
+        if self.nodes[node].up || self.lost_machine == Some(node) {
             return;
         }
         self.log(|| format!("n{node} boots"));
         self.nodes[node].up = true;
         self.nodes[node].offset = self.rng.below(10 * SECOND);
         self.nodes[node].offset += (10_000 * SECOND).saturating_sub(self.now * self.nodes[node].rate / 1000);
-        // Whoever still holds a connection to it is told with its next packet.
+        // An engine that still has a connection to this machine gets a reset, at the latest with its next
+        // packet.
         let stale: Vec<u64> = self
             .conns
             .iter()
@@ -413,7 +421,7 @@ impl World {
             .collect();
         for id in stale {
             if self.rng.chance(50) {
-                self.put(id, Dir::ToEngine, Packet::End);
+                self.send_packet(id, Dir::ToEngine, Packet::End);
             }
         }
         self.start_satellite(node);
@@ -427,13 +435,13 @@ impl World {
             return;
         }
         for event in std::mem::take(&mut satellite.waiting) {
-            if self.nodes[node].satellite.is_some() && self.wrong.is_none() {
+            if self.nodes[node].satellite.is_some() && self.violation.is_none() {
                 self.replica_event(node, event);
             }
         }
     }
 
-    pub(crate) fn disk_room(&mut self, node: usize) {
+    pub(crate) fn free_disk_space(&mut self, node: usize) {
         if let Some((_, disk)) = &mut self.nodes[node].store {
             disk.full = false;
         }
@@ -441,7 +449,7 @@ impl World {
 
     pub(crate) fn disk_recovers(&mut self, node: usize) {
         if let Some((_, disk)) = &mut self.nodes[node].store {
-            disk.broken = None;
+            disk.failed_since = None;
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Chance, from one number: splitmix64. The same seed gives the same run on every machine.
+//! Deterministic random numbers (splitmix64). The same seed gives the same run on every machine.
 
-/// See the module.
+/// A splitmix64 pseudo-random number generator.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
@@ -17,28 +17,29 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// From 0 to `limit` - 1.
+    /// Returns a number from 0 to `limit` - 1.
     pub(crate) fn below(&mut self, limit: u64) -> u64 {
         self.next() % limit.max(1)
     }
 
-    /// From `low` to `high`, both possible.
+    /// Returns a number from `low` to `high`, inclusive.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True `percent` times in a hundred.
+    /// Returns true with a probability of `percent` percent.
     pub(crate) fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// An index below `len`.
+    /// Returns an index below `len`.
     pub(crate) fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).unwrap()
     }
 
-    /// Log-uniform: a short time is as likely as a long one.
-    pub(crate) fn spread(&mut self, low: u64, high: u64) -> u64 {
+    /// Returns a log-uniform number from `low` to `high`, so that short and long durations are equally
+    /// likely.
+    pub(crate) fn log_uniform(&mut self, low: u64, high: u64) -> u64 {
         let doublings = (high / low).max(1).ilog2();
         let base = low << self.below(u64::from(doublings) + 1);
         self.between(base, (base * 2).min(high.max(base)))

@@ -1,331 +1,357 @@
-//! Scrubs as the catalogue asks for them, and blocks that rot at rest.
+//! Simulated scrub requests and silent data corruption.
 //!
-//! While everything else goes wrong no block rots: then no scrub may find that copies differ, whatever it races with.
-//! Afterwards, when all is whole, some blocks of some replicas become something that nobody wrote, others can't be
-//! read, and the scrub that follows has to find exactly these and make them what they were, with clients or without,
-//! and to come to its end though engines and satellites die meanwhile. Of two copies that differ it has to leave both, until
-//! somebody names one.
+//! No data is corrupted during the fault phase, so a scrub must not find any mismatch then, regardless of
+//! concurrent events. After the volume has recovered, some blocks of some replicas are corrupted or made
+//! unreadable. The next scrub must find exactly these blocks and restore them, with or without client I/O. It
+//! must finish even if engines and satellites crash. If only two replicas exist and they differ, it must
+//! leave both unchanged until the operator chooses one.
 
 use std::collections::BTreeMap;
 
 use stor_replication::engine;
 use stor_replication::ids::{ReplicaId, ScrubRun};
-use stor_replication::scrub::{ScrubAsk, ScrubReport};
-use stor_replication::volume_row::{Change, Refusal};
+use stor_replication::scrub::{ScrubReport, ScrubTask};
+use stor_replication::volume_row::{Change, Rejection};
 
 use super::disk::BLOCK;
 use super::rng::Rng;
-use super::world::{MS, SECOND, SIZE, What, World};
+use super::world::{MS, SECOND, SIZE, SimEvent, World};
 
-/// Set in what a block reads as that has rotted: no write has such a number.
-pub(crate) const ROT: u64 = 1 << 62;
+/// The bit that marks the content of a corrupted block. No write has a value with this bit set.
+pub(crate) const CORRUPT: u64 = 1 << 62;
 
-/// A block of one replica that is not what it was.
-struct Rotten {
+/// A block that was corrupted on one replica.
+struct CorruptBlock {
     node: usize,
-    /// What it was, there and everywhere.
-    good: u64,
-    /// It can't be read; otherwise it reads as something else.
-    bad: bool,
+    /// The content of the block on all replicas before the corruption.
+    original: u64,
+    /// The block is unreadable. Otherwise it returns wrong data.
+    unreadable: bool,
 }
 
-/// What the catalogue keeps of scrubs, and what has rotted.
+/// The catalogue's scrub state, and the blocks that were corrupted.
 pub(crate) struct Scrubs {
-    /// By what chance; its own, so that all else of a seed stays.
+    /// A separate generator, so that scrubs do not change the other random choices of a seed.
     rng: Rng,
-    /// In a hundred: how often one is asked for when somebody thinks of it.
-    often: u64,
-    wanted: Option<ScrubAsk>,
+    /// Probability, in percent, that a scrub is requested at each opportunity.
+    request_percent: u64,
+    requested: Option<ScrubTask>,
     run: u64,
-    rotten: BTreeMap<u64, Rotten>,
-    /// Blocks told of in the last one, and places it left as they are.
+    corrupted: BTreeMap<u64, CorruptBlock>,
+    /// The blocks that the latest scrub has reported. `unrepaired` counts the extents that it did not repair.
     found: Vec<u64>,
-    left: u32,
-    /// Copies may differ where they rotted.
-    pub(crate) rotting: bool,
-    pub(crate) ended: u64,
-    pub(crate) mended: u64,
+    unrepaired: u32,
+    /// The corruption phase is running, so replicas may differ in the corrupted blocks.
+    pub(crate) corruption_active: bool,
+    pub(crate) finished: u64,
+    pub(crate) repaired: u64,
 }
 
-/// How a world's blocks rot.
-struct Rotting {
+/// The events that run concurrently with the scrub of the corruption phase.
+struct CorruptionScenario {
     writes: bool,
-    engine_dies: bool,
-    satellite_dies: bool,
+    engine_crashes: bool,
+    satellite_crashes: bool,
 }
 
 impl Scrubs {
-    pub(crate) fn new(seed: u64, wanted: bool) -> Self {
+    pub(crate) fn new(seed: u64, allowed: bool) -> Self {
         let mut rng = Rng::new(seed ^ 0x7363_7275_6273);
-        let often = if rng.chance(40) && wanted { 50 } else { 0 };
+        let request_percent = if rng.chance(40) && allowed { 50 } else { 0 };
         Self {
             rng,
-            often,
-            wanted: None,
+            request_percent,
+            requested: None,
             run: 0,
-            rotten: BTreeMap::new(),
+            corrupted: BTreeMap::new(),
             found: Vec::new(),
-            left: 0,
-            rotting: false,
-            ended: 0,
-            mended: 0,
+            unrepaired: 0,
+            corruption_active: false,
+            finished: 0,
+            repaired: 0,
         }
     }
 
-    pub(crate) fn are_made(&self) -> bool {
-        self.often > 0
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.request_percent > 0
     }
 
-    fn ask(&mut self, mend: bool, prefer: Option<ReplicaId>) {
+    fn request(&mut self, repair: bool, prefer: Option<ReplicaId>) {
         self.run += 1;
-        let rate = self.rng.spread(1 << 20, 1 << 30);
+        let rate = self.rng.log_uniform(1 << 20, 1 << 30);
         self.found.clear();
-        self.left = 0;
-        self.wanted = Some(ScrubAsk {
+        self.unrepaired = 0;
+        self.requested = Some(ScrubTask {
             run: ScrubRun(self.run),
             from: 0,
             reports: 0,
             found: 0,
             rate,
-            mend,
+            repair,
             prefer,
         });
     }
 }
 
 impl World {
-    /// Asks for scrubs, and tells engines what is asked for, now and then something old.
-    pub(crate) fn tend_scrubs(&mut self) {
+    /// Requests and cancels scrubs at random, and sends the current task to a random subset of the engines.
+    /// The others keep an outdated task.
+    pub(crate) fn poll_scrubs(&mut self) {
         if self.finished {
             return;
         }
-        let next = self.scrubs.rng.spread(20 * MS, SECOND);
-        self.after(next, What::Scrub);
-        let often = self.scrubs.often;
-        if self.scrubs.wanted.is_none() && !self.healing && self.scrubs.rng.chance(often) {
-            let mend = self.scrubs.rng.chance(80);
-            self.scrubs.ask(mend, None);
-            self.log(|| "a scrub is asked for".into());
-        } else if !self.healing && self.scrubs.rng.chance(2) {
-            self.scrubs.wanted = None;
+        let next = self.scrubs.rng.log_uniform(20 * MS, SECOND);
+        self.after(next, SimEvent::Scrub);
+        let percent = self.scrubs.request_percent;
+        if self.scrubs.requested.is_none() && !self.faults_ended && self.scrubs.rng.chance(percent) {
+            let repair = self.scrubs.rng.chance(80);
+            self.scrubs.request(repair, None);
+            self.log(|| "scrub requested".into());
+        } else if !self.faults_ended && self.scrubs.rng.chance(2) {
+            self.scrubs.requested = None;
         }
-        let ask = self.scrubs.wanted;
+        let task = self.scrubs.requested;
         let engines: Vec<u64> = self.engines.keys().copied().collect();
         for engine in engines {
-            if self.scrubs.rng.chance(70) && self.wrong.is_none() {
-                self.engine_event(engine, engine::Event::Scrub(ask));
+            if self.scrubs.rng.chance(70) && self.violation.is_none() {
+                self.engine_event(engine, engine::Event::Scrub(task));
             }
         }
     }
 
-    /// Only the next report of the one that is asked for is heard.
-    pub(crate) fn scrub_wanted(&self, change: &Change) -> Result<(), Refusal> {
+    /// Rejects a scrub report unless it is the next report of the requested scrub.
+    pub(crate) fn validate_scrub_report(&self, change: &Change) -> Result<(), Rejection> {
         let Change::Scrubbed { report, .. } = change else {
             return Ok(());
         };
-        match self.scrubs.wanted {
-            Some(ask) if ask.run == report.run && ask.reports == report.reports => Ok(()),
-            _ => Err(Refusal::NoSuchScrub {
+        match self.scrubs.requested {
+            Some(task) if task.run == report.run && task.reports == report.reports => Ok(()),
+            _ => Err(Rejection::NoSuchScrub {
                 run: report.run,
                 report: report.reports,
             }),
         }
     }
 
-    pub(crate) fn scrub_told(&mut self, report: &ScrubReport) {
-        let Some(ask) = &mut self.scrubs.wanted else {
+    pub(crate) fn record_scrub_report(&mut self, report: &ScrubReport) {
+        let Some(task) = &mut self.scrubs.requested else {
             return;
         };
-        let before = ask.from;
-        ask.from = report.cursor;
-        ask.reports += 1;
-        ask.found += u32::try_from(report.findings.len()).unwrap();
+        let before = task.from;
+        task.from = report.cursor;
+        task.reports += 1;
+        task.found += u32::try_from(report.findings.len()).unwrap();
         if report.cursor < before {
-            return self.violate(format!("a scrub went back to {} from {before}", report.cursor));
+            return self.violate(format!(
+                "the scrub cursor moved backwards to {} from {before}",
+                report.cursor
+            ));
         }
         if report.end.is_some() {
-            self.scrubs.wanted = None;
-            self.scrubs.ended += 1;
+            self.scrubs.requested = None;
+            self.scrubs.finished += 1;
         }
-        self.scrubs.mended += u64::from(report.mended);
-        self.scrubs.left += report.left;
+        self.scrubs.repaired += u64::from(report.repaired);
+        self.scrubs.unrepaired += report.unrepaired;
         for finding in &report.findings {
             let blocks = finding.range().units(BLOCK);
-            let rotted = blocks
+            let corrupted = blocks
                 .clone()
-                .all(|block| self.scrubs.rotten.contains_key(&block));
-            if !rotted && !finding.wrong.is_empty() {
-                return self.violate(format!("copies differ where nothing rotted: {finding:?}"));
+                .all(|block| self.scrubs.corrupted.contains_key(&block));
+            if !corrupted && !finding.mismatched.is_empty() {
+                return self.violate(format!(
+                    "the scrub found a mismatch in blocks that were not corrupted: {finding:?}"
+                ));
             }
             self.scrubs.found.extend(blocks);
         }
     }
 
-    /// Whether a block may differ between members because it rotted and was not mended yet.
-    pub(crate) fn has_rotted(&self, block: u64) -> bool {
-        self.scrubs.rotting && self.scrubs.rotten.contains_key(&block)
+    /// Returns whether `block` may differ between in-sync replicas because it was corrupted and may not be
+    /// repaired yet.
+    pub(crate) fn is_corrupted(&self, block: u64) -> bool {
+        self.scrubs.corruption_active && self.scrubs.corrupted.contains_key(&block)
     }
 
-    /// Everything is whole and equal: some of it rots. Answers how the world goes on.
-    fn rot_at_rest(&mut self) -> Rotting {
+    /// Corrupts random blocks of the recovered volume. Returns the events that will run concurrently with the
+    /// scrub.
+    fn corrupt_blocks(&mut self) -> CorruptionScenario {
         let members: Vec<usize> = self.row.in_sync().filter_map(|id| self.node_of(id)).collect();
         let rng = &mut self.scrubs.rng;
-        let rotting = Rotting {
+        let scenario = CorruptionScenario {
             writes: rng.chance(40),
-            engine_dies: rng.chance(25),
-            satellite_dies: rng.chance(20),
+            engine_crashes: rng.chance(25),
+            satellite_crashes: rng.chance(20),
         };
         let count = rng.between(1, 20);
-        let dies = rotting.engine_dies || rotting.satellite_dies;
-        // Of what only the one that dies could read, nobody can be brought up to date. And what a read finds unreadable is
-        // written again with what another member holds around it, rotten or not.
-        let bad = self.scrubs.rng.chance(20) && !dies;
+        let crashes = scenario.engine_crashes || scenario.satellite_crashes;
+        // Do not combine unreadable blocks with crashes: a resync cannot finish if only the crashed replica
+        // could read a block. Do not mix them with corrupt blocks either: a read repair rewrites the whole
+        // request from another replica, including any corrupt neighbours.
+        let unreadable = self.scrubs.rng.chance(20) && !crashes;
         for number in 0..count {
             let rng = &mut self.scrubs.rng;
             let block = match rng.below(4) {
                 0 => rng.below(SIZE / BLOCK),
-                // Where something was written.
+                // Prefer the areas that clients have written.
                 _ => (self.plan.hot[rng.index(self.plan.hot.len())] + rng.below(24)).min(SIZE / BLOCK - 1),
             };
             let node = members[rng.index(members.len())];
-            // What the scrub before has found it may be mending still, and the next one would not see it.
-            if self.scrubs.rotten.contains_key(&block) || self.scrubs.found.contains(&block) {
+            // Skip the findings of the previous scrub. It may still be repairing them, and the next scrub
+            // would then miss the corruption.
+            if self.scrubs.corrupted.contains_key(&block) || self.scrubs.found.contains(&block) {
                 continue;
             }
             let (replica, disk) = self.nodes[node].store.as_mut().unwrap();
-            let good = disk.block(usize::try_from(block).unwrap());
-            if bad {
+            let original = disk.block(usize::try_from(block).unwrap());
+            if unreadable {
                 disk.bad.insert(block);
                 self.ever_bad.entry(block).or_default().insert(*replica);
             } else {
-                disk.put_rotten(block, ROT | (number + 1));
+                disk.corrupt_block(block, CORRUPT | (number + 1));
             }
-            self.scrubs.rotten.insert(block, Rotten { node, good, bad });
-            self.log(|| format!("ROT block {block} of n{node}, bad {bad}"));
-        }
-        self.scrubs.rotting = true;
-        // Copies of what rotted differ for ever.
-        self.snapshots.give_up();
-        rotting
-    }
-
-    /// Whether blocks are to rot now: where a machine stays dead, a scrub waits for it without end, and where the only
-    /// copy of a sector can't be read, because the others leave, no other replica is brought up to date.
-    pub(crate) fn may_rot(&self) -> bool {
-        let (in_sync, all) = (self.row.in_sync().count(), self.row.replicas.len());
-        let whole = in_sync == all && all == self.plan.copies && self.forsaken.is_none();
-        let stays = !self.row.replicas.values().any(|member| member.leaving);
-        self.scrubs.often > 0 && whole && stays
-    }
-
-    /// Blocks rot, and a scrub finds and mends them. Answers whether all went well.
-    pub(crate) fn scrub_what_rots(&mut self) -> bool {
-        let rotting = self.rot_at_rest();
-        let config = self.row.view.config;
-        self.scrubs.ask(true, None);
-        if rotting.writes {
-            self.quiet = false;
-        }
-        let mut last = self.now;
-        if rotting.engine_dies {
-            let engines: Vec<u64> = self.engines.keys().copied().collect();
-            let after = self.scrubs.rng.spread(MS, 8 * SECOND);
-            last = last.max(self.now + after);
-            for engine in engines {
-                self.after(after, What::EngineEnds(engine));
-            }
-        }
-        if rotting.satellite_dies {
-            let (node, after) = (
-                self.scrubs.rng.index(self.plan.copies),
-                self.scrubs.rng.spread(MS, 8 * SECOND),
+            self.scrubs.corrupted.insert(
+                block,
+                CorruptBlock {
+                    node,
+                    original,
+                    unreadable,
+                },
             );
-            let back = self.scrubs.rng.spread(MS, 3 * SECOND);
-            // Until its death was noticed and it is back.
-            last = last.max(self.now + after + back + 5 * SECOND);
-            self.after(after, What::Kill(node, back));
+            self.log(|| format!("CORRUPT block {block} of n{node}, unreadable {unreadable}"));
         }
-        let ended = self.scrub_ends(last);
-        self.quiet = true;
-        // Who leaves may take the last sound copy along.
-        let watched = !rotting.engine_dies && !rotting.satellite_dies;
-        if ended && watched && self.row.view.config == config {
-            self.check_mended(&rotting);
-        }
-        let named = if ended && self.scrubs.left > 0 {
-            self.name_the_right_one()
-        } else {
-            ended
-        };
-        self.scrubs.rotting = false;
-        named && self.wrong.is_none()
+        self.scrubs.corruption_active = true;
+        // Cancel the pending snapshot, because its replicas would differ permanently in the corrupted blocks.
+        self.snapshots.cancel();
+        scenario
     }
 
-    /// Two copies differ, and both were left: somebody says which one is right, whether it is or not.
-    fn name_the_right_one(&mut self) -> bool {
+    /// Returns whether the corruption phase may run. It is skipped if a machine is offline permanently,
+    /// because the scrub would wait for it forever. It is also skipped while a removal is pending, because no
+    /// resync can finish if the only remaining replica has an unreadable sector.
+    pub(crate) fn may_corrupt(&self) -> bool {
+        let (in_sync, all) = (self.row.in_sync().count(), self.row.replicas.len());
+        let all_in_sync = in_sync == all && all == self.plan.replicas && self.lost_machine.is_none();
+        let no_removal_pending = !self.row.replicas.values().any(|member| member.pending_removal);
+        self.scrubs.request_percent > 0 && all_in_sync && no_removal_pending
+    }
+
+    /// Corrupts blocks and runs a scrub that must find and repair them. Returns whether the scrub finished
+    /// without a violation.
+    pub(crate) fn corrupt_and_scrub(&mut self) -> bool {
+        let scenario = self.corrupt_blocks();
+        let config = self.row.view.config;
+        self.scrubs.request(true, None);
+        if scenario.writes {
+            self.io_paused = false;
+        }
+        let mut min_end = self.now;
+        if scenario.engine_crashes {
+            let engines: Vec<u64> = self.engines.keys().copied().collect();
+            let after = self.scrubs.rng.log_uniform(MS, 8 * SECOND);
+            min_end = min_end.max(self.now + after);
+            for engine in engines {
+                self.after(after, SimEvent::EngineExits(engine));
+            }
+        }
+        if scenario.satellite_crashes {
+            let (node, after) = (
+                self.scrubs.rng.index(self.plan.replicas),
+                self.scrubs.rng.log_uniform(MS, 8 * SECOND),
+            );
+            let downtime = self.scrubs.rng.log_uniform(MS, 3 * SECOND);
+            // Wait until the crash has been detected and the satellite has restarted.
+            min_end = min_end.max(self.now + after + downtime + 5 * SECOND);
+            self.after(after, SimEvent::Kill(node, downtime));
+        }
+        let finished = self.wait_for_scrub(min_end);
+        self.io_paused = true;
+        // Check the repairs only if no replica can have left the in-sync set, because it may have held the
+        // last intact data.
+        let no_crashes = !scenario.engine_crashes && !scenario.satellite_crashes;
+        if finished && no_crashes && self.row.view.config == config {
+            self.check_repaired(&scenario);
+        }
+        let resolved = if finished && self.scrubs.unrepaired > 0 {
+            self.scrub_with_preferred_replica()
+        } else {
+            finished
+        };
+        self.scrubs.corruption_active = false;
+        resolved && self.violation.is_none()
+    }
+
+    /// Resolves mismatches without a majority as an operator would, by choosing a replica. The choice is
+    /// random and may be the corrupt replica.
+    fn scrub_with_preferred_replica(&mut self) -> bool {
         let members: Vec<ReplicaId> = self.row.in_sync().collect();
-        let named = members[self.scrubs.rng.index(members.len())];
-        self.scrubs.ask(true, Some(named));
-        self.log(|| format!("replica {named} is said to be right"));
-        let ended = self.scrub_ends(self.now);
-        if ended && self.scrubs.left > 0 {
+        let preferred = members[self.scrubs.rng.index(members.len())];
+        self.scrubs.request(true, Some(preferred));
+        self.log(|| format!("replica {preferred} is chosen as authoritative"));
+        let finished = self.wait_for_scrub(self.now);
+        if finished && self.scrubs.unrepaired > 0 {
             self.violate(format!(
-                "{} places were left, though {named} is right",
-                self.scrubs.left
+                "{} extents were not repaired although replica {preferred} was chosen as authoritative",
+                self.scrubs.unrepaired
             ));
         }
-        ended
+        finished
     }
 
-    /// Whether the scrub that is asked for comes to its end, and nothing is wrong.
-    fn scrub_ends(&mut self, last: u64) -> bool {
-        let ended = super::until(self, 2700 * SECOND, |world| {
-            world.scrubs.wanted.is_none() && world.now > last
+    /// Runs until the requested scrub has finished and `min_end` has passed. Returns whether that succeeded
+    /// without a violation.
+    fn wait_for_scrub(&mut self, min_end: u64) -> bool {
+        let finished = super::run_until(self, 2700 * SECOND, |world| {
+            world.scrubs.requested.is_none() && world.now > min_end
         });
-        if !ended && self.wrong.is_none() {
+        if !finished && self.violation.is_none() {
             let engines = self.engines.values();
             let scrubs: Vec<_> = engines.map(|process| process.engine.scrub()).collect();
             let state = self.describe();
-            self.violate(format!("the scrub does not end: {scrubs:?}; {state}"));
+            self.violate(format!("the scrub does not finish: {scrubs:?}; {state}"));
         }
-        self.wrong.is_none()
+        self.violation.is_none()
     }
 
-    /// Nothing died meanwhile, and nobody came or left: what rotted was found, and nothing else, and is what most copies
-    /// held; of two copies that differ, each is what it was.
-    fn check_mended(&mut self, rotting: &Rotting) {
+    /// Checks the result of a scrub without crashes or membership changes. Every corrupted block must be
+    /// found and restored to the majority content. If only two replicas exist and they differ, both must be
+    /// unchanged.
+    fn check_repaired(&mut self, scenario: &CorruptionScenario) {
         let members: Vec<ReplicaId> = self.row.in_sync().collect();
-        let mut wrong = None;
-        for (block, one) in &self.scrubs.rotten {
+        let mut violation = None;
+        for (block, corrupt) in &self.scrubs.corrupted {
             let index = usize::try_from(*block).unwrap();
-            let (owner, disk) = self.nodes[one.node].store.as_ref().unwrap();
-            let stays = !one.bad && members.len() == 2;
-            if !self.scrubs.found.contains(block) && !rotting.writes {
-                wrong = Some(format!("block {block} of n{} rotted and was not found", one.node));
+            let (owner, disk) = self.nodes[corrupt.node].store.as_ref().unwrap();
+            let stays_corrupt = !corrupt.unreadable && members.len() == 2;
+            if !self.scrubs.found.contains(block) && !scenario.writes {
+                violation = Some(format!(
+                    "the scrub did not find corrupted block {block} of n{}",
+                    corrupt.node
+                ));
             }
             if disk.bad.contains(block) {
-                wrong = Some(format!("block {block} of n{} can't be read still", one.node));
+                violation = Some(format!("block {block} of n{} is still unreadable", corrupt.node));
             }
             for replica in &members {
                 let node = self.node_of(*replica).unwrap();
-                let is = self.nodes[node].store.as_ref().unwrap().1.block(index);
-                let rotten = is & ROT != 0;
-                let as_wanted = match (stays && replica == owner, rotting.writes) {
+                let content = self.nodes[node].store.as_ref().unwrap().1.block(index);
+                let is_corrupt = content & CORRUPT != 0;
+                let as_expected = match (stays_corrupt && replica == owner, scenario.writes) {
                     (true, true) => true,
-                    (true, false) => rotten,
-                    (false, true) => !rotten,
-                    (false, false) => is == one.good,
+                    (true, false) => is_corrupt,
+                    (false, true) => !is_corrupt,
+                    (false, false) => content == corrupt.original,
                 };
-                if !as_wanted {
-                    wrong = Some(format!(
-                        "block {block} of n{node} is {is} and was {} before it rotted",
-                        one.good
+                if !as_expected {
+                    violation = Some(format!(
+                        "block {block} of n{node} is {content} after the scrub and was {} before the corruption",
+                        corrupt.original
                     ));
                 }
             }
         }
-        if let Some(wrong) = wrong {
-            self.violate(wrong);
+        if let Some(violation) = violation {
+            self.violate(violation);
         }
     }
 }

@@ -1,106 +1,109 @@
-//! Snapshots as somebody asks for them, and what must hold of each that is ready: its copies are equal on every block,
-//! and each block is what a read of it would have been, begun when it was asked for and ended when it was ready.
+//! Simulated snapshot requests and the checks for ready snapshots. All replicas of a snapshot must be
+//! identical. Each block must be a valid result of a read that started at the request and ended when the
+//! snapshot became ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_replication::engine::{self, SnapshotAsk};
+use stor_replication::engine::{self, SnapshotTask};
 use stor_replication::ids::{ReplicaId, SnapshotId};
-use stor_replication::replica::{self, Copied, SnapshotError};
-use stor_replication::volume_row::{Change, Refusal};
+use stor_replication::replica::{self, SnapshotError, SnapshotProgress};
+use stor_replication::volume_row::{Change, Rejection};
 use uuid::Uuid;
 
 use super::disk::Running;
-use super::recopies::Recopies;
+use super::snapshot_rebuilds::Rebuilds;
 use super::world::{MS, SECOND, World};
 
-/// How long one may take before whoever asked gives it up.
-const PATIENCE: u64 = 30 * SECOND;
+/// Time after which a pending snapshot request is cancelled.
+const SNAPSHOT_TIMEOUT: u64 = 30 * SECOND;
 
-/// One that is ready.
-pub(crate) struct Ready {
-    pub(crate) members: Vec<ReplicaId>,
+/// A ready snapshot: the replicas that have it, and its expected content.
+pub(crate) struct ReadySnapshot {
+    pub(crate) replicas: Vec<ReplicaId>,
     pub(crate) content: Vec<u64>,
 }
 
 impl Snapshots {
     pub(crate) fn new(seed: u64) -> Self {
-        let recopies = Recopies::new(seed);
+        let rebuilds = Rebuilds::new(seed);
         Self {
-            recopies,
+            rebuilds,
             ..Self::default()
         }
     }
 
-    /// When the one that is to be made was asked for: what could be read since may be in it.
-    pub(crate) fn begun(&self) -> Option<u64> {
-        self.wanted.map(|(_, begun, _)| begun)
+    /// Returns the oracle time at which the pending snapshot was requested. It may contain any value that was
+    /// readable since then.
+    pub(crate) fn requested_at(&self) -> Option<u64> {
+        self.requested.map(|(_, started, _)| started)
     }
 
-    /// Nobody wants the one that is being made any more.
-    pub(crate) fn give_up(&mut self) {
-        self.wanted = None;
+    /// Cancels the pending snapshot request.
+    pub(crate) fn cancel(&mut self) {
+        self.requested = None;
     }
 
-    /// A replica's disk was replaced by an older copy of it.
+    /// Forgets the snapshot replicas of `replica` after its disk was rolled back.
     pub(crate) fn forget(&mut self, replica: ReplicaId) {
         for ready in self.ready.values_mut() {
-            ready.members.retain(|member| *member != replica);
+            ready.replicas.retain(|member| *member != replica);
         }
         self.rolled_back
-            .extend(self.wanted.map(|(snapshot, ..)| (snapshot, replica)));
+            .extend(self.requested.map(|(snapshot, ..)| (snapshot, replica)));
     }
 }
 
-/// What the catalogue keeps of snapshots.
+/// The catalogue's snapshot state.
 #[derive(Default)]
 pub(crate) struct Snapshots {
-    /// The one that is to be made: since when it is asked for, in the oracle's time and the world's.
-    wanted: Option<(SnapshotId, u64, u64)>,
-    pub(crate) ready: BTreeMap<SnapshotId, Ready>,
-    /// Replicas whose disk was replaced while the catalogue had not yet heard that the snapshot is ready.
+    /// The pending snapshot, with the time of its request in oracle time and in simulated time.
+    requested: Option<(SnapshotId, u64, u64)>,
+    pub(crate) ready: BTreeMap<SnapshotId, ReadySnapshot>,
+    /// Replicas whose disk was rolled back before the catalogue recorded the snapshot as ready.
     rolled_back: BTreeSet<(SnapshotId, ReplicaId)>,
     pub(crate) failed: u64,
-    /// Copies made anew, and those under way.
-    pub(crate) recopied: u64,
-    pub(crate) recopies: Recopies,
-    asked: u128,
+    /// Number of rebuilt snapshot replicas. `rebuilds` holds the rebuilds in progress.
+    pub(crate) rebuilt: u64,
+    pub(crate) rebuilds: Rebuilds,
+    request_count: u128,
 }
 
 impl World {
-    /// Asks for snapshots, and tells engines what is asked for, now and then something old.
-    pub(crate) fn tend_snapshots(&mut self) {
+    /// Requests snapshots at random, and sends the current task to a random subset of the engines. The others
+    /// keep an outdated task.
+    pub(crate) fn poll_snapshots(&mut self) {
         if self.finished {
             return;
         }
-        let next = self.rng.spread(20 * MS, SECOND);
-        self.after(next, super::world::What::Snapshot);
-        self.tend_recopies();
+        let next = self.rng.log_uniform(20 * MS, SECOND);
+        self.after(next, super::world::SimEvent::Snapshot);
+        self.poll_rebuilds();
         let now = self.now;
-        if let Some((snapshot, _, since)) = self.snapshots.wanted
-            && now - since > PATIENCE
+        if let Some((snapshot, _, since)) = self.snapshots.requested
+            && now - since > SNAPSHOT_TIMEOUT
         {
-            self.log(|| format!("snapshot {snapshot} is given up"));
-            self.snapshots.wanted = None;
+            self.log(|| format!("snapshot {snapshot} timed out"));
+            self.snapshots.requested = None;
         }
-        if self.snapshots.wanted.is_none()
-            && !self.quiet
-            && !self.scrubs.rotting
+        if self.snapshots.requested.is_none()
+            && !self.io_paused
+            && !self.scrubs.corruption_active
             && self.rng.chance(self.plan.snapshots)
         {
-            self.snapshots.asked += 1;
-            let id = SnapshotId(Uuid::from_u128(self.snapshots.asked));
-            self.log(|| format!("snapshot {id} is asked for"));
-            self.snapshots.wanted = Some((id, self.tick(), now));
+            self.snapshots.request_count += 1;
+            let id = SnapshotId(Uuid::from_u128(self.snapshots.request_count));
+            self.log(|| format!("snapshot {id} requested"));
+            self.snapshots.requested = Some((id, self.tick(), now));
         }
         let hold = self.rng.chance(20);
-        let ask = self
+        let task = self
             .snapshots
-            .wanted
-            .map(|(snapshot, ..)| SnapshotAsk { snapshot, hold });
+            .requested
+            .map(|(snapshot, ..)| SnapshotTask { snapshot, hold });
         let engines: Vec<u64> = self.engines.keys().copied().collect();
         for engine in engines {
-            if self.rng.chance(70) && self.wrong.is_none() {
-                self.engine_event(engine, engine::Event::Snapshot(ask));
+            if self.rng.chance(70) && self.violation.is_none() {
+                self.engine_event(engine, engine::Event::Snapshot(task));
             }
         }
     }
@@ -109,73 +112,82 @@ impl World {
         let (_, disk) = self.nodes[node].store.as_mut().unwrap();
         let result = if disk.full {
             Err(SnapshotError::NoSpace)
-        } else if disk.broken.is_some() {
+        } else if disk.failed_since.is_some() {
             Err(SnapshotError::Failed)
         } else if self.rng.chance(2) {
             Err(SnapshotError::Unknown)
         } else {
             disk.finish(&mut self.rng, running)
-                .map_or(Err(SnapshotError::Failed), |_| Ok(Copied::Whole))
+                .map_or(Err(SnapshotError::Failed), |_| Ok(SnapshotProgress::Complete))
         };
         self.replica_event(node, replica::Event::SnapshotDone { op, result });
     }
 
-    /// Only one that is being made can become ready or fail.
-    pub(crate) fn snapshot_wanted(&self, change: &Change) -> Result<(), Refusal> {
+    /// Rejects a snapshot result unless it is for the pending snapshot or repeats an accepted result.
+    pub(crate) fn validate_snapshot_result(&self, change: &Change) -> Result<(), Rejection> {
         let (Change::SnapshotReady { snapshot, .. } | Change::SnapshotFailed { snapshot, .. }) = change
         else {
             return Ok(());
         };
-        let known = self.snapshots.ready.contains_key(snapshot);
-        match self.snapshots.wanted {
-            Some((wanted, ..)) if wanted == *snapshot => Ok(()),
-            // Asked again: its answer was lost.
-            _ if known && matches!(change, Change::SnapshotReady { .. }) => Ok(()),
-            _ => Err(Refusal::NoSuchSnapshot { snapshot: *snapshot }),
+        let is_ready = self.snapshots.ready.contains_key(snapshot);
+        match self.snapshots.requested {
+            Some((requested, ..)) if requested == *snapshot => Ok(()),
+            // The engine retries the proposal because the response was lost.
+            _ if is_ready && matches!(change, Change::SnapshotReady { .. }) => Ok(()),
+            _ => Err(Rejection::NoSuchSnapshot { snapshot: *snapshot }),
         }
     }
 
-    pub(crate) fn snapshot_told(&mut self, change: &Change) {
-        let Some((wanted, begun, _)) = self.snapshots.wanted else {
+    pub(crate) fn record_snapshot_result(&mut self, change: &Change) {
+        let Some((requested, started, _)) = self.snapshots.requested else {
             return;
         };
         match change {
             Change::SnapshotReady {
                 snapshot, members, ..
-            } if *snapshot == wanted => {
-                self.snapshots.wanted = None;
-                self.snapshot_ready(wanted, begun, members);
+            } if *snapshot == requested => {
+                self.snapshots.requested = None;
+                self.snapshot_ready(requested, started, members);
             }
-            Change::SnapshotFailed { snapshot, .. } if *snapshot == wanted => {
-                self.snapshots.wanted = None;
+            Change::SnapshotFailed { snapshot, .. } if *snapshot == requested => {
+                self.snapshots.requested = None;
                 self.snapshots.failed += 1;
             }
             _ => {}
         }
     }
 
-    fn snapshot_ready(&mut self, snapshot: SnapshotId, begun: u64, members: &[ReplicaId]) {
+    fn snapshot_ready(&mut self, snapshot: SnapshotId, started: u64, members: &[ReplicaId]) {
         let at = self.tick();
-        let copy = members.iter().find_map(|member| self.copy_of(*member, snapshot));
+        let copy = members
+            .iter()
+            .find_map(|member| self.snapshot_content(*member, snapshot));
         let Some(content) = copy.map(<[u64]>::to_vec) else {
-            return self.violate(format!("snapshot {snapshot} is ready and nowhere"));
+            return self.violate(format!("snapshot {snapshot} is ready, but no replica has it"));
         };
         for (block, content) in (0..).zip(&content) {
-            if let Err(wrong) = self.judge_read(begun, at, block, *content) {
-                return self.violate(format!("snapshot {snapshot} of {members:?}: {wrong}"));
+            if let Err(violation) = self.check_read(started, at, block, *content) {
+                return self.violate(format!("snapshot {snapshot} of {members:?}: {violation}"));
             }
         }
         let members = members.to_vec();
-        self.snapshots.ready.insert(snapshot, Ready { members, content });
+        self.snapshots.ready.insert(
+            snapshot,
+            ReadySnapshot {
+                replicas: members,
+                content,
+            },
+        );
         self.check_snapshot(snapshot);
     }
 
-    fn copy_of(&self, replica: ReplicaId, snapshot: SnapshotId) -> Option<&[u64]> {
+    fn snapshot_content(&self, replica: ReplicaId, snapshot: SnapshotId) -> Option<&[u64]> {
         let node = self.node_of(replica)?;
         self.nodes[node].store.as_ref()?.1.snapshot(snapshot)
     }
 
-    /// Every copy of every snapshot that is ready is what it was when it became ready.
+    /// Checks that every replica of every ready snapshot still has the content with which the snapshot became
+    /// ready.
     pub(crate) fn check_snapshots(&mut self) {
         let all: Vec<SnapshotId> = self.snapshots.ready.keys().copied().collect();
         for snapshot in all {
@@ -183,7 +195,7 @@ impl World {
         }
     }
 
-    /// Of those of which a copy was made or lost something since the last look.
+    /// Checks the snapshots of which a replica was created or lost data since the last check.
     pub(crate) fn check_changed_snapshots(&mut self) {
         let mut changed = BTreeSet::new();
         for (_, disk) in self.nodes.iter_mut().filter_map(|node| node.store.as_mut()) {
@@ -197,25 +209,25 @@ impl World {
     pub(crate) fn check_snapshot(&mut self, snapshot: SnapshotId) {
         let rolled_back = self.snapshots.rolled_back.iter();
         let lost: Vec<ReplicaId> = rolled_back
-            .filter(|(of, replica)| *of == snapshot && self.copy_of(*replica, snapshot).is_none())
+            .filter(|(of, replica)| *of == snapshot && self.snapshot_content(*replica, snapshot).is_none())
             .map(|(_, replica)| *replica)
             .collect();
         if let Some(ready) = self.snapshots.ready.get_mut(&snapshot) {
-            ready.members.retain(|member| !lost.contains(member));
+            ready.replicas.retain(|member| !lost.contains(member));
             self.snapshots.rolled_back.retain(|(of, _)| *of != snapshot);
         }
         let Some(ready) = self.snapshots.ready.get(&snapshot) else {
             return;
         };
-        let mut wrong = None;
+        let mut violation = None;
         for member in ready
-            .members
+            .replicas
             .iter()
             .filter(|member| self.node_of(**member).is_some())
         {
-            let Some(copy) = self.copy_of(*member, snapshot) else {
-                wrong = Some(format!(
-                    "snapshot {snapshot} is ready, and replica {member} has no copy"
+            let Some(copy) = self.snapshot_content(*member, snapshot) else {
+                violation = Some(format!(
+                    "snapshot {snapshot} is ready, but missing on replica {member}"
                 ));
                 continue;
             };
@@ -223,14 +235,15 @@ impl World {
                 continue;
             }
             let both = copy.iter().zip(&ready.content);
-            if let Some((block, (is, was))) = (0..).zip(both).find(|(_, (a, b))| a != b) {
-                wrong = Some(format!(
-                    "snapshot {snapshot}: block {block} is {is} at replica {member}, {was} when it became ready"
+            if let Some((block, (actual, expected))) = (0..).zip(both).find(|(_, (a, b))| a != b) {
+                violation = Some(format!(
+                    "snapshot {snapshot}: block {block} is {actual} on replica {member}, but was {expected} when it \
+                     became ready"
                 ));
             }
         }
-        if let Some(wrong) = wrong {
-            self.violate(wrong);
+        if let Some(violation) = violation {
+            self.violate(violation);
         }
     }
 }

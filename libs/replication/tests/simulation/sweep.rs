@@ -1,78 +1,89 @@
-//! Deaths at every place: a short, calm life of a volume, once for each command that an engine or a replica
-//! has carried out, with the process or the machine dead before it. Random worlds kill between events most of
-//! the time; here every place where a shell could be between two commands of one step comes up.
+//! Crash-point sweep. Repeats a short run without random faults once for each command that an engine or a
+//! replica executes, and crashes the process or machine just before that command. Random runs mostly crash
+//! between events, while this covers the points between two commands of one step.
 //!
-//! `STOR_SIM_STRIDE=1` takes every place (default: every 10th, beginning elsewhere for each victim).
+//! `STOR_SIM_STRIDE=1` tests every crash point (default: every 10th, with a different first point for each
+//! kind of victim).
 
 use super::faults::Plan;
 use super::rng::Rng;
-use super::world::{Doom, MS, SECOND, Victim, What, World};
-use super::{number, run_world};
+use super::world::{MS, SECOND, ScheduledCrash, SimEvent, Victim, World};
+use super::{env_number, run_world};
 
-/// A start, writes, a member that leaves and comes back; in the later lives snapshots all the time.
-fn life(seed: u64, doom: Doom, trace: bool) -> World {
+/// Creates a short run: startup, writes, and a replica that leaves and rejoins. Seeds above 4 also create
+/// snapshots continuously.
+fn short_run(seed: u64, crash: ScheduledCrash, trace: bool) -> World {
     let mut rng = Rng::new(seed);
-    let mut plan = Plan::calm(&mut rng);
-    plan.copies = 2 + (seed % 2) as usize;
+    let mut plan = Plan::without_faults(&mut rng);
+    plan.replicas = 2 + (seed % 2) as usize;
     plan.min_in_sync = 1;
     plan.begin_stale = seed % 4 >= 2;
     plan.length = 3 * SECOND;
     plan.snapshots = if seed > 4 { 100 } else { 0 };
     let mut world = World::with(rng, plan, trace);
-    world.doom = Some(doom);
-    world.after(SECOND, What::Kill(1, 900 * MS));
+    world.scheduled_crash = Some(crash);
+    world.after(SECOND, SimEvent::Kill(1, 900 * MS));
     world
 }
 
-fn sweep(who: Victim, first: u64) {
-    let stride = number("STOR_SIM_STRIDE").unwrap_or(10).max(1);
+fn sweep(victim: Victim, first: u64) {
+    let stride = env_number("STOR_SIM_STRIDE").unwrap_or(10).max(1);
     let mut runs = 0;
     for seed in 1..=6 {
         let count = |after| {
-            let mut world = life(
+            let mut world = short_run(
                 seed,
-                Doom {
-                    who,
+                ScheduledCrash {
+                    victim,
                     after,
-                    back: 700 * MS,
+                    downtime: 700 * MS,
                 },
                 false,
             );
             while world.now < world.plan.length && world.step() {}
-            world.doom.map_or(0, |doom| doom.after)
+            world.scheduled_crash.map_or(0, |crash| crash.after)
         };
-        let places = u64::MAX - count(u64::MAX);
-        assert!(places > 300, "{who:?} has only {places} commands to die before");
-        for after in (1 + first % stride..=places).step_by(stride as usize) {
-            let doom = Doom {
-                who,
+        let crash_points = u64::MAX - count(u64::MAX);
+        assert!(
+            crash_points > 300,
+            "{victim:?} has only {crash_points} crash points"
+        );
+        for after in (1 + first % stride..=crash_points).step_by(stride as usize) {
+            let crash = ScheduledCrash {
+                victim,
                 after,
-                back: 700 * MS,
+                downtime: 700 * MS,
             };
             runs += 1;
-            let Some(wrong) = run_world(life(seed, doom, false)).wrong else {
+            let Some(violation) = run_world(short_run(seed, crash, false)).violation else {
                 continue;
             };
-            for line in run_world(life(seed, doom, true)).log.iter().rev().take(150).rev() {
+            for line in run_world(short_run(seed, crash, true))
+                .log
+                .iter()
+                .rev()
+                .take(150)
+                .rev()
+            {
                 println!("{line}");
             }
-            panic!("{who:?} of life {seed} dead before its command {after}: {wrong}");
+            panic!("{victim:?} crash before command {after} of seed {seed}: {violation}");
         }
     }
-    println!("{runs} deaths");
+    println!("{runs} crash points tested");
 }
 
 #[test]
-fn an_engine_may_die_before_any_command() {
+fn engine_crash_at_any_command_is_safe() {
     sweep(Victim::Engine, 0);
 }
 
 #[test]
-fn a_satellite_may_die_before_any_command() {
+fn satellite_crash_at_any_command_is_safe() {
     sweep(Victim::Satellite, 13);
 }
 
 #[test]
-fn a_machine_may_die_before_any_command() {
+fn machine_crash_at_any_command_is_safe() {
     sweep(Victim::Machine, 29);
 }

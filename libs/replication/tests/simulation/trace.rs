@@ -1,4 +1,4 @@
-//! Events and commands as short lines.
+//! Trace formatting: renders events and commands as short lines.
 
 use stor_replication::body::Body;
 use stor_replication::engine;
@@ -27,7 +27,7 @@ pub(crate) fn header(header: &Header, body: &Body<Data>) -> String {
     )
 }
 
-/// As many dashes as blocks of holes, hashes for data.
+/// Renders extents with one character per block: `-` for a hole and `#` for data.
 fn holes(extents: &[Extent]) -> String {
     let sign = |extent: &Extent| {
         let sign = if extent.hole { "-" } else { "#" };
@@ -44,7 +44,7 @@ pub(crate) fn replica_event(event: &replica::Event<Data>) -> String {
             body,
         } => format!("c{conn} {}", header(of, body)),
         replica::Event::Open { conn, header: of, .. } => format!("c{conn} {}", header(of, &Body::None)),
-        replica::Event::Gone { conn } => format!("c{conn} gone"),
+        replica::Event::Disconnected { conn } => format!("c{conn} disconnected"),
         replica::Event::DiskDone { op, result } => {
             format!(
                 "disk {op} {}",
@@ -53,16 +53,16 @@ pub(crate) fn replica_event(event: &replica::Event<Data>) -> String {
         }
         replica::Event::ExtentsFound { op, extents } => format!("extents {op} {}", holes(extents)),
         replica::Event::Digested { op, digests } => {
-            let told = digests
+            let summary = digests
                 .as_ref()
                 .map(|digests| (digests.read, digests.units.len()));
-            format!("digested {op} {told:?}")
+            format!("digested {op} {summary:?}")
         }
         replica::Event::SnapshotDone { op, result } => format!("snapshot {op} {result:?}"),
         replica::Event::PagesStored { result } => format!("pages {result:?}"),
         replica::Event::Grown { size } => format!("grown to {size}"),
-        replica::Event::Answers => "the disk answers again".to_owned(),
-        replica::Event::Room => "there is room".to_owned(),
+        replica::Event::DiskResponsive => "disk responds again".to_owned(),
+        replica::Event::SpaceAvailable => "space available".to_owned(),
         replica::Event::Tick => "tick".into(),
     }
 }
@@ -74,7 +74,7 @@ pub(crate) fn replica_command(command: &replica::Command<Data>) -> String {
             header: of,
             body,
         } => format!("c{conn} {}", header(of, body)),
-        replica::Command::LookForRoom => "look for room".to_owned(),
+        replica::Command::CheckFreeSpace => "check free space".to_owned(),
         replica::Command::Drop { conn } => format!("drop c{conn}"),
         replica::Command::Disk { op, action } => match action {
             replica::DiskAction::Write { range, data, fua } => {
@@ -117,17 +117,17 @@ pub(crate) fn engine_event(event: &engine::Event<Data>) -> String {
         engine::Event::Submit { io, request: of } => format!("submit {io} {}", request(of)),
         engine::Event::Connected { replica, link } => format!("r{replica} link {} connected", link.0),
         engine::Event::Lost { replica, link } => format!("r{replica} link {} lost", link.0),
-        engine::Event::Answer { header: of, body, .. } => header(of, body),
+        engine::Event::Response { header: of, body, .. } => header(of, body),
         engine::Event::Row(row) => format!("row {}", self::row(row)),
         engine::Event::Outcome {
             proposal,
             row,
-            refusal,
+            rejection,
         } => {
-            format!("outcome {proposal} {} {refusal:?}", self::row(row))
+            format!("outcome {proposal} {} {rejection:?}", self::row(row))
         }
-        engine::Event::Snapshot(ask) => format!("snapshot {ask:?}"),
-        engine::Event::Scrub(ask) => format!("scrub {ask:?}"),
+        engine::Event::Snapshot(task) => format!("snapshot {task:?}"),
+        engine::Event::Scrub(task) => format!("scrub {task:?}"),
         engine::Event::Stop => "stop".into(),
         engine::Event::Tick => "tick".into(),
     }

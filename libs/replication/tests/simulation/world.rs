@@ -1,4 +1,4 @@
-//! The world: nodes, connections, engines, guests, the catalogue, and the queue of what happens next.
+//! The simulated world: nodes, connections, engines, clients, the catalogue and the event queue.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -11,7 +11,7 @@ use stor_replication::ids::{
 };
 use stor_replication::replica::{self, Replica};
 use stor_replication::time::Time;
-use stor_replication::volume_row::{Change, Member, MemberState, Refusal, VolumeRow};
+use stor_replication::volume_row::{Change, Rejection, ReplicaEntry, SyncState, VolumeRow};
 use stor_replication::wire::Header;
 use uuid::Uuid;
 
@@ -27,20 +27,20 @@ use super::snapshots::Snapshots;
 pub(crate) const VOLUME: VolumeId = VolumeId(Uuid::from_u128(7));
 pub(crate) const LINEAGE: Lineage = Lineage(Uuid::from_u128(11));
 pub(crate) const SIZE: u64 = 8 << 20;
-/// Storage nodes come first; the last is the one that may have no disk.
+/// Number of nodes. The storage nodes come first, and the last node has no disk.
 pub(crate) const NODES: usize = 4;
-/// The controllers, as a place in the network.
+/// The network index of the controllers.
 pub(crate) const CONTROLLER: usize = NODES;
-/// Microseconds.
+/// One millisecond in simulated time, whose unit is the microsecond.
 pub(crate) const MS: u64 = 1000;
 pub(crate) const SECOND: u64 = 1000 * MS;
-/// Set in a seed: the world of the seed without it, and snapshots.
+/// Seed bit that enables snapshots. The world is otherwise that of the seed without this bit.
 pub(crate) const WITH_SNAPSHOTS: u64 = 1 << 40;
-/// No seed comes near it; one that does has a loop without progress.
+/// Step limit of a run. It is far above what any seed needs, so reaching it indicates a livelock.
 const MAX_STEPS: u64 = 30_000_000;
 
-/// Something due.
-pub(crate) enum What {
+/// A scheduled simulation event.
+pub(crate) enum SimEvent {
     EngineTick(u64),
     ReplicaTick(usize, u64),
     Pump(u64, Dir),
@@ -49,11 +49,11 @@ pub(crate) enum What {
     Accepted(u64),
     DiskDone(usize, u64, u64),
     PagesDone(usize, u64),
-    LookedForRoom(usize, u64),
+    FreeSpaceChecked(usize, u64),
     /// A proposal reaches the catalogue.
-    Ask(u64, u64, Change),
-    AskAgain(u64, u64),
-    Decided(u64, u64, VolumeRow, Option<Refusal>),
+    Proposal(u64, u64, Change),
+    RetryProposal(u64, u64),
+    Outcome(u64, u64, VolumeRow, Option<Rejection>),
     Row(u64, VolumeRow),
     StartEngine {
         node: usize,
@@ -64,25 +64,25 @@ pub(crate) enum What {
     StartSatellite(usize),
     ResumeEngine(u64),
     ResumeSatellite(usize),
-    Uncut(usize, usize),
-    CatalogueBack,
-    DiskRoom(usize),
+    EndPartition(usize, usize),
+    CatalogueRecovers,
+    DiskSpaceFreed(usize),
     DiskRecovers(usize),
-    EngineEnds(u64),
-    Guest(u64),
-    /// Somebody asks for a snapshot, or an engine hears of one.
+    EngineExits(u64),
+    Client(u64),
+    /// Polls the snapshot requests and sends the current task to the engines.
     Snapshot,
-    /// Somebody asks for a scrub, or an engine hears of one.
+    /// Polls the scrub requests and sends the current task to the engines.
     Scrub,
-    Owner,
+    ControlPlane,
     Fault,
-    Strike(Fault),
-    CleanWire,
-    /// A satellite is killed, for so long.
+    Inject(Fault),
+    EndWireCorruption,
+    /// Kills the satellite of a node for the given time.
     Kill(usize, u64),
 }
 
-/// Who dies between two commands.
+/// The component that crashes between two commands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Victim {
     Engine,
@@ -90,13 +90,13 @@ pub(crate) enum Victim {
     Machine,
 }
 
-/// A death after so many more commands of its kind.
+/// A crash that occurs after the victim's kind of component has issued a given number of further commands.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Doom {
-    pub(crate) who: Victim,
+pub(crate) struct ScheduledCrash {
+    pub(crate) victim: Victim,
     pub(crate) after: u64,
-    /// How long the victim stays away.
-    pub(crate) back: u64,
+    /// The time until the victim restarts.
+    pub(crate) downtime: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -108,7 +108,7 @@ pub(crate) enum Dir {
 #[derive(Clone, Debug)]
 pub(crate) enum Packet {
     Message(Header, Body<Data>),
-    Damaged(Frame),
+    Corrupted(Frame),
     End,
 }
 
@@ -125,9 +125,9 @@ pub(crate) struct Conn {
     pub(crate) replica: ReplicaId,
     pub(crate) from: usize,
     pub(crate) node: usize,
-    /// It reached another replica's node.
+    /// The connection was routed to the node of another replica.
     pub(crate) misrouted: bool,
-    /// The satellite process that accepted it.
+    /// The satellite process that accepted the connection.
     pub(crate) process: Option<u64>,
     pub(crate) engine_side: bool,
     pub(crate) to_replica: Pipe,
@@ -143,32 +143,33 @@ pub(crate) struct Satellite {
     pub(crate) conns: BTreeMap<ConnId, u64>,
     pub(crate) tick: u64,
     pub(crate) promised: Epoch,
-    /// The disk told this process that a write, a flush or a page failed.
+    /// The disk has reported a failed data write, flush or page write to this process.
     pub(crate) disk_failed: bool,
 }
 
 pub(crate) struct Node {
     pub(crate) up: bool,
     pub(crate) boot: u64,
-    /// Its clock: an offset, and thousandths of real time.
+    /// The node's clock: its offset, and its rate in thousandths of the simulated time.
     pub(crate) offset: u64,
     pub(crate) rate: u64,
     pub(crate) store: Option<(ReplicaId, Disk)>,
-    /// A copy somebody made of it, and the config it had stored.
-    pub(crate) copy: Option<(ReplicaId, (ConfigSeq, Milestone), Disk)>,
+    /// A backup of the disk, with the membership version and milestone that it had stored.
+    pub(crate) backup: Option<(ReplicaId, (ConfigSeq, Milestone), Disk)>,
     pub(crate) satellite: Option<Satellite>,
-    /// A process start is due.
+    /// A start of the satellite is scheduled.
     pub(crate) starting: bool,
-    /// When its replica last lost acknowledged writes, since it joined.
-    pub(crate) wiped: u64,
-    /// The same by the clock.
-    pub(crate) wiped_at: u64,
-    /// When the volume's engine last heard anything of it, by the clock.
-    pub(crate) heard: u64,
-    /// When an engine was first let in after that; what was answered since it has.
+    /// The oracle time at which the replica last lost acknowledged writes since it joined, or zero.
+    pub(crate) loss_seq: u64,
+    /// The simulated time of the replica's last loss.
+    pub(crate) loss_time: u64,
+    /// The simulated time at which the current engine last received a response from this node.
+    pub(crate) last_response: u64,
+    /// The oracle time of the first promise after the last loss. The replica has all writes that were
+    /// acknowledged since then.
     pub(crate) reopened: u64,
-    /// When the last flush of its disk began.
-    pub(crate) flush_begun: u64,
+    /// The oracle time at which the disk's last flush started.
+    pub(crate) flush_started: u64,
 }
 
 impl Node {
@@ -180,7 +181,7 @@ impl Node {
         Time(Duration::from_micros(self.offset + now * self.rate / 1000))
     }
 
-    /// When its clock will show `time`.
+    /// Returns the simulated time at which this node's clock shows `time`.
     pub(crate) fn when(&self, time: Time) -> u64 {
         let micros = u64::try_from(time.0.as_micros()).unwrap();
         (micros.saturating_sub(self.offset) * 1000).div_ceil(self.rate) + 1
@@ -191,143 +192,148 @@ pub(crate) struct EngineProcess {
     pub(crate) node: usize,
     pub(crate) epoch: Epoch,
     pub(crate) engine: Engine<Data>,
-    pub(crate) guest: u64,
+    pub(crate) client: u64,
     pub(crate) paused: bool,
     pub(crate) waiting: VecDeque<engine::Event<Data>>,
     pub(crate) links: BTreeMap<LinkId, u64>,
-    /// Closed by the engine.
+    /// The links that the engine has closed.
     pub(crate) closed: BTreeSet<LinkId>,
-    pub(crate) asks: BTreeMap<u64, Change>,
+    pub(crate) proposals: BTreeMap<u64, Change>,
     pub(crate) tick: u64,
     pub(crate) served: bool,
-    pub(crate) ending: bool,
+    pub(crate) stopping: bool,
 }
 
-/// A request of a guest.
+/// A client request in flight.
 #[derive(Clone)]
 pub(crate) struct Op {
     pub(crate) request: Request<Data>,
-    pub(crate) begun: u64,
+    pub(crate) started: u64,
 }
 
-/// Who uses the device: lives through restarts of its engine.
-pub(crate) struct Guest {
+/// A client of the block device. It survives restarts of its engine.
+pub(crate) struct Client {
     pub(crate) node: usize,
     pub(crate) engine: Option<u64>,
     pub(crate) ops: BTreeMap<u64, Op>,
     pub(crate) depth: usize,
     pub(crate) bursts_until: u64,
     pub(crate) stopping: bool,
-    /// Some engine has served it: an older engine that died before it did left nothing it could know of.
+    /// An engine has served this client. Until then, the client holds no acknowledgements from any earlier
+    /// engine.
     pub(crate) served: bool,
 }
 
-/// See the module.
+/// The complete state of one simulation run.
 pub(crate) struct World {
     pub(crate) rng: Rng,
     pub(crate) plan: Plan,
     pub(crate) now: u64,
-    /// Order of everything that is seen; the oracle's time.
-    pub(crate) moment: u64,
+    /// The oracle time: a logical clock that orders all observed events.
+    pub(crate) seq: u64,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
-    due: BTreeMap<u64, What>,
+    due: BTreeMap<u64, SimEvent>,
     next: u64,
     pub(crate) nodes: Vec<Node>,
-    pub(crate) cut: [[bool; NODES + 1]; NODES + 1],
+    pub(crate) partitioned: [[bool; NODES + 1]; NODES + 1],
     pub(crate) conns: BTreeMap<u64, Conn>,
     pub(crate) engines: BTreeMap<u64, EngineProcess>,
-    pub(crate) guests: BTreeMap<u64, Guest>,
+    pub(crate) clients: BTreeMap<u64, Client>,
     pub(crate) row: VolumeRow,
     pub(crate) catalogue_up: bool,
-    /// The owner's engine ended and its right is to be given back.
+    /// The primary's engine has exited, and this detach has to be recorded in the catalogue.
     pub(crate) detach: Option<(Epoch, bool, Milestone)>,
-    /// No engine for the owner since.
-    pub(crate) ownerless: Option<u64>,
+    /// The time since which the primary has had no engine.
+    pub(crate) no_engine_since: Option<u64>,
     pub(crate) oracle: Oracle,
     pub(crate) snapshots: Snapshots,
     pub(crate) scrubs: Scrubs,
     pub(crate) rollbacks: Rollbacks,
-    /// Writes not answered yet: the epoch that has them.
-    pub(crate) unanswered: BTreeMap<u64, Epoch>,
-    /// Highest epoch that answered a client.
+    /// The incomplete writes, each with the epoch of the engine that handles it.
+    pub(crate) incomplete_writes: BTreeMap<u64, Epoch>,
+    /// The highest epoch that has completed a client request.
     pub(crate) acking: Epoch,
     pub(crate) serving: Epoch,
-    /// What ended before this moment and was not flushed may be gone on every member.
+    /// Unflushed writes that ended before this oracle time may be lost on every in-sync replica.
     pub(crate) lost: u64,
-    /// Unless it was answered after this moment: then a member had it that had lost its cache before.
+    /// Writes acknowledged after this oracle time are not lost, because they reached a replica after its
+    /// cache loss.
     pub(crate) lost_until: u64,
-    /// Highest epoch any replica promised to serve.
+    /// The highest epoch that any replica has promised to serve.
     pub(crate) promised: Epoch,
-    /// Up to which moment losing caches was noted with the oracle.
-    pub(crate) lost_noted: u64,
-    /// When the guest that is served now was first served.
-    pub(crate) guest_since: u64,
-    /// Blocks that could not be read somewhere, once, and whose replicas.
+    /// The oracle time up to which cache losses have been recorded in the oracle.
+    pub(crate) lost_recorded: u64,
+    /// The oracle time at which the current client was first served.
+    pub(crate) client_since: u64,
+    /// The blocks that have been unreadable, each with the affected replicas.
     pub(crate) ever_bad: BTreeMap<u64, BTreeSet<ReplicaId>>,
-    /// Of these, those that can be read everywhere and were written since, and when that was answered. Once it is flushed, they
-    /// are blocks like all others.
-    pub(crate) cured: BTreeMap<u64, u64>,
-    /// When any machine or disk last lost what was not flushed.
-    pub(crate) last_wiped: u64,
-    /// Words that a replica is right, on their way to be stored there, and since when.
-    pub(crate) whole: BTreeMap<(ConnId, OpId), u64>,
-    /// The seed is one of those in which a machine stays away at the healing, if the others can do without it.
-    pub(crate) forsakes: bool,
-    /// That machine, and since when.
-    pub(crate) forsaken: Option<usize>,
-    pub(crate) forsaken_at: u64,
-    pub(crate) healing: bool,
-    /// When the operator next wants a replica elsewhere, and by what chance: its own, so that all else of a seed stays.
-    pub(crate) leaves: Option<(u64, Rng)>,
-    /// Highest number a replica ever had.
-    pub(crate) highest: u32,
+    /// The blocks of `ever_bad` that were rewritten and are readable on all replicas, with the completion
+    /// time of that write. Once the write is flushed, they are treated as normal blocks again.
+    pub(crate) rewritten: BTreeMap<u64, u64>,
+    /// The oracle time at which any machine or disk last lost unflushed writes.
+    pub(crate) last_loss_seq: u64,
+    /// Requests that declare a replica authoritative and are not stored yet, with the oracle time of their
+    /// arrival.
+    pub(crate) authoritative_requests: BTreeMap<(ConnId, OpId), u64>,
+    /// In this seed, one machine stays offline after the faults have ended, if enough other replicas remain.
+    pub(crate) loses_machine: bool,
+    /// The permanently offline machine. `lost_machine_at` is the time at which it went offline.
+    pub(crate) lost_machine: Option<usize>,
+    pub(crate) lost_machine_at: u64,
+    pub(crate) faults_ended: bool,
+    /// The time of the operator's next removal request, and a separate generator for these requests, so that
+    /// they do not change the other random choices of a seed.
+    pub(crate) removals: Option<(u64, Rng)>,
+    /// The highest ID given to a replacement replica so far.
+    pub(crate) highest_replica_id: u32,
     /// An engine of this epoch is about to start.
     pub(crate) starting: Option<Epoch>,
-    /// Guests ask nothing new.
-    pub(crate) quiet: bool,
+    /// Clients submit no new requests.
+    pub(crate) io_paused: bool,
     pub(crate) finished: bool,
     pub(crate) stopped_clean: Option<bool>,
-    pub(crate) wrong: Option<String>,
+    pub(crate) violation: Option<String>,
     pub(crate) log: Option<VecDeque<String>>,
-    pub(crate) answered: u64,
-    pub(crate) doom: Option<Doom>,
-    /// Commands carried out so far, of engines and replicas.
+    pub(crate) completed: u64,
+    pub(crate) scheduled_crash: Option<ScheduledCrash>,
+    /// Number of commands that engines and replicas have executed.
     pub(crate) commands: u64,
     steps: u64,
 }
 
 impl World {
-    /// With [`WITH_SNAPSHOTS`], or if a third of those without it, snapshots are made.
+    /// Creates the world of a seed. Snapshots are enabled if the seed has [`WITH_SNAPSHOTS`] set, and for a
+    /// third of the other seeds.
     pub(crate) fn new(seed: u64, trace: bool) -> Self {
-        Self::listed(seed, trace, super::SEEDS)
+        Self::with_seed_list(seed, trace, super::SEEDS)
     }
 
-    /// `list`: of seeds that once failed.
-    pub(crate) fn listed(seed: u64, trace: bool, list: &str) -> Self {
+    /// Creates the world of a seed, with `list` as the list of regression seeds.
+    pub(crate) fn with_seed_list(seed: u64, trace: bool, list: &str) -> Self {
         let number = seed & !WITH_SNAPSHOTS;
         let mut rng = Rng::new(number);
         let mut plan = Plan::new(&mut rng);
-        let older = super::is_older(list, seed);
-        if seed != number || (seed.is_multiple_of(3) && !older) {
+        let legacy = super::is_legacy_seed(list, seed);
+        if seed != number || (seed.is_multiple_of(3) && !legacy) {
             plan.snapshots = 50;
         }
         let mut world = Self::with(rng, plan, trace);
         world.snapshots = Snapshots::new(seed);
-        let mut own = Rng::new(seed ^ 0x006c_6561_7665);
-        if own.chance(25) && !older {
-            world.leaves = Some((own.spread(100 * MS, 20 * SECOND), own));
+        let mut removal_rng = Rng::new(seed ^ 0x006c_6561_7665);
+        if removal_rng.chance(25) && !legacy {
+            world.removals = Some((removal_rng.log_uniform(100 * MS, 20 * SECOND), removal_rng));
         }
-        world.forsakes = seed % 5 == 3 && !older;
-        world.rollbacks = Rollbacks::new(seed, !older);
-        world.scrubs = Scrubs::new(seed, !older);
-        if world.scrubs.are_made() {
-            world.after(SECOND / 2, What::Scrub);
+        world.loses_machine = seed % 5 == 3 && !legacy;
+        world.rollbacks = Rollbacks::new(seed, !legacy);
+        world.scrubs = Scrubs::new(seed, !legacy);
+        if world.scrubs.is_enabled() {
+            world.after(SECOND / 2, SimEvent::Scrub);
         }
         world
     }
 
     pub(crate) fn with(mut rng: Rng, plan: Plan, trace: bool) -> Self {
-        let copies = plan.copies;
+        let replica_count = plan.replicas;
         let mut replicas = BTreeMap::new();
         let mut nodes = Vec::new();
         for index in 0..NODES {
@@ -341,34 +347,34 @@ impl World {
                     rng.between(970, 1030)
                 },
                 store: None,
-                copy: None,
+                backup: None,
                 satellite: None,
                 starting: false,
-                wiped: 0,
-                wiped_at: 0,
-                heard: 0,
+                loss_seq: 0,
+                loss_time: 0,
+                last_response: 0,
                 reopened: 0,
-                flush_begun: 0,
+                flush_started: 0,
             };
-            if index < copies {
+            if index < replica_count {
                 let id = ReplicaId(index as u32 + 1);
-                let fresh = index > 0 && plan.begin_stale && index == copies - 1;
+                let fresh = index > 0 && plan.begin_stale && index == replica_count - 1;
                 let state = if fresh {
-                    MemberState::Stale {
+                    SyncState::Stale {
                         since: None,
                         reason: stor_replication::volume_row::EjectReason::New,
                     }
                 } else {
-                    MemberState::InSync
+                    SyncState::InSync
                 };
                 let joined = (!fresh).then_some(ConfigSeq(0));
                 replicas.insert(
                     id,
-                    Member {
+                    ReplicaEntry {
                         node: format!("n{index}"),
                         joined,
                         state,
-                        leaving: false,
+                        pending_removal: false,
                         milestone: Milestone(0),
                     },
                 );
@@ -392,60 +398,60 @@ impl World {
             rng,
             plan,
             now: 0,
-            moment: 1,
+            seq: 1,
             queue: BinaryHeap::new(),
             due: BTreeMap::new(),
             next: 1,
             nodes,
-            cut: [[false; NODES + 1]; NODES + 1],
+            partitioned: [[false; NODES + 1]; NODES + 1],
             conns: BTreeMap::new(),
             engines: BTreeMap::new(),
-            guests: BTreeMap::new(),
+            clients: BTreeMap::new(),
             row,
             catalogue_up: true,
             detach: None,
-            ownerless: None,
+            no_engine_since: None,
             oracle: Oracle::default(),
             snapshots: Snapshots::default(),
             scrubs: Scrubs::new(0, false),
             rollbacks: Rollbacks::new(0, false),
-            unanswered: BTreeMap::new(),
+            incomplete_writes: BTreeMap::new(),
             acking: Epoch(0),
             serving: Epoch(0),
             lost_until: 0,
             promised: Epoch(0),
             lost: 0,
-            lost_noted: 0,
-            guest_since: 0,
+            lost_recorded: 0,
+            client_since: 0,
             starting: None,
-            quiet: false,
+            io_paused: false,
             ever_bad: BTreeMap::new(),
-            cured: BTreeMap::new(),
-            last_wiped: 0,
-            whole: BTreeMap::new(),
-            forsakes: false,
-            forsaken: None,
-            forsaken_at: 0,
-            healing: false,
-            leaves: None,
-            highest: 0,
+            rewritten: BTreeMap::new(),
+            last_loss_seq: 0,
+            authoritative_requests: BTreeMap::new(),
+            loses_machine: false,
+            lost_machine: None,
+            lost_machine_at: 0,
+            faults_ended: false,
+            removals: None,
+            highest_replica_id: 0,
             finished: false,
             stopped_clean: None,
-            wrong: None,
+            violation: None,
             log: trace.then(VecDeque::new),
-            answered: 0,
-            doom: None,
+            completed: 0,
+            scheduled_crash: None,
             commands: 0,
             steps: 0,
         };
         for node in 0..NODES {
             world.start_satellite(node);
         }
-        world.after(0, What::Owner);
+        world.after(0, SimEvent::ControlPlane);
         if world.plan.snapshots > 0 {
-            world.after(SECOND / 2, What::Snapshot);
+            world.after(SECOND / 2, SimEvent::Snapshot);
         }
-        world.after(SECOND, What::Fault);
+        world.after(SECOND, SimEvent::Fault);
         world
     }
 
@@ -455,50 +461,54 @@ impl World {
     }
 
     pub(crate) fn tick(&mut self) -> u64 {
-        self.moment += 1;
-        self.moment
+        self.seq += 1;
+        self.seq
     }
 
-    pub(crate) fn at(&mut self, time: u64, what: What) {
+    pub(crate) fn at(&mut self, time: u64, event: SimEvent) {
         let id = self.id();
         self.queue.push(Reverse((time.max(self.now), id)));
-        self.due.insert(id, what);
+        self.due.insert(id, event);
     }
 
-    pub(crate) fn after(&mut self, delay: u64, what: What) {
-        self.at(self.now + delay, what);
+    pub(crate) fn after(&mut self, delay: u64, event: SimEvent) {
+        self.at(self.now + delay, event);
     }
 
     pub(crate) fn log(&mut self, line: impl FnOnce() -> String) {
         if let Some(log) = &mut self.log {
-            if log.len() >= super::TAIL {
+            if log.len() >= super::MAX_TRACE_LINES {
                 log.pop_front();
             }
             log.push_back(format!("{:>12.6} {}", self.now as f64 / 1e6, line()));
         }
     }
 
-    pub(crate) fn violate(&mut self, what: String) {
-        if self.wrong.is_none() {
-            self.log(|| format!("VIOLATION {what}"));
-            self.wrong = Some(what);
+    pub(crate) fn violate(&mut self, message: String) {
+        if self.violation.is_none() {
+            self.log(|| format!("VIOLATION {message}"));
+            self.violation = Some(message);
         }
     }
 
-    /// Whether somebody dies before the command at hand: `None`, or for how long.
-    pub(crate) fn dies_now(&mut self, kinds: [Victim; 2]) -> Option<(Victim, u64)> {
+    /// Counts a command and triggers the scheduled crash if it is due. Returns the victim and its downtime,
+    /// or `None` if the command is to be executed.
+    pub(crate) fn take_due_crash(&mut self, kinds: [Victim; 2]) -> Option<(Victim, u64)> {
         self.commands += 1;
-        let doom = self.doom.as_mut().filter(|doom| kinds.contains(&doom.who))?;
-        doom.after = doom.after.saturating_sub(1);
-        if doom.after > 0 {
+        let crash = self
+            .scheduled_crash
+            .as_mut()
+            .filter(|crash| kinds.contains(&crash.victim))?;
+        crash.after = crash.after.saturating_sub(1);
+        if crash.after > 0 {
             return None;
         }
-        let (who, back) = (doom.who, doom.back);
-        self.doom = None;
-        Some((who, back))
+        let (victim, downtime) = (crash.victim, crash.downtime);
+        self.scheduled_crash = None;
+        Some((victim, downtime))
     }
 
-    /// Does the next thing; `false` when there is nothing left or something went wrong.
+    /// Processes the next event. Returns `false` if the queue is empty or a violation has occurred.
     pub(crate) fn step(&mut self) -> bool {
         let Some(Reverse((time, id))) = self.queue.pop() else {
             return false;
@@ -507,46 +517,50 @@ impl World {
         self.steps += 1;
         if self.steps > MAX_STEPS {
             self.violate(format!(
-                "{MAX_STEPS} steps and no end: something goes round in circles"
+                "livelock: the run did not finish within {MAX_STEPS} steps"
             ));
             return false;
         }
-        let Some(what) = self.due.remove(&id) else {
+        let Some(event) = self.due.remove(&id) else {
             return true;
         };
-        match what {
-            What::EngineTick(engine) => self.engine_tick(engine),
-            What::ReplicaTick(node, process) => self.replica_tick(node, process),
-            What::Pump(conn, dir) => self.pump(conn, dir),
-            What::Syn(conn) => self.syn(conn),
-            What::ConnectFailed(conn) => self.end_at_engine(conn),
-            What::Accepted(conn) => self.accepted(conn),
-            What::DiskDone(node, process, op) => self.disk_done(node, process, op),
-            What::PagesDone(node, process) => self.pages_done(node, process),
-            What::LookedForRoom(node, process) => self.looked_for_room(node, process),
-            What::Ask(engine, proposal, change) => self.decide(engine, proposal, &change),
-            What::AskAgain(engine, proposal) => self.ask(engine, proposal),
-            What::Decided(engine, id, row, refusal) => self.decided(engine, id, row, refusal),
-            What::Row(engine, row) => self.engine_event(engine, engine::Event::Row(row)),
-            What::StartEngine { node, row, guest } => self.start_engine(node, row, guest),
-            What::Reboot(node) => self.reboot(node),
-            What::StartSatellite(node) => self.start_satellite(node),
-            What::ResumeEngine(engine) => self.resume_engine(engine),
-            What::ResumeSatellite(node) => self.resume_satellite(node),
-            What::Uncut(from, to) => self.cut[from][to] = false,
-            What::CatalogueBack => self.catalogue_up = true,
-            What::DiskRoom(node) => self.disk_room(node),
-            What::DiskRecovers(node) => self.disk_recovers(node),
-            What::EngineEnds(engine) => self.kill_engine(engine),
-            What::Guest(guest) => self.guest_acts(guest),
-            What::Snapshot => self.tend_snapshots(),
-            What::Scrub => self.tend_scrubs(),
-            What::Owner => self.tend_owner(),
-            What::Fault => self.fault(),
-            What::Strike(fault) => self.strike(fault),
-            What::Kill(node, back) => self.kill_satellite(node, back),
-            What::CleanWire => self.plan.damaged = 0,
+        match event {
+            SimEvent::EngineTick(engine) => self.engine_tick(engine),
+            SimEvent::ReplicaTick(node, process) => self.replica_tick(node, process),
+            SimEvent::Pump(conn, dir) => self.pump(conn, dir),
+            SimEvent::Syn(conn) => self.syn(conn),
+            SimEvent::ConnectFailed(conn) => self.end_at_engine(conn),
+            SimEvent::Accepted(conn) => self.accepted(conn),
+            SimEvent::DiskDone(node, process, op) => self.disk_done(node, process, op),
+            SimEvent::PagesDone(node, process) => self.pages_done(node, process),
+            SimEvent::FreeSpaceChecked(node, process) => self.free_space_checked(node, process),
+            SimEvent::Proposal(engine, proposal, change) => self.decide(engine, proposal, &change),
+            SimEvent::RetryProposal(engine, proposal) => self.send_proposal(engine, proposal),
+            SimEvent::Outcome(engine, id, row, rejection) => self.deliver_outcome(engine, id, row, rejection),
+            SimEvent::Row(engine, row) => self.engine_event(engine, engine::Event::Row(row)),
+            SimEvent::StartEngine {
+                node,
+                row,
+                guest: client,
+            } => self.start_engine(node, row, client),
+            SimEvent::Reboot(node) => self.reboot(node),
+            SimEvent::StartSatellite(node) => self.start_satellite(node),
+            SimEvent::ResumeEngine(engine) => self.resume_engine(engine),
+            SimEvent::ResumeSatellite(node) => self.resume_satellite(node),
+            SimEvent::EndPartition(from, to) => self.partitioned[from][to] = false,
+            SimEvent::CatalogueRecovers => self.catalogue_up = true,
+            SimEvent::DiskSpaceFreed(node) => self.free_disk_space(node),
+            SimEvent::DiskRecovers(node) => self.disk_recovers(node),
+            SimEvent::EngineExits(engine) => self.kill_engine(engine),
+            SimEvent::Client(client) => self.step_client(client),
+            SimEvent::Snapshot => self.poll_snapshots(),
+            SimEvent::Scrub => self.poll_scrubs(),
+            SimEvent::ControlPlane => self.poll_control_plane(),
+            SimEvent::Fault => self.fault(),
+            SimEvent::Inject(fault) => self.inject(fault),
+            SimEvent::Kill(node, downtime) => self.kill_satellite(node, downtime),
+            SimEvent::EndWireCorruption => self.plan.corrupted = 0,
         }
-        self.wrong.is_none()
+        self.violation.is_none()
     }
 }

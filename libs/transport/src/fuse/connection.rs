@@ -1,15 +1,15 @@
-//! Answering requests: all that do not touch data are answered here, the others are handed to the caller with their
-//! ranges checked and cut at the end of the volume.
+//! FUSE request handling. Metadata requests get their reply here. Data requests are returned to the caller,
+//! with their ranges validated and clamped to the end of the volume.
 //!
-//! Holds no state but the volume's size and what INIT agreed on, on purpose: whoever takes over a connection
-//! needs nothing else ([`Connection::resumed`]).
+//! The only state is the volume's size and the session negotiated by INIT. This is deliberate: a process that
+//! takes over a connection needs nothing else ([`Connection::resumed`]).
 
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes;
 
-use super::directory::{self, VALIDITY};
+use super::directory::{self, CACHE_TIMEOUT_SECS};
 use super::reply::{self, Errno};
 use super::request::{Operation, Request, Unique};
 use super::wire::{
@@ -17,115 +17,115 @@ use super::wire::{
     OpenOut, ROOT, init_flag,
 };
 
-/// Name of the one file.
+/// Name of the only file in the file system.
 pub const FILE_NAME: &str = "volume";
 
-/// Its node id, which is its inode number as well.
+/// Node ID and inode number of the file.
 pub const FILE_NODE: u64 = 2;
 
-/// Most requests the kernel has under way that nobody waits for one by one, as all of a loop device's with direct
-/// I/O are. Its default of 12 would be the queue depth of the device.
+/// Maximum number of background (asynchronous) requests in flight. All requests of a loop device with direct
+/// I/O are background requests, so the kernel's default of 12 would limit the device's queue depth.
 const MAX_BACKGROUND: u16 = 256;
 
-/// From here on the kernel tells its writers to slow down.
-const CONGESTION: u16 = 192;
+/// Number of background requests at which the kernel starts to throttle writers.
+const CONGESTION_THRESHOLD: u16 = 192;
 
 /// `O_ACCMODE`.
 const ACCESS_MODE: u32 = 3;
 
-/// What INIT agreed on. Keep it beside the connection's descriptor: the kernel says it once.
+/// The parameters negotiated by INIT. Store them with the connection's file descriptor, because the kernel
+/// sends INIT only once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Session {
-    /// Minor version both sides speak.
+    /// The negotiated minor protocol version.
     pub minor: u32,
-    /// Abilities both sides have, `FUSE_*` of INIT.
+    /// The `FUSE_*` capability flags that both sides support.
     pub flags: u64,
 }
 
 impl Session {
-    /// Whether [`notify_resend`](super::notify_resend) works.
+    /// Whether the kernel supports [`notify_resend`](super::notify_resend).
     pub fn can_resend(self) -> bool {
         self.flags & init_flag::HAS_RESEND != 0
     }
 }
 
-/// A kernel that can't be served.
+/// The kernel's FUSE version is too old.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "the kernel speaks FUSE {major}.{minor}, at least {MAJOR}.{OLDEST_MINOR} is needed: use a newer kernel, or \
-     another transport"
+    "the kernel supports FUSE {major}.{minor}, but at least {MAJOR}.{OLDEST_MINOR} is required: use a \
+     newer kernel or another transport"
 )]
-pub struct RefusedInit {
-    /// The kernel's.
+pub struct UnsupportedVersion {
+    /// The kernel's major protocol version.
     pub major: u32,
-    /// The kernel's.
+    /// The kernel's minor protocol version.
     pub minor: u32,
 }
 
-/// What is to be done about a request.
+/// What the caller must do to complete a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answer {
-    /// Write these bytes, in one piece.
+pub enum Action {
+    /// Send this reply with a single write.
     Reply(Vec<u8>),
-    /// The first one: write these bytes, in one piece, and keep the session.
+    /// INIT succeeded: send this reply with a single write and store the session.
     Started(Vec<u8>, Session),
-    /// Write these bytes, in one piece; nothing will come of this mount.
-    Refused(Vec<u8>, RefusedInit),
-    /// The kernel waits for no reply.
-    Nothing,
-    /// Do it, then reply.
+    /// INIT was rejected: send this reply with a single write. The mount is unusable.
+    Rejected(Vec<u8>, UnsupportedVersion),
+    /// The kernel expects no reply.
+    NoReply,
+    /// Perform this I/O on the volume, then reply.
     Data(Data),
 }
 
-/// A request for the volume. Ranges lie within it and are not empty, but may have any alignment the opener of the
-/// file chose; a loop device keeps to its logical block size.
+/// An I/O request for the volume. Its range is not empty and lies within the volume. It can have any
+/// alignment, although a loop device aligns to its logical block size.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Data {
-    /// Reply by [`read_header`](super::read_header) and the data.
+    /// Read a range. Reply with [`read_header`](super::read_header) and the data.
     Read {
-        /// For the reply.
+        /// Request ID for the reply.
         unique: Unique,
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// At most [`MAX_IO`].
+        /// Length in bytes, at most [`MAX_IO`].
         len: u32,
     },
-    /// Reply by [`written`](super::written).
+    /// Write a range. Reply with [`written`](super::written).
     Write {
-        /// For the reply.
+        /// Request ID for the reply.
         unique: Unique,
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Where the data is in the buffer that was parsed; at most [`MAX_IO`] bytes.
+        /// Position of the data in the parsed buffer; at most [`MAX_IO`] bytes.
         payload: Range<usize>,
     },
-    /// Everything answered before is to be durable. Reply by [`done`](super::done).
+    /// Make all acknowledged writes durable. Reply with [`done`](super::done).
     Flush {
-        /// For the reply.
+        /// Request ID for the reply.
         unique: Unique,
     },
-    /// The range reads as zeroes from now on, and its space is free: `fallocate` promises both. Reply by
-    /// [`done`](super::done).
+    /// Zero the range and free its space; `fallocate` guarantees both. Reply with [`done`](super::done).
     Discard {
-        /// For the reply.
+        /// Request ID for the reply.
         unique: Unique,
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
-    /// The range reads as zeroes from now on, and keeps its space. Reply by [`done`](super::done).
+    /// Zero the range and keep its space allocated. Reply with [`done`](super::done).
     Zero {
-        /// For the reply.
+        /// Request ID for the reply.
         unique: Unique,
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
 }
 
-/// One mounted volume.
+/// The protocol state of one mounted volume.
 #[derive(Clone, Debug)]
 pub struct Connection {
     size: u64,
@@ -133,13 +133,13 @@ pub struct Connection {
     session: Option<Session>,
 }
 
-/// The options of `mount` for a connection on this descriptor.
+/// Returns the `mount` options for a connection on this file descriptor.
 pub fn mount_options(descriptor: i32) -> String {
     format!("fd={descriptor},rootmode=40000,user_id=0,group_id=0,max_read={MAX_IO}")
 }
 
 impl Connection {
-    /// A mount that has just been made.
+    /// Creates the state for a new mount that has not received INIT yet.
     pub fn new(size: u64, read_only: bool) -> Self {
         Self {
             size,
@@ -148,8 +148,8 @@ impl Connection {
         }
     }
 
-    /// A mount that another process served before: see the module's head. The size and mode are the volume's
-    /// of now.
+    /// Creates the state for a mount that another process served before; see "Taking over a connection" in
+    /// [`fuse`](super). `size` and `read_only` are the volume's current values.
     pub fn resumed(size: u64, read_only: bool, session: Session) -> Self {
         Self {
             size,
@@ -158,29 +158,30 @@ impl Connection {
         }
     }
 
-    /// What INIT agreed on; `None` before it.
+    /// The negotiated session, or `None` before INIT.
     pub fn session(&self) -> Option<Session> {
         self.session
     }
 
-    /// The volume has grown. Write [`notify_attributes`](super::notify_attributes) next.
+    /// Sets the size after the volume has grown. The caller must then write
+    /// [`notify_attributes`](super::notify_attributes).
     pub fn set_size(&mut self, size: u64) {
         self.size = size;
     }
 
-    /// Answers a request, or says what has to be done first.
-    pub fn answer(&mut self, request: &Request<'_>) -> Answer {
+    /// Handles a request. Returns either the reply or the I/O that the caller must perform before it replies.
+    pub fn handle(&mut self, request: &Request<'_>) -> Action {
         let unique = request.unique;
-        match self.decide(request) {
-            Ok(answer) => answer,
-            Err(errno) => Answer::Reply(reply::error(unique, errno).to_vec()),
+        match self.dispatch(request) {
+            Ok(action) => action,
+            Err(errno) => Action::Reply(reply::error(unique, errno).to_vec()),
         }
     }
 
-    fn decide(&mut self, request: &Request<'_>) -> Result<Answer, Errno> {
+    fn dispatch(&mut self, request: &Request<'_>) -> Result<Action, Errno> {
         let unique = request.unique;
         let node = request.node;
-        let body = |body: &[u8]| Ok(Answer::Reply(reply::with_body(unique, body)));
+        let body = |body: &[u8]| Ok(Action::Reply(reply::with_body(unique, body)));
         match request.operation {
             Operation::Init {
                 major,
@@ -194,10 +195,10 @@ impl Connection {
                 }
                 body(directory::entry(self.attributes(FILE_NODE)?).as_bytes())
             }
-            Operation::Forget => Ok(Answer::Nothing),
+            Operation::Forget => Ok(Action::NoReply),
             Operation::GetAttr => body(self.attr_out(node)?.as_bytes()),
             Operation::SetAttr { ownership, size } => {
-                // Times may be set and are not kept: nothing looks at them.
+                // Timestamp changes are accepted but not stored, because nothing reads them.
                 if ownership || size.is_some_and(|size| node != FILE_NODE || size != self.size) {
                     return Err(Errno::PERM);
                 }
@@ -215,49 +216,50 @@ impl Connection {
             Operation::StatFs => body(directory::statfs(self.size).as_bytes()),
             Operation::Release | Operation::FsyncDir | Operation::Destroy => body(&[]),
             Operation::ChangeName => Err(Errno::PERM),
-            // Flush: closing promises nothing, and what was answered is on every replica. Interrupt: a block device's
-            // requests are not interrupted. Access, and all the others: the kernel has its own
-            // answer. None of these is asked again.
+            // Flush: close gives no durability guarantee, and acknowledged writes are already on every
+            // replica. Interrupt: block device requests cannot be interrupted. Access and all others: the
+            // kernel has a fallback. After ENOSYS, the kernel does not send these operations again.
             Operation::Flush | Operation::Interrupt | Operation::Access | Operation::Other(_) => {
                 Err(Errno::NOSYS)
             }
             Operation::Read { offset, size } => self.read(unique, node, offset, size),
             Operation::Write { offset, ref payload } => self.write(unique, node, offset, payload),
             Operation::Fsync => {
-                on_file(node)?;
-                Ok(Answer::Data(Data::Flush { unique }))
+                require_file(node)?;
+                Ok(Action::Data(Data::Flush { unique }))
             }
             Operation::Fallocate { offset, length, mode } => {
-                on_file(node)?;
+                require_file(node)?;
                 self.fallocate(unique, offset, length, mode)
             }
         }
     }
 
-    fn start(&mut self, unique: Unique, major: u32, minor: u32, max_readahead: u32, flags: u64) -> Answer {
+    fn start(&mut self, unique: Unique, major: u32, minor: u32, max_readahead: u32, flags: u64) -> Action {
         let mut out = InitOut {
             major: MAJOR,
             minor: MINOR,
             max_readahead,
             flags: 0,
             max_background: MAX_BACKGROUND,
-            congestion_threshold: CONGESTION,
+            congestion_threshold: CONGESTION_THRESHOLD,
             max_write: MAX_IO,
-            // Times are not kept, so their grain says nothing.
+            // Timestamps are not stored, so their granularity is irrelevant.
             time_gran: 1,
-            // In pages of 4 KiB; with larger ones, max_write and the mount's max_read are what limits.
+            // Assumes 4 KiB pages. With larger pages, max_write and the mount's max_read limit the request
+            // size.
             max_pages: u16::try_from(MAX_IO / 4096).unwrap_or(256),
             map_alignment: 0,
             flags2: 0,
             unused: [0; 7],
         };
         if major > MAJOR {
-            // The kernel then comes again with our major version.
-            return Answer::Reply(reply::with_body(unique, out.as_bytes()));
+            // The kernel then repeats INIT with our major version.
+            return Action::Reply(reply::with_body(unique, out.as_bytes()));
         }
         if major < MAJOR || minor < OLDEST_MINOR {
-            let refusal = RefusedInit { major, minor };
-            return Answer::Refused(reply::error(unique, Errno::PROTO).to_vec(), refusal);
+            let unsupported = UnsupportedVersion { major, minor };
+            return Action::Rejected(reply::error(unique, Errno::PROTO).to_vec(), unsupported);
         }
         let flags = flags
             & (init_flag::ASYNC_READ
@@ -275,7 +277,7 @@ impl Connection {
             flags,
         };
         self.session = Some(session);
-        Answer::Started(reply::with_body(unique, out.as_bytes()), session)
+        Action::Started(reply::with_body(unique, out.as_bytes()), session)
     }
 
     fn attributes(&self, node: u64) -> Result<wire::Attr, Errno> {
@@ -284,28 +286,28 @@ impl Connection {
 
     fn attr_out(&self, node: u64) -> Result<AttrOut, Errno> {
         Ok(AttrOut {
-            attr_valid: VALIDITY,
+            attr_valid: CACHE_TIMEOUT_SECS,
             attr_valid_nsec: 0,
             padding: 0,
             attr: self.attributes(node)?,
         })
     }
 
-    fn read(&self, unique: Unique, node: u64, offset: u64, size: u32) -> Result<Answer, Errno> {
-        on_file(node)?;
+    fn read(&self, unique: Unique, node: u64, offset: u64, size: u32) -> Result<Action, Errno> {
+        require_file(node)?;
         if size > MAX_IO {
             return Err(Errno::INVAL);
         }
-        let left = self.size.saturating_sub(offset);
-        let len = u32::try_from(left).unwrap_or(u32::MAX).min(size);
+        let remaining = self.size.saturating_sub(offset);
+        let len = u32::try_from(remaining).unwrap_or(u32::MAX).min(size);
         if len == 0 {
-            return Ok(Answer::Reply(reply::read_header(unique, 0).to_vec()));
+            return Ok(Action::Reply(reply::read_header(unique, 0).to_vec()));
         }
-        Ok(Answer::Data(Data::Read { unique, offset, len }))
+        Ok(Action::Data(Data::Read { unique, offset, len }))
     }
 
-    fn write(&self, unique: Unique, node: u64, offset: u64, payload: &Range<usize>) -> Result<Answer, Errno> {
-        on_file(node)?;
+    fn write(&self, unique: Unique, node: u64, offset: u64, payload: &Range<usize>) -> Result<Action, Errno> {
+        require_file(node)?;
         self.check_writable()?;
         let len = u32::try_from(payload.len())
             .ok()
@@ -318,21 +320,21 @@ impl Connection {
             return Err(Errno::NOSPC);
         }
         if len == 0 {
-            return Ok(Answer::Reply(reply::written(unique, 0).to_vec()));
+            return Ok(Action::Reply(reply::written(unique, 0).to_vec()));
         }
-        Ok(Answer::Data(Data::Write {
+        Ok(Action::Data(Data::Write {
             unique,
             offset,
             payload: payload.clone(),
         }))
     }
 
-    fn fallocate(&self, unique: Unique, offset: u64, length: u64, mode: u32) -> Result<Answer, Errno> {
+    fn fallocate(&self, unique: Unique, offset: u64, length: u64, mode: u32) -> Result<Action, Errno> {
         const DISCARD: u32 = wire::FALLOC_PUNCH_HOLE | wire::FALLOC_KEEP_SIZE;
         const ZERO_KEEPING_SIZE: u32 = wire::FALLOC_ZERO_RANGE | wire::FALLOC_KEEP_SIZE;
 
         self.check_writable()?;
-        // With KEEP_SIZE, what lies beyond the end is nobody's; without it, the file would have to grow.
+        // With KEEP_SIZE, the part beyond the end is ignored. Without it, the file would have to grow.
         let len = length.min(self.size.saturating_sub(offset));
         let data = match mode {
             DISCARD => Data::Discard { unique, offset, len },
@@ -342,9 +344,9 @@ impl Connection {
             _ => return Err(Errno::OPNOTSUPP),
         };
         if len == 0 {
-            return Ok(Answer::Reply(reply::done(unique).to_vec()));
+            return Ok(Action::Reply(reply::done(unique).to_vec()));
         }
-        Ok(Answer::Data(data))
+        Ok(Action::Data(data))
     }
 
     fn check_writable(&self) -> Result<(), Errno> {
@@ -360,8 +362,8 @@ fn open_out(open_flags: u32) -> OpenOut {
     }
 }
 
-/// Data is in the file only.
-fn on_file(node: u64) -> Result<(), Errno> {
+/// Rejects data operations on any node other than the volume file.
+fn require_file(node: u64) -> Result<(), Errno> {
     if node == FILE_NODE {
         Ok(())
     } else {

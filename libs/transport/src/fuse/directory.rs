@@ -1,20 +1,23 @@
-//! The two nodes there are: their attributes and the root's listing.
+//! Attributes of the two inodes (the root directory and the volume file), and the listing of the root
+//! directory.
 
 use zerocopy::IntoBytes;
 
 use super::connection::{FILE_NAME, FILE_NODE};
 use super::wire::{Attr, Dirent, EntryOut, ROOT, StatfsOut};
 
-/// Block size that `stat` and `statfs` tell; the latter becomes the loop device's discard granularity.
-const BLOCK: u32 = 4096;
+/// Block size reported by `stat` and `statfs`. The `statfs` value becomes the loop device's discard
+/// granularity.
+const BLOCK_SIZE: u32 = 4096;
 
-/// How long the kernel may believe names and attributes, seconds: they change only when we say so.
-pub(super) const VALIDITY: u64 = 365 * 24 * 3600;
+/// How long the kernel may cache names and attributes, in seconds. It is long because the server notifies the
+/// kernel of every change.
+pub(super) const CACHE_TIMEOUT_SECS: u64 = 365 * 24 * 3600;
 
 const DIRECTORY_MODE: u32 = 0o040_000;
 const FILE_MODE: u32 = 0o100_000;
 
-/// Attributes of a node, when it is one of the two.
+/// Returns the attributes of a node, or `None` if the node does not exist.
 pub(super) fn attributes(node: u64, size: u64, read_only: bool) -> Option<Attr> {
     let (size, mode, nlink) = match node {
         ROOT => (0, DIRECTORY_MODE | 0o500, 2),
@@ -36,43 +39,44 @@ pub(super) fn attributes(node: u64, size: u64, read_only: bool) -> Option<Attr> 
         uid: 0,
         gid: 0,
         rdev: 0,
-        blksize: BLOCK,
+        blksize: BLOCK_SIZE,
         flags: 0,
     })
 }
 
-/// What LOOKUP answers.
+/// Builds the reply to LOOKUP.
 pub(super) fn entry(attr: Attr) -> EntryOut {
     EntryOut {
         node: attr.ino,
         generation: 0,
-        entry_valid: VALIDITY,
-        attr_valid: VALIDITY,
+        entry_valid: CACHE_TIMEOUT_SECS,
+        attr_valid: CACHE_TIMEOUT_SECS,
         entry_valid_nsec: 0,
         attr_valid_nsec: 0,
         attr,
     }
 }
 
-/// What STATFS answers. Nothing is free: the file has its size and no other can be made.
+/// Builds the reply to STATFS. It reports no free space, because the file has a fixed size and no other file
+/// can be created.
 pub(super) fn statfs(size: u64) -> StatfsOut {
     StatfsOut {
-        blocks: size.div_ceil(u64::from(BLOCK)),
+        blocks: size.div_ceil(u64::from(BLOCK_SIZE)),
         bfree: 0,
         bavail: 0,
         files: 2,
         ffree: 0,
-        bsize: BLOCK,
+        bsize: BLOCK_SIZE,
         namelen: 255,
-        frsize: BLOCK,
+        frsize: BLOCK_SIZE,
         padding: 0,
         spare: [0; 6],
     }
 }
 
-/// Entries of the root after the one with the cookie `offset`, in at most `size` bytes.
+/// Encodes the root directory's entries that follow the cookie `offset`, in at most `size` bytes.
 pub(super) fn list(offset: u64, size: u32) -> Vec<u8> {
-    let room = usize::try_from(size).unwrap_or(usize::MAX);
+    let max_len = usize::try_from(size).unwrap_or(usize::MAX);
     let names: [(&str, u64, u32); 3] = [
         (".", ROOT, DIRECTORY_MODE),
         ("..", ROOT, DIRECTORY_MODE),
@@ -85,10 +89,10 @@ pub(super) fn list(offset: u64, size: u32) -> Vec<u8> {
         .filter(|(_, cookie)| *cookie > offset)
     {
         let length = (size_of::<Dirent>() + name.len()).next_multiple_of(8);
-        if entries.len() + length > room {
+        if entries.len() + length > max_len {
             break;
         }
-        // The names are ours and short.
+        // The names are short constants, so the length fits.
         let namelen = u32::try_from(name.len()).unwrap_or(0);
         let end = entries.len() + length;
         entries.extend_from_slice(

@@ -1,51 +1,62 @@
-//! The kernel's FUSE protocol for a file system of one regular file, `volume`, in the root directory: the
-//! volume, for a loop device to stand on.
+//! FUSE protocol server for a file system with one regular file, `volume`, in its root directory. The file
+//! exposes the volume as the backing file of a loop device.
 //!
-//! Source: `include/uapi/linux/fuse.h` (the structures), `fs/fuse/dev.c` and `fs/fuse/file.c` (what is sent
-//! when) and `drivers/block/loop.c` of Linux; versions 7.23 (Linux 3.15) to 7.45.
+//! Sources in Linux: `include/uapi/linux/fuse.h` (structures), `fs/fuse/dev.c` and `fs/fuse/file.c` (which
+//! requests are sent when), and `drivers/block/loop.c`. Protocol versions 7.23 (Linux 3.15) to 7.45.
 //!
 //! ```text
-//!  read(/dev/fuse, READ_BUFFER) ──► parse ──► Request ──► Connection::answer ──► Answer::Reply(bytes) ──► write
-//!                                                                          ├──► Answer::Nothing
-//!                                                                          └──► Answer::Data(…) ──► the volume
+//!  read(/dev/fuse, READ_BUFFER) ──► parse ──► Request ──► Connection::handle ──► Action::Reply(bytes) ──► write
+//!                                                                          ├──► Action::NoReply
+//!                                                                          └──► Action::Data(…) ──► the volume
 //!                                                            written / read_header / done / error ◄──┘
 //! ```
 //!
-//! What the loop driver makes of block requests, so what has to be fast: READ and WRITE (direct and
-//! asynchronous when the loop device has direct I/O on, many at once), FSYNC for a flush, FALLOCATE with
-//! `PUNCH_HOLE` for discard and write zeroes, with `ZERO_RANGE` for write zeroes that keep the space. At
-//! set-up it stats the file (LOOKUP, OPEN, GETATTR, sometimes STATX) and the file system (STATFS, whose block size
-//! becomes the discard granularity). The rest of the operations is here for whoever lists the directory.
+//! The loop driver translates block requests into these operations, which must be fast:
 //!
-//! Promises: fixed node ids and no file handles, so that nothing is lost with the process that serves; a
-//! reply for everything that wants one; file data only in and out of the buffers of the caller.
+//! * READ and WRITE. If the loop device uses direct I/O, they are direct, asynchronous and concurrent.
+//! * FSYNC for a flush.
+//! * FALLOCATE with `PUNCH_HOLE` for discard and write zeroes, or with `ZERO_RANGE` for write zeroes that
+//!   keep the space allocated.
 //!
-//! Left out: the page cache ([`Connection`] opens the file for direct I/O, the loop device brings its own),
-//! write-back caching, splice, FUSE over io_uring, more than one file. Resizing by `truncate` is refused: a volume's
-//! size is changed in the catalogue, after which [`Connection::set_size`] and [`notify_attributes`] tell the
-//! kernel. One to the size that the volume has is taken, which is how the kernel believes it at once.
+//! During setup, the driver stats the file (LOOKUP, OPEN, GETATTR, sometimes STATX) and the file system
+//! (STATFS, whose block size becomes the discard granularity). The remaining operations exist so that the
+//! directory can be listed.
+//!
+//! Guarantees: node IDs are fixed and there are no file handles, so no state is lost when the serving process
+//! exits. Every request that expects a reply gets one. File data passes only through the caller's buffers.
+//!
+//! Non-goals: the page cache ([`Connection`] opens the file for direct I/O, and the loop device has its own
+//! cache), write-back caching, splice, FUSE over io_uring, and multiple files.
+//!
+//! Resizing with `truncate` is rejected. A volume's size is changed in the catalogue, and then
+//! [`Connection::set_size`] and [`notify_attributes`] inform the kernel. A `truncate` to the volume's current
+//! size is accepted; it makes the kernel use the new size immediately.
 //!
 //! # Reading and writing the descriptor
 //!
-//! One `read` gives one request. It fails with `ENOENT` when that request was taken back (read again), with `EAGAIN`
-//! and `EINTR` as elsewhere, and with `ENODEV` when the file system is unmounted or the connection was aborted: the end.
-//! For errors of `write` see [`written`] and its neighbours: `ENOENT` is none of ours.
+//! Each `read` returns one request. It fails with `ENOENT` if the request was cancelled (retry the read), and
+//! with `EAGAIN` or `EINTR` as usual. `ENODEV` is final: the file system was unmounted or the connection was
+//! aborted. When a reply such as [`written`] is sent, `write` can fail with `ENOENT`, which is harmless.
 //!
 //! # Mounting
 //!
-//! `mount("stor", DIR, "fuse", MS_NOSUID | MS_NODEV, "fd=N,rootmode=40000,user_id=0,group_id=0,max_read=1048576")`
-//! with a descriptor of `/dev/fuse`; [`mount_options`] has the string. The first request is INIT.
+//! Call `mount("stor", DIR, "fuse", MS_NOSUID | MS_NODEV, OPTIONS)`, where `OPTIONS` is
+//! `fd=N,rootmode=40000,user_id=0,group_id=0,max_read=1048576` and `N` is a descriptor of `/dev/fuse`.
+//! [`mount_options`] builds the string. The first request is INIT.
 //!
 //! # Taking over a connection
 //!
-//! The connection lives as long as any descriptor of it is open anywhere. When the process that served it dies and
-//! another has kept the descriptor, requests the dead one had read and not answered are in the kernel still.
-//! The new process makes a [`Connection::resumed`] from the [`Session`] the old one got at INIT (the caller keeps it
-//! beside the descriptor), writes [`notify_resend`], and reads: the kernel gives those requests again, with
-//! [`RESENT`] set in their unique number, and replies to them repeat that number as it is. Linux 6.9
-//! and newer can; [`Session::can_resend`] says whether this one does. Where it can't, those
-//! requests never end and the mount has to be aborted. Writes and discards may be done twice so, which is right for a
-//! block device as long as nobody was answered in between, and nobody was.
+//! A connection exists as long as any process has a descriptor of it open. If the serving process crashes
+//! while another process holds the descriptor, the requests that it had read but not replied to remain
+//! pending in the kernel.
+//!
+//! The new process calls [`Connection::resumed`] with the [`Session`] from INIT, which the caller stores with
+//! the descriptor. It then writes [`notify_resend`] and starts to read. The kernel resends the pending
+//! requests with [`RESENT`] set in their unique ID, and the replies must repeat that ID unchanged.
+//!
+//! Resending requires Linux 6.9 or newer; see [`Session::can_resend`]. On older kernels, the pending requests
+//! never complete and the mount must be aborted. A resent write or discard may be executed twice. That is
+//! safe for a block device, because the request was not acknowledged in between.
 
 mod connection;
 mod directory;
@@ -53,29 +64,31 @@ mod reply;
 mod request;
 mod wire;
 
-pub use connection::{Answer, Connection, Data, FILE_NAME, FILE_NODE, RefusedInit, Session, mount_options};
+pub use connection::{
+    Action, Connection, Data, FILE_NAME, FILE_NODE, Session, UnsupportedVersion, mount_options,
+};
 pub use reply::{Errno, done, error, notify_attributes, notify_resend, read_header, written};
 pub use request::{Operation, Request, Unique, parse};
 pub use wire::{MAX_IO, READ_BUFFER, RESENT};
 
-/// What was read from `/dev/fuse` is no request. The kernel does not do this: close the connection.
+/// The data read from `/dev/fuse` is not a valid request. The kernel never sends this; close the connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FuseError {
-    /// Shorter than a request's header.
-    #[error("{0} bytes were read from the FUSE device, less than a request's header")]
+    /// The data is shorter than a request header.
+    #[error("truncated FUSE request: read {0} bytes, less than the request header")]
     Short(usize),
-    /// The header's length is not that of what was read.
-    #[error("a FUSE request says it has {announced} bytes, {read} were read")]
+    /// The length in the header differs from the number of bytes read.
+    #[error("FUSE request length mismatch: the header specifies {announced} bytes, but {read} were read")]
     Length {
-        /// By its header.
+        /// The length in the header.
         announced: u32,
-        /// In fact.
+        /// The number of bytes read.
         read: usize,
     },
-    /// The operation's own structure is cut off.
-    #[error("FUSE operation {opcode} came with too few bytes of arguments")]
+    /// The arguments of the operation are truncated.
+    #[error("the arguments of FUSE operation {opcode} are truncated")]
     Arguments {
-        /// The operation's number.
+        /// The opcode of the request.
         opcode: u32,
     },
 }

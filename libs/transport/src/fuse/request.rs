@@ -1,4 +1,4 @@
-//! Reading a request.
+//! Parser for FUSE requests.
 
 use std::ops::Range;
 
@@ -7,118 +7,118 @@ use zerocopy::FromBytes;
 use super::FuseError;
 use super::wire::{self, FallocateIn, InHeader, InitIn, OpenIn, RESENT, ReadIn, SetattrIn, WriteIn, opcode};
 
-/// The kernel's name for a request, repeated in its reply bit by bit.
+/// The kernel's ID for a request. The reply must repeat it unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Unique(pub u64);
 
 impl Unique {
-    /// Whether the kernel had given this request to somebody before.
+    /// Whether the kernel has delivered this request before.
     pub fn is_resent(self) -> bool {
         self.0 & RESENT != 0
     }
 }
 
-/// A request.
+/// A parsed FUSE request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request<'a> {
-    /// Repeat it in the reply.
+    /// Request ID for the reply.
     pub unique: Unique,
-    /// The node it is about.
+    /// ID of the node that the request refers to.
     pub node: u64,
-    /// What to do.
+    /// The operation and its arguments.
     pub operation: Operation<'a>,
 }
 
-/// What the kernel wants. Offsets and lengths are as it sent them, unchecked.
+/// A FUSE operation. Offsets and lengths are as the kernel sent them and are not validated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Operation<'a> {
     /// First request of a connection.
     Init {
-        /// The kernel's.
+        /// The kernel's major protocol version.
         major: u32,
-        /// The kernel's.
+        /// The kernel's minor protocol version.
         minor: u32,
-        /// Likewise; repeated in the reply.
+        /// The kernel's maximum readahead. The reply repeats it.
         max_readahead: u32,
-        /// What the kernel can do.
+        /// The kernel's capability flags.
         flags: u64,
     },
-    /// Find a name in a directory.
+    /// Look up a name in a directory.
     Lookup {
-        /// Without the zero at its end.
+        /// The name, without the terminating NUL.
         name: &'a [u8],
     },
-    /// The kernel forgot nodes. Has no reply.
+    /// The kernel dropped its references to nodes. Has no reply.
     Forget,
-    /// Attributes of a node.
+    /// Get the attributes of a node.
     GetAttr,
-    /// Change them.
+    /// Set the attributes of a node.
     SetAttr {
-        /// Mode, owner or group is among what is to change.
+        /// Whether the request changes the mode, owner or group.
         ownership: bool,
         /// The new size.
         size: Option<u64>,
     },
     /// Open the file.
     Open {
-        /// `O_*` as given to `open`.
+        /// The `O_*` flags passed to `open`.
         flags: u32,
     },
     /// Open the directory.
     OpenDir,
     /// List the directory.
     ReadDir {
-        /// The cookie of the last entry that was seen.
+        /// The cookie of the last entry that was returned.
         offset: u64,
-        /// Most bytes of entries.
+        /// Maximum size of the returned entries in bytes.
         size: u32,
     },
     /// Read from the file.
     Read {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Length, bytes.
+        /// Length in bytes.
         size: u32,
     },
     /// Write to the file.
     Write {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Where the data is in the buffer that was parsed.
+        /// Position of the data in the parsed buffer.
         payload: Range<usize>,
     },
     /// Make the file durable.
     Fsync,
     /// Make the directory durable.
     FsyncDir,
-    /// Close was called on a descriptor of the file.
+    /// A descriptor of the file was closed.
     Flush,
-    /// The last descriptor of an open is gone.
+    /// The last descriptor of an open file or directory was closed.
     Release,
-    /// `fallocate`.
+    /// Allocate, zero or deallocate a range (`fallocate`).
     Fallocate {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Length, bytes.
+        /// Length in bytes.
         length: u64,
-        /// `FALLOC_FL_*`.
+        /// The `FALLOC_FL_*` flags.
         mode: u32,
     },
-    /// Size and free space of the file system.
+    /// Get the size and free space of the file system.
     StatFs,
-    /// May the caller do this?
+    /// Check access permissions.
     Access,
-    /// The caller of a request got a signal.
+    /// The process that issued a request received a signal.
     Interrupt,
     /// The file system is unmounted.
     Destroy,
-    /// Make, rename or remove a name.
+    /// Create, rename or remove a directory entry.
     ChangeName,
-    /// Everything else, with its number.
+    /// Any other operation, with its opcode.
     Other(u32),
 }
 
-/// Reads what one `read` of `/dev/fuse` returned.
+/// Parses the result of one `read` from `/dev/fuse`.
 pub fn parse(buffer: &[u8]) -> Result<Request<'_>, FuseError> {
     let (header, body) = InHeader::read_from_prefix(buffer).map_err(|_| FuseError::Short(buffer.len()))?;
     if usize::try_from(header.len) != Ok(buffer.len()) {
@@ -137,7 +137,7 @@ pub fn parse(buffer: &[u8]) -> Result<Request<'_>, FuseError> {
     })
 }
 
-/// `None` when the arguments are cut off.
+/// Parses the arguments of an operation. Returns `None` if they are truncated.
 fn operation(number: u32, body: &[u8]) -> Option<Operation<'_>> {
     Some(match number {
         opcode::INIT => init(body)?,

@@ -1,24 +1,24 @@
-//! The structures and numbers of the kernel's FUSE interface, in the byte order of the machine.
+//! Structures and constants of the kernel's FUSE interface, in native byte order.
 //!
-//! Only the fields that are read or written have names one can rely on; sizes are checked against the
+//! Only the names of fields that are read or written are meaningful. Structure sizes are checked against the
 //! kernel's at compile time.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Longest read or write, bytes.
+/// Maximum length of a read or write in bytes.
 pub const MAX_IO: u32 = 1 << 20;
 
-/// What a buffer for reading from `/dev/fuse` has to hold: the kernel refuses to read into one that is
-/// smaller than the longest write with its headers. A page more, for headers to come.
+/// Required size of a buffer for reading from `/dev/fuse`. The kernel rejects a buffer that cannot hold the
+/// largest write and its headers. The extra page leaves space for future headers.
 pub const READ_BUFFER: usize = (1 << 20) + 4096;
 
-/// Set in [`Unique`](super::Unique) when the kernel gives a request again.
+/// Bit that is set in [`Unique`](super::Unique) when the kernel resends a request.
 pub const RESENT: u64 = 1 << 63;
 
 pub(super) const MAJOR: u32 = 7;
-/// The newest minor version whose replies are known here: 7.40 brought resending.
+/// The newest supported minor version. Version 7.40 added resending.
 pub(super) const MINOR: u32 = 40;
-/// The oldest: before it, INIT's reply is shorter.
+/// The oldest supported minor version. Earlier versions have a shorter INIT reply.
 pub(super) const OLDEST_MINOR: u32 = 23;
 
 /// `FUSE_ROOT_ID`.
@@ -58,7 +58,7 @@ pub(super) mod opcode {
     pub(crate) const TMPFILE: u32 = 51;
 }
 
-/// `FUSE_*` of INIT.
+/// The `FUSE_*` capability flags of INIT.
 pub(super) mod init_flag {
     pub(crate) const ASYNC_READ: u64 = 1;
     pub(crate) const BIG_WRITES: u64 = 1 << 5;
@@ -69,9 +69,9 @@ pub(super) mod init_flag {
     pub(crate) const HAS_RESEND: u64 = 1 << 39;
 }
 
-/// `FOPEN_DIRECT_IO`: no page cache above the volume.
+/// `FOPEN_DIRECT_IO`: bypass the page cache for the volume file.
 pub(super) const OPEN_DIRECT_IO: u32 = 1;
-/// `FOPEN_PARALLEL_DIRECT_WRITES`: no lock of the file around each write.
+/// `FOPEN_PARALLEL_DIRECT_WRITES`: do not take the exclusive inode lock for each write.
 pub(super) const OPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 
 pub(super) const SET_MODE: u32 = 1;
@@ -101,7 +101,7 @@ wire_structs! {
         padding: u16, }
     OutHeader[16] { len: u32, error: i32, unique: u64, }
 
-    /// The part every version has.
+    /// The prefix of `fuse_init_in` that all protocol versions share.
     InitIn[16] { major: u32, minor: u32, max_readahead: u32, flags: u32, }
     InitOut[64] { major: u32, minor: u32, max_readahead: u32, flags: u32, max_background: u16,
         congestion_threshold: u16, max_write: u32, time_gran: u32, max_pages: u16, map_alignment: u16,
@@ -113,7 +113,7 @@ wire_structs! {
     EntryOut[128] { node: u64, generation: u64, entry_valid: u64, attr_valid: u64, entry_valid_nsec: u32,
         attr_valid_nsec: u32, attr: Attr, }
     AttrOut[104] { attr_valid: u64, attr_valid_nsec: u32, padding: u32, attr: Attr, }
-    /// The part that is read.
+    /// The prefix of `fuse_setattr_in` that the parser needs.
     SetattrIn[24] { valid: u32, padding: u32, handle: u64, size: u64, }
 
     OpenIn[8] { flags: u32, open_flags: u32, }

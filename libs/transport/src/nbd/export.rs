@@ -1,76 +1,79 @@
-//! What a server offers: one volume with its size, limits and abilities.
+//! An NBD export: one volume with its size, limits and capabilities.
 
-/// Longest name of an export, bytes. The protocol allows 4096; a volume's name is far shorter.
+/// Maximum length of an export name in bytes. The protocol allows 4096, but volume names are much shorter.
 pub const MAX_EXPORT_NAME: usize = 256;
 
-/// «the maximum payload size SHOULD be at least 2^25»: what every client assumes when nobody told it more.
+/// The maximum payload that every client assumes by default: «the maximum payload size SHOULD be at least
+/// 2^25».
 const DEFAULT_MAX_BLOCK: u32 = 32 << 20;
 
 /// Largest value that `NBD_INFO_BLOCK_SIZE` allows as the minimum block size.
 const LARGEST_MIN_BLOCK: u32 = 1 << 16;
 
-/// An export as its clients see it.
+/// The properties of an export that are advertised to clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Export {
-    /// Name; the empty name finds it as well.
+    /// Export name. The empty name also selects this export.
     pub name: String,
-    /// For people, shown by `nbdinfo`. May be empty.
+    /// Human-readable description, displayed by `nbdinfo`. May be empty.
     pub description: String,
-    /// Size, bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Refuse everything that writes.
+    /// Whether all modifying commands are rejected.
     pub read_only: bool,
-    /// Offsets and lengths are multiples of it; others are refused with `EINVAL`.
+    /// Minimum block size. Requests whose offset or length is not a multiple of it are rejected with
+    /// `EINVAL`.
     pub min_block: u32,
-    /// At and above it no read-modify-write is needed.
+    /// Preferred block size. Requests of at least this size need no read-modify-write.
     pub preferred_block: u32,
-    /// Longest read or write, bytes.
+    /// Maximum length of a read or write in bytes.
     pub max_block: u32,
-    /// A flush on one connection covers the writes answered on every other one.
+    /// Whether a flush on one connection covers the writes acknowledged on all other connections.
     pub multi_conn: bool,
-    /// `TRIM` is worth sending.
+    /// Whether to advertise `TRIM`.
     pub trim: bool,
-    /// `WRITE_ZEROES` is worth sending.
+    /// Whether to advertise `WRITE_ZEROES`.
     pub write_zeroes: bool,
-    /// `WRITE_ZEROES` without a way faster than writing fails at once with `ENOTSUP` when asked so.
+    /// Whether to advertise fast zeroing: on request, `WRITE_ZEROES` fails immediately with `ENOTSUP` if it
+    /// would be no faster than a write.
     pub fast_zero: bool,
 }
 
-/// An [`Export`] that can't be served.
+/// Why an [`Export`] is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ExportError {
-    /// Longer than [`MAX_EXPORT_NAME`].
-    #[error("the export's name has {0} bytes, at most {MAX_EXPORT_NAME} are allowed")]
+    /// The name is longer than [`MAX_EXPORT_NAME`].
+    #[error("the export name has {0} bytes; at most {MAX_EXPORT_NAME} are allowed")]
     Name(usize),
-    /// The description does not fit an option reply.
-    #[error("the export's description has {0} bytes, at most {MAX_EXPORT_NAME} are allowed")]
+    /// The description is too long for an option reply.
+    #[error("the export description has {0} bytes; at most {MAX_EXPORT_NAME} are allowed")]
     Description(usize),
-    /// Block sizes the protocol does not allow.
+    /// The block sizes violate the protocol's constraints.
     #[error(
-        "block sizes {min}/{preferred}/{max} are not allowed: minimum and preferred are powers of two, the \
-         minimum at most {LARGEST_MIN_BLOCK}, the preferred at least 512 and the minimum, the largest at \
-         least the preferred"
+        "invalid block sizes (minimum {min}, preferred {preferred}, maximum {max}): the minimum must be a \
+         power of two up to {LARGEST_MIN_BLOCK}, the preferred size must be a power of two of at least 512, \
+         and minimum <= preferred <= maximum must hold"
     )]
     BlockSizes {
-        /// Minimum.
+        /// The minimum block size.
         min: u32,
-        /// Preferred.
+        /// The preferred block size.
         preferred: u32,
-        /// Largest payload.
+        /// The maximum payload size.
         max: u32,
     },
-    /// The last bytes could not be reached.
-    #[error("the size {size} is not a multiple of the smallest block {min_block}")]
+    /// The size is not a multiple of the minimum block size, so the last bytes would be inaccessible.
+    #[error("the export size {size} is not a multiple of the minimum block size {min_block}")]
     Size {
-        /// Size, bytes.
+        /// The export size in bytes.
         size: u64,
-        /// Minimum block.
+        /// The minimum block size.
         min_block: u32,
     },
 }
 
 impl Export {
-    /// A writable export in blocks of 4096 bytes with flush, FUA, trim and write zeroes.
+    /// Creates a writable export with 4096-byte blocks that supports flush, FUA, trim and write zeroes.
     pub fn new(name: impl Into<String>, size: u64) -> Self {
         Self {
             name: name.into(),
@@ -87,7 +90,7 @@ impl Export {
         }
     }
 
-    /// Whether clients can be told of it.
+    /// Checks that the export satisfies the protocol's constraints.
     pub fn check(&self) -> Result<(), ExportError> {
         if self.name.len() > MAX_EXPORT_NAME {
             return Err(ExportError::Name(self.name.len()));
@@ -113,13 +116,13 @@ impl Export {
         Ok(())
     }
 
-    /// Whether a client that asks for `name` means this export.
-    pub(crate) fn is_called(&self, name: &[u8]) -> bool {
+    /// Whether the name that a client requested selects this export.
+    pub(crate) fn matches_name(&self, name: &[u8]) -> bool {
         name.is_empty() || name == self.name.as_bytes()
     }
 
-    /// The transmission flags of `NBD_INFO_EXPORT`. `DF` «MUST leave this flag clear if structured replies
-    /// have not been negotiated».
+    /// The transmission flags of `NBD_INFO_EXPORT`. `DF` depends on `structured`, because the server «MUST
+    /// leave this flag clear if structured replies have not been negotiated».
     pub(crate) fn transmission_flags(&self, structured: bool) -> u16 {
         const HAS_FLAGS: u16 = 1;
         const READ_ONLY: u16 = 1 << 1;

@@ -1,16 +1,19 @@
-//! Fixed newstyle negotiation as a state machine.
+//! State machine for fixed newstyle negotiation.
 //!
 //! ```text
 //!   Greet ──► Flags ──► Options ◄──► Skip
 //!                          │
 //!                          ▼
-//!                        Over
+//!                       Finished
 //! ```
 //!
-//! Promises that the bytes of a handshake give the same replies however they are cut into pieces, and that
-//! a refused option leaves the next one readable. Keeps no input: what it does not consume is to be given
-//! again with more behind it, so that a buffer of 16 bytes and [`MAX_OPTION`](super::MAX_OPTION) always
-//! suffices. Sets no deadline: a client that says nothing is the caller's to drop.
+//! Guarantees: the replies do not depend on how the input is split across calls. After a rejected option, the
+//! next option can still be parsed.
+//!
+//! The state machine buffers no input. The caller passes unconsumed bytes again, followed by new data. A
+//! buffer of 16 bytes plus [`MAX_OPTION`](super::MAX_OPTION) is always sufficient.
+//!
+//! Non-goals: timeouts. The caller must disconnect an idle client.
 
 use super::NbdError;
 use super::export::{Export, ExportError};
@@ -19,34 +22,35 @@ use super::negotiation::{
     OptionError, OptionKind, Replies,
 };
 
-/// Most options in one handshake. A client sends about six.
+/// Maximum number of options in one handshake. A typical client sends about six.
 pub const MAX_OPTIONS: u16 = 256;
 
 /// `NBDMAGIC`.
 const INIT_PASSWORD: u64 = 0x4E42_444D_4147_4943;
 
-/// `FIXED_NEWSTYLE`, the same bit in the server's and the client's flags.
+/// `FIXED_NEWSTYLE`. The server's and the client's flags use the same bit.
 const FIXED_NEWSTYLE: u32 = 1;
-/// `NO_ZEROES`, likewise.
+/// `NO_ZEROES`. The server's and the client's flags use the same bit.
 const NO_ZEROES: u32 = 1 << 1;
 
-/// How far a handshake is.
+/// The state of a handshake after [`Handshake::feed`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Progress {
-    /// Send what is in the output buffer, keep what was not consumed, come back with more.
+    /// Send the output buffer, keep the unconsumed input and call again when more input arrives.
     NeedMore,
-    /// Send what is in the output buffer; what was not consumed is the first request.
+    /// Negotiation succeeded. Send the output buffer. Unconsumed input belongs to the first request.
     Ready(Negotiated),
-    /// Send what is in the output buffer and close.
+    /// Send the output buffer and close the connection.
     Closed(Abort),
 }
 
-/// Why a handshake ended without an export; no fault of the protocol.
+/// Why a handshake ended without an export and without a protocol violation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Abort {
-    /// The client wished to end, as `nbdinfo --list` does.
+    /// The client aborted the negotiation, as `nbdinfo --list` does.
     ByClient,
-    /// `EXPORT_NAME` with a name that is not ours: the protocol has no way to say so but to close.
+    /// `EXPORT_NAME` requested an unknown export. The protocol has no error reply for it, so the server
+    /// closes the connection.
     UnknownExport,
 }
 
@@ -55,15 +59,15 @@ enum State {
     Greet,
     Flags,
     Options,
-    /// Reads over the data of an option that is too long.
+    /// Discards the data of an option that is too long.
     Skip {
         option: u32,
-        left: u32,
+        remaining: u32,
     },
-    Over,
+    Finished,
 }
 
-/// One client's handshake.
+/// The server side of the handshake with one client.
 #[derive(Clone, Debug)]
 pub struct Handshake {
     export: Export,
@@ -76,8 +80,7 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// A client has connected. The greeting comes out of the first [`Handshake::feed`], for which there is
-    /// no input yet.
+    /// Starts the handshake with a new client. Call [`Handshake::feed`] with empty input to get the greeting.
     pub fn new(export: &Export) -> Result<Self, ExportError> {
         export.check()?;
         Ok(Self {
@@ -91,8 +94,8 @@ impl Handshake {
         })
     }
 
-    /// Takes what the client sent and appends what it is to be sent. Returns how many bytes of `input` were
-    /// consumed. After anything but [`Progress::NeedMore`] the handshake is over.
+    /// Processes input from the client and appends the replies to `out`. Returns the number of bytes of
+    /// `input` that were consumed. Any result other than [`Progress::NeedMore`] ends the handshake.
     pub fn feed(&mut self, input: &[u8], out: &mut Vec<u8>) -> Result<(usize, Progress), NbdError> {
         let mut rest = input;
         loop {
@@ -100,19 +103,19 @@ impl Handshake {
                 Ok(None) => {}
                 Ok(Some(progress)) => {
                     if progress != Progress::NeedMore {
-                        self.state = State::Over;
+                        self.state = State::Finished;
                     }
                     return Ok((input.len() - rest.len(), progress));
                 }
                 Err(error) => {
-                    self.state = State::Over;
+                    self.state = State::Finished;
                     return Err(error);
                 }
             }
         }
     }
 
-    /// One step; `None` when there may be another.
+    /// Performs one step. Returns `None` if another step may be possible with the remaining input.
     fn advance(&mut self, rest: &mut &[u8], out: &mut Vec<u8>) -> Result<Option<Progress>, NbdError> {
         match self.state {
             State::Greet => {
@@ -137,8 +140,11 @@ impl Handshake {
                 Ok(None)
             }
             State::Options => self.next_option(rest, out),
-            State::Skip { option, left } => Ok(self.skip(option, left, rest, out)),
-            State::Over => Err(NbdError::Over),
+            State::Skip {
+                option,
+                remaining: left,
+            } => Ok(self.skip(option, left, rest, out)),
+            State::Finished => Err(NbdError::HandshakeFinished),
         }
     }
 
@@ -166,7 +172,10 @@ impl Handshake {
         if usize::try_from(length).map_or(true, |length| length > MAX_OPTION) {
             *rest = after;
             self.count_option()?;
-            self.state = State::Skip { option, left: length };
+            self.state = State::Skip {
+                option,
+                remaining: length,
+            };
             return Ok(None);
         }
         let Some((data, after)) = usize::try_from(length)
@@ -177,7 +186,7 @@ impl Handshake {
         };
         *rest = after;
         self.count_option()?;
-        Ok(self.answer(option, data, out))
+        Ok(self.handle_option(option, data, out))
     }
 
     fn count_option(&mut self) -> Result<(), NbdError> {
@@ -188,16 +197,16 @@ impl Handshake {
         Ok(())
     }
 
-    fn skip(&mut self, option: u32, left: u32, rest: &mut &[u8], out: &mut Vec<u8>) -> Option<Progress> {
-        let here = u32::try_from(rest.len()).unwrap_or(u32::MAX).min(left);
-        *rest = usize::try_from(here)
+    fn skip(&mut self, option: u32, remaining: u32, rest: &mut &[u8], out: &mut Vec<u8>) -> Option<Progress> {
+        let skipped = u32::try_from(rest.len()).unwrap_or(u32::MAX).min(remaining);
+        *rest = usize::try_from(skipped)
             .ok()
-            .and_then(|here| rest.get(here..))
+            .and_then(|skipped| rest.get(skipped..))
             .unwrap_or_default();
-        if here < left {
+        if skipped < remaining {
             self.state = State::Skip {
                 option,
-                left: left - here,
+                remaining: remaining - skipped,
             };
             return Some(Progress::NeedMore);
         }
@@ -229,7 +238,7 @@ impl Handshake {
         }
     }
 
-    fn answer(&mut self, option: u32, data: &[u8], out: &mut Vec<u8>) -> Option<Progress> {
+    fn handle_option(&mut self, option: u32, data: &[u8], out: &mut Vec<u8>) -> Option<Progress> {
         let kind = OptionKind::from(option);
         if kind == OptionKind::ExportName {
             return Some(self.export_name(data, out));
@@ -252,7 +261,7 @@ impl Handshake {
             }
             OptionKind::StartTls => {
                 if data.is_empty() {
-                    replies.error(OptionError::Policy, "TLS is not offered on this socket");
+                    replies.error(OptionError::Policy, "TLS is not supported on this socket");
                 } else {
                     replies.error(OptionError::Invalid, "STARTTLS takes no data");
                 }
@@ -295,14 +304,14 @@ impl Handshake {
                 None
             }
             OptionKind::Unknown => {
-                replies.error(OptionError::Unsupported, "this option is not known here");
+                replies.error(OptionError::Unsupported, "unsupported option");
                 None
             }
         }
     }
 
     fn export_name(&self, name: &[u8], out: &mut Vec<u8>) -> Progress {
-        if !self.export.is_called(name) {
+        if !self.export.matches_name(name) {
             return Progress::Closed(Abort::UnknownExport);
         }
         out.extend(self.export.size.to_be_bytes());
@@ -313,14 +322,14 @@ impl Handshake {
         Progress::Ready(self.negotiated())
     }
 
-    /// Whether it was answered with an `ACK`.
+    /// Replies to `INFO` or `GO`. Returns whether the reply was an `ACK`.
     fn info(&self, data: &[u8], replies: &mut Replies<'_>) -> bool {
         let Some(request) = InfoRequest::parse(data) else {
-            replies.error(OptionError::Invalid, "lengths in the option do not add up");
+            replies.error(OptionError::Invalid, "inconsistent lengths in the option data");
             return false;
         };
-        if !self.export.is_called(request.name) {
-            replies.error(OptionError::Unknown, "there is no export of that name here");
+        if !self.export.matches_name(request.name) {
+            replies.error(OptionError::Unknown, "export not found");
             return false;
         }
         replies.info(&self.export, &request, self.structured);
@@ -332,16 +341,16 @@ impl Handshake {
         if !self.structured {
             replies.error(
                 OptionError::Invalid,
-                "metadata contexts need STRUCTURED_REPLY first",
+                "metadata contexts require STRUCTURED_REPLY to be negotiated first",
             );
             return None;
         }
         let Some(request) = ContextRequest::parse(data) else {
-            replies.error(OptionError::Invalid, "lengths in the option do not add up");
+            replies.error(OptionError::Invalid, "inconsistent lengths in the option data");
             return None;
         };
-        if !self.export.is_called(request.name) {
-            replies.error(OptionError::Unknown, "there is no export of that name here");
+        if !self.export.matches_name(request.name) {
+            replies.error(OptionError::Unknown, "export not found");
             return None;
         }
         Some(request)

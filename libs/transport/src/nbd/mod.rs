@@ -1,9 +1,9 @@
-//! The server's side of NBD for one export; and, in [`client`], a small client.
+//! NBD server protocol for one export, and a minimal [`client`].
 //!
-//! Source: the protocol's own document, `doc/proto.md` of `NetworkBlockDevice/nbd`; names in quotes below
-//! are that document's.
+//! Source: the protocol specification, `doc/proto.md` in `NetworkBlockDevice/nbd`. Command and option names,
+//! and text quoted with « », come from that document.
 //!
-//! A connection runs through two phases:
+//! A connection has two phases, handshake and transmission:
 //!
 //! ```text
 //!  connected ──► Handshake::feed ──► Progress::Ready(Negotiated)   requests may already follow
@@ -12,18 +12,19 @@
 //!                   NeedMore         28 bytes ──► parse_request ──► Request
 //!                     │                                 │              │ payload_len() bytes follow
 //!                     ▼                                 ▼              ▼
-//!              Closed, NbdError                     NbdError     Request::check ──► do it, or refuse it
+//!              Closed, NbdError                     NbdError     Request::check ──► execute or reject
 //! ```
 //!
-//! Offered: fixed newstyle with `EXPORT_NAME`, `GO`, `INFO`, `LIST`, `ABORT`, `STRUCTURED_REPLY`,
-//! `LIST_META_CONTEXT` and `SET_META_CONTEXT` for `base:allocation`; `FLUSH`, `FUA`, `TRIM`,
-//! `WRITE_ZEROES`, `BLOCK_STATUS`, `DF`, `CAN_MULTI_CONN`.
+//! Supported: fixed newstyle with `EXPORT_NAME`, `GO`, `INFO`, `LIST`, `ABORT`, `STRUCTURED_REPLY`,
+//! `LIST_META_CONTEXT` and `SET_META_CONTEXT` for `base:allocation`; `FLUSH`, `FUA`, `TRIM`, `WRITE_ZEROES`,
+//! `BLOCK_STATUS`, `DF`, `CAN_MULTI_CONN`. A server has one export, which clients select by its name or by
+//! the empty name.
 //!
-//! Left out: oldstyle negotiation, TLS (the socket is local, answered with a policy error), extended
-//! headers, `CACHE` and `RESIZE`. One server has one export, found under its name and under the empty name.
+//! Not supported: oldstyle negotiation, extended headers, `CACHE`, `RESIZE` and TLS. The socket is local, so
+//! a TLS request gets a policy error.
 //!
-//! Promises: any bytes in any pieces give the same answer as the same bytes at once, memory stays
-//! bounded ([`MAX_OPTION`]), and a refused option or request leaves the stream in step.
+//! Guarantees: the replies do not depend on how the input is split. Memory use is bounded ([`MAX_OPTION`]).
+//! The stream stays synchronized after a rejected option or request.
 
 pub mod client;
 mod export;
@@ -36,39 +37,42 @@ pub use export::{Export, ExportError, MAX_EXPORT_NAME};
 pub use handshake::{Abort, Handshake, MAX_OPTIONS, Progress};
 pub use negotiation::{BASE_ALLOCATION, ContextId, MAX_OPTION, MAX_SKIPPED_OPTION, Negotiated};
 pub use reply::{
-    Extent, ExtentState, MAX_EXTENTS, block_status, failure, hole, none, read_data, refusal, simple, success,
+    Extent, ExtentState, MAX_EXTENTS, block_status, failure, hole, none, read_data, rejection, simple,
+    success,
 };
-pub use request::{Command, Cookie, ErrorCode, REQUEST_BYTES, Refusal, Request, parse_request};
+pub use request::{Command, Cookie, ErrorCode, REQUEST_BYTES, Rejection, Request, parse_request};
 
-/// The peer does not speak the protocol: send what is in the output buffer, then close the connection.
+/// A protocol violation by the peer. Send the output buffer, then close the connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NbdError {
-    /// «the server MUST close the TCP connection if it does not recognize the client's flags».
-    #[error("the client set handshake flags {0:#010x}, which were not offered")]
+    /// The client set unknown flags: «the server MUST close the TCP connection if it does not recognize the
+    /// client's flags».
+    #[error("the client sent unsupported handshake flags {0:#010x}")]
     ClientFlags(u32),
     /// An option does not begin with `IHAVEOPT`.
-    #[error("an option began with {0:#018x} in place of its magic number")]
+    #[error("invalid option magic number {0:#018x}")]
     OptionMagic(u64),
-    /// Without fixed newstyle there is no way to refuse an option, and only `EXPORT_NAME` is allowed.
-    #[error("the client sent option {0} without having agreed to fixed newstyle negotiation")]
+    /// Without fixed newstyle, the server cannot reject an option, so only `EXPORT_NAME` is allowed.
+    #[error("the client sent option {0} without enabling fixed newstyle negotiation")]
     NotFixedNewstyle(u32),
-    /// An option longer than anybody's, which is not worth reading to its end.
+    /// An option is far longer than any valid one, so the server does not skip it.
     #[error(
-        "option {option} announces {length} bytes, more than the {MAX_SKIPPED_OPTION} which are read over"
+        "option {option} has a length of {length} bytes, which exceeds the limit of {MAX_SKIPPED_OPTION}"
     )]
     OptionLength {
-        /// Its number.
+        /// The option number.
         option: u32,
-        /// Its announced length.
+        /// The length in the option header.
         length: u32,
     },
-    /// A client that haggles without end.
-    #[error("the client sent more than {MAX_OPTIONS} options without choosing an export")]
+    /// The client exceeded the maximum number of options.
+    #[error("the client sent more than {MAX_OPTIONS} options without selecting an export")]
     TooManyOptions,
-    /// [`Handshake::feed`] after it answered [`Progress::Ready`], [`Progress::Closed`] or an error.
-    #[error("the handshake is over")]
-    Over,
-    /// A request does not begin with its magic number: the stream is out of step.
-    #[error("a request began with {0:#010x} in place of its magic number")]
+    /// [`Handshake::feed`] was called after it returned [`Progress::Ready`], [`Progress::Closed`] or an
+    /// error.
+    #[error("the handshake has already finished")]
+    HandshakeFinished,
+    /// A request does not begin with the request magic number, so the stream is no longer synchronized.
+    #[error("invalid request magic number {0:#010x}")]
     RequestMagic(u32),
 }

@@ -1,34 +1,35 @@
-//! The options of the handshake: their numbers, their data and the replies to them.
+//! Handshake options: their numbers, payloads and replies.
 //!
-//! Says nothing of order or state; that is `handshake`.
+//! The `handshake` module handles ordering and state.
 
 use super::export::Export;
 
-/// Longest option that is read, bytes of data. The longest a client has reason to send is an export name and a
-/// few context queries. A longer one is read over and answered with `NBD_REP_ERR_TOO_BIG`.
+/// Maximum data length in bytes of an option that is parsed. The longest legitimate option is an export name
+/// with a few context queries. A longer option is skipped and rejected with `NBD_REP_ERR_TOO_BIG`.
 pub const MAX_OPTION: usize = 4096;
 
-/// Longest option that is read over, bytes of data; beyond it the connection is closed.
+/// Maximum data length in bytes of an option that is skipped. A longer option closes the connection.
 pub const MAX_SKIPPED_OPTION: u32 = 1 << 20;
 
-/// Name of the one metadata context there is.
+/// Name of the only supported metadata context.
 pub const BASE_ALLOCATION: &str = "base:allocation";
 
-/// The id under which `base:allocation` is selected. Any would do; not zero, which lists use.
+/// The ID of `base:allocation` when it is selected. It is arbitrary, except that zero is used in list
+/// replies.
 const BASE_ALLOCATION_ID: ContextId = ContextId(1);
 
 /// Id of a metadata context on one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ContextId(pub u32);
 
-/// What both sides agreed on.
+/// The result of the negotiation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Negotiated {
-    /// Reads are answered in structured replies, and only so.
+    /// Whether structured replies are enabled. If so, all reads must use them.
     pub structured: bool,
-    /// `BLOCK_STATUS` may be asked for, and is answered under this id.
+    /// If set, the client may send `BLOCK_STATUS`, and replies use this context ID.
     pub meta_base_allocation: Option<ContextId>,
-    /// The 124 zeroes after `EXPORT_NAME` were left out. Of no more use once the handshake is over.
+    /// Whether the 124 zero bytes after `EXPORT_NAME` were omitted. Irrelevant after the handshake.
     pub no_zeroes: bool,
 }
 
@@ -48,7 +49,7 @@ pub(crate) enum OptionKind {
     StructuredReply,
     ListMetaContext,
     SetMetaContext,
-    /// `EXTENDED_HEADERS` and whatever comes after it.
+    /// `EXTENDED_HEADERS` and all other unsupported options.
     Unknown,
 }
 
@@ -102,7 +103,7 @@ const INFO_NAME: u16 = 1;
 const INFO_DESCRIPTION: u16 = 2;
 const INFO_BLOCK_SIZE: u16 = 3;
 
-/// Replies to one option.
+/// Encoder for the replies to one option.
 pub(crate) struct Replies<'a> {
     pub(crate) option: u32,
     pub(crate) out: &'a mut Vec<u8>,
@@ -110,7 +111,7 @@ pub(crate) struct Replies<'a> {
 
 impl Replies<'_> {
     fn reply(&mut self, kind: u32, parts: &[&[u8]]) {
-        // All parts are our own and short (names are checked, messages are literals).
+        // The length fits: names are validated and messages are short literals.
         let length: usize = parts.iter().map(|part| part.len()).sum();
         self.out.extend(REPLY_MAGIC.to_be_bytes());
         self.out.extend(self.option.to_be_bytes());
@@ -122,17 +123,17 @@ impl Replies<'_> {
         }
     }
 
-    /// The option is done.
+    /// Appends the final success reply.
     pub(crate) fn ack(&mut self) {
         self.reply(ACK, &[]);
     }
 
-    /// The option is refused, and why.
-    pub(crate) fn error(&mut self, error: OptionError, why: &str) {
-        self.reply(error.number(), &[why.as_bytes()]);
+    /// Appends an error reply with a human-readable message.
+    pub(crate) fn error(&mut self, error: OptionError, message: &str) {
+        self.reply(error.number(), &[message.as_bytes()]);
     }
 
-    /// One entry of a list of exports.
+    /// Appends one entry of the export list.
     pub(crate) fn server(&mut self, export: &Export) {
         let length = u32::try_from(export.name.len()).unwrap_or(u32::MAX);
         self.reply(
@@ -145,22 +146,23 @@ impl Replies<'_> {
         );
     }
 
-    /// A metadata context, under its id when it was selected and zero in a list.
+    /// Appends the `base:allocation` context, with its ID if it was selected and with zero in a list.
     pub(crate) fn base_allocation(&mut self, id: Option<ContextId>) {
         let id = id.map_or(0, |id| id.0);
         self.reply(META_CONTEXT, &[&id.to_be_bytes(), BASE_ALLOCATION.as_bytes()]);
     }
 
-    /// All that `INFO` and `GO` tell: the export always, the rest when asked for. Block sizes are told
-    /// unasked as well, which the protocol allows and clients that ask for nothing ignore.
-    pub(crate) fn info(&mut self, export: &Export, asked: &InfoRequest<'_>, structured: bool) {
+    /// Appends the information replies to `INFO` or `GO`. The export's size, flags and block sizes are always
+    /// sent; the name and description only on request. The protocol allows unrequested block sizes, and
+    /// clients that do not need them ignore them.
+    pub(crate) fn info(&mut self, export: &Export, request: &InfoRequest<'_>, structured: bool) {
         let flags = export.transmission_flags(structured);
         let size = export.size.to_be_bytes();
         self.reply(INFO, &[&INFO_EXPORT.to_be_bytes(), &size, &flags.to_be_bytes()]);
-        if asked.wants(INFO_NAME) {
+        if request.wants(INFO_NAME) {
             self.reply(INFO, &[&INFO_NAME.to_be_bytes(), export.name.as_bytes()]);
         }
-        if asked.wants(INFO_DESCRIPTION) && !export.description.is_empty() {
+        if request.wants(INFO_DESCRIPTION) && !export.description.is_empty() {
             self.reply(
                 INFO,
                 &[&INFO_DESCRIPTION.to_be_bytes(), export.description.as_bytes()],
@@ -171,44 +173,46 @@ impl Replies<'_> {
     }
 }
 
-/// The data of `INFO` and `GO`.
+/// The payload of `INFO` and `GO`.
 pub(crate) struct InfoRequest<'a> {
     pub(crate) name: &'a [u8],
-    /// Big-endian numbers of two bytes.
-    wanted: &'a [u8],
+    /// The requested information types, as 16-bit big-endian numbers.
+    info_types: &'a [u8],
 }
 
 impl<'a> InfoRequest<'a> {
-    /// `None` when lengths do not add up.
+    /// Parses the payload. Returns `None` if its lengths are inconsistent.
     pub(crate) fn parse(data: &'a [u8]) -> Option<Self> {
-        let (name, rest) = counted(data)?;
-        let (count, wanted) = rest.split_first_chunk()?;
+        let (name, rest) = split_length_prefixed(data)?;
+        let (count, info_types) = rest.split_first_chunk()?;
         let count = usize::from(u16::from_be_bytes(*count));
-        (wanted.len() == 2 * count).then_some(Self { name, wanted })
+        (info_types.len() == 2 * count).then_some(Self { name, info_types })
     }
 
     fn wants(&self, info: u16) -> bool {
-        self.wanted
+        self.info_types
             .chunks_exact(2)
             .any(|number| number == info.to_be_bytes())
     }
 }
 
-/// The data of `LIST_META_CONTEXT` and `SET_META_CONTEXT`, reduced to what matters.
+/// The relevant parts of the payload of `LIST_META_CONTEXT` and `SET_META_CONTEXT`.
 pub(crate) struct ContextRequest<'a> {
     pub(crate) name: &'a [u8],
-    /// No query at all: everything in a list, nothing in a selection.
+    /// The request has no queries. `LIST_META_CONTEXT` then lists all contexts, and `SET_META_CONTEXT`
+    /// selects none.
     pub(crate) is_empty: bool,
-    /// A query is `base:allocation`.
+    /// Whether one of the queries is `base:allocation`.
     exact: bool,
-    /// A query is `base:`.
+    /// Whether one of the queries is `base:`.
     wildcard: bool,
 }
 
 impl<'a> ContextRequest<'a> {
-    /// `None` when lengths do not add up. Queries of other namespaces and of other names «MUST» be ignored.
+    /// Parses the payload. Returns `None` if its lengths are inconsistent. Queries for other namespaces or
+    /// names «MUST» be ignored.
     pub(crate) fn parse(data: &'a [u8]) -> Option<Self> {
-        let (name, rest) = counted(data)?;
+        let (name, rest) = split_length_prefixed(data)?;
         let (count, mut rest) = rest.split_first_chunk()?;
         let count = u32::from_be_bytes(*count);
         let mut request = Self {
@@ -217,29 +221,29 @@ impl<'a> ContextRequest<'a> {
             exact: false,
             wildcard: false,
         };
-        // Ends with the data at the latest: each query takes four bytes of it or more.
+        // The data length bounds the loop, because each query consumes at least four bytes.
         for _ in 0..count {
             let query;
-            (query, rest) = counted(rest)?;
+            (query, rest) = split_length_prefixed(rest)?;
             request.exact |= query == BASE_ALLOCATION.as_bytes();
             request.wildcard |= query == b"base:";
         }
         rest.is_empty().then_some(request)
     }
 
-    /// Whether a list has `base:allocation`.
+    /// Whether the reply to `LIST_META_CONTEXT` includes `base:allocation`.
     pub(crate) fn lists(&self) -> bool {
         self.is_empty || self.exact || self.wildcard
     }
 
-    /// The context a selection selects; the wildcard «MUST» select none.
+    /// The context that `SET_META_CONTEXT` selects. A wildcard query «MUST» select none.
     pub(crate) fn selects(&self) -> Option<ContextId> {
         self.exact.then_some(BASE_ALLOCATION_ID)
     }
 }
 
-/// A string with its length before it, and what follows.
-fn counted(data: &[u8]) -> Option<(&[u8], &[u8])> {
+/// Splits a length-prefixed string from `data`. Returns the string and the remaining bytes.
+fn split_length_prefixed(data: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = data.split_first_chunk()?;
     rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)
 }

@@ -1,4 +1,4 @@
-//! Requests of the transmission phase: reading them, and telling which may not be done and why.
+//! Parsing and validation of NBD requests in the transmission phase.
 
 use zerocopy::byteorder::network_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, KnownLayout};
@@ -18,90 +18,90 @@ const DF: u16 = 1 << 2;
 const REQ_ONE: u16 = 1 << 3;
 const FAST_ZERO: u16 = 1 << 4;
 
-/// The client's name for a request, repeated in its replies.
+/// The client's identifier for a request, echoed in every reply to it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Cookie(pub u64);
 
-/// What a client wants.
+/// The operation that a client requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Command {
-    /// Read. `df`: in one chunk.
+    /// Read a range. With `df` (don't fragment), the data must be sent in one chunk.
     Read {
         /// At most one content chunk in the reply.
         df: bool,
     },
     /// Write; the payload follows the request.
     Write,
-    /// Close when everything before it is answered. Has no reply.
+    /// Close the connection after all earlier requests are answered. Has no reply.
     Disconnect,
-    /// Make durable what was answered before.
+    /// Make all completed writes durable.
     Flush,
-    /// The range may lose its content.
+    /// Discard a range. Its data may be lost.
     Trim,
-    /// The range reads as zeroes from now on.
+    /// Zero a range.
     WriteZeroes {
-        /// Keep the space.
+        /// Keep the range allocated.
         no_hole: bool,
-        /// Fail with [`ErrorCode::NotSupported`] where it would be as slow as writing.
+        /// Fail with [`ErrorCode::NotSupported`] if zeroing would be as slow as writing.
         fast: bool,
     },
-    /// Which parts of the range are holes.
+    /// Report which parts of a range are holes.
     BlockStatus {
-        /// One extent is enough.
+        /// Report only one extent.
         req_one: bool,
     },
-    /// Read ahead; not offered.
+    /// Prefetch a range. The server does not advertise this command.
     Cache,
-    /// Not known here, with its number.
+    /// An unknown command, with its number.
     Unknown(u16),
 }
 
-/// A request.
+/// A parsed NBD request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Request {
-    /// Repeat it in the reply.
+    /// The identifier to echo in the reply.
     pub cookie: Cookie,
-    /// What to do.
+    /// The requested operation.
     pub command: Command,
-    /// Answer only when what was written is durable.
+    /// Force unit access: reply only after the written data is durable.
     pub fua: bool,
-    /// First byte.
+    /// Start of the range, in bytes.
     pub offset: u64,
-    /// Length, bytes.
+    /// Length of the range, in bytes.
     pub length: u32,
-    /// Flags that are unknown or do not belong to the command; [`Request::check`] refuses them.
+    /// Flags that are unknown or invalid for the command. [`Request::check`] rejects them.
     pub stray_flags: u16,
 }
 
-/// `NBD_E*`: why a request failed.
+/// The `NBD_E*` error code of a failed request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub enum ErrorCode {
     /// A write to a read-only export.
     NotPermitted = 1,
-    /// The volume could not do it.
+    /// The I/O on the volume failed.
     Io = 5,
-    /// No memory. «SHOULD NOT» be used.
+    /// Out of memory. The NBD specification says that this code SHOULD NOT be used.
     NoMemory = 12,
-    /// The request makes no sense.
+    /// The request is invalid.
     Invalid = 22,
-    /// A write beyond the end, or no space in the pool.
+    /// A write past the end of the export, or no free space in the pool.
     NoSpace = 28,
-    /// Too long for one reply.
+    /// The read is too long for one reply.
     Overflow = 75,
-    /// See [`Command::WriteZeroes`].
+    /// Fast zeroing is not possible; see [`Command::WriteZeroes`].
     NotSupported = 95,
-    /// The server ends.
+    /// The server is shutting down.
     Shutdown = 108,
 }
 
-/// A request that is not to be done.
+/// The reason why a request is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Refusal {
-    /// For the client.
+pub struct Rejection {
+    /// The error code for the client.
     pub error: ErrorCode,
-    /// For people; sent with structured replies.
-    pub why: &'static str,
+    /// A human-readable message, sent only in structured replies.
+    pub reason: &'static str,
 }
 
 #[derive(FromBytes, Immutable, KnownLayout)]
@@ -115,8 +115,8 @@ struct WireRequest {
     length: U32,
 }
 
-/// Reads a request. Only a wrong magic number is an error: everything else can be answered, and is refused by
-/// [`Request::check`].
+/// Parses a request header. Only a wrong magic number is an error. Any other invalid request can still be
+/// answered, and is rejected by [`Request::check`].
 pub fn parse_request(bytes: &[u8; REQUEST_BYTES]) -> Result<Request, NbdError> {
     let wire: WireRequest = zerocopy::transmute!(*bytes);
     if wire.magic != REQUEST_MAGIC {
@@ -124,7 +124,7 @@ pub fn parse_request(bytes: &[u8; REQUEST_BYTES]) -> Result<Request, NbdError> {
     }
     let flags = wire.flags.get();
     let has = |flag: u16| flags & flag != 0;
-    // FUA is «valid for all commands», even where it says nothing.
+    // The specification makes FUA "valid for all commands", even those on which it has no effect.
     let (command, own_flags) = match wire.command.get() {
         0 => (Command::Read { df: has(DF) }, DF),
         1 => (Command::Write, 0),
@@ -158,8 +158,9 @@ pub fn parse_request(bytes: &[u8; REQUEST_BYTES]) -> Result<Request, NbdError> {
 }
 
 impl Request {
-    /// Bytes that follow the request on the wire. They follow a refused write too: read over them, or close
-    /// when that is more than the caller cares to read (a refused write may announce up to 4 GiB).
+    /// The number of payload bytes that follow the header on the wire. A rejected write has a payload too:
+    /// the caller must skip it, or close the connection if it is too large (a rejected write may announce up
+    /// to 4 GiB).
     pub fn payload_len(&self) -> u32 {
         if self.command == Command::Write {
             self.length
@@ -168,19 +169,17 @@ impl Request {
         }
     }
 
-    /// Whether the request may be done on this export by a client that negotiated this.
-    pub fn check(&self, export: &Export, negotiated: &Negotiated) -> Result<(), Refusal> {
+    /// Validates the request against the export and the options that the client negotiated.
+    pub fn check(&self, export: &Export, negotiated: &Negotiated) -> Result<(), Rejection> {
         if self.stray_flags != 0 {
-            return Err(invalid(
-                "a flag that is unknown, or does not belong to this command",
-            ));
+            return Err(invalid("a flag is unknown or invalid for this command"));
         }
         match self.command {
-            // Their offset and length say nothing.
+            // These commands ignore the offset and length.
             Command::Disconnect | Command::Flush => Ok(()),
             Command::Read { df } => {
                 if df && !negotiated.structured {
-                    return Err(invalid("DF without structured replies"));
+                    return Err(invalid("the DF flag requires structured replies"));
                 }
                 self.check_range(export, ErrorCode::Invalid)?;
                 let too_long = if negotiated.structured {
@@ -198,71 +197,73 @@ impl Request {
             Command::Trim => {
                 check_writable(export)?;
                 if !export.trim {
-                    return Err(invalid("TRIM was not offered"));
+                    return Err(invalid("TRIM is not supported by this export"));
                 }
                 self.check_range(export, ErrorCode::Invalid)
             }
             Command::WriteZeroes { fast, .. } => {
                 check_writable(export)?;
                 if !export.write_zeroes || (fast && !export.fast_zero) {
-                    return Err(invalid("this way of WRITE_ZEROES was not offered"));
+                    return Err(invalid(
+                        "WRITE_ZEROES with these flags is not supported by this export",
+                    ));
                 }
                 self.check_range(export, ErrorCode::NoSpace)
             }
             Command::BlockStatus { .. } => {
                 if negotiated.meta_base_allocation.is_none() {
-                    return Err(invalid("BLOCK_STATUS without a metadata context"));
+                    return Err(invalid("BLOCK_STATUS requires a metadata context"));
                 }
                 self.check_range(export, ErrorCode::Invalid)
             }
-            Command::Cache => Err(invalid("CACHE was not offered")),
-            Command::Unknown(_) => Err(invalid("this command is not known here")),
+            Command::Cache => Err(invalid("CACHE is not supported")),
+            Command::Unknown(_) => Err(invalid("unknown command")),
         }
     }
 
-    fn check_range(&self, export: &Export, beyond_end: ErrorCode) -> Result<(), Refusal> {
+    fn check_range(&self, export: &Export, beyond_end: ErrorCode) -> Result<(), Rejection> {
         if self.length == 0 {
             return Err(invalid("the length is zero"));
         }
         let end = self.offset.checked_add(u64::from(self.length));
         if end.is_none_or(|end| end > export.size) {
-            return Err(Refusal {
+            return Err(Rejection {
                 error: beyond_end,
-                why: "the range ends beyond the end of the export",
+                reason: "the range extends past the end of the export",
             });
         }
         let aligned = self.offset.is_multiple_of(u64::from(export.min_block))
             && self.length.is_multiple_of(export.min_block);
         if !aligned {
-            return Err(invalid("the range is not aligned to the smallest block"));
+            return Err(invalid("the range is not aligned to the minimum block size"));
         }
         Ok(())
     }
 
-    fn check_payload(&self, export: &Export, too_long: ErrorCode) -> Result<(), Refusal> {
+    fn check_payload(&self, export: &Export, too_long: ErrorCode) -> Result<(), Rejection> {
         if self.length > export.max_block {
-            return Err(Refusal {
+            return Err(Rejection {
                 error: too_long,
-                why: "longer than the largest payload",
+                reason: "the length exceeds the maximum payload size",
             });
         }
         Ok(())
     }
 }
 
-fn check_writable(export: &Export) -> Result<(), Refusal> {
+fn check_writable(export: &Export) -> Result<(), Rejection> {
     if export.read_only {
-        return Err(Refusal {
+        return Err(Rejection {
             error: ErrorCode::NotPermitted,
-            why: "the export is read-only",
+            reason: "the export is read-only",
         });
     }
     Ok(())
 }
 
-fn invalid(why: &'static str) -> Refusal {
-    Refusal {
+fn invalid(reason: &'static str) -> Rejection {
+    Rejection {
         error: ErrorCode::Invalid,
-        why,
+        reason,
     }
 }

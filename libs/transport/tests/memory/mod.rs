@@ -1,5 +1,5 @@
-//! An NBD server over memory: the smallest driver of `stor_transport::nbd` there can be, so that real clients can
-//! judge the protocol. One thread per connection, one request at a time.
+//! An in-memory NBD server: a minimal driver of `stor_transport::nbd`, used to test the protocol with real
+//! clients. It runs one thread per connection and handles one request at a time.
 
 #![allow(
     clippy::unwrap_used,
@@ -21,7 +21,7 @@ use stor_transport::nbd::{
 
 const BLOCK: usize = 4096;
 
-/// What a volume holds: blocks, `None` where nothing was written.
+/// The blocks of a volume. An unallocated block is `None`.
 pub(crate) struct Volume {
     blocks: Mutex<Vec<Option<Box<[u8]>>>>,
 }
@@ -75,7 +75,7 @@ fn range(offset: u64, length: u32) -> std::ops::Range<usize> {
     first..first + length as usize / BLOCK
 }
 
-/// Serves the export until the test's process ends.
+/// Serves the export until the test process exits.
 pub(crate) fn serve(export: Export, socket: &Path) {
     let listener = UnixListener::bind(socket).unwrap();
     let volume = Arc::new(Volume::new(export.size));
@@ -84,8 +84,9 @@ pub(crate) fn serve(export: Export, socket: &Path) {
             let (stream, export, volume) = (stream.unwrap(), export.clone(), Arc::clone(&volume));
             thread::spawn(move || {
                 if let Err(error) = connection(stream, &export, &volume) {
-                    // Clients that just go away are ordinary; the client's own check decides.
-                    eprintln!("connection ended: {error:#}");
+                    // Clients often disconnect abruptly. The client's own check decides whether the test
+                    // fails.
+                    eprintln!("connection closed: {error:#}");
                 }
             });
         }
@@ -103,11 +104,11 @@ fn connection(mut stream: UnixStream, export: &Export, volume: &Volume) -> anyho
         input.drain(..consumed);
         match progress {
             Progress::NeedMore => {
-                // A byte at a time at first, to try the cuts.
+                // Read the first bytes one at a time, to exercise partial input.
                 let mut piece = [0; 4096];
-                let most = if input.len() < 20 { 1 } else { piece.len() };
-                match stream.read(&mut piece[..most])? {
-                    0 => bail!("the client left the handshake"),
+                let limit = if input.len() < 20 { 1 } else { piece.len() };
+                match stream.read(&mut piece[..limit])? {
+                    0 => bail!("the client disconnected during the handshake"),
                     got => input.extend(&piece[..got]),
                 }
             }
@@ -121,23 +122,25 @@ fn connection(mut stream: UnixStream, export: &Export, volume: &Volume) -> anyho
     );
     loop {
         let mut header = [0; REQUEST_BYTES];
-        stream.read_exact(&mut header).context("between requests")?;
+        stream
+            .read_exact(&mut header)
+            .context("cannot read the next request")?;
         let request = nbd::parse_request(&header)?;
         let mut payload = vec![0; request.payload_len() as usize];
         stream.read_exact(&mut payload)?;
-        if let Err(refusal) = request.check(export, &negotiated) {
-            nbd::refusal(&negotiated, request.cookie, refusal, &mut out);
+        if let Err(rejection) = request.check(export, &negotiated) {
+            nbd::rejection(&negotiated, request.cookie, rejection, &mut out);
         } else if request.command == Command::Disconnect {
             return Ok(());
         } else {
-            answer(&request, &payload, &negotiated, volume, &mut out);
+            execute(&request, &payload, &negotiated, volume, &mut out);
         }
         stream.write_all(&out)?;
         out.clear();
     }
 }
 
-fn answer(request: &Request, payload: &[u8], negotiated: &Negotiated, volume: &Volume, out: &mut Vec<u8>) {
+fn execute(request: &Request, payload: &[u8], negotiated: &Negotiated, volume: &Volume, out: &mut Vec<u8>) {
     let Request {
         cookie,
         offset,
@@ -167,11 +170,13 @@ fn answer(request: &Request, payload: &[u8], negotiated: &Negotiated, volume: &V
             let context = negotiated.meta_base_allocation.unwrap();
             nbd::block_status(context, request, volume.extents(offset, length), out);
         }
-        Command::Disconnect | Command::Cache | Command::Unknown(_) => unreachable!("refused before"),
+        Command::Disconnect | Command::Cache | Command::Unknown(_) => {
+            unreachable!("handled or rejected by the caller")
+        }
     }
 }
 
-/// Every chunk type a read can have: data and holes of a block each, then nothing.
+/// Replies to a read using every chunk type: one data or hole chunk per block, then a final `NONE` chunk.
 fn read_in_chunks(request: &Request, df: bool, volume: &Volume, out: &mut Vec<u8>) {
     let Request {
         cookie,

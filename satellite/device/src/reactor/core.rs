@@ -1,4 +1,5 @@
-//! What both backends share: the operations, the descriptors, the queue, and what a result leads to.
+//! State shared by both reactor backends: the tables of operations and descriptors, the queues, and the
+//! handling of results.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,16 +11,17 @@ use rustix::net::sockopt;
 
 use super::fair_queue::{FairQueue, Limits};
 use super::op::{DiskClass, Kind, Next, Op, OpId, Ops, Return};
-use super::segment::{Outgoing, Piece};
+use super::segment::{Outgoing, Segment};
 use super::slot::{Fd, Slots};
 use super::{Completion, MAX_OPS, Outcome};
 use crate::buffer::Buf;
 
-/// Emptied vectors of pieces kept for later sends, and the largest kept.
-const SPARE_VECTORS: usize = 32;
-const SPARE_CAPACITY: usize = 64;
+/// Maximum number of empty segment vectors cached for later sends, and the maximum capacity of each.
+const MAX_SPARE_VECTORS: usize = 32;
+const MAX_SPARE_CAPACITY: usize = 64;
 
-/// Reads, writes and flushes that one pool has in the backend. One file can fill the queue of a ublk device.
+/// Limits on the reads, writes and flushes that a pool has in the backend. The per-file limit matches the
+/// queue depth of a ublk device.
 pub(super) const TRANSFER_LIMITS: Limits = Limits {
     per_file: 128,
     total: 512,
@@ -29,7 +31,7 @@ pub(super) const TRANSFER_LIMITS: Limits = Limits {
 #[derive(Debug)]
 struct Pool {
     name: PathBuf,
-    /// Transfers that wait for a place in the backend. May name some that are gone.
+    /// Transfers that wait to be submitted to the backend. May contain the IDs of cancelled operations.
     transfers: FairQueue<OpId>,
     /// Accepted operations that have not completed.
     ops: usize,
@@ -49,15 +51,16 @@ impl Pool {
 pub(super) struct Core {
     pub(super) ops: Ops,
     pub(super) slots: Slots,
-    /// Operations other than transfers that were not yet given to the backend. May name some that are gone.
+    /// Operations other than transfers that wait to be submitted to the backend. May contain the IDs of
+    /// cancelled operations.
     ready: VecDeque<OpId>,
     /// Completions of operations that never reached the kernel.
     pub(super) early: Vec<Completion>,
-    /// The first pool has the files that were registered without one.
+    /// The queues of all pools. Index 0 is for files that were registered without a pool.
     pools: Vec<Pool>,
     /// Accepted operations on sockets and streams that have not completed.
     stream_ops: usize,
-    pub(super) spare: Vec<Vec<Piece>>,
+    pub(super) spare: Vec<Vec<Segment>>,
 }
 
 impl Core {
@@ -73,12 +76,12 @@ impl Core {
         }
     }
 
-    /// The number of pools that were named.
+    /// Returns the number of pools, excluding the default pool at index 0.
     pub(super) fn named_pools(&self) -> usize {
         self.pools.len() - 1
     }
 
-    /// The index of the pool with this name, which is added if it is new.
+    /// Returns the index of the pool with this name, and adds the pool if it is new.
     pub(super) fn pool_named(&mut self, name: &Path) -> usize {
         let known = self.pools.iter().position(|pool| pool.name == name);
         known.unwrap_or_else(|| {
@@ -91,7 +94,7 @@ impl Core {
         self.pools.get_mut(self.slots.at(slot)?.pool)
     }
 
-    /// The counter that holds an operation of this kind against [`MAX_OPS`].
+    /// Returns the counter that is checked against [`MAX_OPS`] for an operation of this kind.
     fn counter(&mut self, slot: u32, kind: &Kind) -> &mut usize {
         let pool = kind.disk_class().and_then(|_| self.slots.at(slot));
         match pool.and_then(|slot| self.pools.get_mut(slot.pool)) {
@@ -103,10 +106,10 @@ impl Core {
     /// Queues an operation.
     pub(super) fn admit(&mut self, fd: Fd, token: u64, kind: Kind) {
         if *self.counter(fd.index, &kind) >= MAX_OPS {
-            return self.refuse(token, kind, Errno::NOBUFS.into());
+            return self.reject(token, kind, Errno::NOBUFS.into());
         }
         let Some(slot) = self.slots.get_mut(fd) else {
-            return self.refuse(token, kind, Errno::BADF.into());
+            return self.reject(token, kind, Errno::BADF.into());
         };
         slot.ops += 1;
         *self.counter(fd.index, &kind) += 1;
@@ -131,17 +134,17 @@ impl Core {
         {
             debug_assert!(!slot.sending, "a second send on one descriptor");
             if slot.sending {
-                return self.refuse(token, Kind::Send { out }, Errno::BUSY.into());
+                return self.reject(token, Kind::Send { out }, Errno::BUSY.into());
             }
             slot.sending = true;
         }
         self.admit(fd, token, Kind::Send { out });
     }
 
-    /// Answers an operation that cannot be started.
-    pub(super) fn refuse(&mut self, token: u64, kind: Kind, error: io::Error) {
-        let (buf, pieces) = kind.into_parts();
-        self.keep(pieces);
+    /// Completes an operation with an error, without starting it.
+    pub(super) fn reject(&mut self, token: u64, kind: Kind, error: io::Error) {
+        let (buf, segments) = kind.into_parts();
+        self.recycle(segments);
         self.early(token, Err(error), buf);
     }
 
@@ -149,8 +152,8 @@ impl Core {
         self.early.push(Completion { token, result, buf });
     }
 
-    /// The next operation for the backend, if it may start one now. Only transfers ever wait here, and only
-    /// for other transfers of their pool.
+    /// Returns the next operation that the backend may start. Only transfers are ever held back, and only by
+    /// other transfers of the same pool.
     pub(super) fn next(&mut self) -> Option<OpId> {
         while let Some(id) = self.ready.pop_front() {
             if let Some(op) = self.ops.get_mut(id) {
@@ -174,8 +177,8 @@ impl Core {
         !self.ready.is_empty() || self.pools.iter().any(|pool| pool.transfers.can_start())
     }
 
-    /// Takes a result in: the operation goes on or its completion is added to `done`.
-    pub(super) fn settle(&mut self, id: OpId, result: io::Result<Return>, done: &mut Vec<Completion>) {
+    /// Processes a result from the kernel: either requeues the operation or adds its completion to `done`.
+    pub(super) fn handle_result(&mut self, id: OpId, result: io::Result<Return>, done: &mut Vec<Completion>) {
         let Some(op) = self.ops.get_mut(id) else { return };
         let result = match op.advance(result) {
             Next::Finished(result) => result,
@@ -187,7 +190,7 @@ impl Core {
                         pool.transfers.finish(file);
                         pool.transfers.push(file, id);
                     }
-                    // First in the queue: it is older than everything there.
+                    // Requeue it at the front, because it is older than all other queued operations.
                     _ => self.ready.push_front(id),
                 };
             }
@@ -199,8 +202,9 @@ impl Core {
         }
     }
 
-    /// Completes an operation that the kernel does not know (any more), because its descriptor is closed.
-    pub(super) fn cancelled(&mut self, id: OpId) {
+    /// Completes an operation with `ECANCELED` because its descriptor was closed. The kernel must not be
+    /// using the operation's memory.
+    pub(super) fn complete_cancelled(&mut self, id: OpId) {
         let Some(op) = self.ops.remove(id) else { return };
         let completion = self.complete(op, Err(Errno::CANCELED.into()));
         self.early.push(completion);
@@ -221,14 +225,14 @@ impl Core {
             closing = slot.closing;
         }
         let result = match (&op.kind, result) {
-            (Kind::Connect { .. }, Ok(_)) if !closing => Ok(Outcome::Connected(self.slots.name(op.slot))),
+            (Kind::Connect { .. }, Ok(_)) if !closing => Ok(Outcome::Connected(self.slots.handle(op.slot))),
             (Kind::Accept, Ok(Return::Socket(socket))) if !closing => {
                 Ok(Outcome::Accepted(self.accepted(socket)))
             }
-            // Nobody would look for the connection of a listener that is closed: it ends here.
+            // The caller has closed the descriptor and would never use this connection, so drop it.
             (Kind::Connect { .. } | Kind::Accept, Ok(_)) => Err(Errno::CANCELED.into()),
             (Kind::Connect { .. }, Err(error)) => {
-                self.slots.retire(self.slots.name(op.slot));
+                self.slots.retire(self.slots.handle(op.slot));
                 Err(error)
             }
             (Kind::Datasync | Kind::PunchHole { .. } | Kind::ZeroRange { .. } | Kind::PollIn, Ok(_)) => {
@@ -239,8 +243,8 @@ impl Core {
             (_, Err(error)) => Err(error),
         };
         self.slots.release(op.slot);
-        let (buf, pieces) = op.kind.into_parts();
-        self.keep(pieces);
+        let (buf, segments) = op.kind.into_parts();
+        self.recycle(segments);
         Completion {
             token: op.token,
             result,
@@ -249,20 +253,20 @@ impl Core {
     }
 
     fn accepted(&mut self, socket: OwnedFd) -> Fd {
-        // Fails on unix sockets, which have nothing to delay.
+        // This fails on unix sockets, which do not delay small writes anyway.
         if let Err(error) = sockopt::set_tcp_nodelay(&socket, true) {
-            tracing::trace!(%error, "no TCP_NODELAY on an accepted connection");
+            tracing::trace!(%error, "cannot set TCP_NODELAY on an accepted connection");
         }
         self.slots.insert(socket)
     }
 
-    fn keep(&mut self, pieces: Option<Vec<Piece>>) {
-        if let Some(pieces) = pieces
-            && pieces.capacity() <= SPARE_CAPACITY
-            && pieces.capacity() > 0
-            && self.spare.len() < SPARE_VECTORS
+    fn recycle(&mut self, segments: Option<Vec<Segment>>) {
+        if let Some(segments) = segments
+            && segments.capacity() <= MAX_SPARE_CAPACITY
+            && segments.capacity() > 0
+            && self.spare.len() < MAX_SPARE_VECTORS
         {
-            self.spare.push(pieces);
+            self.spare.push(segments);
         }
     }
 }
@@ -280,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_on_one_file_does_not_delay_another_file_of_its_pool() {
+    fn backlog_on_one_file_does_not_delay_other_files() {
         let mut core = Core::new();
         let mut file = || core.slots.insert(tempfile::tempfile().unwrap().into());
         let (busy, other) = (file(), file());

@@ -1,9 +1,9 @@
-//! Threads for disk operations that block: all of them with the epoll backend, and with io_uring
-//! zeroing and [some writes](super::hashed_writes).
+//! Worker threads for blocking disk operations. The epoll backend uses them for all disk operations, and the
+//! io_uring backend for zeroing and [some writes](super::hashed_writes).
 //!
 //! Each pool has its own threads for each [`DiskClass`], so a pool that hangs blocks no other pool, and
-//! zeroing blocks no read or write. Threads start on demand, stay until the reactor is dropped, and report
-//! through the reactor's [`Waker`].
+//! zeroing blocks no read or write. Threads start on demand, run until the reactor is dropped, and signal
+//! results through the reactor's [`Waker`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +22,7 @@ use super::waker::Waker;
 
 const STACK_SIZE: usize = 128 << 10;
 
-/// The threads that one file may occupy, and that one pool has.
+/// Returns the maximum number of threads for one file and for one pool.
 fn thread_limits(class: DiskClass) -> Limits {
     let (per_file, total) = match class {
         DiskClass::Transfer => (4, 16),
@@ -31,7 +31,8 @@ fn thread_limits(class: DiskClass) -> Limits {
     Limits { per_file, total }
 }
 
-/// Work for a thread. Its memory and `fd` stay valid until the result was taken: see [`DiskThreads::submit`].
+/// An operation for a worker thread. Its memory and `fd` stay valid until the result is collected; see
+/// [`DiskThreads::submit`].
 struct Job {
     id: OpId,
     fd: RawFd,
@@ -66,10 +67,11 @@ enum Work {
     },
 }
 
-// SAFETY: the pointers lead into buffers that nobody touches until the result is taken (DiskThreads::submit).
+// SAFETY: the pointers refer to buffers that no other code accesses until the result is collected (see
+// `DiskThreads::submit`).
 unsafe impl Send for Job {}
 
-/// The threads of all pools.
+/// The disk worker threads of all pools.
 pub(super) struct DiskThreads {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -81,7 +83,7 @@ struct Shared {
     waker: Waker,
 }
 
-/// The index of a pool, and a class.
+/// Identifies a lane by pool index and operation class.
 type LaneId = (usize, DiskClass);
 
 #[derive(Default)]
@@ -92,19 +94,21 @@ struct State {
     stopping: bool,
 }
 
-/// The queue and the threads of one class in one pool. The reactor's limit of operations bounds the queue.
+/// The queue and the threads for one operation class of one pool. The reactor's operation limit bounds the
+/// queue.
 struct Lane {
     jobs: FairQueue<Job>,
     threads: usize,
-    /// Threads that sleep and were not woken yet.
+    /// The number of sleeping threads that have not been woken.
     idle: usize,
-    /// Wake-ups that no thread has taken yet.
+    /// The number of wake-ups that no thread has consumed yet.
     wakeups: usize,
-    work_came: Arc<Condvar>,
+    work_available: Arc<Condvar>,
 }
 
 impl Shared {
-    /// A thread that panicked holding the lock left nothing half done: every change is one push or pop.
+    /// Locks the state and ignores poisoning. A panic cannot leave a partial update, because every change is
+    /// a single push or pop.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -135,61 +139,63 @@ impl DiskThreads {
             threads: 0,
             idle: 0,
             wakeups: 0,
-            work_came: Arc::default(),
+            work_available: Arc::default(),
         });
-        // A job above the limit of its file is taken by a thread that finishes an earlier one.
+        // A job above its file's limit needs no thread now. The thread that finishes an earlier job picks it
+        // up.
         let needs_thread = lane.jobs.is_below_limit(op.slot);
         let mut wake = None;
         if needs_thread && lane.idle > 0 {
             lane.idle -= 1;
             lane.wakeups += 1;
-            wake = Some(Arc::clone(&lane.work_came));
+            wake = Some(Arc::clone(&lane.work_available));
         } else if needs_thread && lane.threads < limits.total {
-            let (shared, work_came) = (Arc::clone(&self.shared), Arc::clone(&lane.work_came));
+            let (shared, work_available) = (Arc::clone(&self.shared), Arc::clone(&lane.work_available));
             let spawned = std::thread::Builder::new()
                 .name(format!("stor-disk-{}", self.threads.len()))
                 .stack_size(STACK_SIZE)
-                .spawn(move || serve(&shared, lane_id, &work_came));
+                .spawn(move || serve(&shared, lane_id, &work_available));
             match spawned {
                 Ok(thread) => {
                     lane.threads += 1;
                     self.threads.push(thread);
                 }
                 Err(error) if lane.threads == 0 => return Err(error),
-                Err(error) => tracing::warn!(%error, "cannot start one more disk thread"),
+                Err(error) => tracing::warn!(%error, "cannot start an additional disk thread"),
             }
         }
         lane.jobs.push(op.slot, Job { id, fd, work });
         drop(state);
-        if let Some(work_came) = wake {
-            work_came.notify_one();
+        if let Some(work_available) = wake {
+            work_available.notify_one();
         }
         Ok(())
     }
 
-    /// Moves the results there are to `into`.
+    /// Moves all available results to `into`.
     pub(super) fn take_done(&self, into: &mut Vec<(OpId, io::Result<usize>)>) {
         if !self.threads.is_empty() {
             into.append(&mut self.shared.lock().done);
         }
     }
 
-    /// Cancels what is queued and waits for what is running; whether all threads let go in time.
-    pub(super) fn stop(&mut self, limit: Duration) -> bool {
-        let deadline = Instant::now() + limit;
+    /// Cancels the queued jobs and waits for the running ones. Returns whether they all finished within
+    /// `timeout`.
+    pub(super) fn stop(&mut self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
         state.stopping = true;
         let State { lanes, done, .. } = &mut *state;
         for lane in lanes.values_mut() {
             done.extend(lane.jobs.drain().map(|job| (job.id, Err(Errno::CANCELED.into()))));
-            lane.work_came.notify_all();
+            lane.work_available.notify_all();
         }
         while state.busy > 0 {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return false;
             }
-            let waited = self.shared.work_ended.wait_timeout(state, left);
+            let waited = self.shared.work_ended.wait_timeout(state, remaining);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         drop(state);
@@ -202,7 +208,7 @@ impl DiskThreads {
     }
 }
 
-fn serve(shared: &Shared, lane_id: LaneId, work_came: &Condvar) {
+fn serve(shared: &Shared, lane_id: LaneId, work_available: &Condvar) {
     let mut state = shared.lock();
     while !state.stopping {
         let Some(lane) = state.lanes.get_mut(&lane_id) else {
@@ -210,8 +216,8 @@ fn serve(shared: &Shared, lane_id: LaneId, work_came: &Condvar) {
         };
         let Some((file, job)) = lane.jobs.start() else {
             lane.idle += 1;
-            // Endless on purpose: a thread without work has nothing else to do, and `stop` ends it.
-            state = work_came
+            // No timeout is needed: an idle thread has nothing else to do, and `stop` wakes it.
+            state = work_available
                 .wait_while(state, |state| !state.stopping && !state.take_wakeup(lane_id))
                 .unwrap_or_else(PoisonError::into_inner);
             continue;
@@ -245,10 +251,10 @@ fn disk_work(op: &mut Op) -> Option<Work> {
             len,
             done,
         } => {
-            let room = buf.get_mut(*done..*len).unwrap_or_default();
+            let target = buf.get_mut(*done..*len).unwrap_or_default();
             Work::Read {
-                start: room.as_mut_ptr(),
-                len: room.len(),
+                start: target.as_mut_ptr(),
+                len: target.len(),
                 offset: *offset + *done as u64,
             }
         }
@@ -287,13 +293,14 @@ fn disk_work(op: &mut Op) -> Option<Work> {
 }
 
 fn perform(job: &Job) -> io::Result<usize> {
-    // SAFETY: the descriptor stays open until our result is taken (DiskThreads::submit).
+    // SAFETY: the descriptor stays open until the result is collected (see `DiskThreads::submit`).
     let fd = unsafe { BorrowedFd::borrow_raw(job.fd) };
     match job.work {
         Work::Read { start, len, offset } => {
-            // SAFETY: initialised memory of `len` bytes that nobody else touches meanwhile (DiskThreads::submit).
-            let room = unsafe { std::slice::from_raw_parts_mut(start, len) };
-            Ok(pread(fd, room, offset)?)
+            // SAFETY: the `len` bytes are initialised, and no other code accesses them during the job (see
+            // `DiskThreads::submit`).
+            let target = unsafe { std::slice::from_raw_parts_mut(start, len) };
+            Ok(pread(fd, target, offset)?)
         }
         Work::Write {
             start,
@@ -301,7 +308,8 @@ fn perform(job: &Job) -> io::Result<usize> {
             offset,
             sync,
         } => {
-            // SAFETY: initialised memory of `len` bytes that nobody writes to meanwhile (DiskThreads::submit).
+            // SAFETY: the `len` bytes are initialised, and no other code writes to them during the job (see
+            // `DiskThreads::submit`).
             let data = unsafe { std::slice::from_raw_parts(start, len) };
             Ok(match sync {
                 Sync::No => pwrite(fd, data, offset)?,

@@ -1,7 +1,7 @@
-//! The epoll backend: edge-triggered readiness for everything that has it, threads for disk files.
+//! The epoll backend: edge-triggered readiness for pollable descriptors, and worker threads for disk files.
 //!
-//! An operation is tried at once; only when it would block does it wait for an edge. A descriptor joins the
-//! epoll set on its first wait and stays there until it is closed.
+//! Each operation is attempted immediately, and waits for an edge only if it would block. A descriptor is
+//! added to the epoll set on its first wait and stays there until it is closed.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,20 +15,20 @@ use rustix::net::{self, RecvFlags, SendAncillaryBuffer, SendFlags, SocketFlags};
 use super::core::Core;
 use super::disk::DiskThreads;
 use super::op::{Kind, Op, OpId, Return};
-use super::segment::{Outgoing, PARTS_AT_ONCE};
+use super::segment::{MAX_SEGMENTS_PER_CALL, Outgoing};
 use super::slot::Slot;
 use super::waker::Waker;
 use super::{Completion, ReactorError};
 
-/// Events taken per call.
-const EVENTS: usize = 256;
-/// Waits answered from operations that were ready at once before other descriptors are looked at again, so
-/// that one busy connection saves system calls without starving the rest.
-const QUICK_TURNS: u32 = 16;
-/// Mark of the waker's event; slots are 32 bits.
+/// Maximum number of events per `epoll_wait` call.
+const MAX_EVENTS: usize = 256;
+/// Maximum number of consecutive waits that return immediately completed operations without polling the other
+/// descriptors. This saves system calls for a busy connection without starving the others.
+const MAX_SKIPPED_POLLS: u32 = 16;
+/// The event data of the waker. It cannot collide with a slot index, which has 32 bits.
 const WAKE: u64 = u64::MAX;
-/// As with io_uring: how long dropping waits for disk operations.
-const DRAIN_LIMIT: Duration = Duration::from_mins(1);
+/// How long dropping the reactor waits for disk operations. The io_uring backend uses the same value.
+const DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(super) struct Epoll {
     set: OwnedFd,
@@ -36,7 +36,7 @@ pub(super) struct Epoll {
     events: Vec<epoll::Event>,
     disk: DiskThreads,
     disk_done: Vec<(OpId, io::Result<usize>)>,
-    quick_turns: u32,
+    skipped_polls: u32,
 }
 
 impl Epoll {
@@ -54,19 +54,20 @@ impl Epoll {
             set,
             disk: DiskThreads::new(waker.clone()),
             waker,
-            events: Vec::with_capacity(EVENTS),
+            events: Vec::with_capacity(MAX_EVENTS),
             disk_done: Vec::new(),
-            quick_turns: 0,
+            skipped_polls: 0,
         })
     }
 
-    /// Whether a started operation is in a thread's hands; anything else can be completed right away.
+    /// Returns whether a started operation runs on a worker thread. Any other operation can be cancelled
+    /// immediately.
     pub(super) fn is_running(core: &Core, id: OpId) -> bool {
         core.ops.get(id).is_some_and(|op| op.kind.disk_class().is_some())
     }
 
-    /// Takes a descriptor that is being closed out of the set.
-    pub(super) fn forget(&mut self, core: &mut Core, slot: u32) {
+    /// Removes a descriptor that is being closed from the epoll set.
+    pub(super) fn deregister(&mut self, core: &mut Core, slot: u32) {
         let Some(slot) = core.slots.at(slot) else { return };
         slot.readiness.readers.clear();
         slot.readiness.writers.clear();
@@ -74,7 +75,7 @@ impl Epoll {
             && let Some(fd) = slot.fd()
             && let Err(error) = epoll::delete(&self.set, fd)
         {
-            tracing::warn!(%error, "cannot take a descriptor out of the epoll set");
+            tracing::warn!(%error, "cannot remove a descriptor from the epoll set");
         }
         slot.readiness.watched = false;
     }
@@ -87,36 +88,44 @@ impl Epoll {
         out: &mut Vec<Completion>,
     ) -> io::Result<()> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let mut left = timeout;
+        let mut remaining = timeout;
         loop {
             while let Some(id) = core.next() {
                 self.start(core, id, out);
             }
-            let something = out.len() > before;
-            if something && self.quick_turns < QUICK_TURNS {
-                self.quick_turns += 1;
+            let has_completions = out.len() > before;
+            if has_completions && self.skipped_polls < MAX_SKIPPED_POLLS {
+                self.skipped_polls += 1;
                 return Ok(());
             }
-            self.quick_turns = 0;
-            let woken = self.collect(core, if something { Some(Duration::ZERO) } else { left }, out)?;
+            self.skipped_polls = 0;
+            let woken = self.collect(
+                core,
+                if has_completions {
+                    Some(Duration::ZERO)
+                } else {
+                    remaining
+                },
+                out,
+            )?;
             if woken || out.len() > before {
                 return Ok(());
             }
-            left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            if left == Some(Duration::ZERO) {
+            remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            if remaining == Some(Duration::ZERO) {
                 return Ok(());
             }
         }
     }
 
-    /// Waits for events and carries out what they allow; answers whether somebody woke us.
+    /// Waits for events and runs the operations that they unblock. Returns whether the waker fired.
     fn collect(
         &mut self,
         core: &mut Core,
         timeout: Option<Duration>,
         out: &mut Vec<Completion>,
     ) -> io::Result<bool> {
-        // A time too long for the kernel's type is as good as none.
+        // A timeout that overflows the kernel's type is treated as no timeout.
         let limit = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         self.events.clear();
         match epoll::wait(&self.set, spare_capacity(&mut self.events), limit.as_ref()) {
@@ -128,32 +137,32 @@ impl Epoll {
         for event in events.drain(..) {
             if event.data.u64() == WAKE {
                 woken = true;
-                self.woken(core, out)?;
+                self.handle_wakeup(core, out)?;
             } else if let Ok(slot) = u32::try_from(event.data.u64()) {
-                Self::ready(core, slot, event.flags, out);
+                Self::handle_ready(core, slot, event.flags, out);
             }
         }
         self.events = events;
         Ok(woken)
     }
 
-    fn woken(&mut self, core: &mut Core, out: &mut Vec<Completion>) -> io::Result<()> {
+    fn handle_wakeup(&mut self, core: &mut Core, out: &mut Vec<Completion>) -> io::Result<()> {
         match rustix::io::read(self.waker.event(), &mut [0; 8]) {
             Ok(_) | Err(Errno::AGAIN | Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
-        self.waker.taken();
+        self.waker.clear_pending();
         let mut done = std::mem::take(&mut self.disk_done);
         self.disk.take_done(&mut done);
         for (id, result) in done.drain(..) {
-            core.settle(id, result.map(Return::Count), out);
+            core.handle_result(id, result.map(Return::Count), out);
         }
         self.disk_done = done;
         Ok(())
     }
 
-    /// Carries on with the operations an edge was awaited for, as far as it goes.
-    fn ready(core: &mut Core, index: u32, flags: epoll::EventFlags, out: &mut Vec<Completion>) {
+    /// Runs the operations that were waiting for an edge on this descriptor, until one would block.
+    fn handle_ready(core: &mut Core, index: u32, flags: epoll::EventFlags, out: &mut Vec<Completion>) {
         use epoll::EventFlags as Flag;
         let Some(slot) = core.slots.at(index) else { return };
         let ended = flags.intersects(Flag::ERR | Flag::HUP);
@@ -170,12 +179,12 @@ impl Epoll {
                 if let Some(slot) = core.slots.at(index) {
                     slot.readiness.queue(reading).pop_front();
                 }
-                core.settle(id, result, out);
+                core.handle_result(id, result, out);
             }
         }
     }
 
-    /// Begins an operation: a disk operation goes to a thread, everything else is tried.
+    /// Starts an operation. A disk operation goes to a worker thread; any other is attempted immediately.
     fn start(&mut self, core: &mut Core, id: OpId, out: &mut Vec<Completion>) {
         let Some(op) = core.ops.get_mut(id) else { return };
         let Some(slot) = core.slots.at(op.slot) else {
@@ -183,23 +192,23 @@ impl Epoll {
         };
         if op.kind.disk_class().is_some() {
             if let Err(error) = self.disk.submit(id, op, slot) {
-                core.settle(id, Err(error), out);
+                core.handle_result(id, Err(error), out);
             }
             return;
         }
         let reading = is_reading(&op.kind);
-        // Behind others of its kind it must wait its turn, or bytes would come in the wrong order.
+        // An operation must queue behind earlier ones in the same direction, or bytes would be reordered.
         if slot.readiness.queue(reading).is_empty()
             && let Some(result) = Self::attempt(core, id)
         {
-            return core.settle(id, result, out);
+            return core.handle_result(id, result, out);
         }
         if let Err(error) = self.park(core, id, reading) {
-            core.settle(id, Err(error), out);
+            core.handle_result(id, Err(error), out);
         }
     }
 
-    /// Lets an operation wait for the next edge.
+    /// Queues an operation until the next edge on its descriptor.
     fn park(&mut self, core: &mut Core, id: OpId, reading: bool) -> io::Result<()> {
         use epoll::EventFlags as Flag;
         let Some(op) = core.ops.get_mut(id) else {
@@ -219,7 +228,7 @@ impl Epoll {
         Ok(())
     }
 
-    /// Tries an operation without blocking; `None` if it would.
+    /// Attempts an operation without blocking. Returns `None` if it would block.
     fn attempt(core: &mut Core, id: OpId) -> Option<io::Result<Return>> {
         let op = core.ops.get_mut(id)?;
         let slot = core.slots.at(op.slot)?;
@@ -227,7 +236,7 @@ impl Epoll {
         if !slot.readiness.may_try(reading) {
             return None;
         }
-        let asked = if let Kind::Recv { buf, from } = &op.kind {
+        let requested = if let Kind::Recv { buf, from } = &op.kind {
             buf.len() - from
         } else {
             0
@@ -243,9 +252,10 @@ impl Epoll {
                 slot.readiness.exhausted(reading);
                 None
             }
-            // A short receive emptied the socket: the next one need not try before the next edge.
+            // A short receive means that the socket is empty, so the next receive can wait for an edge
+            // without trying first.
             Ok(Return::Count(count))
-                if count < asked && !slot.readiness.hung_up && slot.readiness.watched =>
+                if count < requested && !slot.readiness.hung_up && slot.readiness.watched =>
             {
                 slot.readiness.exhausted(reading);
                 Some(Ok(Return::Count(count)))
@@ -254,10 +264,10 @@ impl Epoll {
         }
     }
 
-    /// Waits until no thread touches our buffers any more.
+    /// Waits until no worker thread uses the buffers. Leaks them on timeout.
     pub(super) fn shut_down(&mut self, core: &mut Core) {
-        if !self.disk.stop(DRAIN_LIMIT) {
-            tracing::error!("a disk operation does not end: its buffer is left behind");
+        if !self.disk.stop(DRAIN_TIMEOUT) {
+            tracing::error!("timed out waiting for a disk operation at shutdown; its buffer is leaked");
             Box::leak(Box::new((
                 std::mem::take(&mut core.ops),
                 std::mem::take(&mut core.slots),
@@ -273,7 +283,7 @@ fn is_reading(kind: &Kind) -> bool {
     )
 }
 
-/// The system call of an operation. Never one of a disk.
+/// Makes the system call for an operation on a socket or stream.
 fn perform(op: &mut Op, slot: &Slot) -> Result<Return, Errno> {
     let fd = slot.fd().ok_or(Errno::BADF)?;
     match &mut op.kind {
@@ -282,7 +292,7 @@ fn perform(op: &mut Op, slot: &Slot) -> Result<Return, Errno> {
         }
         Kind::Connect { addr, started } => {
             if std::mem::replace(started, true) {
-                // Woken after EINPROGRESS: how it ended stands in the socket.
+                // Woken after `EINPROGRESS`. The socket's error field holds the result of the connect.
                 if !poll_now(fd, PollFlags::OUT)? {
                     return Err(Errno::AGAIN);
                 }
@@ -293,13 +303,13 @@ fn perform(op: &mut Op, slot: &Slot) -> Result<Return, Errno> {
             Ok(Return::Count(0))
         }
         Kind::Recv { buf, from } => {
-            let room = buf.get_mut(*from..).unwrap_or_default();
-            net::recv(fd, room, RecvFlags::empty()).map(|(count, _)| Return::Count(count))
+            let target = buf.get_mut(*from..).unwrap_or_default();
+            net::recv(fd, target, RecvFlags::empty()).map(|(count, _)| Return::Count(count))
         }
         Kind::Send { out } => send(fd, out).map(Return::Count),
         Kind::ReadStream { buf } => rustix::io::read(fd, &mut **buf).map(Return::Count),
         Kind::WriteStream { out } => {
-            let mut parts = [IoSlice::new(&[]); PARTS_AT_ONCE];
+            let mut parts = [IoSlice::new(&[]); MAX_SEGMENTS_PER_CALL];
             let count = out.slices(&mut parts);
             rustix::io::writev(fd, parts.get(..count).unwrap_or_default()).map(Return::Count)
         }
@@ -315,7 +325,7 @@ fn perform(op: &mut Op, slot: &Slot) -> Result<Return, Errno> {
 }
 
 fn send(fd: impl AsFd, out: &Outgoing) -> Result<usize, Errno> {
-    let mut parts = [IoSlice::new(&[]); PARTS_AT_ONCE];
+    let mut parts = [IoSlice::new(&[]); MAX_SEGMENTS_PER_CALL];
     let count = out.slices(&mut parts);
     let parts = parts.get(..count).unwrap_or_default();
     net::sendmsg(

@@ -1,22 +1,22 @@
-//! A round-robin queue of disk operations, with a limit on running operations for each file and for all files.
+//! A round-robin queue of disk operations, with a per-file limit and a total limit on running operations.
 //!
-//! A file with a long backlog gets one turn in each round, so it cannot keep the other files waiting.
+//! A file with a long backlog gets one turn in each round, so it cannot starve the other files.
 
 use std::collections::VecDeque;
 
-/// The most operations that run at the same time.
+/// Limits on the number of operations that run at the same time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
     pub(super) per_file: usize,
     pub(super) total: usize,
 }
 
-/// Waiting operations by file. Files are named by their slot.
+/// Queued operations, grouped by file. A file is identified by its slot index.
 #[derive(Debug)]
 pub(super) struct FairQueue<T> {
     limits: Limits,
     files: Vec<File<T>>,
-    /// The files that are [ready](File::is_ready), in the order of their turns.
+    /// The files that are [ready](File::is_ready), in round-robin order.
     turns: VecDeque<u32>,
     running: usize,
 }
@@ -81,13 +81,13 @@ impl<T> FairQueue<T> {
         Some((index, operation))
     }
 
-    /// Records the end of a running operation.
+    /// Records that a running operation has finished.
     pub(super) fn finish(&mut self, file: u32) {
         self.running -= 1;
         self.change(file, |file| file.running -= 1);
     }
 
-    /// Takes all waiting operations.
+    /// Removes and returns all queued operations.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = T> {
         self.turns.clear();
         self.files.iter_mut().flat_map(|file| file.waiting.drain(..))
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_with_a_backlog_leaves_places_for_the_others() {
+    fn file_with_a_backlog_leaves_capacity_for_other_files() {
         let mut queue = FairQueue::new(Limits {
             per_file: 2,
             total: 3,
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn files_take_turns_when_all_places_are_taken() {
+    fn files_are_served_round_robin_at_the_total_limit() {
         let mut queue = FairQueue::new(Limits {
             per_file: 4,
             total: 1,

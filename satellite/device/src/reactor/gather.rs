@@ -1,17 +1,18 @@
-//! Message headers for the kernel, at addresses that stay while it may read them.
+//! Message headers and `iovec` arrays for vectored writes, kept at stable addresses while the kernel may read
+//! them.
 
 use nix::libc;
 
 use super::op::OpId;
-use super::segment::{Outgoing, PARTS_AT_ONCE};
+use super::segment::{MAX_SEGMENTS_PER_CALL, Outgoing};
 
-/// Message headers kept for later sends.
-const SPARE_GATHERS: usize = 16;
+/// Maximum number of message headers cached for later sends.
+const MAX_SPARE_GATHERS: usize = 16;
 
-/// A message header with room for its parts, at an address that stays.
+/// A message header and its `iovec` array. It is boxed so that its address is stable.
 pub(super) struct Gather {
     pub(super) message: libc::msghdr,
-    pub(super) parts: [libc::iovec; PARTS_AT_ONCE],
+    pub(super) parts: [libc::iovec; MAX_SEGMENTS_PER_CALL],
 }
 
 impl Gather {
@@ -20,11 +21,11 @@ impl Gather {
         Box::new(unsafe { std::mem::zeroed() })
     }
 
-    /// Points at the parts that go next; answers how many they are.
+    /// Points the `iovec` array at the next segments to send and returns their number.
     pub(super) fn fill(&mut self, out: &Outgoing) -> usize {
         let mut count = 0;
-        for (place, part) in self.parts.iter_mut().zip(out.remaining()) {
-            *place = libc::iovec {
+        for (iovec, part) in self.parts.iter_mut().zip(out.remaining()) {
+            *iovec = libc::iovec {
                 iov_base: part.as_ptr().cast_mut().cast(),
                 iov_len: part.len(),
             };
@@ -36,31 +37,32 @@ impl Gather {
     }
 }
 
-/// The gathers of all operations under way, each kept until its completion was reaped.
+/// The [`Gather`] of each operation in flight, kept until the operation's completion is reaped.
 #[derive(Default)]
 pub(super) struct Gathers {
-    /// By operation index.
+    /// Indexed by operation index.
     used: Vec<Option<Box<Gather>>>,
-    #[expect(clippy::vec_box, reason = "they move to `used` without a copy of a kilobyte")]
+    #[expect(clippy::vec_box, reason = "boxes move to `used` without copying a kilobyte")]
     spare: Vec<Box<Gather>>,
 }
 
 impl Gathers {
-    /// The gather of an operation. Never `None`: that is only what the index check leaves open.
+    /// Returns the gather of an operation, and allocates it if needed. Never returns `None`; the `Option`
+    /// only avoids an indexing panic.
     pub(super) fn of(&mut self, id: OpId) -> Option<&mut Gather> {
         let index = id.index as usize;
         if self.used.len() <= index {
             self.used.resize_with(index + 1, || None);
         }
         let spare = &mut self.spare;
-        let place = self.used.get_mut(index)?;
-        Some(place.get_or_insert_with(|| spare.pop().unwrap_or_else(Gather::empty)))
+        let entry = self.used.get_mut(index)?;
+        Some(entry.get_or_insert_with(|| spare.pop().unwrap_or_else(Gather::empty)))
     }
 
-    /// Takes the gather of an operation back, if it has one.
+    /// Releases the gather of an operation, if it has one.
     pub(super) fn release(&mut self, id: OpId) {
         if let Some(gather) = self.used.get_mut(id.index as usize).and_then(Option::take)
-            && self.spare.len() < SPARE_GATHERS
+            && self.spare.len() < MAX_SPARE_GATHERS
         {
             self.spare.push(gather);
         }

@@ -1,9 +1,9 @@
-//! The files whose blocking writes io_uring serialises by a hash of the inode.
+//! Detection of files whose blocking writes io_uring serialises by a hash of the inode.
 //!
-//! The hash has 6 bits and is shared by all files of a ring. A write that hangs therefore blocks unrelated files,
-//! and their writes cannot be cancelled once a worker has taken the chain. So only one pool may hand such writes
-//! to the kernel's workers. The others try them with `RWF_NOWAIT`, and use their own threads for those that
-//! would block.
+//! The hash has 6 bits and is shared by all files of a ring. A write that hangs therefore blocks unrelated
+//! files, and their writes cannot be cancelled once a worker has taken the chain. For that reason, only one
+//! pool may pass such writes to the kernel's workers. The other pools try them with `RWF_NOWAIT`, and use
+//! their own threads for writes that would block.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -12,7 +12,7 @@ use rustix::fs::{FileType, OFlags, fcntl_getfl, fstat, fstatfs};
 
 use crate::kernel_version;
 
-/// A kernel from which direct writes on [`PARALLEL_FILE_SYSTEMS`] are not hashed.
+/// The kernel version from which direct writes on [`PARALLEL_FILE_SYSTEMS`] are known not to be hashed.
 const PARALLEL_SINCE: (u32, u32) = (6, 5);
 /// The `statfs` magic numbers of ext4 and XFS.
 const PARALLEL_FILE_SYSTEMS: [u32; 2] = [0xef53, 0x5846_5342];

@@ -1,16 +1,16 @@
-//! One thread's sockets and disk files behind one queue of completions.
+//! A single-threaded, completion-based reactor for sockets and disk files.
 //!
-//! A [`Reactor`] takes operations, each with a token of the caller, and hands back a [`Completion`] for every
-//! one of them, success or not, exactly once. Nothing is submitted before [`Reactor::wait`], which does it with
-//! one system call together with the waiting. Two backends behave the same: io_uring, and epoll with a few
-//! threads for the disk where io_uring is not allowed (container seccomp profiles, RHEL 9).
+//! A [`Reactor`] accepts operations, each with a token chosen by the caller, and returns exactly one
+//! [`Completion`] for each, whether it succeeds or fails. Nothing is submitted until [`Reactor::wait`], which
+//! submits and waits in one system call. There are two backends with the same behaviour: io_uring, and epoll
+//! with a few disk threads for systems that forbid io_uring (container seccomp profiles, RHEL 9).
 //!
-//! Operations own their memory until they complete, so nothing can be freed under the kernel's hands.
-//! Deadlines of operations are the caller's business: close the descriptor and its operations come back.
-//! Order between operations is not promised; whoever needs it waits for the first before starting the second.
+//! An operation owns its memory until it completes, so that memory cannot be freed while the kernel uses it.
+//! Timeouts are the caller's responsibility: closing a descriptor cancels its operations. Operations are not
+//! ordered. A caller that needs an order must wait for one operation to complete before it starts the next.
 //!
-//! Disk operations queue by pool ([`Reactor::register_in_pool`]), where the files take turns. Operations on
-//! sockets and streams never wait for them.
+//! Disk operations are queued per pool ([`Reactor::register_in_pool`]), and the files of a pool are served
+//! round-robin. Operations on sockets and streams never wait for disk operations.
 
 mod core;
 mod disk;
@@ -38,7 +38,7 @@ use thiserror::Error;
 use self::core::Core;
 use self::epoll::Epoll;
 use self::op::Kind;
-use self::slot::{Nature, Slots, set_nonblocking};
+use self::slot::{FileKind, Slots, set_nonblocking};
 use self::uring::Uring;
 use crate::buffer::{Buf, Shared};
 use segment::Outgoing;
@@ -46,71 +46,72 @@ use segment::Outgoing;
 pub use self::op::{DriverCommand, Sync};
 pub use self::slot::Fd;
 pub use self::waker::Waker;
-pub use segment::{INLINE_MAX, Inline, Piece};
+pub use segment::{INLINE_MAX, Inline, Segment};
 
-/// Operations accepted for one pool, and for all sockets and streams together, waiting and under way. One more
-/// completes with `ENOBUFS`.
+/// Maximum number of queued and running operations for each pool, and for all sockets and streams together.
+/// Any further operation completes with `ENOBUFS`.
 pub const MAX_OPS: usize = 65_536;
 
-/// Which backend to use.
+/// Selects the reactor's backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Choice {
-    /// io_uring where the kernel has what we need, epoll otherwise.
+pub enum BackendChoice {
+    /// Use io_uring if the kernel has the required features, and epoll otherwise.
     #[default]
     Auto,
-    /// io_uring or an error.
+    /// Use io_uring, and fail if it is not available.
     IoUring,
-    /// epoll and a few threads for disk files.
+    /// Use epoll, with a few threads for disk files.
     Epoll,
 }
 
-/// Why there is no reactor.
+/// An error from creating a reactor.
 #[derive(Debug, Error)]
 pub enum ReactorError {
-    /// The kernel refuses to make a ring.
+    /// The kernel rejected the creation of a ring.
     #[error(
-        "cannot set up io_uring: {0}; allow it (sysctl kernel.io_uring_disabled=0, the container's seccomp \
-         profile) or use the epoll backend"
+        "cannot set up io_uring: {0}; enable it (sysctl kernel.io_uring_disabled=0, and the container's \
+         seccomp profile) or use the epoll backend"
     )]
     SetUpRing(#[source] io::Error),
     /// The kernel is too old.
-    #[error("this kernel's io_uring lacks {0}; use the epoll backend or a kernel of 5.15 or later")]
-    RingLacks(&'static str),
-    /// No epoll descriptor.
+    #[error("this kernel's io_uring does not support {0}; use the epoll backend or Linux 5.15 or later")]
+    MissingRingFeature(&'static str),
+    /// The epoll instance could not be set up.
     #[error("cannot set up epoll: {0}")]
     SetUpEpoll(#[source] io::Error),
-    /// No eventfd for wake-ups.
-    #[error("cannot make an eventfd to be woken by: {0}")]
-    MakeWaker(#[source] io::Error),
+    /// The eventfd for wake-ups could not be created.
+    #[error("cannot create the reactor's wake-up eventfd: {0}")]
+    CreateWaker(#[source] io::Error),
 }
 
-/// Whether io_uring can be used here, or why not: what [`Choice::Auto`] goes by.
+/// Checks whether io_uring is usable. [`BackendChoice::Auto`] makes the same check.
 pub fn io_uring_available() -> Result<(), ReactorError> {
-    let waker = Waker::new().map_err(ReactorError::MakeWaker)?;
+    let waker = Waker::new().map_err(ReactorError::CreateWaker)?;
     Uring::new(waker).map(drop)
 }
 
-/// What an operation achieved.
+/// The result of a successful operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Bytes received, sent, read or written.
+    /// The number of bytes received, sent, read or written.
     Count(usize),
-    /// A connection came in; it is registered under this name.
+    /// A connection was accepted and registered under this handle.
     Accepted(Fd),
-    /// The connection stands.
+    /// The connection is established.
     Connected(Fd),
-    /// Done, with nothing to count.
+    /// The operation succeeded and has no byte count.
     Done,
 }
 
-/// The end of an operation.
+/// The completion of one operation.
 #[derive(Debug)]
 pub struct Completion {
-    /// As the caller gave it.
+    /// The token that the caller passed with the operation.
     pub token: u64,
-    /// What came of it; `ECANCELED` if its descriptor was closed, `EBADF` if it had been closed before.
+    /// The operation's result. It is `ECANCELED` if the descriptor was closed during the operation, and
+    /// `EBADF` if it was already closed.
     pub result: io::Result<Outcome>,
-    /// The buffer of a receive or read, on success and failure alike.
+    /// The buffer of a receive or read. It is returned on both success and failure.
     pub buf: Option<Buf>,
 }
 
@@ -119,7 +120,7 @@ enum Backend {
     Epoll(Box<Epoll>),
 }
 
-/// See the module's description. Belongs to the thread that made it.
+/// A completion-based event loop for sockets and disk files. It is bound to the thread that created it.
 pub struct Reactor {
     core: Core,
     backend: Backend,
@@ -137,14 +138,15 @@ impl std::fmt::Debug for Reactor {
 }
 
 impl Reactor {
-    /// Sets the backend up. Call it on the thread that will use the reactor: the ring is bound to it.
-    pub fn new(choice: Choice) -> Result<Self, ReactorError> {
-        let waker = Waker::new().map_err(ReactorError::MakeWaker)?;
+    /// Sets up the backend. Call this on the thread that will use the reactor, because the ring is bound to
+    /// that thread.
+    pub fn new(choice: BackendChoice) -> Result<Self, ReactorError> {
+        let waker = Waker::new().map_err(ReactorError::CreateWaker)?;
         let mut fallback = None;
         let ring = match choice {
-            Choice::Epoll => None,
-            Choice::IoUring => Some(Uring::new(waker.clone())?),
-            Choice::Auto => match Uring::new(waker.clone()) {
+            BackendChoice::Epoll => None,
+            BackendChoice::IoUring => Some(Uring::new(waker.clone())?),
+            BackendChoice::Auto => match Uring::new(waker.clone()) {
                 Ok(ring) => Some(ring),
                 Err(error) => {
                     tracing::info!(%error, "using epoll instead of io_uring");
@@ -165,7 +167,7 @@ impl Reactor {
         })
     }
 
-    /// `io_uring` or `epoll`.
+    /// Returns the backend's name: `io_uring` or `epoll`.
     pub fn backend(&self) -> &'static str {
         match self.backend {
             Backend::Uring(_) => "io_uring",
@@ -173,37 +175,38 @@ impl Reactor {
         }
     }
 
-    /// Why io_uring was not taken although it was asked for first.
+    /// Returns the io_uring error that made [`BackendChoice::Auto`] fall back to epoll, if any.
     pub fn fallback(&self) -> Option<&ReactorError> {
         self.fallback.as_ref()
     }
 
-    /// Operations accepted whose completion was not yet handed out.
+    /// Returns the number of accepted operations whose completion has not been returned yet.
     pub fn in_flight(&self) -> usize {
         self.core.ops.len() + self.core.early.len()
     }
 
-    /// What other threads wake [`Reactor::wait`] with.
+    /// Returns a handle with which other threads can interrupt [`Reactor::wait`].
     pub fn waker(&self) -> Waker {
         self.waker.clone()
     }
 
-    /// Takes a descriptor over. Its blocking mode is set as the backend needs it, which is shared with every
-    /// other descriptor of the same open file.
+    /// Takes ownership of a descriptor and sets the blocking mode that the backend needs. The mode also
+    /// applies to every other descriptor of the same open file.
     pub fn register(&mut self, fd: OwnedFd) -> io::Result<Fd> {
-        let nature = Nature::of(&fd)?;
-        match (nature, &self.backend) {
-            (Nature::Disk, _) => {}
-            // Older kernels answer EAGAIN to an accept on a non-blocking listener instead of waiting.
-            (Nature::Socket, Backend::Uring(_)) => set_nonblocking(&fd, false)?,
-            // Without it io_uring would hand the read to a worker thread that blocks in it.
+        let kind = FileKind::of(&fd)?;
+        match (kind, &self.backend) {
+            (FileKind::Disk, _) => {}
+            // Older kernels return `EAGAIN` for an accept on a non-blocking listener instead of waiting.
+            (FileKind::Socket, Backend::Uring(_)) => set_nonblocking(&fd, false)?,
+            // For a blocking descriptor, io_uring would pass the read to a worker thread and block that
+            // thread.
             _ => set_nonblocking(&fd, true)?,
         }
         Ok(self.core.slots.insert(fd))
     }
 
-    /// As [`Reactor::register`], for a file or block device in the pool of this name. Each pool has its own
-    /// queue, limits and threads, so one that is slow or hangs does not delay the others.
+    /// Like [`Reactor::register`], for a file or block device in the named pool. Each pool has its own queue,
+    /// limits and threads, so a pool that is slow or hangs does not delay the others.
     pub fn register_in_pool(&mut self, fd: OwnedFd, pool: &Path) -> io::Result<Fd> {
         let is_hashed = matches!(self.backend, Backend::Uring(_)) && hashed_writes::are_hashed(fd.as_fd())?;
         let fd = self.register(fd)?;
@@ -212,7 +215,7 @@ impl Reactor {
         let pools = self.core.named_pools();
         let mut avoids_workers = false;
         if let Backend::Uring(ring) = &mut self.backend {
-            // A single pool has the kernel's workers to itself.
+            // A single pool does not share the kernel's workers, so the default limit is enough.
             if pools > known.max(1) {
                 ring.allow_workers_for(pools);
             }
@@ -224,48 +227,49 @@ impl Reactor {
         Ok(fd)
     }
 
-    /// The descriptor behind a name, to ask or set what sockets and files have (addresses, buffer sizes).
-    /// Reading from it or changing its blocking mode would disturb the reactor.
+    /// Returns the descriptor behind a handle, to get or set properties such as addresses and buffer sizes.
+    /// The caller must not read from it or change its blocking mode.
     pub fn descriptor(&mut self, fd: Fd) -> Option<BorrowedFd<'_>> {
         self.core.slots.get_mut(fd).and_then(|slot| slot.fd())
     }
 
-    /// Gives a descriptor up. Its name is stale from now on; operations under way on it are cancelled and
-    /// complete (`ECANCELED` unless they were done already), then it is closed. A stale name is ignored.
+    /// Closes a descriptor. The handle becomes stale immediately. Operations in flight are cancelled and
+    /// complete with `ECANCELED`, unless they had already finished. The descriptor is closed after that. A
+    /// stale handle is ignored.
     pub fn close(&mut self, fd: Fd) {
         if !self.core.slots.retire(fd) {
             return;
         }
-        let on_it: Vec<_> = self
+        let pending: Vec<_> = self
             .core
             .ops
             .on_slot(fd.index)
-            // A driver's command names no memory, and may not end before its descriptor is closed.
+            // A driver command references no memory, and may not complete until its descriptor is closed.
             .map(|(id, op)| (id, op.started && !matches!(op.kind, Kind::Driver(_))))
             .collect();
-        for (id, started) in on_it {
-            let under_way = started
+        for (id, started) in pending {
+            let is_running = started
                 && match &mut self.backend {
                     Backend::Uring(ring) => ring.cancel(id),
                     Backend::Epoll(_) => Epoll::is_running(&self.core, id),
                 };
-            if !under_way {
-                self.core.cancelled(id);
+            if !is_running {
+                self.core.complete_cancelled(id);
             }
         }
         if let Backend::Epoll(epoll) = &mut self.backend {
-            epoll.forget(&mut self.core, fd.index);
+            epoll.deregister(&mut self.core, fd.index);
         }
         self.core.slots.release(fd.index);
     }
 
-    /// Waits for one connection on a listening socket. TCP connections get TCP_NODELAY.
+    /// Accepts one connection on a listening socket. TCP connections get `TCP_NODELAY`.
     pub fn accept(&mut self, fd: Fd, token: u64) {
         self.core.admit(fd, token, Kind::Accept);
     }
 
-    /// Connects over TCP, with TCP_NODELAY. The name can be closed to give up; it is usable once the
-    /// completion came, and goes stale if that is an error.
+    /// Connects over TCP, with `TCP_NODELAY`. Closing the returned handle aborts the attempt. The handle is
+    /// usable after a successful completion, and becomes stale after a failed one.
     pub fn connect(&mut self, addr: SocketAddr, token: u64) -> Fd {
         match self.tcp_socket(addr) {
             Ok(fd) => {
@@ -280,8 +284,8 @@ impl Reactor {
                 fd
             }
             Err(error) => {
-                self.core.refuse(token, Kind::PollIn, error);
-                Slots::DEAD
+                self.core.reject(token, Kind::PollIn, error);
+                Slots::INVALID
             }
         }
     }
@@ -301,31 +305,32 @@ impl Reactor {
         Ok(self.core.slots.insert(socket))
     }
 
-    /// Receives into `buf[from..]`, as much as is there but at least one byte; 0 is the end of the stream.
+    /// Receives the available data into `buf[from..]`, waiting for at least one byte. A count of 0 means the
+    /// end of the stream.
     pub fn recv(&mut self, fd: Fd, buf: Buf, from: usize, token: u64) {
         let kind = Kind::Recv { buf, from };
         match &kind {
             Kind::Recv { buf, .. } if from < buf.len() => self.core.admit(fd, token, kind),
-            _ => self.core.refuse(token, kind, invalid()),
+            _ => self.core.reject(token, kind, invalid()),
         }
     }
 
-    /// Sends all pieces in order; completes with their total length when the last byte is in the socket's
-    /// buffer. One send per descriptor at a time: a second one is refused with `EBUSY`.
-    pub fn send(&mut self, fd: Fd, pieces: Vec<Piece>, token: u64) {
-        match Outgoing::new(pieces) {
+    /// Sends all segments in order, and completes with their total length once the last byte is in the socket
+    /// buffer. A descriptor allows one send at a time; a second one is rejected with `EBUSY`.
+    pub fn send(&mut self, fd: Fd, segments: Vec<Segment>, token: u64) {
+        match Outgoing::new(segments) {
             Some(out) if out.left() == 0 => self.core.early(token, Ok(Outcome::Count(0)), None),
             Some(out) => self.core.admit_send(fd, token, out),
-            None => self.core.refuse(token, Kind::PollIn, invalid()),
+            None => self.core.reject(token, Kind::PollIn, invalid()),
         }
     }
 
-    /// An empty vector for a send, recycled from an earlier one.
-    pub fn pieces(&mut self) -> Vec<Piece> {
+    /// Returns an empty segment vector for a send, reused from an earlier send if possible.
+    pub fn segment_vec(&mut self) -> Vec<Segment> {
         self.core.spare.pop().unwrap_or_default()
     }
 
-    /// Reads `len` bytes of a file into the start of `buf`; fewer only at the end of the file.
+    /// Reads `len` bytes of a file into the start of `buf`. The read is short only at the end of the file.
     pub fn read_at(&mut self, fd: Fd, buf: Buf, offset: u64, len: usize, token: u64) {
         let fits = len <= buf.len() && fits_in_file(offset, len);
         let kind = Kind::ReadAt {
@@ -337,11 +342,11 @@ impl Reactor {
         if fits {
             self.core.admit(fd, token, kind);
         } else {
-            self.core.refuse(token, kind, invalid());
+            self.core.reject(token, kind, invalid());
         }
     }
 
-    /// Writes a range of a buffer to a file, all of it.
+    /// Writes the entire `range` of a buffer to a file.
     pub fn write_at(
         &mut self,
         fd: Fd,
@@ -362,11 +367,11 @@ impl Reactor {
         if fits {
             self.core.admit(fd, token, kind);
         } else {
-            self.core.refuse(token, kind, invalid());
+            self.core.reject(token, kind, invalid());
         }
     }
 
-    /// Puts all completed writes of a file on stable storage.
+    /// Flushes all completed writes of a file to stable storage.
     pub fn datasync(&mut self, fd: Fd, token: u64) {
         self.core.admit(fd, token, Kind::Datasync);
     }
@@ -382,45 +387,46 @@ impl Reactor {
         self.core.admit(fd, token, Kind::Discard { offset, len, chunk });
     }
 
-    /// Makes a range of a file read as zeroes and keeps it allocated; the size stays. Completes with
-    /// `EOPNOTSUPP` where the file system cannot (block devices and punching a hole always can).
+    /// Makes a range of a file read as zeroes and keeps it allocated. The size does not change. Completes
+    /// with `EOPNOTSUPP` if the file system does not support this; block devices always do, and
+    /// [`Reactor::punch_hole`] always works.
     pub fn zero_range(&mut self, fd: Fd, offset: u64, len: u64, token: u64) {
         self.core.admit(fd, token, Kind::ZeroRange { offset, len });
     }
 
-    /// One plain read into `buf`, for /dev/fuse, eventfds and pipes; waits until there is something.
+    /// Performs one `read` into `buf`, for /dev/fuse, eventfds and pipes. Waits until data is available.
     pub fn read_stream(&mut self, fd: Fd, buf: Buf, token: u64) {
         self.core.admit(fd, token, Kind::ReadStream { buf });
     }
 
-    /// All pieces in ONE `writev`, as /dev/fuse wants it; refused with `EINVAL` if there are more than
-    /// 64 of them. Completes with what that call returned.
-    pub fn write_stream(&mut self, fd: Fd, pieces: Vec<Piece>, token: u64) {
-        match Outgoing::new(pieces) {
-            Some(out) if (1..=segment::PARTS_AT_ONCE).contains(&out.parts()) => {
+    /// Writes all segments with a single `writev`, as /dev/fuse requires, and completes with the result of
+    /// that call. More than 64 segments are rejected with `EINVAL`.
+    pub fn write_stream(&mut self, fd: Fd, segments: Vec<Segment>, token: u64) {
+        match Outgoing::new(segments) {
+            Some(out) if (1..=segment::MAX_SEGMENTS_PER_CALL).contains(&out.parts()) => {
                 self.core.admit(fd, token, Kind::WriteStream { out });
             }
-            _ => self.core.refuse(token, Kind::PollIn, invalid()),
+            _ => self.core.reject(token, Kind::PollIn, invalid()),
         }
     }
 
-    /// Completes when the descriptor has something to read or was hung up.
+    /// Completes when the descriptor is readable or the peer has hung up.
     pub fn poll_in(&mut self, fd: Fd, token: u64) {
         self.core.admit(fd, token, Kind::PollIn);
     }
 
-    /// Gives a driver a command; completes with what it answers, which may be long after. Refused with
-    /// `EOPNOTSUPP` where the backend is not io_uring.
+    /// Sends a command to a device driver. It completes with the driver's result, possibly much later.
+    /// Rejected with `EOPNOTSUPP` unless the backend is io_uring.
     pub fn driver(&mut self, fd: Fd, command: DriverCommand, token: u64) {
         let kind = Kind::Driver(command);
         match self.backend {
             Backend::Uring(_) => self.core.admit(fd, token, kind),
-            Backend::Epoll(_) => self.core.refuse(token, kind, rustix::io::Errno::OPNOTSUPP.into()),
+            Backend::Epoll(_) => self.core.reject(token, kind, rustix::io::Errno::OPNOTSUPP.into()),
         }
     }
 
-    /// Submits everything queued and waits for at least one completion, a wake-up or the timeout (`None`: as
-    /// long as it takes); adds all completions there are to `out`. May return early with none.
+    /// Submits all queued operations and waits for at least one completion, a wake-up or the timeout (`None`
+    /// waits indefinitely). Appends all available completions to `out`. May return early without any.
     pub fn wait(&mut self, timeout: Option<Duration>, out: &mut Vec<Completion>) -> io::Result<()> {
         let before = out.len();
         out.append(&mut self.core.early);

@@ -1,4 +1,4 @@
-//! Operations in progress: what each one needs, and what a result of the kernel means for it.
+//! Operations in flight: their parameters and memory, and how each kernel result advances them.
 
 use std::io;
 use std::ops::Range;
@@ -7,20 +7,20 @@ use std::os::fd::OwnedFd;
 use rustix::io::Errno;
 use socket2::SockAddr;
 
-use super::segment::{Outgoing, Piece};
+use super::segment::{Outgoing, Segment};
 use crate::buffer::{Buf, Shared};
 
 /// Whether a write is on stable storage when it completes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sync {
-    /// It may sit in a volatile cache.
+    /// The data may still be in a volatile cache.
     No,
-    /// Data, and what is needed to find it, is on stable storage (`RWF_DSYNC`).
+    /// The data, and the metadata needed to read it, is on stable storage (`RWF_DSYNC`).
     Dsync,
 }
 
-/// A command of a device's driver (`IORING_OP_URING_CMD`) that names no memory: made only by this crate's modules
-/// that know the driver.
+/// A device driver command (`IORING_OP_URING_CMD`) that references no memory. Only the driver modules of this
+/// crate can create one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DriverCommand {
     pub(super) code: u32,
@@ -33,11 +33,12 @@ impl DriverCommand {
     }
 }
 
-/// What is to be done. Owns all memory the kernel is given, so that nothing can free it under way.
+/// The type and parameters of an operation. It owns all memory passed to the kernel, so that the memory
+/// cannot be freed while the operation is in flight.
 #[derive(Debug)]
 pub(super) enum Kind {
     Accept,
-    /// `started` is for epoll: the socket is connecting already.
+    /// Only the epoll backend uses `started`, which records that `connect` has already been called.
     Connect {
         addr: Box<SockAddr>,
         started: bool,
@@ -71,7 +72,7 @@ pub(super) enum Kind {
         offset: u64,
         len: u64,
     },
-    /// Of a block device that has no holes to punch: see [`crate::blockdev`].
+    /// A discard on a block device, which does not support hole punching; see [`crate::blockdev`].
     Discard {
         offset: u64,
         len: u64,
@@ -87,8 +88,8 @@ pub(super) enum Kind {
     Driver(DriverCommand),
 }
 
-/// Disk operations that queue together. Zeroing is apart because one request may take as long as thousands
-/// of writes.
+/// The queueing class of a disk operation. Zeroing has its own class because one request may take as long as
+/// thousands of writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DiskClass {
     /// Reads, writes and flushes.
@@ -116,8 +117,8 @@ impl Kind {
         }
     }
 
-    /// What the caller gets back: its buffer, or an emptied vector of pieces for the reactor to reuse.
-    pub(super) fn into_parts(self) -> (Option<Buf>, Option<Vec<Piece>>) {
+    /// Extracts the reusable memory: the caller's buffer, or an emptied segment vector for the reactor.
+    pub(super) fn into_parts(self) -> (Option<Buf>, Option<Vec<Segment>>) {
         match self {
             Self::Recv { buf, .. } | Self::ReadAt { buf, .. } | Self::ReadStream { buf } => (Some(buf), None),
             Self::Send { out } | Self::WriteStream { out } => (None, Some(out.recycle())),
@@ -126,7 +127,8 @@ impl Kind {
     }
 }
 
-/// Names an operation for as long as it lives; a later one in the same place has another `seq`.
+/// Identifies an operation during its lifetime. A later operation with the same `index` has a different
+/// `seq`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OpId {
     pub(super) index: u32,
@@ -138,7 +140,10 @@ impl OpId {
         u64::from(self.seq) << 32 | u64::from(self.index)
     }
 
-    #[expect(clippy::cast_possible_truncation, reason = "takes the two halves apart")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "splits the value into its two 32-bit halves"
+    )]
     pub(super) fn from_bits(bits: u64) -> Self {
         Self {
             index: bits as u32,
@@ -147,36 +152,36 @@ impl OpId {
     }
 }
 
-/// An operation and where it stands.
+/// An operation and its progress.
 #[derive(Debug)]
 pub(super) struct Op {
     pub(super) token: u64,
-    /// The slot of the descriptor it works on.
+    /// The slot index of the operation's descriptor.
     pub(super) slot: u32,
-    /// Handed to the backend; otherwise it still waits in the reactor's queue.
+    /// The operation was passed to the backend. Otherwise it is still in the reactor's queue.
     pub(super) started: bool,
-    /// It runs on a thread, also with io_uring.
+    /// The operation runs on a worker thread, even with io_uring.
     pub(super) needs_thread: bool,
     pub(super) kind: Kind,
 }
 
-/// What a system call returned.
+/// The return value of a successful system call.
 #[derive(Debug)]
 pub(super) enum Return {
     Count(usize),
     Socket(OwnedFd),
 }
 
-/// What follows from it.
+/// The next step for an operation after a system call has returned.
 #[derive(Debug)]
 pub(super) enum Next {
-    /// The same operation goes on with the rest.
+    /// Resubmit the operation for the remaining data.
     Again,
     Finished(io::Result<Return>),
 }
 
 impl Op {
-    /// Takes the kernel's answer in.
+    /// Applies the kernel's result to the operation and returns the next step.
     pub(super) fn advance(&mut self, result: io::Result<Return>) -> Next {
         let count = match result {
             Ok(Return::Count(count)) => count,
@@ -217,7 +222,8 @@ impl Op {
         match (&self.kind, errno) {
             (Kind::Connect { .. }, _) => Next::Finished(Err(error)),
             (_, Some(Errno::INTR)) => Next::Again,
-            // The end of a file that is no multiple of the sector: direct I/O cannot go on from there.
+            // The file's size is not a multiple of the sector size. Direct I/O cannot continue from that
+            // offset, so this is the end of the file.
             (Kind::ReadAt { done, .. }, Some(Errno::INVAL)) if *done % 512 != 0 => finished(*done),
             _ => Next::Finished(Err(error)),
         }
@@ -228,80 +234,82 @@ fn finished(count: usize) -> Next {
     Next::Finished(Ok(Return::Count(count)))
 }
 
-/// All operations, in places that are used again.
+/// A slab of all operations. Its entries are reused.
 #[derive(Debug, Default)]
 pub(super) struct Ops {
-    places: Vec<Place>,
+    entries: Vec<SlabEntry>,
     free: Vec<u32>,
 }
 
 #[derive(Debug)]
-struct Place {
+struct SlabEntry {
     seq: u32,
     op: Option<Op>,
 }
 
 impl Ops {
     pub(super) fn len(&self) -> usize {
-        self.places.len() - self.free.len()
+        self.entries.len() - self.free.len()
     }
 
     pub(super) fn insert(&mut self, op: Op) -> OpId {
         if let Some(index) = self.free.pop()
-            && let Some(place) = usize::try_from(index).ok().and_then(|at| self.places.get_mut(at))
+            && let Some(entry) = usize::try_from(index)
+                .ok()
+                .and_then(|at| self.entries.get_mut(at))
         {
-            place.seq = place.seq.wrapping_add(1) & SEQ_MASK;
-            place.op = Some(op);
+            entry.seq = entry.seq.wrapping_add(1) & SEQ_MASK;
+            entry.op = Some(op);
             return OpId {
                 index,
-                seq: place.seq,
+                seq: entry.seq,
             };
         }
-        let index = u32::try_from(self.places.len()).unwrap_or(u32::MAX);
-        self.places.push(Place { seq: 0, op: Some(op) });
+        let index = u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
+        self.entries.push(SlabEntry { seq: 0, op: Some(op) });
         OpId { index, seq: 0 }
     }
 
     pub(super) fn get(&self, id: OpId) -> Option<&Op> {
-        let place = self.places.get(id.index as usize)?;
-        if place.seq == id.seq {
-            place.op.as_ref()
+        let entry = self.entries.get(id.index as usize)?;
+        if entry.seq == id.seq {
+            entry.op.as_ref()
         } else {
             None
         }
     }
 
     pub(super) fn get_mut(&mut self, id: OpId) -> Option<&mut Op> {
-        let place = self.places.get_mut(id.index as usize)?;
-        if place.seq == id.seq {
-            place.op.as_mut()
+        let entry = self.entries.get_mut(id.index as usize)?;
+        if entry.seq == id.seq {
+            entry.op.as_mut()
         } else {
             None
         }
     }
 
     pub(super) fn remove(&mut self, id: OpId) -> Option<Op> {
-        let place = self
-            .places
+        let entry = self
+            .entries
             .get_mut(id.index as usize)
-            .filter(|place| place.seq == id.seq)?;
-        let op = place.op.take()?;
+            .filter(|entry| entry.seq == id.seq)?;
+        let op = entry.op.take()?;
         self.free.push(id.index);
         Some(op)
     }
 
-    /// The operations on one descriptor.
+    /// Iterates over the operations on one descriptor.
     pub(super) fn on_slot(&self, slot: u32) -> impl Iterator<Item = (OpId, &Op)> {
         self.iter().filter(move |(_, op)| op.slot == slot)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (OpId, &Op)> {
-        self.places.iter().zip(0_u32..).filter_map(|(place, index)| {
-            place.op.as_ref().map(|op| {
+        self.entries.iter().zip(0_u32..).filter_map(|(entry, index)| {
+            entry.op.as_ref().map(|op| {
                 (
                     OpId {
                         index,
-                        seq: place.seq,
+                        seq: entry.seq,
                     },
                     op,
                 )
@@ -310,5 +318,5 @@ impl Ops {
     }
 }
 
-/// Keeps the topmost bit of a packed id free for the backends' own markers.
+/// Keeps the top bit of a packed ID free for the backends' own markers.
 const SEQ_MASK: u32 = 0x7fff_ffff;

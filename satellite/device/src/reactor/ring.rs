@@ -1,4 +1,5 @@
-//! Setting a ring up: with as much as the kernel has, and not without what we rely on.
+//! Setup of an io_uring: uses the newest flags that the kernel supports, and checks for the required
+//! features.
 
 use std::io;
 
@@ -6,17 +7,17 @@ use io_uring::{IoUring, Probe, opcode};
 
 use super::ReactorError;
 
-/// Entries that fit in one submission; a longer queue takes several.
-const SUBMISSIONS: u32 = 256;
-/// Completions that fit before the kernel has to put some aside.
-const COMPLETIONS: u32 = 4096;
+/// Size of the submission queue. More operations than this take several submissions.
+const SUBMISSION_QUEUE_SIZE: u32 = 256;
+/// Size of the completion queue. The kernel keeps further completions in an overflow list.
+const COMPLETION_QUEUE_SIZE: u32 = 4096;
 
-/// What a kernel's ring can be asked for; newest first.
+/// The sets of ring setup flags that different kernel versions support, newest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Generation {
-    /// From 6.1: completions are worked out in our own call, when we wait.
+    /// Linux 6.1 and later: completion work is deferred until the reactor waits.
     Deferring,
-    /// From 5.19: no interrupt to our thread for each of them.
+    /// Linux 5.19 and later: completions do not interrupt the reactor's thread.
     Cooperative,
     Plain,
 }
@@ -27,8 +28,9 @@ pub(super) const GENERATIONS: [Generation; 3] =
 impl Generation {
     pub(super) fn set_up(self) -> io::Result<IoUring> {
         let mut builder = IoUring::builder();
-        // Not for programs that are started: Linux 6.12 in user mode loses count of the pages they share with us.
-        builder.setup_cqsize(COMPLETIONS).dontfork();
+        // Keep the ring's mappings out of child processes, because User-mode Linux 6.12 miscounts pages
+        // shared with a child.
+        builder.setup_cqsize(COMPLETION_QUEUE_SIZE).dontfork();
         if self != Self::Plain {
             builder
                 .setup_submit_all()
@@ -38,28 +40,28 @@ impl Generation {
         if self == Self::Deferring {
             builder.setup_single_issuer().setup_defer_taskrun();
         }
-        builder.build(SUBMISSIONS)
+        builder.build(SUBMISSION_QUEUE_SIZE)
     }
 }
 
-/// Refuses a ring that lacks something we rely on.
+/// Fails if the ring lacks a required feature or operation.
 pub(super) fn check(ring: &IoUring) -> Result<(), ReactorError> {
     let features = ring.params();
-    for (there, what) in [
+    for (supported, feature) in [
         (features.is_feature_nodrop(), "IORING_FEAT_NODROP"),
         (features.is_feature_submit_stable(), "IORING_FEAT_SUBMIT_STABLE"),
         (features.is_feature_fast_poll(), "IORING_FEAT_FAST_POLL"),
         (features.is_feature_ext_arg(), "IORING_FEAT_EXT_ARG"),
     ] {
-        if !there {
-            return Err(ReactorError::RingLacks(what));
+        if !supported {
+            return Err(ReactorError::MissingRingFeature(feature));
         }
     }
     let mut probe = Probe::new();
     ring.submitter()
         .register_probe(&mut probe)
         .map_err(ReactorError::SetUpRing)?;
-    for (code, what) in [
+    for (code, feature) in [
         (opcode::Accept::CODE, "accept"),
         (opcode::Connect::CODE, "connect"),
         (opcode::Recv::CODE, "recv"),
@@ -73,7 +75,7 @@ pub(super) fn check(ring: &IoUring) -> Result<(), ReactorError> {
         (opcode::AsyncCancel::CODE, "cancel"),
     ] {
         if !probe.is_supported(code) {
-            return Err(ReactorError::RingLacks(what));
+            return Err(ReactorError::MissingRingFeature(feature));
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What a send is made of: parts that lie in different places and leave in one message.
+//! Scatter-gather segments: separate pieces of memory that are sent as one message.
 
 use std::fmt;
 use std::io::IoSlice;
@@ -6,43 +6,45 @@ use std::ops::Range;
 
 use crate::buffer::Shared;
 
-/// Longest part kept inside a [`Piece`] itself: a frame header fits, and a piece stays at two cache lines.
+/// Maximum length of the data stored inline in a [`Segment`]. A frame header fits, and a segment occupies at
+/// most two cache lines.
 pub const INLINE_MAX: usize = 119;
 
-/// Parts handed to the kernel in one go; more follow when these have left.
-pub(super) const PARTS_AT_ONCE: usize = 64;
+/// Maximum number of segments passed to the kernel in one call. The rest follow after these have been sent.
+pub(super) const MAX_SEGMENTS_PER_CALL: usize = 64;
 
-/// One part of a message.
+/// One segment of a message.
 #[derive(Clone)]
-pub enum Piece {
-    /// A few bytes kept in the piece; made by [`Piece::copy`].
+pub enum Segment {
+    /// A few bytes stored inline. Created by [`Segment::copy`].
     Inline(Inline),
-    /// Bytes of its own.
+    /// Bytes owned by the segment.
     Bytes(Box<[u8]>),
-    /// A range of a buffer that others may be sending as well.
+    /// A range of a shared buffer, which other operations may be sending at the same time.
     Shared(Shared, Range<usize>),
 }
 
-impl Piece {
-    /// A piece that holds a copy of these bytes, without an allocation up to [`INLINE_MAX`] of them.
+impl Segment {
+    /// Creates a segment with a copy of `bytes`. Up to [`INLINE_MAX`] bytes need no allocation.
     pub fn copy(bytes: &[u8]) -> Self {
         let mut data = [0; INLINE_MAX];
         match (data.get_mut(..bytes.len()), u8::try_from(bytes.len())) {
-            (Some(place), Ok(len)) => {
-                place.copy_from_slice(bytes);
+            (Some(target), Ok(len)) => {
+                target.copy_from_slice(bytes);
                 Self::Inline(Inline { len, data })
             }
             _ => Self::Bytes(bytes.into()),
         }
     }
 
-    /// The whole of a shared buffer.
+    /// Creates a segment that covers an entire shared buffer.
     pub fn whole(shared: Shared) -> Self {
         let end = shared.len();
         Self::Shared(shared, 0..end)
     }
 
-    /// The bytes of this piece; nothing if its range lies outside its buffer (refused before a send).
+    /// Returns the segment's bytes, or an empty slice if its range is outside its buffer. A send rejects such
+    /// a segment.
     pub fn as_slice(&self) -> &[u8] {
         match self {
             Self::Inline(inline) => inline.data.get(..usize::from(inline.len)).unwrap_or_default(),
@@ -59,7 +61,7 @@ impl Piece {
     }
 }
 
-impl fmt::Debug for Piece {
+impl fmt::Debug for Segment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Inline(inline) => write!(f, "Inline({} bytes)", inline.len),
@@ -69,7 +71,7 @@ impl fmt::Debug for Piece {
     }
 }
 
-/// Bytes stored in the piece itself.
+/// Bytes stored inline in a [`Segment`].
 #[derive(Clone, Copy)]
 pub struct Inline {
     len: u8,
@@ -82,25 +84,26 @@ impl fmt::Debug for Inline {
     }
 }
 
-/// Pieces on their way, and how far they have got.
+/// The segments of a send, and its progress.
 #[derive(Debug)]
 pub(super) struct Outgoing {
-    pieces: Vec<Piece>,
-    /// First piece with bytes left, and how many of its bytes have gone.
-    piece: usize,
-    within: usize,
+    segments: Vec<Segment>,
+    /// The index of the first segment with unsent bytes. The next field counts the bytes already sent from
+    /// it.
+    current: usize,
+    offset: usize,
     left: usize,
     total: usize,
 }
 
 impl Outgoing {
-    /// `None` if a piece lies outside its buffer.
-    pub(super) fn new(pieces: Vec<Piece>) -> Option<Self> {
-        let total = pieces.iter().map(|piece| piece.as_slice().len()).sum();
-        pieces.iter().all(Piece::is_valid).then_some(Self {
-            pieces,
-            piece: 0,
-            within: 0,
+    /// Returns `None` if a segment's range is outside its buffer.
+    pub(super) fn new(segments: Vec<Segment>) -> Option<Self> {
+        let total = segments.iter().map(|segment| segment.as_slice().len()).sum();
+        segments.iter().all(Segment::is_valid).then_some(Self {
+            segments,
+            current: 0,
+            offset: 0,
             left: total,
             total,
         })
@@ -114,53 +117,53 @@ impl Outgoing {
         self.left
     }
 
-    /// Number of pieces not yet gone.
+    /// Returns the number of segments that have not been sent completely.
     pub(super) fn parts(&self) -> usize {
-        self.pieces.len() - self.piece
+        self.segments.len() - self.current
     }
 
     pub(super) fn advance(&mut self, mut sent: usize) {
         self.left = self.left.saturating_sub(sent);
-        while let Some(piece) = self.pieces.get(self.piece) {
-            let rest = piece.as_slice().len() - self.within;
+        while let Some(segment) = self.segments.get(self.current) {
+            let rest = segment.as_slice().len() - self.offset;
             if sent < rest {
-                self.within += sent;
+                self.offset += sent;
                 return;
             }
             sent -= rest;
-            self.piece += 1;
-            self.within = 0;
+            self.current += 1;
+            self.offset = 0;
         }
     }
 
-    /// The next bytes to go, part by part.
+    /// Iterates over the unsent bytes, one slice per segment.
     pub(super) fn remaining(&self) -> impl Iterator<Item = &[u8]> {
-        let first = self.within;
-        self.pieces
+        let first = self.offset;
+        self.segments
             .iter()
-            .skip(self.piece)
+            .skip(self.current)
             .enumerate()
-            .map(move |(nth, piece)| {
+            .map(move |(nth, segment)| {
                 let skip = if nth == 0 { first } else { 0 };
-                piece.as_slice().get(skip..).unwrap_or_default()
+                segment.as_slice().get(skip..).unwrap_or_default()
             })
     }
 
-    /// Fills in the next parts and answers how many.
-    pub(super) fn slices<'a>(&'a self, into: &mut [IoSlice<'a>; PARTS_AT_ONCE]) -> usize {
+    /// Fills `into` with the next unsent slices and returns their number.
+    pub(super) fn slices<'a>(&'a self, into: &mut [IoSlice<'a>; MAX_SEGMENTS_PER_CALL]) -> usize {
         let mut count = 0;
-        for (place, part) in into.iter_mut().zip(self.remaining()) {
-            *place = IoSlice::new(part);
+        for (slice, part) in into.iter_mut().zip(self.remaining()) {
+            *slice = IoSlice::new(part);
             count += 1;
         }
         count
     }
 
-    /// The emptied vector, for another send.
-    pub(super) fn recycle(self) -> Vec<Piece> {
-        let mut pieces = self.pieces;
-        pieces.clear();
-        pieces
+    /// Returns the emptied vector for reuse by another send.
+    pub(super) fn recycle(self) -> Vec<Segment> {
+        let mut segments = self.segments;
+        segments.clear();
+        segments
     }
 }
 
@@ -169,34 +172,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_crosses_pieces() {
-        let pieces = vec![
-            Piece::copy(b"abc"),
-            Piece::copy(b""),
-            Piece::Bytes((*b"defg").into()),
-            Piece::copy(b"h"),
+    fn progress_is_tracked_across_segments() {
+        let segments = vec![
+            Segment::copy(b"abc"),
+            Segment::copy(b""),
+            Segment::Bytes((*b"defg").into()),
+            Segment::copy(b"h"),
         ];
-        let mut out = Outgoing::new(pieces).unwrap();
+        let mut out = Outgoing::new(segments).unwrap();
         for sent in [1, 3, 0, 2, 2] {
             out.advance(sent);
         }
         assert_eq!((out.left(), out.parts(), out.total()), (0, 0, 8));
-        let mut out = Outgoing::new(vec![Piece::copy(b"abc"), Piece::copy(b"defg")]).unwrap();
+        let mut out = Outgoing::new(vec![Segment::copy(b"abc"), Segment::copy(b"defg")]).unwrap();
         out.advance(4);
         assert_eq!(out.remaining().collect::<Vec<_>>(), [b"efg"]);
     }
 
     #[test]
-    fn a_range_outside_the_buffer_is_refused() {
+    fn range_outside_the_buffer_is_rejected() {
         let shared = Shared::from(crate::Buf::new(10));
-        assert!(Outgoing::new(vec![Piece::Shared(shared.clone(), 5..11)]).is_none());
-        assert!(Outgoing::new(vec![Piece::whole(shared)]).is_some());
+        assert!(Outgoing::new(vec![Segment::Shared(shared.clone(), 5..11)]).is_none());
+        assert!(Outgoing::new(vec![Segment::whole(shared)]).is_some());
     }
 
     #[test]
     fn short_copies_stay_inline() {
-        assert!(matches!(Piece::copy(&[1; INLINE_MAX]), Piece::Inline(_)));
-        assert!(matches!(Piece::copy(&[1; INLINE_MAX + 1]), Piece::Bytes(_)));
-        assert!(size_of::<Piece>() <= 128);
+        assert!(matches!(Segment::copy(&[1; INLINE_MAX]), Segment::Inline(_)));
+        assert!(matches!(Segment::copy(&[1; INLINE_MAX + 1]), Segment::Bytes(_)));
+        assert!(size_of::<Segment>() <= 128);
     }
 }

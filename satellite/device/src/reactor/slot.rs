@@ -1,4 +1,5 @@
-//! The descriptors a reactor owns, under names that go stale when a descriptor is closed.
+//! The table of descriptors that a reactor owns. Handles have a generation, so they become stale when the
+//! descriptor is closed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,24 +9,25 @@ use rustix::fs::{FileType, OFlags, fcntl_getfl, fcntl_setfl, fstat};
 
 use super::op::OpId;
 
-/// A descriptor registered with a reactor. Using one that was closed is an error, never another file.
+/// A handle to a descriptor registered with a reactor. Using it after a close is an error; it never refers to
+/// another file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Fd {
     pub(super) index: u32,
     generation: u32,
 }
 
-/// What kind of file it is, as far as the backends treat them differently.
+/// The file types that the backends treat differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Nature {
+pub(super) enum FileKind {
     Socket,
-    /// Regular file or block device: always ready, blocks for as long as the disk takes.
+    /// A regular file or block device. It always polls as ready, but I/O blocks until the disk completes it.
     Disk,
-    /// Everything else that can be polled: /dev/fuse, eventfds, pipes.
+    /// Any other pollable file: /dev/fuse, eventfds, pipes.
     Stream,
 }
 
-impl Nature {
+impl FileKind {
     pub(super) fn of(fd: impl AsFd) -> io::Result<Self> {
         Ok(match FileType::from_raw_mode(fstat(fd)?.st_mode) {
             FileType::Socket => Self::Socket,
@@ -35,10 +37,10 @@ impl Nature {
     }
 }
 
-/// Sets or clears O_NONBLOCK, if it is not as wanted.
-pub(super) fn set_nonblocking(fd: impl AsFd, wanted: bool) -> io::Result<()> {
+/// Sets or clears `O_NONBLOCK`, unless it already has the requested value.
+pub(super) fn set_nonblocking(fd: impl AsFd, enabled: bool) -> io::Result<()> {
     let flags = fcntl_getfl(fd.as_fd())?;
-    if flags.contains(OFlags::NONBLOCK) != wanted {
+    if flags.contains(OFlags::NONBLOCK) != enabled {
         fcntl_setfl(fd, flags ^ OFlags::NONBLOCK)?;
     }
     Ok(())
@@ -48,16 +50,16 @@ pub(super) fn set_nonblocking(fd: impl AsFd, wanted: bool) -> io::Result<()> {
 pub(super) struct Slot {
     generation: u32,
     fd: Option<OwnedFd>,
-    /// Operations that need the descriptor to stay open.
+    /// The number of operations that need the descriptor to stay open.
     pub(super) ops: u32,
     pub(super) closing: bool,
-    /// The index of the pool in which its disk operations queue.
+    /// The index of the pool that queues this descriptor's disk operations.
     pub(super) pool: usize,
-    /// Its writes must not go to io_uring's workers: see [`super::hashed_writes`].
+    /// Writes to this descriptor must not go to io_uring's workers; see [`super::hashed_writes`].
     pub(super) avoids_workers: bool,
-    /// A send is in flight: a second one would mix its bytes into the first.
+    /// A send is in flight. A second send would interleave its bytes with the first.
     pub(super) sending: bool,
-    /// The last receive left bytes behind, so the next one will find some at once (io_uring).
+    /// The last receive left data in the socket, so the next one need not poll first (io_uring only).
     pub(super) more_to_read: bool,
     pub(super) readiness: Readiness,
 }
@@ -72,13 +74,14 @@ impl Slot {
     }
 }
 
-/// What the epoll backend knows of a descriptor.
+/// The epoll backend's readiness state for one descriptor.
 #[derive(Debug)]
 pub(super) struct Readiness {
     pub(super) watched: bool,
     pub(super) readable: bool,
     pub(super) writable: bool,
-    /// The peer closed its side: there will be no further edge, reads must go on until they say so.
+    /// The peer closed its side. No further edge will arrive, so reads must continue until they report the
+    /// end of the stream.
     pub(super) hung_up: bool,
     pub(super) readers: VecDeque<OpId>,
     pub(super) writers: VecDeque<OpId>,
@@ -122,7 +125,7 @@ impl Readiness {
         }
     }
 
-    /// Nothing more goes in this direction before the next edge.
+    /// Records that I/O in this direction would block until the next edge.
     pub(super) fn exhausted(&mut self, reading: bool) {
         if reading {
             self.readable = false;
@@ -157,13 +160,13 @@ impl Slots {
         Fd { index, generation }
     }
 
-    /// A name that no descriptor has.
-    pub(super) const DEAD: Fd = Fd {
+    /// A handle that is never valid.
+    pub(super) const INVALID: Fd = Fd {
         index: u32::MAX,
         generation: u32::MAX,
     };
 
-    /// The slot, if the name is still good.
+    /// Returns the slot if the handle is still valid.
     pub(super) fn get_mut(&mut self, fd: Fd) -> Option<&mut Slot> {
         self.slots
             .get_mut(fd.index as usize)
@@ -174,8 +177,8 @@ impl Slots {
         self.slots.get_mut(index as usize)
     }
 
-    /// The current name of a slot.
-    pub(super) fn name(&self, index: u32) -> Fd {
+    /// Returns the current handle of a slot.
+    pub(super) fn handle(&self, index: u32) -> Fd {
         Fd {
             index,
             generation: self
@@ -185,7 +188,7 @@ impl Slots {
         }
     }
 
-    /// Makes the name stale. The descriptor stays open until [`Slots::release`].
+    /// Makes the handle stale. The descriptor stays open until [`Slots::release`].
     pub(super) fn retire(&mut self, fd: Fd) -> bool {
         match self.get_mut(fd) {
             Some(slot) => {
@@ -197,7 +200,7 @@ impl Slots {
         }
     }
 
-    /// Closes the descriptor of a retired slot when nothing uses it any more.
+    /// Closes the descriptor of a retired slot if no operation uses it.
     pub(super) fn release(&mut self, index: u32) {
         if let Some(slot) = self.slots.get_mut(index as usize)
             && slot.closing

@@ -1,9 +1,10 @@
-//! The io_uring backend: one ring, one system call per wait.
+//! The io_uring backend: one ring, and one system call per wait.
 //!
-//! Memory safety rests on two rules: an entry points only into memory owned by its [`Op`](super::op::Op) or by
-//! this struct, and an operation leaves [`Core`] only after its completion was reaped (or, when a ring cannot be drained
-//! at the end, is leaked). The kernel reads message headers and addresses while it submits
-//! (IORING_FEAT_SUBMIT_STABLE), but gathers live as long as their operation all the same.
+//! Memory safety depends on two rules. First, an entry points only into memory owned by its
+//! [`Op`](super::op::Op) or by this struct. Second, an operation leaves [`Core`] only after its completion
+//! was reaped; if the ring cannot be drained at shutdown, the operation is leaked. The kernel reads message
+//! headers and addresses during submission (`IORING_FEAT_SUBMIT_STABLE`), but gathers still live as long as
+//! their operation.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,50 +21,51 @@ use super::disk::DiskThreads;
 use super::gather::Gathers;
 use super::op::{Kind, OpId, Return, Sync};
 use super::ring::{GENERATIONS, Generation, check};
-use super::segment::{Outgoing, PARTS_AT_ONCE};
+use super::segment::{MAX_SEGMENTS_PER_CALL, Outgoing};
 use super::waker::Waker;
 use super::{Completion, ReactorError};
 
-/// How long dropping waits for the kernel to let go of memory. Longer than any disk's own timeout.
-const DRAIN_LIMIT: Duration = Duration::from_mins(1);
+/// How long dropping the reactor waits for the kernel to release its buffers. It is longer than any disk's
+/// own timeout.
+const DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Marks of entries that are no operation; operations' ids keep the topmost bit free.
+/// `user_data` values of entries that are not operations. Operation IDs never have the top bit set.
 const WAKE: u64 = 1 << 63;
 const CANCEL: u64 = WAKE | 1;
 
-/// "Wait for readiness first": IORING_RECVSEND_POLL_FIRST.
+/// `IORING_RECVSEND_POLL_FIRST`: wait for readiness before attempting the receive.
 const POLL_FIRST: u16 = 1;
 
 pub(super) struct Uring {
     ring: IoUring,
     waker: Waker,
-    /// Where the armed read puts the eventfd's counter. Nobody reads it.
+    /// The target buffer of the eventfd read. Its value is never used.
     wake_count: Box<u64>,
     wake_armed: bool,
     cancels: VecDeque<OpId>,
-    /// Entries in the kernel whose completion was not reaped yet.
+    /// The number of submitted entries whose completion has not been reaped.
     in_kernel: usize,
     poll_first: bool,
     reaped: Vec<(u64, i32, u32)>,
     gathers: Gathers,
     /// The pool whose [hashed writes](super::hashed_writes) go to the kernel's workers.
     hashing_pool: Option<usize>,
-    /// For zeroing, and for writes that must not go to the kernel's workers.
+    /// Worker threads for zeroing, and for writes that must not go to the kernel's workers.
     disk: DiskThreads,
     disk_done: Vec<(OpId, io::Result<usize>)>,
 }
 
 impl Uring {
     pub(super) fn new(waker: Waker) -> Result<Self, ReactorError> {
-        let mut refusal = None;
+        let mut first_error = None;
         for generation in GENERATIONS {
             match generation.set_up() {
                 Ok(ring) => return Self::with_ring(ring, generation == Generation::Deferring, waker),
-                Err(error) => refusal = refusal.or(Some(error)),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        let refusal = refusal.unwrap_or_else(|| io::ErrorKind::Unsupported.into());
-        Err(ReactorError::SetUpRing(refusal))
+        let first_error = first_error.unwrap_or_else(|| io::ErrorKind::Unsupported.into());
+        Err(ReactorError::SetUpRing(first_error))
     }
 
     fn with_ring(ring: IoUring, modern: bool, waker: Waker) -> Result<Self, ReactorError> {
@@ -84,10 +86,11 @@ impl Uring {
         })
     }
 
-    /// Allows the kernel a worker for every transfer that this many pools can have in the ring.
+    /// Raises the kernel's worker limit to one worker for every transfer that this many pools can have in the
+    /// ring.
     ///
-    /// The kernel runs operations that would block, such as flushes, on workers that all files share. With its
-    /// default limit of four for each processor, a pool that hangs would occupy them all.
+    /// The kernel runs operations that would block, such as flushes, on workers that all files share. With
+    /// the default limit of four per CPU, a pool that hangs would occupy them all.
     pub(super) fn allow_workers_for(&self, pools: usize) {
         let workers = length(pools.saturating_mul(TRANSFER_LIMITS.total));
         // The second limit is for sockets; 0 leaves it unchanged.
@@ -96,12 +99,13 @@ impl Uring {
         }
     }
 
-    /// Whether the hashed writes of this pool may go to the kernel's workers. The first pool that asks gets them.
+    /// Returns whether the hashed writes of this pool may go to the kernel's workers. Only the first pool to
+    /// call this is allowed.
     pub(super) fn claim_hashed_writes(&mut self, pool: usize) -> bool {
         *self.hashing_pool.get_or_insert(pool) == pool
     }
 
-    /// Asks for an operation to end early. Its completion comes in any case.
+    /// Requests the cancellation of an operation. The operation still produces a completion.
     pub(super) fn cancel(&mut self, id: OpId) -> bool {
         self.cancels.push_back(id);
         true
@@ -115,72 +119,74 @@ impl Uring {
         out: &mut Vec<Completion>,
     ) -> io::Result<()> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let mut left = timeout;
+        let mut remaining = timeout;
         loop {
             self.queue(core, out)?;
             let block = out.len() == before;
-            self.enter(block, left)?;
+            self.enter(block, remaining)?;
             let woken = self.reap(core, out);
             if woken || out.len() > before {
                 return Ok(());
             }
-            left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            if left == Some(Duration::ZERO) {
+            remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            if remaining == Some(Duration::ZERO) {
                 return Ok(());
             }
         }
     }
 
-    /// Fills the submission queue, submitting when it runs full.
+    /// Fills the submission queue, and submits it whenever it is full.
     fn queue(&mut self, core: &mut Core, out: &mut Vec<Completion>) -> io::Result<()> {
-        if !self.wake_armed && self.room()? {
+        if !self.wake_armed && self.ensure_space()? {
             let fd = types::Fd(self.waker.event().as_raw_fd());
             let entry = opcode::Read::new(fd, std::ptr::from_mut(&mut *self.wake_count).cast(), 8);
             self.push(&entry.build().user_data(WAKE));
             self.wake_armed = true;
         }
-        while !self.cancels.is_empty() && self.room()? {
+        while !self.cancels.is_empty() && self.ensure_space()? {
             if let Some(id) = self.cancels.pop_front() {
                 self.push(&opcode::AsyncCancel::new(id.to_bits()).build().user_data(CANCEL));
             }
         }
-        while core.has_ready() && self.room()? {
+        while core.has_ready() && self.ensure_space()? {
             let Some(id) = core.next() else { break };
             if let Some(op) = core.ops.get_mut(id)
                 && op.needs_thread
                 && let Some(slot) = core.slots.at(op.slot)
             {
                 if let Err(error) = self.disk.submit(id, op, slot) {
-                    core.settle(id, Err(error), out);
+                    core.handle_result(id, Err(error), out);
                 }
                 continue;
             }
             match self.entry(core, id) {
                 Some(entry) => self.push(&entry.user_data(id.to_bits())),
-                None => core.settle(id, Err(io::ErrorKind::InvalidInput.into()), out),
+                None => core.handle_result(id, Err(io::ErrorKind::InvalidInput.into()), out),
             }
         }
         Ok(())
     }
 
-    /// Whether one more entry fits, after submitting if need be.
-    fn room(&mut self) -> io::Result<bool> {
+    /// Returns whether the submission queue has space for one more entry. Submits the queue first if it is
+    /// full.
+    fn ensure_space(&mut self) -> io::Result<bool> {
         if !self.ring.submission().is_full() {
             return Ok(true);
         }
-        tolerate(self.ring.submit())?;
+        ignore_transient(self.ring.submit())?;
         Ok(!self.ring.submission().is_full())
     }
 
     fn push(&mut self, entry: &Entry) {
-        // SAFETY: all pointers in the entry lead into the operation's own memory, into its gather or into
-        // `wake_count`; all of these live until the completion is reaped (see the module's description).
+        // SAFETY: all pointers in the entry point into the operation's own memory, its gather or
+        // `wake_count`. All of these live until the completion is reaped (see the rules in the module
+        // documentation).
         let pushed = unsafe { self.ring.submission().push(entry) };
-        debug_assert!(pushed.is_ok(), "room() was asked before");
+        debug_assert!(pushed.is_ok(), "ensure_space() must be called before push()");
         self.in_kernel += usize::from(pushed.is_ok());
     }
 
-    /// Builds the entry of an operation.
+    /// Builds the submission queue entry for an operation.
     fn entry(&mut self, core: &mut Core, id: OpId) -> Option<Entry> {
         let op = core.ops.get_mut(id)?;
         let slot = core.slots.at(op.slot)?;
@@ -194,13 +200,13 @@ impl Uring {
             }
             Kind::Connect { addr, .. } => opcode::Connect::new(fd, addr.as_ptr().cast(), addr.len()).build(),
             Kind::Recv { buf, from } => {
-                let room = buf.get_mut(*from..).unwrap_or_default();
+                let target = buf.get_mut(*from..).unwrap_or_default();
                 let hint = if self.poll_first && !slot.more_to_read {
                     POLL_FIRST
                 } else {
                     0
                 };
-                opcode::Recv::new(fd, room.as_mut_ptr(), length(room.len()))
+                opcode::Recv::new(fd, target.as_mut_ptr(), length(target.len()))
                     .ioprio(hint)
                     .build()
             }
@@ -211,9 +217,9 @@ impl Uring {
                 len,
                 done,
             } => {
-                let room = buf.get_mut(*done..*len).unwrap_or_default();
+                let target = buf.get_mut(*done..*len).unwrap_or_default();
                 let at = *offset + *done as u64;
-                opcode::Read::new(fd, room.as_mut_ptr(), length(room.len()))
+                opcode::Read::new(fd, target.as_mut_ptr(), length(target.len()))
                     .offset(at)
                     .build()
             }
@@ -236,7 +242,7 @@ impl Uring {
                     .build()
             }
             Kind::Datasync => opcode::Fsync::new(fd).flags(FsyncFlags::DATASYNC).build(),
-            // These run on threads.
+            // These run on worker threads.
             Kind::PunchHole { .. } | Kind::ZeroRange { .. } | Kind::Discard { .. } => return None,
             Kind::ReadStream { buf } => {
                 let (start, len) = (buf.as_mut_ptr(), length(buf.len()));
@@ -256,10 +262,10 @@ impl Uring {
         })
     }
 
-    /// MSG_WAITALL lets newer kernels go on after a partial send by themselves.
+    /// Builds the entry for a send. With `MSG_WAITALL`, newer kernels continue a partial send automatically.
     fn send_entry(&mut self, fd: types::Fd, id: OpId, out: &Outgoing) -> Option<Entry> {
-        // With more to come right after, half a packet need not leave yet.
-        let more = if out.parts() > PARTS_AT_ONCE {
+        // If more segments follow immediately, the kernel need not send a partial packet yet.
+        let more = if out.parts() > MAX_SEGMENTS_PER_CALL {
             libc::MSG_MORE
         } else {
             0
@@ -283,7 +289,8 @@ impl Uring {
         )
     }
 
-    /// Submits and, if `block`, waits for a completion. No call at all when there is nothing to do either way.
+    /// Submits the queued entries and, if `block` is set, waits for a completion. Skips the system call if
+    /// there is nothing to submit or wait for.
     fn enter(&mut self, block: bool, timeout: Option<Duration>) -> io::Result<()> {
         let arrived = !self.ring.completion().is_empty();
         let want = usize::from(block && !arrived && timeout != Some(Duration::ZERO));
@@ -297,13 +304,13 @@ impl Uring {
             Some(timeout) => {
                 let limit = Timespec::from(timeout);
                 let args = SubmitArgs::new().timespec(&limit);
-                tolerate(self.ring.submitter().submit_with_args(want, &args))
+                ignore_transient(self.ring.submitter().submit_with_args(want, &args))
             }
-            None => tolerate(self.ring.submit_and_wait(want)),
+            None => ignore_transient(self.ring.submit_and_wait(want)),
         }
     }
 
-    /// Takes in all completions; answers whether somebody woke us.
+    /// Processes all available completions. Returns whether the waker fired.
     fn reap(&mut self, core: &mut Core, out: &mut Vec<Completion>) -> bool {
         let mut woken = false;
         let mut reaped = std::mem::take(&mut self.reaped);
@@ -312,34 +319,41 @@ impl Uring {
                 .completion()
                 .map(|entry| (entry.user_data(), entry.result(), entry.flags())),
         );
-        for (mark, result, flags) in reaped.drain(..) {
+        for (user_data, result, flags) in reaped.drain(..) {
             self.in_kernel -= 1;
-            match mark {
+            match user_data {
                 WAKE => {
                     self.wake_armed = false;
-                    self.waker.taken();
+                    self.waker.clear_pending();
                     woken = true;
-                    self.take_from_threads(core, out);
+                    self.collect_thread_results(core, out);
                 }
                 CANCEL => {}
-                _ => self.completed(core, OpId::from_bits(mark), result, flags, out),
+                _ => self.handle_completion(core, OpId::from_bits(user_data), result, flags, out),
             }
         }
         self.reaped = reaped;
         woken
     }
 
-    /// Takes in what the threads have done.
-    fn take_from_threads(&mut self, core: &mut Core, out: &mut Vec<Completion>) {
+    /// Processes the results of the disk worker threads.
+    fn collect_thread_results(&mut self, core: &mut Core, out: &mut Vec<Completion>) {
         let mut done = std::mem::take(&mut self.disk_done);
         self.disk.take_done(&mut done);
         for (id, result) in done.drain(..) {
-            core.settle(id, result.map(Return::Count), out);
+            core.handle_result(id, result.map(Return::Count), out);
         }
         self.disk_done = done;
     }
 
-    fn completed(&mut self, core: &mut Core, id: OpId, result: i32, flags: u32, out: &mut Vec<Completion>) {
+    fn handle_completion(
+        &mut self,
+        core: &mut Core,
+        id: OpId,
+        result: i32,
+        flags: u32,
+        out: &mut Vec<Completion>,
+    ) {
         self.gathers.release(id);
         let Some(op) = core.ops.get_mut(id) else { return };
         let is_accept = matches!(op.kind, Kind::Accept);
@@ -348,22 +362,23 @@ impl Uring {
         {
             slot.more_to_read = cqueue::sock_nonempty(flags);
         }
-        // File systems reject `RWF_NOWAIT` with any of these. If the write itself is wrong, the thread reports that.
+        // File systems reject `RWF_NOWAIT` with any of these errors. If the write itself is invalid, the
+        // retry on a thread reports that.
         op.needs_thread = matches!(-result, libc::EAGAIN | libc::EOPNOTSUPP | libc::EINVAL)
             && matches!(op.kind, Kind::WriteAt { .. })
             && core.slots.at(op.slot).is_some_and(|slot| slot.avoids_workers);
         let result = match usize::try_from(result) {
-            // An interrupted operation starts again, unless its descriptor is being closed.
+            // Report the write as interrupted, so that it is restarted unless its descriptor is being closed.
             Err(_) if op.needs_thread => Err(rustix::io::Errno::INTR.into()),
             Err(_) => Err(io::Error::from_raw_os_error(-result)),
-            // SAFETY: a successful accept made this descriptor for us and nobody else knows it.
+            // SAFETY: a successful accept has just created this descriptor, and no other code owns it.
             Ok(_) if is_accept => Ok(Return::Socket(unsafe { OwnedFd::from_raw_fd(result) })),
             Ok(count) => Ok(Return::Count(count)),
         };
-        core.settle(id, result, out);
+        core.handle_result(id, result, out);
     }
 
-    /// Cancels everything and waits until the kernel has let go of all memory.
+    /// Cancels all operations and waits until the kernel has released their memory.
     pub(super) fn shut_down(&mut self, core: &mut Core) {
         self.cancels = core
             .ops
@@ -371,7 +386,8 @@ impl Uring {
             .filter(|(_, op)| op.started)
             .map(|(id, _)| id)
             .collect();
-        // A driver may keep a command until the ring is gone. The kernel has none of our memory with it.
+        // A driver may hold a command until the ring is destroyed. That is safe, because the command
+        // references no memory.
         let waiting: Vec<_> = core
             .ops
             .iter()
@@ -379,22 +395,23 @@ impl Uring {
             .map(|(id, _)| id)
             .collect();
         for id in waiting {
-            core.cancelled(id);
+            core.complete_cancelled(id);
         }
         for index in core.ops.iter().map(|(_, op)| op.slot).collect::<Vec<_>>() {
-            // So that what was cut short is not taken up again.
-            core.slots.retire(core.slots.name(index));
+            // Retire the slot so that partly completed operations are not resubmitted.
+            core.slots.retire(core.slots.handle(index));
         }
-        if !self.disk.stop(DRAIN_LIMIT) {
+        if !self.disk.stop(DRAIN_TIMEOUT) {
             return self.leak(core);
         }
         let mut discarded = Vec::new();
-        self.take_from_threads(core, &mut discarded);
+        self.collect_thread_results(core, &mut discarded);
         self.waker.wake();
-        let deadline = Instant::now() + DRAIN_LIMIT;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         let mut armed = self.wake_armed;
         while core.ops.len() > 0 || armed {
-            // Nothing is ready, so this queues cancellations only; the wake-up is not armed again.
+            // No operation is ready, so this queues only cancellations. Setting the flag prevents the wake-up
+            // read from being rearmed.
             self.wake_armed = true;
             let outcome = self
                 .queue(core, &mut discarded)
@@ -407,11 +424,12 @@ impl Uring {
         }
     }
 
-    /// The last resort with a disk that never answers: memory is lost rather than written to after it was freed.
+    /// The last resort when a disk never responds: leaks the buffers, so that the kernel cannot write to
+    /// freed memory.
     fn leak(&mut self, core: &mut Core) {
         tracing::error!(
             operations = core.ops.len(),
-            "the kernel did not end all operations: their buffers are left behind"
+            "the kernel did not complete all operations at shutdown; their buffers are leaked"
         );
         Box::leak(Box::new((
             std::mem::take(&mut core.ops),
@@ -422,9 +440,9 @@ impl Uring {
     }
 }
 
-/// Errors of `io_uring_enter` after which everything is still in order: the time is up, a signal came, or the
-/// kernel wants completions to be reaped first.
-fn tolerate(result: io::Result<usize>) -> io::Result<()> {
+/// Ignores the harmless errors of `io_uring_enter`: the timeout expired, a signal arrived, or completions
+/// must be reaped first.
+fn ignore_transient(result: io::Result<usize>) -> io::Result<()> {
     match result {
         Ok(_) => Ok(()),
         Err(error) => match error.raw_os_error() {
@@ -434,7 +452,8 @@ fn tolerate(result: io::Result<usize>) -> io::Result<()> {
     }
 }
 
-/// Lengths were checked to fit when the operation was admitted; a longer receive is simply shorter.
+/// Converts a length for the kernel. Disk I/O lengths were validated on admission, and a longer receive is
+/// simply capped.
 fn length(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
@@ -443,13 +462,14 @@ fn length(len: usize) -> u32 {
 mod tests {
     use std::os::unix::net::UnixStream;
 
-    use super::super::{Fd, Piece};
+    use super::super::{Fd, Segment};
     use super::*;
     use crate::Buf;
 
-    /// Rings as older kernels make them behave like the newest, as far as one kernel can show it.
+    /// Rings set up with the flags of older kernels behave like the newest, as far as a single kernel can
+    /// show.
     #[test]
-    fn every_generation_of_ring_carries_data() {
+    fn every_ring_generation_transfers_data() {
         for generation in GENERATIONS {
             let ring = match generation.set_up() {
                 Ok(ring) => ring,
@@ -473,7 +493,7 @@ mod tests {
             core.admit_send(
                 one,
                 2,
-                Outgoing::new(vec![Piece::copy(b"abc"), Piece::copy(b"def")]).unwrap(),
+                Outgoing::new(vec![Segment::copy(b"abc"), Segment::copy(b"def")]).unwrap(),
             );
             let mut out = Vec::new();
             while out.len() < 2 {
@@ -483,7 +503,7 @@ mod tests {
             }
             out.sort_by_key(|completion| completion.token);
             assert_eq!(&out[0].buf.as_ref().unwrap()[..6], b"abcdef", "{generation:?}");
-            // Left in flight for the end.
+            // Leave one operation in flight for the shutdown.
             core.admit(
                 two,
                 3,

@@ -1,4 +1,4 @@
-//! Waking a reactor from another thread.
+//! Cross-thread wake-up of a reactor, through an eventfd.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::event::{EventfdFlags, eventfd};
 
-/// Wakes a reactor's [`wait`](super::Reactor::wait) from any thread. Cheap to clone; calling it while a
-/// wake-up is already under way costs no system call.
+/// Wakes a reactor's [`wait`](super::Reactor::wait) from any thread. Cheap to clone. While a wake-up is
+/// pending, further calls make no system call.
 #[derive(Debug, Clone)]
 pub struct Waker {
     inner: Arc<Inner>,
@@ -17,7 +17,7 @@ pub struct Waker {
 #[derive(Debug)]
 struct Inner {
     event: OwnedFd,
-    /// A wake-up was written and not yet taken in.
+    /// A wake-up was written to the eventfd and has not been consumed yet.
     pending: AtomicBool,
 }
 
@@ -37,14 +37,15 @@ impl Waker {
         if self.inner.pending.swap(true, Ordering::SeqCst) {
             return;
         }
-        // The counter holds 2^64 - 2 wake-ups and we add one at a time, so that it cannot be full.
+        // The write cannot block: the counter holds up to 2^64 - 2, and at most one wake-up is pending.
         if let Err(error) = rustix::io::write(&self.inner.event, &1_u64.to_ne_bytes()) {
             tracing::error!(%error, "cannot wake a reactor");
         }
     }
 
-    /// To be called when the event was read, before the caller of `wait` looks for what it was woken for.
-    pub(super) fn taken(&self) {
+    /// Clears the pending flag. Call this after reading the eventfd, and before the caller of `wait` checks
+    /// for new work.
+    pub(super) fn clear_pending(&self) {
         self.inner.pending.store(false, Ordering::SeqCst);
     }
 

@@ -1,7 +1,8 @@
-//! Commands to the driver, each in a ring of its own and with a deadline.
+//! Control commands for the ublk driver, sent over a dedicated ring, each with a timeout.
 //!
-//! The kernel carries commands out on threads of its own, and some wait: for requests to end, for another command,
-//! for users of a device. One that does not end in time is left to the kernel, with the memory that it was given.
+//! The kernel runs the commands on its own threads. Some of them wait for requests to complete, for another
+//! command, or for the users of a device. A command that times out is abandoned, and its memory is leaked
+//! because the kernel may still use it.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,24 +14,27 @@ use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{IoUring, cqueue, opcode, types};
 use nix::libc;
 
-use super::{CONTROL, Device, NEEDED, State, UPDATE_SIZE, UblkError};
+use super::{CONTROL, Device, REQUIRED_FEATURES, State, UPDATE_SIZE, UblkError};
 
-/// For commands that wait for nothing but locks.
-const SOON: Duration = Duration::from_secs(10);
-/// For those that wait for requests: the kernel reads the partition table when a device starts.
-const WITH_REQUESTS: Duration = Duration::from_secs(30);
+/// Timeout for commands that wait only for locks.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for commands that wait for I/O requests. For example, the kernel reads the partition table when a
+/// device starts.
+const IO_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Requests of a device at a time. An engine takes this many at once; each costs it 24 bytes when idle.
-const DEPTH: u16 = 128;
-/// The longest request.
+/// The queue depth of a device. An engine handles this many requests at once, and each idle slot costs it 24
+/// bytes.
+const QUEUE_DEPTH: u16 = 128;
+/// Maximum size of a read or write request, in bytes.
 const MAX_REQUEST: u32 = 1 << 20;
-/// The longest zeroing: thin pools have to write it, and other requests wait for a place in the queue meanwhile.
+/// Maximum size of a write-zeroes request, in bytes. Thin pools have to write the zeroes, and other requests
+/// wait for a queue slot in the meantime.
 const MAX_ZEROES: u32 = 32 << 20;
-/// The kernel's own "not supported", with which older drivers answer a command that they don't know.
+/// The kernel-internal "not supported" error, which older drivers return for an unknown command.
 const ENOTSUPP: i32 = 524;
-/// The longest discard.
+/// Maximum size of a discard request, in bytes.
 const MAX_DISCARD: u32 = 1 << 30;
-/// Bytes of a sector as the kernel counts.
+/// The size of a kernel sector in bytes.
 const KERNEL_SECTOR: u64 = 512;
 
 const READ: u32 = 2 << 30;
@@ -54,8 +58,8 @@ const GET_FEATURES: u32 = command(READ, 0x13);
 const DELETE_LATER: u32 = command(READ, 0x14);
 const SET_SIZE: u32 = command(READ_WRITE, 0x15);
 
-/// "Any free number."
-const ANY: u32 = u32::MAX;
+/// The device index that lets the driver choose a free one.
+const ANY_INDEX: u32 = u32::MAX;
 
 /// `struct ublksrv_ctrl_cmd` of the kernel.
 #[repr(C)]
@@ -101,13 +105,13 @@ struct Info {
     pid: i32,
     pad1: u32,
     flags: u64,
-    mark: u64,
+    owner_tag: u64,
     uid: u32,
     gid: u32,
     reserved: [u64; 2],
 }
 
-/// `struct ublk_params` of the kernel, with the kinds of parameters that are used.
+/// `struct ublk_params` of the kernel, up to the last parameter type in use.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct Parameters {
@@ -141,31 +145,31 @@ const FUA: u32 = 8;
 const _: () = assert!(size_of::<Command>() == 32 && size_of::<Info>() == 64);
 const _: () = assert!(size_of::<Parameters>() == 112);
 
-/// What the kernel reads or fills: plain numbers, whatever their bits are.
+/// Plain data that the kernel may read or write. Every bit pattern is valid.
 trait Plain: Copy + 'static {}
 impl Plain for u64 {}
 impl Plain for Info {}
 impl Plain for Parameters {}
 
-/// What a new device is to be.
+/// The parameters of a new device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewDevice {
-    /// Its maker's number; see [`Device::mark`].
-    pub mark: u64,
-    /// Bytes.
+    /// A value chosen by the device's creator; see [`Device::owner_tag`].
+    pub owner_tag: u64,
+    /// The device's size in bytes.
     pub size: u64,
-    /// Bytes of a block: a power of two.
+    /// The block size in bytes. It must be a power of two.
     pub block_size: u32,
-    /// Writes are refused.
+    /// Makes the device read-only.
     pub read_only: bool,
 }
 
-/// Commands to the driver.
+/// A handle for control commands to the ublk driver.
 pub struct Control {
     ring: IoUring<Entry128, cqueue::Entry>,
     file: File,
     features: u64,
-    /// A command was given up: the ring is the kernel's until it ends.
+    /// A command was abandoned and may still be in the ring, so no further commands are sent.
     stuck: bool,
 }
 
@@ -179,21 +183,21 @@ impl std::fmt::Debug for Control {
 }
 
 impl Control {
-    /// Finds the driver, and sees whether it has what is needed.
+    /// Opens the control device and checks that the driver has the required features.
     pub fn open() -> Result<Self, UblkError> {
         let file = match OpenOptions::new().read(true).write(true).open(CONTROL) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(UblkError::Absent),
-            // The node is there and the module is not.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(UblkError::NotLoaded),
+            // The device node exists, but the module is not loaded.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENXIO)) => {
-                return Err(UblkError::Absent);
+                return Err(UblkError::NotLoaded);
             }
             opened => opened.map_err(|source| UblkError::System {
-                doing: "open",
+                action: "open",
                 path: CONTROL.into(),
                 source,
             })?,
         };
-        // For nobody who is started: as the reactor's.
+        // Keep the ring's mappings out of child processes, as the reactor does.
         let ring = IoUring::<Entry128, cqueue::Entry>::builder()
             .dontfork()
             .build(2)
@@ -204,86 +208,110 @@ impl Control {
             features: 0,
             stuck: false,
         };
-        control.features = match control.ask("tell its features", GET_FEATURES, ANY, 0, Box::new(0_u64), SOON)
-        {
+        control.features = match control.run_with_payload(
+            "query the features of the ublk driver",
+            GET_FEATURES,
+            ANY_INDEX,
+            0,
+            Box::new(0_u64),
+            COMMAND_TIMEOUT,
+        ) {
             Ok(features) => *features,
-            // Before Linux 6.5.
-            Err(UblkError::Refused { .. }) => 0,
+            // The command does not exist before Linux 6.5.
+            Err(UblkError::Rejected { .. }) => 0,
             Err(error) => return Err(error),
         };
-        if control.features & NEEDED != NEEDED {
-            return Err(UblkError::TooOld(control.features & NEEDED));
+        if control.features & REQUIRED_FEATURES != REQUIRED_FEATURES {
+            return Err(UblkError::TooOld(control.features & REQUIRED_FEATURES));
         }
         Ok(control)
     }
 
-    /// Whether devices can be given another size.
+    /// Returns whether the driver can resize devices.
     pub fn can_resize(&self) -> bool {
         self.features & UPDATE_SIZE != 0
     }
 
-    /// A device; `None`: there is none of this number, or it is one that was made in another way.
+    /// Returns the device with this index, or `None` if it does not exist or was created without the required
+    /// features.
     pub fn device(&mut self, index: u32) -> Result<Option<Device>, UblkError> {
         let info = Box::new(Info::default());
-        let info = match self.ask("tell of a device", GET_DEVICE, index, 0, info, SOON) {
-            Ok(info) => info,
-            // Devices of others who are not root are told of in another way.
-            Err(error) if matches!(error.refusal(), Some(libc::ENODEV | libc::EINVAL | libc::EPERM)) => {
-                return Ok(None);
-            }
-            Err(error) => return Err(error),
-        };
+        let info =
+            match self.run_with_payload("query a ublk device", GET_DEVICE, index, 0, info, COMMAND_TIMEOUT) {
+                Ok(info) => info,
+                // Devices of unprivileged users need a different query command.
+                Err(error)
+                    if matches!(
+                        error.rejection_errno(),
+                        Some(libc::ENODEV | libc::EINVAL | libc::EPERM)
+                    ) =>
+                {
+                    return Ok(None);
+                }
+                Err(error) => return Err(error),
+            };
         let state = match info.state {
             1 => State::Live,
             2 => State::Waiting,
-            // Others come with features that are not asked for.
+            // The remaining states occur only with features that Stor does not enable.
             _ => State::Dead,
         };
-        Ok((info.flags & NEEDED == NEEDED).then_some(Device {
-            index,
-            mark: info.mark,
-            state,
-            pid: info.pid,
-            depth: info.depth,
-        }))
+        Ok(
+            (info.flags & REQUIRED_FEATURES == REQUIRED_FEATURES).then_some(Device {
+                index,
+                owner_tag: info.owner_tag,
+                state,
+                pid: info.pid,
+                depth: info.depth,
+            }),
+        )
     }
 
-    /// The devices with a mark.
-    pub fn marked(&mut self, mark: u64) -> Result<Vec<Device>, UblkError> {
-        let numbers = super::numbers().map_err(|source| UblkError::System {
-            doing: "list",
+    /// Lists the devices with this owner tag.
+    pub fn devices_with_tag(&mut self, owner_tag: u64) -> Result<Vec<Device>, UblkError> {
+        let numbers = super::indexes().map_err(|source| UblkError::System {
+            action: "list",
             path: "/sys/class/ublk-char".into(),
             source,
         })?;
         let mut found = Vec::new();
         for index in numbers {
-            found.extend(self.device(index)?.filter(|device| device.mark == mark));
+            found.extend(self.device(index)?.filter(|device| device.owner_tag == owner_tag));
         }
         Ok(found)
     }
 
-    /// Makes a device on any free number. It has to be started.
+    /// Creates a device with any free index. The device must then be started.
     pub fn add(&mut self, new: &NewDevice) -> Result<Device, UblkError> {
         let info = Info {
             queues: 1,
-            depth: DEPTH,
+            depth: QUEUE_DEPTH,
             max_request: MAX_REQUEST,
-            device: ANY,
-            flags: NEEDED | self.features & UPDATE_SIZE,
-            mark: new.mark,
+            device: ANY_INDEX,
+            flags: REQUIRED_FEATURES | self.features & UPDATE_SIZE,
+            owner_tag: new.owner_tag,
             ..Info::default()
         };
-        let made = self
-            .ask("make a ublk device", ADD_DEVICE, ANY, 0, Box::new(info), SOON)
-            .map_err(|error| super::explain_refusal(error, super::Capacity::now()))?;
-        let done = self.set_parameters(made.device, new);
-        let found = done.and_then(|()| self.device(made.device));
+        let created = self
+            .run_with_payload(
+                "create a ublk device",
+                ADD_DEVICE,
+                ANY_INDEX,
+                0,
+                Box::new(info),
+                COMMAND_TIMEOUT,
+            )
+            .map_err(|error| super::explain_rejection(error, super::Capacity::now()))?;
+        let configured = self.set_parameters(created.device, new);
+        let found = configured.and_then(|()| self.device(created.device));
         match found {
-            Ok(Some(device)) if device.mark == new.mark => Ok(device),
-            Ok(_) => Err(UblkError::Another { index: made.device }),
+            Ok(Some(device)) if device.owner_tag == new.owner_tag => Ok(device),
+            Ok(_) => Err(UblkError::WrongDevice {
+                index: created.device,
+            }),
             Err(error) => {
-                // What cannot be used must not be found later.
-                self.delete(made.device)?;
+                // Delete the unusable device, so that a later search does not find it.
+                self.delete(created.device)?;
                 Err(error)
             }
         }
@@ -308,54 +336,69 @@ impl Control {
             discard_segments: 1,
             ..Parameters::default()
         };
-        let doing = "set the parameters of a ublk device";
-        self.ask(doing, SET_PARAMETERS, index, 0, Box::new(parameters), SOON)
-            .map(drop)
+        let action = "set the parameters of a ublk device";
+        self.run_with_payload(
+            action,
+            SET_PARAMETERS,
+            index,
+            0,
+            Box::new(parameters),
+            COMMAND_TIMEOUT,
+        )
+        .map(drop)
     }
 
-    /// Whether writes to a device are refused.
+    /// Returns whether a device is read-only.
     pub fn is_read_only(&mut self, index: u32) -> Result<bool, UblkError> {
-        let wanted = Parameters {
+        let query = Parameters {
             length: SIZE_OF_PARAMETERS,
             ..Parameters::default()
         };
-        let doing = "tell the parameters of a ublk device";
-        let told = self.ask(doing, GET_PARAMETERS, index, 0, Box::new(wanted), SOON)?;
-        Ok(told.attributes & READ_ONLY != 0)
+        let action = "query the parameters of a ublk device";
+        let parameters =
+            self.run_with_payload(action, GET_PARAMETERS, index, 0, Box::new(query), COMMAND_TIMEOUT)?;
+        Ok(parameters.attributes & READ_ONLY != 0)
     }
 
-    /// Makes the block device, once process `pid` has taken the queue.
+    /// Creates the block device, once process `pid` has fetched the queue.
     pub fn start(&mut self, index: u32, pid: i32) -> Result<(), UblkError> {
         let pid = u64::from(pid.unsigned_abs());
-        self.order("start a ublk device", START_DEVICE, index, pid, WITH_REQUESTS)
+        self.run(
+            "start a ublk device",
+            START_DEVICE,
+            index,
+            pid,
+            IO_COMMAND_TIMEOUT,
+        )
     }
 
-    /// Has the device wait for another process. `EBUSY`: the one before has not ended wholly, or still serves.
+    /// Prepares the device for a new server process. `EBUSY` means that the previous process is still serving
+    /// or has not fully exited.
     pub fn start_recovery(&mut self, index: u32) -> Result<(), UblkError> {
-        let doing = "give a ublk device to another process";
-        self.order(doing, START_RECOVERY, index, 0, SOON)
+        let action = "start the recovery of a ublk device";
+        self.run(action, START_RECOVERY, index, 0, COMMAND_TIMEOUT)
     }
 
-    /// Lets requests go to process `pid`, once it has taken the queue.
+    /// Resumes requests with process `pid` as the server, once it has fetched the queue.
     pub fn end_recovery(&mut self, index: u32, pid: i32) -> Result<(), UblkError> {
         let pid = u64::from(pid.unsigned_abs());
-        let doing = "let a ublk device go on";
-        self.order(doing, END_RECOVERY, index, pid, WITH_REQUESTS)
+        let action = "finish the recovery of a ublk device";
+        self.run(action, END_RECOVERY, index, pid, IO_COMMAND_TIMEOUT)
     }
 
-    /// Takes the block device away. What waits in it, and all that comes, fails.
+    /// Removes the block device. All pending and future requests fail.
     pub fn stop(&mut self, index: u32) -> Result<(), UblkError> {
-        self.order("stop a ublk device", STOP_DEVICE, index, 0, WITH_REQUESTS)
+        self.run("stop a ublk device", STOP_DEVICE, index, 0, IO_COMMAND_TIMEOUT)
     }
 
-    /// Removes a device; its number is free when nobody has it open any more.
+    /// Deletes a device. Its index becomes free when the last user closes it.
     pub fn delete(&mut self, index: u32) -> Result<(), UblkError> {
-        let doing = "delete a ublk device";
-        match self.order(doing, DELETE_LATER, index, 0, WITH_REQUESTS) {
-            Err(error) if matches!(error.refusal(), Some(libc::EOPNOTSUPP | ENOTSUPP)) => {
-                match self.order(doing, DELETE_DEVICE, index, 0, SOON) {
-                    // It is marked as deleted, and goes with its last user.
-                    Err(UblkError::NoAnswer { .. }) => Ok(()),
+        let action = "delete a ublk device";
+        match self.run(action, DELETE_LATER, index, 0, IO_COMMAND_TIMEOUT) {
+            Err(error) if matches!(error.rejection_errno(), Some(libc::EOPNOTSUPP | ENOTSUPP)) => {
+                match self.run(action, DELETE_DEVICE, index, 0, COMMAND_TIMEOUT) {
+                    // The device is marked as deleted and disappears when the last user closes it.
+                    Err(UblkError::TimedOut { .. }) => Ok(()),
                     other => other,
                 }
             }
@@ -363,51 +406,52 @@ impl Control {
         }
     }
 
-    /// Gives a device another size. Only where [`Control::can_resize`].
+    /// Resizes a device. Requires [`Control::can_resize`].
     pub fn set_size(&mut self, index: u32, size: u64) -> Result<(), UblkError> {
         let sectors = size / KERNEL_SECTOR;
-        self.order("resize a ublk device", SET_SIZE, index, sectors, SOON)
+        self.run("resize a ublk device", SET_SIZE, index, sectors, COMMAND_TIMEOUT)
     }
 
-    fn order(
+    fn run(
         &mut self,
-        doing: &'static str,
+        action: &'static str,
         code: u32,
         index: u32,
         value: u64,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(), UblkError> {
-        match self.carry_out(code, index, value, (0, 0), limit) {
-            Some(result) => result.map_err(|source| UblkError::Refused { doing, source }),
-            None => Err(UblkError::NoAnswer { doing }),
+        match self.submit_and_wait(code, index, value, (0, 0), timeout) {
+            Some(result) => result.map_err(|source| UblkError::Rejected { action, source }),
+            None => Err(UblkError::TimedOut { action }),
         }
     }
 
-    /// A command with something to read or fill.
-    fn ask<T: Plain>(
+    /// Runs a command with a payload that the kernel reads or fills in.
+    fn run_with_payload<T: Plain>(
         &mut self,
-        doing: &'static str,
+        action: &'static str,
         code: u32,
         index: u32,
         value: u64,
         mut payload: Box<T>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Box<T>, UblkError> {
         let length = u16::try_from(size_of::<T>()).unwrap_or(u16::MAX);
         let address = std::ptr::from_mut(&mut *payload).expose_provenance() as u64;
-        match self.carry_out(code, index, value, (address, length), limit) {
+        match self.submit_and_wait(code, index, value, (address, length), timeout) {
             Some(Ok(())) => Ok(payload),
-            Some(Err(source)) => Err(UblkError::Refused { doing, source }),
+            Some(Err(source)) => Err(UblkError::Rejected { action, source }),
             None => {
                 // The kernel may still write to it.
                 Box::leak(payload);
-                Err(UblkError::NoAnswer { doing })
+                Err(UblkError::TimedOut { action })
             }
         }
     }
 
-    /// `None`: it did not end in time. `payload`: address and length of memory that stays valid until it ends.
-    fn carry_out(
+    /// Submits a command and waits for it. Returns `None` on timeout. `payload` is the address and length of
+    /// memory that must stay valid until the command completes.
+    fn submit_and_wait(
         &mut self,
         code: u32,
         index: u32,
@@ -431,8 +475,9 @@ impl Control {
         let entry = opcode::UringCmd80::new(types::Fd(self.file.as_raw_fd()), code)
             .cmd(command.bytes())
             .build();
-        // SAFETY: the command leads to memory that its caller keeps until the command ended, or for ever; the
-        // descriptor is open as long as this struct is, and the kernel has its own hold on the file afterwards.
+        // SAFETY: the command points to memory that the caller keeps until the command completes, or leaks.
+        // The descriptor is open as long as this struct lives, and the kernel holds its own reference to the
+        // file after that.
         if unsafe { self.ring.submission().push(&entry) }.is_err() {
             return Some(Err(io::ErrorKind::WouldBlock.into()));
         }
@@ -444,12 +489,12 @@ impl Control {
                     _ => Ok(()),
                 });
             }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 self.stuck = true;
                 return None;
             }
-            let limit = Timespec::from(left);
+            let limit = Timespec::from(remaining);
             let args = SubmitArgs::new().timespec(&limit);
             if let Err(error) = self.ring.submitter().submit_with_args(1, &args)
                 && !matches!(
@@ -457,9 +502,9 @@ impl Control {
                     Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN)
                 )
             {
-                // Whether the kernel has the command is not known.
+                // It is unknown whether the kernel received the command.
                 self.stuck = true;
-                tracing::error!(%error, "the ring for commands to the ublk driver fails");
+                tracing::error!(%error, "cannot submit a command to the ublk driver");
                 return None;
             }
         }

@@ -1,17 +1,19 @@
-//! Devices of the kernel's ublk driver: block devices whose requests a process takes from an io_uring.
+//! Devices of the kernel's ublk driver: block devices whose requests a user-space process serves through
+//! io_uring.
 //!
 //! ```text
-//! /dev/ublk-control   commands ([`Control`]): make, start, recover, stop, delete
-//! /dev/ublkcN         requests of device N ([`Queue`]), for one process at a time
-//! /dev/ublkbN         the block device
+//!     /dev/ublk-control   commands ([`Control`]): create, start, recover, stop, delete
+//!     /dev/ublkcN         requests of device N ([`Queue`]), for one process at a time
+//!     /dev/ublkbN         the block device
 //! ```
 //!
-//! Devices are made so that they outlive the process that serves them (`USER_RECOVERY`), and so that what it had
-//! not answered is given to the next one (`REISSUE`). Data is copied by reads and writes of /dev/ublkcN
-//! (`USER_COPY`): no memory is set aside for requests that are not there, and no bytes that the writer can still
-//! change are handed on. Only ioctl-encoded commands are used; kernels to come know no others.
+//! Devices outlive the process that serves them (`USER_RECOVERY`), and the kernel reissues its uncompleted
+//! requests to the next process (`REISSUE`). Data is copied by reading and writing /dev/ublkcN (`USER_COPY`),
+//! so idle queue slots need no buffers, and Stor never forwards data that the writer can still modify. Only
+//! ioctl-encoded commands are used, because future kernels will support no others.
 //!
-//! A device carries a number of its maker's choice ([`Device::mark`]), which the kernel keeps and does not look at.
+//! Each device has a value chosen by its creator ([`Device::owner_tag`]), which the kernel stores but does
+//! not interpret.
 
 mod control;
 mod queue;
@@ -27,83 +29,86 @@ use thiserror::Error;
 pub use control::{Control, NewDevice};
 pub use queue::{INVALID, IO_ERROR, Operation, Queue, Request, commit, fetch};
 
-/// Where commands go.
+/// The driver's control device.
 const CONTROL: &str = "/dev/ublk-control";
 
 /// The value of `ublks_max` with which the satellite loads the driver. The kernel's default is 64.
 pub const DEVICE_LIMIT: usize = 1024;
 
-/// What a device that nobody serves does with requests: it keeps them.
+/// Driver feature flag: a device without a server holds its requests instead of failing them.
 const USER_RECOVERY: u64 = 1 << 3;
 const USER_RECOVERY_REISSUE: u64 = 1 << 4;
 const CMD_IOCTL_ENCODE: u64 = 1 << 6;
 const USER_COPY: u64 = 1 << 7;
 const UPDATE_SIZE: u64 = 1 << 10;
-/// Without these there are no devices as they should be.
-const NEEDED: u64 = USER_RECOVERY | USER_RECOVERY_REISSUE | CMD_IOCTL_ENCODE | USER_COPY;
+/// The driver features that Stor requires.
+const REQUIRED_FEATURES: u64 = USER_RECOVERY | USER_RECOVERY_REISSUE | CMD_IOCTL_ENCODE | USER_COPY;
 
-/// Why the driver cannot be used, or did not do something.
+/// An error from the ublk driver, or the reason why the driver cannot be used.
 #[derive(Debug, Error)]
 pub enum UblkError {
-    /// There is no such driver in this kernel now.
-    #[error("the kernel's ublk driver is not there ({CONTROL} is missing)")]
-    Absent,
-    /// Its features are not all there.
-    #[error("the kernel's ublk driver is too old: of features {NEEDED:#x} it has {0:#x}")]
+    /// The running kernel has no ublk driver loaded.
+    #[error("the kernel's ublk driver is not loaded ({CONTROL} is missing)")]
+    NotLoaded,
+    /// The driver lacks required features. Holds the required features that it does have.
+    #[error(
+        "the kernel's ublk driver is too old: it supports only {0:#x} of the required features {REQUIRED_FEATURES:#x}"
+    )]
     TooOld(u64),
-    /// No ring for commands.
-    #[error("io_uring: {0}")]
+    /// The ring for control commands could not be created.
+    #[error("cannot set up io_uring: {0}")]
     Ring(#[source] io::Error),
-    /// It refused.
-    #[error("the kernel refuses to {doing}: {source}")]
-    Refused {
-        /// To do what.
-        doing: &'static str,
-        /// What it said.
+    /// The driver rejected a command.
+    #[error("cannot {action}: the kernel rejected the command: {source}")]
+    Rejected {
+        /// The operation that failed.
+        action: &'static str,
+        /// The error that the driver returned.
         source: io::Error,
     },
     /// The driver has as many devices as its parameter `ublks_max` allows.
     #[error(
-        "the kernel allows only {0} ublk devices (parameter ublks_max of the module ublk_drv); attach the volume \
-         with --transport nbd, or raise the limit: `echo 'options ublk_drv ublks_max={DEVICE_LIMIT}' \
-         >/etc/modprobe.d/stor.conf` and load the module again"
+        "the kernel allows only {0} ublk devices (parameter ublks_max of the module ublk_drv); attach the \
+         volume with --transport nbd, or raise the limit: `echo 'options ublk_drv ublks_max={DEVICE_LIMIT}' \
+         >/etc/modprobe.d/stor.conf` and reload the module"
     )]
     DeviceLimit(usize),
-    /// It did not answer; the command may take effect later.
-    #[error("the kernel does not answer when asked to {doing}")]
-    NoAnswer {
-        /// To do what.
-        doing: &'static str,
+    /// A command timed out. It may still take effect later.
+    #[error("cannot {action}: timed out waiting for the kernel")]
+    TimedOut {
+        /// The operation that timed out.
+        action: &'static str,
     },
-    /// The device is another's by now.
-    #[error("ublk device {index} is not the one it should be")]
-    Another {
-        /// Its number.
+    /// The device index no longer refers to the expected device.
+    #[error("ublk device {index} was deleted or replaced by another device")]
+    WrongDevice {
+        /// The device index.
         index: u32,
     },
-    /// Something of a device in the file system.
-    #[error("cannot {doing} {}: {source}", path.display())]
+    /// An operation on a device node or sysfs file failed.
+    #[error("cannot {action} {}: {source}", path.display())]
     System {
-        /// To do what.
-        doing: &'static str,
-        /// With what.
+        /// The operation that failed.
+        action: &'static str,
+        /// The path of the file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
 impl UblkError {
-    /// What the kernel said, when it refused.
-    pub fn refusal(&self) -> Option<i32> {
+    /// Returns the error number if the driver rejected a command.
+    pub fn rejection_errno(&self) -> Option<i32> {
         match self {
-            Self::Refused { source, .. } => source.raw_os_error(),
+            Self::Rejected { source, .. } => source.raw_os_error(),
             _ => None,
         }
     }
 
-    /// Nobody could make or serve devices here, for as long as the machine is set up as it is: what there are, are others'.
-    pub fn rules_devices_out(&self) -> bool {
+    /// Returns whether the error means that Stor cannot create or serve ublk devices with the machine's
+    /// current setup. Any existing devices then belong to other software.
+    pub fn is_unsupported(&self) -> bool {
         let forbidden = |source: &io::Error| {
             matches!(
                 source.raw_os_error(),
@@ -111,11 +116,12 @@ impl UblkError {
             )
         };
         match self {
-            Self::Absent | Self::TooOld(_) => true,
+            Self::NotLoaded | Self::TooOld(_) => true,
             Self::Ring(source) | Self::System { source, .. } => forbidden(source),
-            Self::Refused { .. } | Self::DeviceLimit(_) | Self::NoAnswer { .. } | Self::Another { .. } => {
-                false
-            }
+            Self::Rejected { .. }
+            | Self::DeviceLimit(_)
+            | Self::TimedOut { .. }
+            | Self::WrongDevice { .. } => false,
         }
     }
 }
@@ -123,7 +129,7 @@ impl UblkError {
 /// The number of devices that the driver has, and its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Capacity {
-    /// Devices of all programs on this machine.
+    /// The number of ublk devices on this machine, including those of other software.
     pub devices: usize,
     /// The module parameter `ublks_max`. Recent kernels apply it only to devices of unprivileged users.
     pub limit: usize,
@@ -134,61 +140,61 @@ impl Capacity {
     pub fn now() -> Option<Self> {
         let limit = fs::read_to_string("/sys/module/ublk_drv/parameters/ublks_max").ok()?;
         Some(Self {
-            devices: numbers().ok()?.len(),
+            devices: indexes().ok()?.len(),
             limit: limit.trim().parse().ok()?,
         })
     }
 
-    /// The devices that can still be added.
+    /// Returns how many more devices can be added.
     pub fn free(self) -> usize {
         self.limit.saturating_sub(self.devices)
     }
 }
 
-/// Explains a refusal to add a device: the driver answers `EACCES` at its limit, also to root.
-fn explain_refusal(error: UblkError, capacity: Option<Capacity>) -> UblkError {
+/// Translates a rejected device creation: the driver returns `EACCES` at its device limit, even to root.
+fn explain_rejection(error: UblkError, capacity: Option<Capacity>) -> UblkError {
     match capacity {
-        Some(capacity) if error.refusal() == Some(libc::EACCES) && capacity.free() == 0 => {
+        Some(capacity) if error.rejection_errno() == Some(libc::EACCES) && capacity.free() == 0 => {
             UblkError::DeviceLimit(capacity.limit)
         }
         _ => error,
     }
 }
 
-/// How a device stands.
+/// The state of a ublk device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum State {
-    /// It has no block device: not started yet, or stopped.
+    /// The block device does not exist, because the device was not started yet or was stopped.
     Dead,
-    /// A process serves it.
+    /// A process is serving the device.
     Live,
-    /// The process that served it has ended. Requests wait for the next one.
+    /// The serving process has exited. Requests wait for the next process.
     Waiting,
 }
 
-/// A device of the driver.
+/// A ublk device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Device {
     /// The N of `/dev/ublkbN`.
     pub index: u32,
-    /// Its maker's number.
-    pub mark: u64,
-    /// How it stands.
+    /// A value chosen by the device's creator to identify its own devices.
+    pub owner_tag: u64,
+    /// The device's state.
     pub state: State,
-    /// The process that serves it, or did last.
+    /// The PID of the current or most recent serving process.
     pub pid: i32,
-    /// Requests at a time.
+    /// The queue depth.
     pub depth: u16,
 }
 
 impl Device {
-    /// Its node as a block device.
+    /// Returns the path of the block device node.
     pub fn path(&self) -> PathBuf {
         block_path(self.index)
     }
 }
 
-/// The node of a block device.
+/// Returns the path of the block device node for a device index.
 pub fn block_path(index: u32) -> PathBuf {
     PathBuf::from(format!("/dev/ublkb{index}"))
 }
@@ -197,8 +203,8 @@ fn sysfs(index: u32, name: &str) -> PathBuf {
     PathBuf::from(format!("/sys/block/ublkb{index}/{name}"))
 }
 
-/// Numbers of all devices that there are, whosever they are.
-pub fn numbers() -> io::Result<Vec<u32>> {
+/// Lists the indexes of all ublk devices on the machine, regardless of their owner.
+pub fn indexes() -> io::Result<Vec<u32>> {
     let entries = match fs::read_dir("/sys/class/ublk-char") {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -213,35 +219,36 @@ pub fn numbers() -> io::Result<Vec<u32>> {
     Ok(found)
 }
 
-/// Bytes of the block device; `None`: it is not there.
+/// Returns the size of the block device in bytes, or `None` if it does not exist.
 pub fn size(index: u32) -> Option<u64> {
     let sectors = fs::read_to_string(sysfs(index, "size")).ok()?;
     Some(sectors.trim().parse::<u64>().ok()?.saturating_mul(512))
 }
 
-/// Sees to it that the block device has its node.
-pub fn make_block_node(index: u32) -> Result<(), UblkError> {
+/// Ensures that the block device has a node in /dev.
+pub fn ensure_block_node(index: u32) -> Result<(), UblkError> {
     let path = block_path(index);
-    make_node(&path, FileType::BlockDevice, &sysfs(index, "dev"))
+    ensure_node(&path, FileType::BlockDevice, &sysfs(index, "dev"))
 }
 
-fn make_node(path: &Path, kind: FileType, number: &Path) -> Result<(), UblkError> {
-    crate::devnode::make(path, kind, number).map_err(|source| UblkError::System {
-        doing: "use",
+fn ensure_node(path: &Path, kind: FileType, number: &Path) -> Result<(), UblkError> {
+    crate::devnode::ensure(path, kind, number).map_err(|source| UblkError::System {
+        action: "set up device node",
         path: path.to_owned(),
         source,
     })
 }
 
-/// How often the kernel looks at requests that take long. A process that dies with as many requests as the device
-/// can have is noticed then and not before. A process that is merely slow is left alone.
-const LOOK_AT_SLOW: &str = "2000";
+/// The I/O timeout in milliseconds, after which the kernel checks a slow request. If the server crashes while
+/// it holds a full queue of requests, the kernel notices only at this check. A server that is merely slow is
+/// not affected.
+const IO_TIMEOUT_MS: &str = "2000";
 
-/// Has the kernel notice soon when the serving process dies with all requests in its hands.
-pub fn look_at_slow(index: u32) -> Result<(), UblkError> {
+/// Shortens the I/O timeout, so that the kernel quickly notices a server that crashed with a full queue.
+pub fn shorten_io_timeout(index: u32) -> Result<(), UblkError> {
     let path = sysfs(index, "queue/io_timeout");
-    fs::write(&path, LOOK_AT_SLOW).map_err(|source| UblkError::System {
-        doing: "write",
+    fs::write(&path, IO_TIMEOUT_MS).map_err(|source| UblkError::System {
+        action: "write",
         path,
         source,
     })
@@ -252,13 +259,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_at_the_device_limit_names_the_parameter() {
+    fn rejection_at_the_device_limit_names_the_module_parameter() {
         let explained = |errno, devices| {
-            let refused = UblkError::Refused {
-                doing: "make a ublk device",
+            let rejected = UblkError::Rejected {
+                action: "create a ublk device",
                 source: io::Error::from_raw_os_error(errno),
             };
-            explain_refusal(refused, Some(Capacity { devices, limit: 64 })).to_string()
+            explain_rejection(rejected, Some(Capacity { devices, limit: 64 })).to_string()
         };
         assert!(explained(libc::EACCES, 64).contains("only 64 ublk devices (parameter ublks_max"));
         assert!(!explained(libc::EACCES, 63).contains("ublks_max"));

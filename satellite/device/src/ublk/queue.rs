@@ -1,11 +1,11 @@
-//! The serving process's side of a device: its requests, and their data.
+//! The server side of a ublk device: fetches requests and transfers their data.
 //!
-//! A tag is a place for one request. Each is fetched once ([`fetch`]); the operation completes when a request has come
-//! there, and the answer ([`commit`]) fetches the next one. An operation that completes with `ENODEV` is the end of
-//! the device for this process.
+//! A tag identifies a queue slot for one request. Each tag is fetched once ([`fetch`]), and that operation
+//! completes when a request arrives in the slot. Completing the request ([`commit`]) also fetches the next
+//! one. An operation that completes with `ENODEV` means that this process can no longer serve the device.
 //!
-//! All tags have to be fetched by one thread, and at once: a process that dies between the first and the last leaves a
-//! device that no other can take over.
+//! One thread must fetch all tags in a single batch. If a process crashes between the first and the last
+//! fetch, no other process can recover the device.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,11 +18,11 @@ use nix::libc;
 use rustix::fs::FileType;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-use super::{Control, Device, UblkError, make_node};
+use super::{Control, Device, UblkError, ensure_node};
 use crate::reactor::DriverCommand;
 
-/// Where data of requests begins in the file, and how tag and offset make up a place in it.
-const DATA: u64 = 0x8000_0000;
+/// The file offset at which request data starts, and the shift that turns a tag into an offset from there.
+const DATA_OFFSET: u64 = 0x8000_0000;
 const TAG_SHIFT: u32 = 25;
 
 /// `struct ublksrv_io_desc` of the kernel.
@@ -38,65 +38,65 @@ struct Descriptor {
 const _: () = assert!(size_of::<Descriptor>() == 24);
 
 const FLAG_FUA: u32 = 1 << 13;
-const FLAG_KEEP: u32 = 1 << 15;
+const FLAG_NO_UNMAP: u32 = 1 << 15;
 
 /// The ioctl numbers of `struct ublksrv_io_cmd`, 16 bytes.
 const FETCH: u32 = 3 << 30 | 16 << 16 | (b'u' as u32) << 8 | 0x20;
 const COMMIT_AND_FETCH: u32 = 3 << 30 | 16 << 16 | (b'u' as u32) << 8 | 0x21;
 
-/// What is asked.
+/// The type of a block request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Operation {
-    /// Data is given by [`Queue::write_data`].
+    /// A read. The server supplies the data with [`Queue::write_data`].
     Read,
-    /// Data is taken by [`Queue::read_data`].
+    /// A write. The server gets the data with [`Queue::read_data`].
     Write {
-        /// On stable storage before it is answered.
+        /// The data must be on stable storage before the request completes.
         fua: bool,
     },
-    /// All that was answered before is to be on stable storage.
+    /// Makes all previously completed writes durable.
     Flush,
-    /// The range is not needed any more.
+    /// The data in the range is no longer needed.
     Discard,
-    /// The range is to read as zeroes.
+    /// Makes the range read as zeroes.
     Zero {
-        /// Its space is to be kept.
-        keep: bool,
-        /// On stable storage before it is answered.
+        /// The range must stay allocated.
+        keep_allocated: bool,
+        /// The zeroes must be on stable storage before the request completes.
         fua: bool,
     },
-    /// Something of a later kernel.
+    /// An unknown operation code, such as one from a newer kernel.
     Unknown(u8),
 }
 
-/// A request.
+/// A block request from the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Request {
-    /// What.
+    /// The type of the request.
     pub operation: Operation,
-    /// First byte.
+    /// The start offset in bytes.
     pub offset: u64,
-    /// Bytes.
+    /// The length in bytes.
     pub len: u64,
 }
 
-/// The result that says "cannot be read or written".
+/// The result code for an I/O error.
 pub const IO_ERROR: i32 = -libc::EIO;
-/// The result that says "cannot be asked for".
+/// The result code for an invalid request.
 pub const INVALID: i32 = -libc::EINVAL;
 
-/// The operation that waits for the first request of a tag.
+/// Returns the command that waits for the first request of a tag.
 pub fn fetch(tag: u16) -> DriverCommand {
     DriverCommand::new(FETCH, bytes(tag, 0))
 }
 
-/// The operation that answers a tag's request and waits for the next. `result`: bytes read or written, zero
-/// for what has none, or a negative error number.
+/// Returns the command that completes a tag's request and waits for the next one. `result` is the number of
+/// bytes transferred, zero for a request without data, or a negative error number.
 pub fn commit(tag: u16, result: i32) -> DriverCommand {
     DriverCommand::new(COMMIT_AND_FETCH, bytes(tag, result))
 }
 
-/// `struct ublksrv_io_cmd`: queue 0, and no address, so that the kernel is told of no memory.
+/// Encodes `struct ublksrv_io_cmd` for queue 0. The address stays zero, so the command references no memory.
 fn bytes(tag: u16, result: i32) -> [u8; 16] {
     let mut bytes = [0; 16];
     let fields = tag.to_ne_bytes().into_iter().chain(result.to_ne_bytes());
@@ -108,7 +108,7 @@ fn bytes(tag: u16, result: i32) -> [u8; 16] {
     bytes
 }
 
-/// The queue of a device, taken by this process.
+/// The request queue of a device, opened by this process.
 #[derive(Debug)]
 pub struct Queue {
     file: File,
@@ -116,7 +116,7 @@ pub struct Queue {
     map: Map,
 }
 
-/// The descriptors, which the kernel writes.
+/// The memory mapping of the request descriptors, which the kernel writes.
 #[derive(Debug)]
 struct Map {
     start: NonNull<Descriptor>,
@@ -125,7 +125,7 @@ struct Map {
 
 impl Drop for Map {
     fn drop(&mut self) {
-        // SAFETY: mapped by `Queue::open` with this size; nobody else has its address.
+        // SAFETY: `Queue::open` created the mapping with this size, and no other code has its address.
         if let Err(error) = unsafe { munmap(self.start.as_ptr().cast(), self.bytes) } {
             tracing::error!(%error, "cannot unmap the descriptors of a ublk device");
         }
@@ -133,26 +133,27 @@ impl Drop for Map {
 }
 
 impl Queue {
-    /// Takes the queue of a device with this mark. Nobody else may have it.
-    pub fn open(index: u32, mark: u64) -> Result<Self, UblkError> {
+    /// Opens the queue of a device and checks its owner tag. No other process may have the queue open.
+    pub fn open(index: u32, owner_tag: u64) -> Result<Self, UblkError> {
         let path = PathBuf::from(format!("/dev/ublkc{index}"));
         let number = PathBuf::from(format!("/sys/class/ublk-char/ublkc{index}/dev"));
-        make_node(&path, FileType::CharacterDevice, &number)?;
-        let system = |doing, source| UblkError::System {
-            doing,
+        ensure_node(&path, FileType::CharacterDevice, &number)?;
+        let system = |action, source| UblkError::System {
+            action,
             path: path.clone(),
             source,
         };
         let opened = OpenOptions::new().read(true).write(true).open(&path);
         let file = opened.map_err(|error| system("open", error))?;
-        // Whose it is, now that it cannot be deleted and its number given to another.
+        // Check the owner only now: while the file is open, the device cannot be deleted and its index cannot
+        // be reused.
         let device = Control::open()?.device(index)?;
-        let Some(Device { depth, .. }) = device.filter(|device| device.mark == mark) else {
-            return Err(UblkError::Another { index });
+        let Some(Device { depth, .. }) = device.filter(|device| device.owner_tag == owner_tag) else {
+            return Err(UblkError::WrongDevice { index });
         };
         let bytes =
             (usize::from(depth) * size_of::<Descriptor>()).next_multiple_of(rustix::param::page_size());
-        // SAFETY: a new mapping at an address of the kernel's choice touches no other memory.
+        // SAFETY: a new mapping at an address chosen by the kernel overlaps no other memory.
         let mapped = unsafe {
             mmap(
                 std::ptr::null_mut(),
@@ -171,60 +172,60 @@ impl Queue {
         Ok(Self { file, depth, map })
     }
 
-    /// Its number of tags; they are counted from 0.
+    /// Returns the number of tags. Tags start at 0.
     pub fn depth(&self) -> u16 {
         self.depth
     }
 
-    /// For the operations of [`fetch`] and [`commit`].
+    /// Duplicates the descriptor, for submitting the [`fetch`] and [`commit`] commands.
     pub fn descriptor(&self) -> io::Result<OwnedFd> {
         Ok(self.file.try_clone()?.into())
     }
 
-    /// The request that has come to a tag. `None`: there is no such tag.
+    /// Returns the current request of a tag, or `None` if the tag is out of range.
     pub fn request(&self, tag: u16) -> Option<Request> {
         if tag >= self.depth {
             return None;
         }
-        // SAFETY: the mapping has `depth` descriptors, and the kernel aligned it to a page. It may be written to
-        // at the same time when the tag has no request, in which case any bits are as good as others.
-        let told = unsafe { self.map.start.add(usize::from(tag)).read_volatile() };
-        Some(told.into())
+        // SAFETY: the mapping holds `depth` descriptors and is page-aligned. The kernel may write
+        // concurrently if the tag has no request, but every bit pattern is valid.
+        let descriptor = unsafe { self.map.start.add(usize::from(tag)).read_volatile() };
+        Some(descriptor.into())
     }
 
-    /// The data of a write.
+    /// Copies the data of a write request into `into`.
     pub fn read_data(&self, tag: u16, into: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(into, place(tag))
+        self.file.read_exact_at(into, data_offset(tag))
     }
 
-    /// Gives the data of a read.
+    /// Supplies the data for a read request.
     pub fn write_data(&self, tag: u16, data: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(data, place(tag))
+        self.file.write_all_at(data, data_offset(tag))
     }
 }
 
-fn place(tag: u16) -> u64 {
-    DATA + (u64::from(tag) << TAG_SHIFT)
+fn data_offset(tag: u16) -> u64 {
+    DATA_OFFSET + (u64::from(tag) << TAG_SHIFT)
 }
 
 impl From<Descriptor> for Request {
-    fn from(told: Descriptor) -> Self {
-        let flag = |flag| told.operation_and_flags & flag != 0;
+    fn from(descriptor: Descriptor) -> Self {
+        let flag = |flag| descriptor.operation_and_flags & flag != 0;
         let fua = flag(FLAG_FUA);
         Self {
-            operation: match u8::try_from(told.operation_and_flags & 0xff).unwrap_or(u8::MAX) {
+            operation: match u8::try_from(descriptor.operation_and_flags & 0xff).unwrap_or(u8::MAX) {
                 0 => Operation::Read,
                 1 => Operation::Write { fua },
                 2 => Operation::Flush,
                 3 => Operation::Discard,
                 5 => Operation::Zero {
-                    keep: flag(FLAG_KEEP),
+                    keep_allocated: flag(FLAG_NO_UNMAP),
                     fua,
                 },
                 other => Operation::Unknown(other),
             },
-            offset: told.start.saturating_mul(512),
-            len: u64::from(told.sectors) * 512,
+            offset: descriptor.start.saturating_mul(512),
+            len: u64::from(descriptor.sectors) * 512,
         }
     }
 }
@@ -233,7 +234,7 @@ impl From<Descriptor> for Request {
 mod tests {
     use super::*;
 
-    fn told(operation_and_flags: u32) -> Request {
+    fn decode(operation_and_flags: u32) -> Request {
         Request::from(Descriptor {
             operation_and_flags,
             sectors: 8,
@@ -243,26 +244,29 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_read_as_the_kernel_writes_them() {
-        let write = told(1 | FLAG_FUA);
+    fn request_descriptors_are_decoded() {
+        let write = decode(1 | FLAG_FUA);
         assert_eq!((write.offset, write.len), (8192, 4096));
         assert_eq!(write.operation, Operation::Write { fua: true });
-        assert_eq!(told(1).operation, Operation::Write { fua: false });
-        assert_eq!(told(0).operation, Operation::Read);
-        assert_eq!(told(2).operation, Operation::Flush);
-        assert_eq!(told(3).operation, Operation::Discard);
-        let zero = |keep, fua| Operation::Zero { keep, fua };
-        assert_eq!(told(5 | FLAG_KEEP).operation, zero(true, false));
-        assert_eq!(told(5).operation, zero(false, false));
-        assert_eq!(told(18).operation, Operation::Unknown(18));
+        assert_eq!(decode(1).operation, Operation::Write { fua: false });
+        assert_eq!(decode(0).operation, Operation::Read);
+        assert_eq!(decode(2).operation, Operation::Flush);
+        assert_eq!(decode(3).operation, Operation::Discard);
+        let zero = |keep, fua| Operation::Zero {
+            keep_allocated: keep,
+            fua,
+        };
+        assert_eq!(decode(5 | FLAG_NO_UNMAP).operation, zero(true, false));
+        assert_eq!(decode(5).operation, zero(false, false));
+        assert_eq!(decode(18).operation, Operation::Unknown(18));
     }
 
     #[test]
-    fn answers_name_tag_and_result_and_no_memory() {
+    fn commit_encodes_tag_and_result_without_an_address() {
         assert_eq!(&bytes(0x0102, -5)[..2], [0, 0]);
         assert_eq!(bytes(0x0102, -5)[2..4], 0x0102_u16.to_ne_bytes());
         assert_eq!(bytes(0x0102, -5)[4..8], (-5_i32).to_ne_bytes());
         assert_eq!(bytes(0x0102, -5)[8..], [0; 8]);
-        assert_eq!(place(3), 0x8000_0000 + (3 << 25));
+        assert_eq!(data_offset(3), 0x8000_0000 + (3 << 25));
     }
 }

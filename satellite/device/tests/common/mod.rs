@@ -1,4 +1,4 @@
-//! A reactor with its completions, and the two backends to run each test on.
+//! Test helpers: a reactor wrapper that collects completions, and a runner for both backends.
 #![allow(dead_code, unreachable_pub)]
 #![allow(
     clippy::unwrap_used,
@@ -10,21 +10,25 @@
 use std::net::{SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 
-use stor_device::{BufPool, Choice, Completion, Fd, Outcome, Reactor};
+use stor_device::{BackendChoice, BufPool, Completion, Fd, Outcome, Reactor};
 
-/// Runs a test on both backends. Where io_uring is not allowed, says so and runs on epoll alone.
-pub fn on_both(test: impl Fn(&mut Driver)) {
-    match Reactor::new(Choice::IoUring) {
+/// Runs a test on both backends. If io_uring is not allowed, reports that part as skipped and runs only on
+/// epoll.
+pub fn on_both_backends(test: impl Fn(&mut Driver)) {
+    match Reactor::new(BackendChoice::IoUring) {
         Ok(reactor) => test(&mut Driver::new(reactor, "io_uring")),
         Err(error) => stor_test_support::skipped("reactor on io_uring", error),
     }
-    test(&mut Driver::new(Reactor::new(Choice::Epoll).unwrap(), "epoll"));
+    test(&mut Driver::new(
+        Reactor::new(BackendChoice::Epoll).unwrap(),
+        "epoll",
+    ));
 }
 
 pub struct Driver {
     pub reactor: Reactor,
     pub pool: BufPool,
-    got: Vec<Completion>,
+    completions: Vec<Completion>,
 }
 
 impl Driver {
@@ -33,36 +37,41 @@ impl Driver {
         Self {
             reactor,
             pool: BufPool::new(),
-            got: Vec::new(),
+            completions: Vec::new(),
         }
     }
 
-    /// The completion with this token; a test that waits in vain fails.
-    pub fn until(&mut self, token: u64) -> Completion {
+    /// Waits for the completion with this token. Panics after 30 seconds.
+    pub fn wait_for(&mut self, token: u64) -> Completion {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
-            if let Some(at) = self.got.iter().position(|one| one.token == token) {
-                return self.got.remove(at);
+            if let Some(at) = self
+                .completions
+                .iter()
+                .position(|completion| completion.token == token)
+            {
+                return self.completions.remove(at);
             }
             assert!(
                 Instant::now() < deadline,
-                "no completion {token} on {}",
+                "timed out waiting for completion {token} on {}",
                 self.reactor.backend()
             );
             self.reactor
-                .wait(Some(Duration::from_secs(1)), &mut self.got)
+                .wait(Some(Duration::from_secs(1)), &mut self.completions)
                 .unwrap();
         }
     }
 
-    /// Everything that completes within a short while; for checking that something does not.
-    pub fn whatever_comes(&mut self, within: Duration) -> Vec<Completion> {
-        self.reactor.wait(Some(within), &mut self.got).unwrap();
-        std::mem::take(&mut self.got)
+    /// Waits once, for at most `timeout`, and returns all completions. Used to check that an operation does
+    /// not complete.
+    pub fn poll_completions(&mut self, timeout: Duration) -> Vec<Completion> {
+        self.reactor.wait(Some(timeout), &mut self.completions).unwrap();
+        std::mem::take(&mut self.completions)
     }
 
     pub fn count(&mut self, token: u64) -> usize {
-        let completion = self.until(token);
+        let completion = self.wait_for(token);
         match completion.result {
             Ok(Outcome::Count(count)) => count,
             other => panic!("operation {token}: {other:?}"),
@@ -70,23 +79,26 @@ impl Driver {
     }
 
     pub fn done(&mut self, token: u64) {
-        assert_eq!(self.until(token).result.unwrap(), Outcome::Done);
+        assert_eq!(self.wait_for(token).result.unwrap(), Outcome::Done);
     }
 
     pub fn errno(&mut self, token: u64) -> i32 {
-        let result = self.until(token).result;
-        result.expect_err("should have failed").raw_os_error().unwrap()
+        let result = self.wait_for(token).result;
+        result
+            .expect_err("the operation must fail")
+            .raw_os_error()
+            .unwrap()
     }
 
-    /// Two ends of a TCP connection, both in the reactor: (connected, accepted).
+    /// Returns both ends of a TCP connection, registered with the reactor: (connected, accepted).
     pub fn connection(&mut self) -> (Fd, Fd) {
         let (listener, addr) = self.listener();
         self.reactor.accept(listener, 9001);
         self.reactor.connect(addr, 9002);
-        let Ok(Outcome::Accepted(accepted)) = self.until(9001).result else {
+        let Ok(Outcome::Accepted(accepted)) = self.wait_for(9001).result else {
             panic!("accept failed")
         };
-        let Ok(Outcome::Connected(connected)) = self.until(9002).result else {
+        let Ok(Outcome::Connected(connected)) = self.wait_for(9002).result else {
             panic!("connect failed")
         };
         self.reactor.close(listener);
@@ -99,13 +111,13 @@ impl Driver {
         (self.reactor.register(listener.into()).unwrap(), addr)
     }
 
-    /// Receives exactly this many bytes.
+    /// Receives exactly `len` bytes.
     pub fn receive(&mut self, fd: Fd, len: usize) -> Vec<u8> {
         let mut all = Vec::new();
         while all.len() < len {
             let buf = self.pool.take((len - all.len()).min(100_000));
             self.reactor.recv(fd, buf, 0, 9003);
-            let completion = self.until(9003);
+            let completion = self.wait_for(9003);
             let Ok(Outcome::Count(count)) = completion.result else {
                 panic!("{completion:?}")
             };
@@ -116,7 +128,7 @@ impl Driver {
     }
 }
 
-/// Bytes that differ from place to place.
+/// Returns deterministic pseudo-random bytes.
 pub fn pattern(len: usize, seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     (0..len)

@@ -1,8 +1,8 @@
-//! The node's pools and the replicas in them, brought to what is desired.
+//! Reconciliation of the node's pools and their replicas with the desired state.
 //!
-//! Each pool is looked after by one job at a time on a thread made for blocking: a disk that hangs holds
-//! up its own pool and nothing else. A job checks the pool, makes the directories of replicas and removes
-//! replicas; the replica server, told here what to serve, makes and opens the files.
+//! Each pool has at most one job at a time, which runs on a blocking thread, so a hung disk blocks only its
+//! own pool. A job checks the pool, creates replica directories and removes replicas. This module tells the
+//! replica server what to serve; the server creates and opens the files.
 
 mod pool_replacement;
 mod pool_state;
@@ -18,75 +18,75 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::inventory::{Known, KnownChange, KnownError, KnownPool};
-use crate::desired::snapshots::{CopyKey, CopyWish};
-use crate::desired::{Desired, WantedReplica, Wish};
-use crate::pool::backing::Room;
+use super::inventory::{Inventory, InventoryChange, InventoryError, PoolRecord};
+use crate::desired::snapshots::{SnapshotAction, SnapshotReplicaKey};
+use crate::desired::{Desired, DesiredReplica, ReplicaAction};
+use crate::pool::backing::ReplicaStore;
 use crate::pool::lvm::command::Lvm;
-use crate::pool::orphans::Wanted;
-use crate::pool::{Opener, PoolSpec};
+use crate::pool::orphans::Expected;
+use crate::pool::{OpenContext, PoolSpec};
 use crate::replica_server::{ReplicaReport, ReplicaSpec, Server};
-use crate::snapshot::file_pool::CopyWork;
-use crate::snapshot::rebuild::Recopies;
+use crate::snapshot::file_pool::SnapshotTask;
+use crate::snapshot::rebuild::SnapshotRebuilder;
 use pool_state::Slot;
-use pool_worker::{Keeper, Kept, PoolReport, Search, Task, Work};
+use pool_worker::{PoolReport, PoolWorker, ReleaseError, Search, Task, Work};
 
 type Key = (VolumeId, ReplicaId);
 
-/// What a job found and did.
+/// The result of a pool job.
 #[derive(Debug)]
-pub struct Done {
+pub struct JobResult {
     pool: String,
     /// The id of the slot that started the job.
     slot: uuid::Uuid,
-    /// Of what was asked for when it began.
+    /// The revision of the pool's spec when the job started.
     revision: u64,
-    keeper: Keeper,
+    worker: PoolWorker,
     outcome: Outcome,
 }
 
 #[derive(Debug)]
 enum Outcome {
-    Looked(Result<Box<PoolReport>, String>, Option<Search>),
-    /// The pool was given back, or why not yet.
-    Retired(Result<(), Kept>),
+    Reconciled(Result<Box<PoolReport>, String>, Option<Search>),
+    /// The pool was released, or the reason why it cannot be released yet.
+    Released(Result<(), ReleaseError>),
 }
 
-/// See the head of this file.
+/// The reconciler for the node's pools and replicas.
 #[derive(Debug)]
 pub struct Storage {
     node: String,
-    known: Known,
+    inventory: Inventory,
     server: Option<Server>,
     desired: Desired,
     pools: BTreeMap<String, Slot>,
-    /// Replicas that were prepared, with what the server is told.
+    /// The prepared replicas, with the specs that are passed to the replica server.
     specs: BTreeMap<Key, ReplicaSpec>,
     reports: Vec<ReplicaReport>,
     deleted: BTreeSet<Key>,
     /// Replicas that the server still has open on abandoned storage.
     abandoned: BTreeSet<Key>,
-    /// Copies of snapshots that are made anew.
-    recopies: Recopies,
-    done: mpsc::Sender<Done>,
+    /// The snapshot rebuilds on this node.
+    rebuilds: SnapshotRebuilder,
+    done: mpsc::Sender<JobResult>,
     boot: String,
-    /// Shared by all pools, and so is what it said.
+    /// The LVM client. All pools share it and its report cache.
     lvm: Lvm,
 }
 
 impl Storage {
-    /// `done` carries what jobs found, to be given to [`Storage::take`].
+    /// Job results are sent to `done`, and the caller must pass them to [`Storage::handle_job_result`].
     pub fn new(
         node: &str,
         boot: &str,
-        known: Known,
+        inventory: Inventory,
         server: Option<Server>,
-        done: mpsc::Sender<Done>,
+        done: mpsc::Sender<JobResult>,
     ) -> Self {
         let peers = server.as_ref().map(|server| server.peers().clone());
         Self {
             node: node.to_owned(),
-            known,
+            inventory,
             server,
             desired: Desired::default(),
             pools: BTreeMap::new(),
@@ -94,16 +94,16 @@ impl Storage {
             reports: Vec::new(),
             deleted: BTreeSet::new(),
             abandoned: BTreeSet::new(),
-            recopies: Recopies::new(peers.unwrap_or_default()),
+            rebuilds: SnapshotRebuilder::new(peers.unwrap_or_default()),
             done,
             boot: boot.to_owned(),
             lvm: Lvm::of(node),
         }
     }
 
-    /// Begins to make it so.
+    /// Sets the desired state and starts reconciling.
     pub fn set(&mut self, desired: &Desired) {
-        if desired.keep != self.desired.keep || desired.history != self.desired.history {
+        if desired.recovering != self.desired.recovering || desired.timeline != self.desired.timeline {
             self.pools.values_mut().for_each(|slot| slot.search = None);
         }
         self.desired = desired.clone();
@@ -112,74 +112,80 @@ impl Storage {
             server.peers().set_plain(desired.plain);
         }
         self.deleted.retain(|key| desired.replicas.contains_key(key));
-        // What is served is told below.
-        self.allow_copies();
-        self.let_go();
+        // The specs that these calls change are passed to the replica server by `serve` below.
+        self.update_allowed_snapshots();
+        self.prune_specs();
         self.abandon_replaced();
-        let mut former = BTreeSet::new();
+        let mut superseded = BTreeSet::new();
         for (name, spec) in &desired.pools {
             let revision = desired.pool_revisions.get(name).copied().unwrap_or(0);
-            let before = self.known.former(name, revision).filter(|_| !desired.keep);
-            former.extend(before.is_some().then_some(name));
-            let spec = before.as_ref().unwrap_or(spec);
+            let previous = self
+                .inventory
+                .superseded_pool(name, revision)
+                .filter(|_| !desired.recovering);
+            superseded.extend(previous.is_some().then_some(name));
+            let spec = previous.as_ref().unwrap_or(spec);
             let slot = self
                 .pools
                 .entry(name.clone())
                 .or_insert_with(|| Slot::new(spec.clone(), &self.lvm));
-            // What was found of the pool that went says nothing of the one that has its name now.
-            if before.is_none() && std::mem::take(&mut slot.leaving) {
+            // The last result describes the removed pool, not the new pool that now has its name.
+            if previous.is_none() && std::mem::take(&mut slot.removing) {
                 slot.last = None;
             }
             slot.spec = spec.clone();
         }
-        self.resume_leaving();
+        self.resume_pool_removals();
         for (name, slot) in &mut self.pools {
-            let leaving = !desired.pools.contains_key(name) || former.contains(name);
-            // Nor does what was found of it while it was wanted say why it can't be given back.
-            if leaving && !slot.leaving {
+            let leaving = !desired.pools.contains_key(name) || superseded.contains(name);
+            // Likewise, a result from before the removal began does not explain why the pool cannot be
+            // released.
+            if leaving && !slot.removing {
                 slot.last = None;
             }
-            slot.leaving = leaving;
+            slot.removing = leaving;
         }
         self.serve();
-        self.tend_recopies();
+        self.advance_rebuilds();
         self.start_all();
     }
 
-    /// Pools that were to be given up when this process, or the one before it, ended; or that went while this node was
-    /// away. A catalogue that does not know all says nothing of that.
-    fn resume_leaving(&mut self) {
-        if self.desired.keep {
+    /// Resumes the removal of recorded pools that are no longer desired: their removal was interrupted by a
+    /// restart, or they were deleted while this node was offline. Skipped while the catalogue is in recovery,
+    /// because its pool list may be incomplete.
+    fn resume_pool_removals(&mut self) {
+        if self.desired.recovering {
             return;
         }
-        for (name, known) in self.known.pools() {
+        for (name, record) in self.inventory.pools() {
             if !self.desired.pools.contains_key(name)
                 && !self.pools.contains_key(name)
-                && let Some(spec) = known.leaving(name)
+                && let Some(spec) = record.removal_spec(name)
             {
                 self.pools.insert(name.clone(), Slot::new(spec, &self.lvm));
             }
         }
     }
 
-    /// The pools that are open.
-    fn rooms(&self) -> BTreeMap<String, Room> {
+    /// Returns the replica stores of the open pools.
+    fn stores(&self) -> BTreeMap<String, ReplicaStore> {
         let open = |(name, slot): (&String, &Slot)| {
             let report = slot.last.as_ref()?.as_ref().ok()?;
-            (!slot.leaving).then(|| (name.clone(), report.room.clone()))
+            (!slot.removing).then(|| (name.clone(), report.store.clone()))
         };
         self.pools.iter().filter_map(open).collect()
     }
 
-    /// Goes on with copies of snapshots that are made anew, and has others' read. Whether there is something to tell.
-    fn tend_recopies(&mut self) -> bool {
-        let rooms = self.rooms();
-        let news = self.recopies.tend(&self.desired, &rooms);
-        if news {
-            // What is there now is found by a look.
+    /// Advances the snapshot rebuilds, and lets other nodes read the snapshot replicas that they rebuild
+    /// from. Returns whether the status has changed.
+    fn advance_rebuilds(&mut self) -> bool {
+        let stores = self.stores();
+        let changed = self.rebuilds.reconcile(&self.desired, &stores);
+        if changed {
+            // Run the pool jobs to detect the rebuilt snapshot replicas.
             self.start_all();
         }
-        news
+        changed
     }
 
     fn start_all(&mut self) {
@@ -189,94 +195,100 @@ impl Storage {
         }
     }
 
-    /// Starts the job of a pool, or notes that it has to run again.
+    /// Starts a job for the pool. If one is already running, schedules another to follow it.
     fn start(&mut self, name: &str) {
         let task = Task {
             work: self.work(name),
-            copies: self.copies(name),
+            snapshot_replicas: self.snapshot_work(name),
             wanted: self.wanted(),
             remove: Vec::new(),
             test_disk: self.has_failed_replica(name),
         };
-        let opener = Opener {
+        let opener = OpenContext {
             node: self.node.clone(),
             cluster: self.desired.cluster.clone(),
-            known: None,
+            known_id: None,
             cache: None,
             pools: self.desired.pools.keys().cloned().collect(),
         };
         let Some(slot) = self.pools.get_mut(name) else {
             return;
         };
-        let Some(mut keeper) = slot.keeper.take() else {
-            slot.again = true;
+        let Some(mut worker) = slot.worker.take() else {
+            slot.rerun = true;
             return;
         };
         let task = Task {
             remove: std::mem::take(&mut slot.remove),
             ..task
         };
-        slot.since = Instant::now();
-        slot.again = false;
-        let known = self.known.pool(name, &slot.spec.path);
-        let opener = Opener {
-            known: known.map(|known| known.id).filter(|id| !id.is_nil()),
+        slot.job_started = Instant::now();
+        slot.rerun = false;
+        let known = self.inventory.pool(name, &slot.spec.path);
+        let opener = OpenContext {
+            known_id: known.map(|known| known.id).filter(|id| !id.is_nil()),
             cache: known.and_then(|known| known.cache.clone()),
             ..opener
         };
-        let (pool, leaving, id) = (name.to_owned(), slot.leaving, slot.id);
-        // The record has the disks also of one that was taken back without naming them.
-        let recorded = known.filter(|_| leaving).and_then(|known| known.leaving(name));
+        let (pool, removing, id) = (name.to_owned(), slot.removing, slot.id);
+        // Prefer the inventory record, which also lists the disks of a pool that was adopted without naming
+        // them.
+        let recorded = known
+            .filter(|_| removing)
+            .and_then(|known| known.removal_spec(name));
         let spec = recorded.unwrap_or_else(|| slot.spec.clone());
         let (boot, done) = (self.boot.clone(), self.done.clone());
         let revision = self.desired.pool_revisions.get(name).copied().unwrap_or(0);
-        if !leaving && let Err(error) = self.known.begin(&spec, revision) {
-            tracing::warn!(pool, %error, "a pool is made without being on record");
+        if !removing && let Err(error) = self.inventory.record_creation(&spec, revision) {
+            tracing::warn!(pool, %error, "cannot record the pool in the inventory; creating it anyway");
         }
         let known: BTreeSet<Key> = self.desired.replicas.keys().copied().collect();
         tokio::task::spawn_blocking(move || {
-            let outcome = if leaving {
-                Outcome::Retired(keeper.retire(&spec, &opener))
+            let outcome = if removing {
+                Outcome::Released(worker.release(&spec, &opener))
             } else {
-                let looked = keeper.look(&spec, &boot, &opener, &task).map(Box::new);
-                let search = match looked.as_ref().map(|report| report.orphans.as_deref()) {
+                let result = worker.reconcile(&spec, &boot, &opener, &task).map(Box::new);
+                let search = match result.as_ref().map(|report| report.orphans.as_deref()) {
                     // An unknown replica would be among the orphans.
                     Ok(Some([])) => Some(Search::new()),
-                    _ => keeper.search(&known),
+                    _ => worker.search(&known),
                 };
-                Outcome::Looked(looked, search)
+                Outcome::Reconciled(result, search)
             };
-            // The agent ends when nobody listens.
-            drop(done.blocking_send(Done {
+            // The receiver is dropped only when the agent shuts down.
+            drop(done.blocking_send(JobResult {
                 pool,
                 slot: id,
                 revision,
-                keeper,
+                worker,
                 outcome,
             }));
         });
     }
 
-    /// All that belongs to something, while that is known: a catalogue that was restored does not know all.
-    fn wanted(&self) -> Option<Wanted> {
-        (!self.desired.keep).then(|| Wanted {
+    /// Returns all replicas and snapshot replicas that should exist, for orphan detection. Returns `None`
+    /// while the catalogue is in recovery, because its list may be incomplete.
+    fn wanted(&self) -> Option<Expected> {
+        (!self.desired.recovering).then(|| Expected {
             replicas: self.desired.replicas.keys().copied().collect(),
-            copies: self.desired.copies.keys().copied().collect(),
+            snapshots: self.desired.snapshot_replicas.keys().copied().collect(),
         })
     }
 
-    /// Has removed what belongs to nothing. Not before the desired state is known that whoever asks knows.
-    pub fn remove_orphans(&mut self, asked: proto::RemoveOrphans) {
-        let known = asked.history == self.desired.history && asked.revision <= self.desired.revision;
-        let Some(slot) = self.pools.get_mut(&asked.pool).filter(|_| known) else {
+    /// Schedules the removal of orphans. The request is ignored unless this node has the desired state on
+    /// which it is based, or a newer one.
+    pub fn remove_orphans(&mut self, request: proto::RemoveOrphans) {
+        let is_current =
+            request.timeline == self.desired.timeline && request.revision <= self.desired.revision;
+        let Some(slot) = self.pools.get_mut(&request.pool).filter(|_| is_current) else {
             tracing::warn!(
-                pool = asked.pool,
-                "what is to be removed there is not looked at: the desired state is another"
+                pool = request.pool,
+                "ignoring a request to remove orphans: it does not match this node's desired state"
             );
             return;
         };
-        slot.remove = asked.names;
-        self.start(&asked.pool);
+        slot.remove = request.names;
+        self.start(&request.pool);
     }
 
     fn work(&self, pool: &str) -> BTreeMap<Key, Work> {
@@ -285,53 +297,60 @@ impl Storage {
             .replicas
             .iter()
             .filter(|(_, replica)| replica.pool == pool)
-            .filter_map(|(key, replica)| match replica.wish {
-                Wish::Make { .. } if self.awaited_source(replica).is_some() => None,
-                Wish::Make { .. } if !self.known.was_made(key.0, key.1) => Some((*key, Work::Make)),
-                Wish::Serve | Wish::Make { .. } => Some((*key, Work::Prepare)),
-                // Not before the server has let go of the files.
-                Wish::Delete
+            .filter_map(|(key, replica)| match replica.action {
+                ReplicaAction::Create { .. } if self.awaited_source(replica).is_some() => None,
+                ReplicaAction::Create { .. } if !self.inventory.was_created(key.0, key.1) => {
+                    Some((*key, Work::Create))
+                }
+                ReplicaAction::Serve | ReplicaAction::Create { .. } => Some((*key, Work::Prepare)),
+                // Wait until the replica server has closed the files.
+                ReplicaAction::Delete
                     if open.contains(key) || self.specs.contains_key(key) || self.deleted.contains(key) =>
                 {
                     None
                 }
-                Wish::Delete => Some((*key, Work::Delete)),
+                ReplicaAction::Delete => Some((*key, Work::Delete)),
             })
             .collect()
     }
 
     /// The snapshot replica that a new replica is restored from, and its size, while it is still being fetched.
-    fn awaited_source(&self, replica: &WantedReplica) -> Option<(CopyKey, u64)> {
+    fn awaited_source(&self, replica: &DesiredReplica) -> Option<(SnapshotReplicaKey, u64)> {
         let source = replica.source?;
         let key = (source.volume, source.snapshot, source.replica);
-        Some((key, self.desired.copies.get(&key)?.recopy.as_ref()?.size))
+        Some((
+            key,
+            self.desired.snapshot_replicas.get(&key)?.rebuild.as_ref()?.size,
+        ))
     }
 
-    /// What is to be done about copies for snapshots in a pool. One that the server may still write to is not removed, nor
-    /// missed: what it says now counts, not what it said when it was last looked at.
-    fn copies(&self, pool: &str) -> BTreeMap<CopyKey, CopyWork> {
+    /// Returns the work for the snapshot replicas in a pool. A snapshot replica that the server may still
+    /// write to is neither deleted nor reported as missing. This uses a fresh server report instead of the
+    /// cached one.
+    fn snapshot_work(&self, pool: &str) -> BTreeMap<SnapshotReplicaKey, SnapshotTask> {
         let reports = self.server.as_ref().map(Server::report).unwrap_or_default();
-        let makes = |key: &CopyKey| {
+        let is_being_created = |key: &SnapshotReplicaKey| {
             reports.iter().any(|report| {
                 (report.volume, report.replica) == (key.0, key.2) && report.snapshots.contains(&key.1)
             })
         };
         self.desired
-            .copies
+            .snapshot_replicas
             .iter()
             .filter(|(_, copy)| copy.pool == pool)
             .filter(|(key, copy)| {
-                copy.wish != CopyWish::Delete || !(makes(key) || self.recopies.is_running(key))
+                copy.action != SnapshotAction::Delete
+                    || !(is_being_created(key) || self.rebuilds.is_running(key))
             })
             .map(|(key, copy)| {
-                let wish = match copy.wish {
-                    CopyWish::Keep if makes(key) => CopyWish::Make,
-                    wish => wish,
+                let action = match copy.action {
+                    SnapshotAction::Keep if is_being_created(key) => SnapshotAction::Create,
+                    action => action,
                 };
                 (
                     *key,
-                    CopyWork {
-                        wish,
+                    SnapshotTask {
+                        action,
                         size: copy.size,
                     },
                 )
@@ -339,49 +358,56 @@ impl Storage {
             .collect()
     }
 
-    /// Takes what a job found.
-    pub fn take(&mut self, done: Done) -> Result<(), KnownError> {
+    /// Processes the result of a pool job.
+    pub fn handle_job_result(&mut self, done: JobResult) -> Result<(), InventoryError> {
         let Some(slot) = self.pools.get_mut(&done.pool).filter(|slot| slot.id == done.slot) else {
             return Ok(());
         };
-        slot.keeper = Some(done.keeper);
-        let again = std::mem::take(&mut slot.again);
+        slot.worker = Some(done.worker);
+        let rerun = std::mem::take(&mut slot.rerun);
         let report = match done.outcome {
-            // A command that failed, or hung: the next look goes on with it.
-            Outcome::Retired(Err(Kept { why: error, occupied })) => {
-                let wanted = self.desired.pools.get(&done.pool);
+            // A command failed or timed out. The next job continues the release.
+            Outcome::Released(Err(ReleaseError {
+                reason: error,
+                occupied,
+            })) => {
+                let desired_spec = self.desired.pools.get(&done.pool);
                 let revision = self.desired.pool_revisions.get(&done.pool).copied().unwrap_or(0);
-                if occupied && wanted.is_some_and(|spec| self.known.is_meant_by(spec, revision)) {
-                    // Whoever asks for it again wants it with all that is in it.
-                    let written = self.known.wanted_again(&done.pool, revision);
-                    self.begin_anew(&done.pool);
+                if occupied && desired_spec.is_some_and(|spec| self.inventory.matches_request(spec, revision))
+                {
+                    // The pool was requested again, so keep it with all its contents.
+                    let written = self.inventory.update_revision(&done.pool, revision);
+                    self.restart_pool(&done.pool);
                     return written;
                 }
                 slot.revision = done.revision;
-                let told = Err(error.clone());
-                if slot.last.replace(told.clone()) != Some(told) {
-                    tracing::warn!(pool = %done.pool, reason = %error, "the pool is not given up yet");
+                let failure = Err(error.clone());
+                if slot.last.replace(failure.clone()) != Some(failure) {
+                    tracing::warn!(pool = %done.pool, reason = %error, "cannot release the pool yet");
                 }
-                if again {
+                if rerun {
                     self.start(&done.pool);
                 }
                 return Ok(());
             }
-            Outcome::Retired(Ok(())) if slot.leaving => {
+            Outcome::Released(Ok(())) if slot.removing => {
                 self.pools.remove(&done.pool);
-                let written = self.known.change([KnownChange::NoPool(done.pool.clone())]);
-                // Another one may wait for its name.
-                self.begin_anew(&done.pool);
+                let written = self
+                    .inventory
+                    .change([InventoryChange::PoolRemoved(done.pool.clone())]);
+                // A new pool with the same name may be waiting.
+                self.restart_pool(&done.pool);
                 return written;
             }
-            // Wanted again meanwhile.
-            Outcome::Retired(Ok(())) => {
+            // The pool was added to the desired state again while the job ran.
+            Outcome::Released(Ok(())) => {
                 self.start(&done.pool);
                 return Ok(());
             }
-            Outcome::Looked(report, search) => {
+            Outcome::Reconciled(report, search) => {
                 // Only a job that began before the catalogue was restored lists orphans, and its search is outdated.
-                let outdated = self.desired.keep && report.as_ref().is_ok_and(|one| one.orphans.is_some());
+                let outdated =
+                    self.desired.recovering && report.as_ref().is_ok_and(|one| one.orphans.is_some());
                 slot.search = search.filter(|_| !outdated);
                 report
             }
@@ -389,23 +415,23 @@ impl Storage {
         if let Err(error) = &report
             && slot.last.as_ref().and_then(|last| last.as_ref().err()) != Some(error)
         {
-            tracing::warn!(pool = %done.pool, reason = %error, "the pool cannot be used");
+            tracing::warn!(pool = %done.pool, reason = %error, "the pool is unusable");
         }
         let spec = slot.spec.clone();
         slot.revision = done.revision;
-        slot.looked(report.clone());
+        slot.record_result(report.clone());
         let mut written = Ok(());
         if let Ok(report) = report {
-            written = self.took(&done.pool, done.revision, &spec, &report);
+            written = self.apply_pool_report(&done.pool, done.revision, &spec, &report);
         }
-        if again {
+        if rerun {
             self.start(&done.pool);
         }
         written
     }
 
-    /// Looks at the pool that is wanted by this name, if one is, as if nothing had been found of it.
-    fn begin_anew(&mut self, name: &str) {
+    /// If a pool with this name is desired, discards its state and starts a job for it.
+    fn restart_pool(&mut self, name: &str) {
         if let Some(spec) = self.desired.pools.get(name) {
             let slot = Slot::new(spec.clone(), &self.lvm);
             self.pools.insert(name.to_owned(), slot);
@@ -413,32 +439,32 @@ impl Storage {
         }
     }
 
-    fn took(
+    fn apply_pool_report(
         &mut self,
         pool: &str,
         revision: u64,
         spec: &PoolSpec,
         report: &PoolReport,
-    ) -> Result<(), KnownError> {
-        let found = KnownPool {
+    ) -> Result<(), InventoryError> {
+        let found = PoolRecord {
             id: report.id,
-            cache: report.concluded.clone(),
-            ..KnownPool::asked(spec, revision)
+            cache: report.cache_state.clone(),
+            ..PoolRecord::from_spec(spec, revision)
         };
-        let mut changes = vec![KnownChange::Pool(pool.to_owned(), found)];
+        let mut changes = vec![InventoryChange::Pool(pool.to_owned(), found)];
         let open = self.open();
         self.abandoned.retain(|key| open.contains(key));
         for (key, result) in &report.replicas {
             let Some(wanted) = self.desired.replicas.get(key) else {
                 continue;
             };
-            match (wanted.wish, result) {
-                (Wish::Delete, Ok(work)) if work.deleted => {
+            match (wanted.action, result) {
+                (ReplicaAction::Delete, Ok(work)) if work.deleted => {
                     tracing::info!(volume = %key.0, replica = %key.1, pool, "replica deleted");
                     self.deleted.insert(*key);
-                    changes.push(KnownChange::Deleted(key.0, key.1));
+                    changes.push(InventoryChange::Deleted(key.0, key.1));
                 }
-                (Wish::Serve | Wish::Make { .. }, Ok(work))
+                (ReplicaAction::Serve | ReplicaAction::Create { .. }, Ok(work))
                     if !work.deleted && !self.abandoned.contains(key) =>
                 {
                     let spec = self.spec(*key, wanted, report);
@@ -447,15 +473,16 @@ impl Storage {
                 _ => {}
             }
         }
-        // Before the server is told: what is made in a pool is made in one on record.
-        let written = self.known.change(changes);
+        // Record the pool before updating the replica server, so that replicas are created only in recorded
+        // pools.
+        let written = self.inventory.change(changes);
         if written.is_ok() {
             self.serve();
         }
         written
     }
 
-    /// Starts the regular looks at pools.
+    /// Starts the periodic pool checks that are due.
     pub fn tick(&mut self) {
         let now = Instant::now();
         let due: Vec<_> = self
@@ -469,10 +496,10 @@ impl Storage {
         }
     }
 
-    /// Whether every pool was looked through for replicas that nobody asked for.
+    /// Whether every pool has been scanned for replicas that are not in the desired state.
     pub fn is_searched(&self) -> bool {
-        let whole = |slot: &Slot| slot.search.is_some() && matches!(slot.last, Some(Ok(_)));
-        self.pools.values().all(|slot| slot.leaving || whole(slot))
+        let is_complete = |slot: &Slot| slot.search.is_some() && matches!(slot.last, Some(Ok(_)));
+        self.pools.values().all(|slot| slot.removing || is_complete(slot))
     }
 }
 

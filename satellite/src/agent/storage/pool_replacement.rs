@@ -1,10 +1,11 @@
-//! Failed storage: noticing it, and abandoning it when the pool gets a new disk.
+//! Detection of failed storage, and its abandonment when the pool gets a new disk.
 //!
-//! Abandoned storage is never read or written again, because a dead disk may hang. The record of which replicas
-//! were once created stays, so a replica of the old disk is reported missing and is never recreated empty.
+//! Abandoned storage is never read or written again, because a dead disk may hang. The inventory still lists
+//! the replicas that were created on it, so a replica of the old disk is reported as missing and is never
+//! re-created empty.
 
 use super::Storage;
-use crate::agent::inventory::KnownChange;
+use crate::agent::inventory::InventoryChange;
 use crate::replica_server::ReplicaState;
 
 impl Storage {
@@ -12,14 +13,17 @@ impl Storage {
     pub(super) fn abandon_replaced(&mut self) {
         for name in self.desired.replaced_pools.clone() {
             let revision = self.desired.pool_revisions.get(&name).copied().unwrap_or(0);
-            if self.known.former(&name, revision).is_none() {
+            if self.inventory.superseded_pool(&name, revision).is_none() {
                 continue;
             }
-            if let Err(error) = self.known.change([KnownChange::NoPool(name.clone())]) {
-                tracing::warn!(pool = name, %error, "the pool's previous storage cannot be forgotten");
+            if let Err(error) = self
+                .inventory
+                .change([InventoryChange::PoolRemoved(name.clone())])
+            {
+                tracing::warn!(pool = name, %error, "cannot remove the pool's previous storage from the inventory");
                 continue;
             }
-            tracing::warn!(pool = name, "the pool's previous storage is abandoned");
+            tracing::warn!(pool = name, "abandoned the pool's previous storage");
             self.pools.remove(&name);
             let replicas = self.desired.replicas.iter();
             for (key, _) in replicas.filter(|(_, replica)| replica.pool == name) {

@@ -1,52 +1,53 @@
-//! A pool and the job that looks after it.
+//! Per-pool state: the current job, the last result and the check schedule.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::agent::storage::pool_worker::{Keeper, PoolReport, Search};
+use crate::agent::storage::pool_worker::{PoolReport, PoolWorker, Search};
 use crate::pool::lvm::command::Lvm;
 use crate::pool::{Kind, PoolSpec, Usage};
 
-/// Between looks at a pool in which nothing is to be done.
-const LOOK: Duration = Duration::from_secs(5);
+/// Interval between checks of an idle pool.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The same while it fills up fast: what is said and done at 80, 90 and 95 % must not come when it is full.
-const LOOK_FILLING: Duration = Duration::from_secs(1);
+/// Interval between checks of a pool that is filling up fast. The warnings and actions at 80, 90 and 95 %
+/// usage must happen before the pool is full.
+const FAST_FILL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A pool that loses more than this part of its space, or of its metadata's, in a second fills up fast: a hundredth from one look
-/// to the next.
-const FAST: u128 = 500;
+/// A pool is filling up fast if it consumes more than its data or metadata capacity divided by this value per
+/// second. That is 1 % between two regular checks.
+const FAST_FILL_DIVISOR: u128 = 500;
 
-/// A job that takes longer is told as the pool's error.
-const SLOW: Duration = Duration::from_secs(15);
+/// A job that runs longer than this is reported as an error of the pool.
+const JOB_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The same of a thin pool: making one takes several LVM commands, each with a limit of its own.
-const SLOW_THIN: Duration = Duration::from_mins(3);
+/// The job timeout for a thin pool. Creating one takes several LVM commands, each with its own timeout.
+const THIN_JOB_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// See the head of this file.
+/// The reconciler's state for one pool.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) spec: PoolSpec,
-    /// Tells its jobs from those of abandoned storage, which may finish at any later time.
+    /// Distinguishes this pool's jobs from jobs on abandoned storage, which may finish at any later time.
     pub(super) id: Uuid,
-    /// Absent while a job has it.
-    pub(super) keeper: Option<Keeper>,
-    /// When the last job began.
-    pub(super) since: Instant,
-    /// Something changed while the job ran.
-    pub(super) again: bool,
-    pub(super) leaving: bool,
+    /// `None` while a job is using the worker.
+    pub(super) worker: Option<PoolWorker>,
+    /// When the last job started.
+    pub(super) job_started: Instant,
+    /// Something changed while the job was running, so another job must follow.
+    pub(super) rerun: bool,
+    pub(super) removing: bool,
     pub(super) last: Option<Result<Box<PoolReport>, String>>,
-    /// Of what was asked for when that was found.
+    /// The revision of the pool's spec that `last` refers to.
     pub(super) revision: u64,
-    fills: bool,
-    /// What the next look is compared with, and when that was.
+    filling_fast: bool,
+    /// The usage sample that the next check is compared with, and its time.
     measured: Option<(Instant, Usage)>,
-    /// What is to be removed of what belongs to nothing.
+    /// Names of the orphans that the next job must remove.
     pub(super) remove: Vec<String>,
-    /// What is in it that nobody asked for, once it was looked for.
+    /// The replicas in the pool that are not in the desired state, or `None` before the first scan.
     pub(super) search: Option<Search>,
 }
 
@@ -55,70 +56,77 @@ impl Slot {
         Self {
             spec,
             id: Uuid::new_v4(),
-            keeper: Some(Keeper::new(lvm.clone())),
-            since: Instant::now(),
-            again: false,
-            leaving: false,
+            worker: Some(PoolWorker::new(lvm.clone())),
+            job_started: Instant::now(),
+            rerun: false,
+            removing: false,
             last: None,
             revision: 0,
-            fills: false,
+            filling_fast: false,
             measured: None,
             remove: Vec::new(),
             search: None,
         }
     }
 
-    /// Whether it is to be looked at though nothing is to be done.
+    /// Whether the periodic check of the pool is due.
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        let pause = if self.fills { LOOK_FILLING } else { LOOK };
-        self.keeper.is_some() && now.duration_since(self.since) >= pause
+        let interval = if self.filling_fast {
+            FAST_FILL_CHECK_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        };
+        self.worker.is_some() && now.duration_since(self.job_started) >= interval
     }
 
-    /// Takes in what a look has found.
-    pub(super) fn looked(&mut self, found: Result<Box<PoolReport>, String>) {
-        if let Ok(report) = &found {
+    /// Records the result of a job.
+    pub(super) fn record_result(&mut self, result: Result<Box<PoolReport>, String>) {
+        if let Ok(report) = &result {
             self.measure(report.usage);
         } else {
-            (self.fills, self.measured) = (false, None);
+            (self.filling_fast, self.measured) = (false, None);
         }
-        self.last = Some(found);
+        self.last = Some(result);
     }
 
-    fn measure(&mut self, now: Usage) {
+    fn measure(&mut self, usage: Usage) {
         if let Some((at, before)) = self.measured {
-            let within = self.since.duration_since(at);
-            // Where something is to be done looks follow each other at once: too little time to tell.
-            if within < LOOK_FILLING {
+            let elapsed = self.job_started.duration_since(at);
+            // While there is work, jobs run back to back, and the interval is too short to measure a rate.
+            if elapsed < FAST_FILL_CHECK_INTERVAL {
                 return;
             }
-            self.fills = fills(before, now, within);
+            self.filling_fast = is_filling_fast(before, usage, elapsed);
         }
-        self.measured = Some((self.since, now));
+        self.measured = Some((self.job_started, usage));
     }
 
-    /// The thin pool that its job waits for, once that takes longer than a moment.
-    pub(super) fn starts(&self, lvm: &Lvm) -> Option<String> {
+    /// Returns the thin pool whose activation the job is waiting for, if the job has been running for a long
+    /// time.
+    pub(super) fn activating_pool(&self, lvm: &Lvm) -> Option<String> {
         match &self.spec.kind {
-            Kind::Thin(thin) if self.keeper.is_none() && self.since.elapsed() >= SLOW => {
-                lvm.starts(&thin.group)
+            Kind::Thin(thin) if self.worker.is_none() && self.job_started.elapsed() >= JOB_TIMEOUT => {
+                lvm.activating_pool(&thin.group)
             }
             Kind::File | Kind::Thin(_) => None,
         }
     }
 
-    /// For how long its job has given no answer, once that is too long.
-    pub(super) fn hangs(&self) -> Option<Duration> {
+    /// Returns how long the job has been running, if that exceeds the job timeout.
+    pub(super) fn hung_for(&self) -> Option<Duration> {
         let limit = match self.spec.kind {
-            Kind::File => SLOW,
-            Kind::Thin(_) => SLOW_THIN,
+            Kind::File => JOB_TIMEOUT,
+            Kind::Thin(_) => THIN_JOB_TIMEOUT,
         };
-        let since = self.since.elapsed();
-        (self.keeper.is_none() && since >= limit).then_some(since)
+        let elapsed = self.job_started.elapsed();
+        (self.worker.is_none() && elapsed >= limit).then_some(elapsed)
     }
 }
 
-fn fills(before: Usage, now: Usage, within: Duration) -> bool {
-    let is_fast = |lost: u64, of: u64| u128::from(lost) * FAST * 1000 > u128::from(of) * within.as_millis();
+fn is_filling_fast(before: Usage, now: Usage, elapsed: Duration) -> bool {
+    let is_fast = |consumed: u64, capacity: u64| {
+        u128::from(consumed) * FAST_FILL_DIVISOR * 1000 > u128::from(capacity) * elapsed.as_millis()
+    };
     is_fast(before.free.saturating_sub(now.free), now.capacity)
         || is_fast(
             now.metadata_used.saturating_sub(before.metadata_used),
@@ -131,48 +139,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_fills_up_fast_by_what_it_loses_in_a_second() {
+    fn fast_fill_is_detected_from_consumption_per_second() {
         let free = |free| Usage {
             capacity: 1000,
             free,
             ..Usage::default()
         };
-        assert!(fills(free(900), free(889), LOOK));
-        assert!(!fills(free(900), free(890), LOOK));
-        assert!(!fills(free(900), free(950), LOOK));
-        // It goes on being looked at every second.
-        assert!(fills(free(900), free(897), LOOK_FILLING));
-        assert!(!fills(free(900), free(880), LOOK * 2));
+        assert!(is_filling_fast(free(900), free(889), CHECK_INTERVAL));
+        assert!(!is_filling_fast(free(900), free(890), CHECK_INTERVAL));
+        assert!(!is_filling_fast(free(900), free(950), CHECK_INTERVAL));
+        // The same rate keeps the pool on the one-second check interval.
+        assert!(is_filling_fast(free(900), free(897), FAST_FILL_CHECK_INTERVAL));
+        assert!(!is_filling_fast(free(900), free(880), CHECK_INTERVAL * 2));
         let used = |metadata_used| Usage {
             metadata_capacity: 1000,
             metadata_used,
             ..free(900)
         };
-        assert!(fills(used(0), used(11), LOOK));
-        assert!(!fills(used(0), used(10), LOOK));
+        assert!(is_filling_fast(used(0), used(11), CHECK_INTERVAL));
+        assert!(!is_filling_fast(used(0), used(10), CHECK_INTERVAL));
     }
 
     #[test]
-    fn looks_that_follow_each_other_at_once_do_not_tell_how_fast_a_pool_fills_up() {
+    fn back_to_back_checks_do_not_change_the_fill_rate() {
         let spec = PoolSpec {
             name: "sp01".to_owned(),
             path: "/pool".into(),
             kind: Kind::File,
         };
         let mut slot = Slot::new(spec, &Lvm::default());
-        let mut look = |after: Duration, free| {
-            slot.since += after;
+        let mut check = |after: Duration, free| {
+            slot.job_started += after;
             slot.measure(Usage {
                 capacity: 1000,
                 free,
                 ..Usage::default()
             });
-            slot.fills
+            slot.filling_fast
         };
-        assert!(!look(LOOK, 900));
-        assert!(look(LOOK, 800));
-        assert!(look(Duration::from_millis(10), 800), "nothing is lost in no time");
-        assert!(look(LOOK_FILLING, 790));
-        assert!(!look(LOOK_FILLING, 790));
+        assert!(!check(CHECK_INTERVAL, 900));
+        assert!(check(CHECK_INTERVAL, 800));
+        assert!(
+            check(Duration::from_millis(10), 800),
+            "a check after 10 ms must not reset the fast-fill state"
+        );
+        assert!(check(FAST_FILL_CHECK_INTERVAL, 790));
+        assert!(!check(FAST_FILL_CHECK_INTERVAL, 790));
     }
 }

@@ -1,4 +1,5 @@
-//! One pool and the work in it. Blocks on the disk: it runs on threads made for that, one job at a time.
+//! The pool worker, which performs the disk operations of one pool. It blocks on the disk, so it runs on a
+//! blocking thread, one job at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -7,111 +8,111 @@ use stor_replication::ids::{CacheId, ReplicaId, VolumeId};
 use stor_replication::metadata_format::Superblock;
 use uuid::Uuid;
 
-use crate::desired::snapshots::CopyKey;
-use crate::pool::backing::{self, Backing, Room};
+use crate::desired::snapshots::SnapshotReplicaKey;
+use crate::pool::backing::{self, Backing, ReplicaStore};
 use crate::pool::lvm::command::Lvm;
-use crate::pool::lvm::crash_recovery::Mended;
-use crate::pool::lvm::exclusive_usage::OwnSpace;
-use crate::pool::lvm::{ThinError, was_refused};
-use crate::pool::orphans::{self, Orphan, Refused, Wanted};
-use crate::pool::probe::Snapshots;
-use crate::pool::write_cache_id::Cache;
-use crate::pool::{Kind, Opener, PoolError, PoolSpec, Usage, checks};
-use crate::snapshot::file_pool::{Copies, CopyWork, Found};
+use crate::pool::lvm::crash_recovery::Repair;
+use crate::pool::lvm::exclusive_usage::ExclusiveUsage;
+use crate::pool::lvm::{ThinError, was_rejected};
+use crate::pool::orphans::{self, Expected, Orphan, RemovalFailures};
+use crate::pool::probe::SnapshotMethod;
+use crate::pool::write_cache_id::WriteCache;
+use crate::pool::{Kind, OpenContext, PoolError, PoolSpec, Usage, checks};
+use crate::snapshot::file_pool::{FilePoolSnapshots, SnapshotPresence, SnapshotTask};
 use crate::snapshot::thin_pool;
 
 type Key = (VolumeId, ReplicaId);
 
-/// What to do with a replica.
+/// The operation to perform on a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Work {
-    /// Make its directory, look at its size.
+    /// Create the replica's directory and measure its allocated size.
     Prepare,
-    /// The same for a replica whose files are still to be made: not where nothing new should come.
-    Make,
-    /// Remove it.
+    /// Like `Prepare`, for a replica whose files do not exist yet. Fails if the pool accepts no new replicas.
+    Create,
+    /// Delete the replica.
     Delete,
 }
 
-/// What was done with a replica.
+/// The result of an operation on a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Worked {
-    /// Bytes the file system gave to it.
+pub struct WorkResult {
+    /// Bytes allocated to the replica.
     pub allocated: u64,
-    /// It is gone.
+    /// The replica was deleted.
     pub deleted: bool,
 }
 
-/// A pool that could be opened.
+/// The result of a job on a pool that could be opened.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PoolReport {
-    /// Of its marker.
+    /// The id in the pool's marker.
     pub id: Uuid,
-    /// Where its replicas are.
-    pub room: Room,
-    /// Of its volatile state.
+    /// The store that holds the pool's replicas.
+    pub store: ReplicaStore,
+    /// The identity of the volatile write cache under the pool.
     pub cache: CacheId,
-    /// What that was concluded from, for the next look.
-    pub concluded: Option<Cache>,
-    /// Space.
+    /// The observations from which `cache` was derived, as input for the next job.
+    pub cache_state: Option<WriteCache>,
+    /// Capacity and free space.
     pub usage: Usage,
-    /// The largest replica that it can hold, if there is a known limit.
+    /// The size of the largest replica that the pool can hold, if there is a known limit.
     pub max_volume: Option<u64>,
-    /// How snapshots are made.
-    pub snapshots: Snapshots,
-    /// Why nothing new should come into it; what is in it is served.
+    /// The snapshot method that the pool supports.
+    pub snapshots: SnapshotMethod,
+    /// The reason why the pool accepts no new replicas. Existing replicas are still served.
     pub obstacle: Option<String>,
-    /// The obstacle is a failure of the storage, and not a lack of space.
+    /// `obstacle` is a storage failure, not a lack of space.
     pub storage_failed: bool,
-    /// See [`Backing::occupant`].
+    /// See [`Backing::foreign_volume`].
     pub occupant: Option<String>,
-    /// What was done, or why not.
-    pub replicas: BTreeMap<Key, Result<Worked, String>>,
-    /// What there is of copies for snapshots.
-    pub copies: BTreeMap<CopyKey, Result<Found, String>>,
-    /// What belongs to nothing, once it was looked for.
+    /// The result of the operation on each replica.
+    pub replicas: BTreeMap<Key, Result<WorkResult, String>>,
+    /// The state of each snapshot replica.
+    pub snapshot_replicas: BTreeMap<SnapshotReplicaKey, Result<SnapshotPresence, String>>,
+    /// The orphans in the pool, or `None` if it has not been scanned for them.
     pub orphans: Option<Vec<Orphan>>,
-    /// What LVM commands that were cut short had left, and was mended last.
-    pub mended: Option<Mended>,
+    /// The most recent cleanup after interrupted LVM commands.
+    pub recovered: Option<Repair>,
 }
 
-/// What was found in a pool beside what is known: what each replica says of itself, or why it can't be read.
+/// The unknown replicas found in a pool, each with its superblock or the error from reading it.
 pub type Search = BTreeMap<Key, Result<Superblock, String>>;
 
-/// Holds a pool open between jobs.
+/// Runs the jobs of one pool and keeps the pool open between them.
 #[derive(Debug, Default)]
-pub struct Keeper {
+pub struct PoolWorker {
     pool: Option<Box<dyn Backing>>,
     max_volume: Option<u64>,
     lvm: Lvm,
-    copies: Copies,
-    own: OwnSpace,
-    checked: Option<(Instant, Wanted, Vec<Orphan>)>,
-    refused: BTreeMap<String, Refused>,
+    snapshot_replicas: FilePoolSnapshots,
+    exclusive_usage: ExclusiveUsage,
+    last_orphan_scan: Option<(Instant, Expected, Vec<Orphan>)>,
+    failed_removals: BTreeMap<String, RemovalFailures>,
 }
 
-/// Between looks for what belongs to nothing: they go through every directory of the pool.
-const CHECK: Duration = Duration::from_secs(10);
-/// The same when something else belongs to something now.
-const CHECK_CHANGED: Duration = Duration::from_secs(1);
+/// Interval between orphan scans, which walk every directory of the pool.
+const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between orphan scans after the set of desired replicas or snapshot replicas has changed.
+const ORPHAN_RESCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a look is about.
+/// The input of a pool job.
 #[derive(Debug, Default)]
 pub struct Task {
-    /// What to do with replicas.
+    /// The operations on replicas.
     pub work: BTreeMap<Key, Work>,
-    /// And with copies for snapshots.
-    pub copies: BTreeMap<CopyKey, CopyWork>,
-    /// All that belongs to something; absent while that is not known.
-    pub wanted: Option<Wanted>,
-    /// What belongs to nothing and is to be removed.
+    /// The operations on snapshot replicas.
+    pub snapshot_replicas: BTreeMap<SnapshotReplicaKey, SnapshotTask>,
+    /// Everything that should exist on this node, or `None` while that is unknown.
+    pub wanted: Option<Expected>,
+    /// Names of the orphans to remove.
     pub remove: Vec<String>,
-    /// A replica in the pool has failed: test whether the disk still takes writes.
+    /// A replica in the pool has failed: test whether the disk still accepts writes.
     pub test_disk: bool,
 }
 
-impl Keeper {
-    /// Which asks LVM in this way: all pools of a node in the same.
+impl PoolWorker {
+    /// Creates a worker that uses `lvm`. All pools of a node share one LVM client.
     pub fn new(lvm: Lvm) -> Self {
         Self {
             lvm,
@@ -119,26 +120,30 @@ impl Keeper {
         }
     }
 
-    /// Opens the pool where that is still to do, looks at it and does the work. The error is for people.
-    pub fn look(
+    /// Opens the pool if necessary, checks it and performs the task. The error is a human-readable message.
+    pub fn reconcile(
         &mut self,
         spec: &PoolSpec,
         boot: &str,
-        opener: &Opener,
+        opener: &OpenContext,
         task: &Task,
     ) -> Result<PoolReport, String> {
-        self.try_look(spec, boot, opener, task)
+        self.try_reconcile(spec, boot, opener, task)
             .map_err(|error| error.to_string())
     }
 
-    fn try_look(
+    fn try_reconcile(
         &mut self,
         spec: &PoolSpec,
         boot: &str,
-        opener: &Opener,
+        opener: &OpenContext,
         task: &Task,
     ) -> Result<PoolReport, PoolError> {
-        let Task { work, copies, .. } = task;
+        let Task {
+            work,
+            snapshot_replicas,
+            ..
+        } = task;
         let moved = |pool: &dyn Backing| pool.path() != spec.path || !pool.is_in_place();
         if self.pool.as_deref().is_some_and(moved) {
             self.pool = None;
@@ -147,34 +152,35 @@ impl Keeper {
             pool
         } else {
             let mut pool = backing::open(spec, &self.lvm, opener)?;
-            // It is tried again as that replica's own work, and no reason not to serve the others.
+            // The deletion is retried as part of that replica's work, and must not prevent serving the other
+            // replicas.
             let finished = pool.finish_deletions().unwrap_or_else(|error| {
-                tracing::warn!(pool = %spec.name, %error, "a replica that was deleted can't be removed yet");
+                tracing::warn!(pool = %spec.name, %error, "cannot remove the data of a deleted replica yet");
                 0
             });
-            if let Room::Thin(room) = pool.room()
-                && let Err(error) = self.own.end_former(&room)
+            if let ReplicaStore::Thin(store) = pool.store()
+                && let Err(error) = self.exclusive_usage.release_stale_snapshot(&store)
             {
-                tracing::warn!(pool = %spec.name, %error, "a walk that was cut short may keep what volumes give back");
+                tracing::warn!(pool = %spec.name, %error, "cannot clean up an interrupted usage scan; space freed by volumes may stay allocated");
             }
-            self.max_volume = match pool.room() {
-                Room::Directory(path) => checks::max_volume(&path),
-                Room::Thin(_) => None,
+            self.max_volume = match pool.store() {
+                ReplicaStore::Directory(path) => checks::max_volume(&path),
+                ReplicaStore::Thin(_) => None,
             };
             tracing::info!(pool = %spec.name, path = %spec.path.display(), finished, "pool opened");
             pool
         };
         let usage = pool.usage()?;
-        let obstacle = pool.obstacle(usage).or_else(|| match pool.room() {
-            Room::Directory(path) if task.test_disk => checks::write_test(&path).err(),
-            Room::Directory(_) | Room::Thin(_) => None,
+        let obstacle = pool.obstacle(usage).or_else(|| match pool.store() {
+            ReplicaStore::Directory(path) if task.test_disk => checks::write_test(&path).err(),
+            ReplicaStore::Directory(_) | ReplicaStore::Thin(_) => None,
         });
         let storage_failed = obstacle.as_ref().is_some_and(PoolError::is_storage_failure);
-        // A directory that is another one now must not get anything.
-        let elsewhere = obstacle.as_ref().is_some_and(is_elsewhere);
-        let silent = obstacle.as_ref().is_some_and(is_silent);
+        // Write nothing if the path no longer leads to the pool that was opened.
+        let replaced = obstacle.as_ref().is_some_and(is_replaced);
+        let lvm_unresponsive = obstacle.as_ref().is_some_and(is_lvm_unresponsive);
         let obstacle = obstacle.map(|error| error.to_string());
-        if !elsewhere {
+        if !replaced {
             let wanted = work.iter().filter(|(_, work)| **work != Work::Delete);
             pool.activate(&wanted.map(|(key, _)| *key).collect())?;
         }
@@ -182,109 +188,124 @@ impl Keeper {
             .iter()
             .map(|(key, work)| {
                 let done = match &obstacle {
-                    Some(reason) if elsewhere => Err(reason.clone()),
-                    Some(reason) if *work == Work::Make && !pool.is_made(*key) => Err(reason.clone()),
+                    Some(reason) if replaced => Err(reason.clone()),
+                    Some(reason) if *work == Work::Create && !pool.has_replica(*key) => Err(reason.clone()),
                     _ => do_work(pool.as_mut(), *key, *work),
                 };
                 (*key, done)
             })
             .collect();
-        let copies = match pool.room() {
-            _ if elsewhere || silent => BTreeMap::new(),
-            Room::Directory(path) => self.copies.look(&path, copies),
-            Room::Thin(_) if copies.is_empty() => BTreeMap::new(),
-            Room::Thin(room) => match thin_pool::look(&room, &self.own, copies) {
-                Err(ThinError::Command(error)) => {
-                    tracing::debug!(%error, "copies for snapshots are looked at again");
-                    BTreeMap::new()
+        let snapshot_replicas = match pool.store() {
+            _ if replaced || lvm_unresponsive => BTreeMap::new(),
+            ReplicaStore::Directory(path) => self.snapshot_replicas.reconcile(&path, snapshot_replicas),
+            ReplicaStore::Thin(_) if snapshot_replicas.is_empty() => BTreeMap::new(),
+            ReplicaStore::Thin(store) => {
+                match thin_pool::reconcile(&store, &self.exclusive_usage, snapshot_replicas) {
+                    Err(ThinError::Command(error)) => {
+                        tracing::debug!(%error, "cannot check the snapshot replicas; will retry");
+                        BTreeMap::new()
+                    }
+                    result => result?,
                 }
-                looked => looked?,
-            },
+            }
         };
-        // What is not found is given up: not because its file system went away in between.
-        let lost = copies.values().any(|found| *found == Ok(Found::Lost));
-        if lost && (moved(pool.as_ref()) || is_elsewhere_now(pool.as_mut())?) {
+        // The controller abandons a snapshot replica that is reported as lost, so make sure that the file
+        // system was not just unmounted during the scan.
+        let lost = snapshot_replicas
+            .values()
+            .any(|found| *found == Ok(SnapshotPresence::Lost));
+        if lost && (moved(pool.as_ref()) || is_replaced_now(pool.as_mut())?) {
             return Err(PoolError::Missing {
                 path: spec.path.clone(),
             });
         }
-        let orphans = if elsewhere || silent {
+        let orphans = if replaced || lvm_unresponsive {
             None
         } else {
-            self.check(&pool.room(), task)
+            self.scan_orphans(&pool.store(), task)
         };
-        let (cache, concluded) = pool.cache(boot, opener.cache.as_ref());
+        let (cache, cache_state) = pool.write_cache(boot, opener.cache.as_ref());
         let report = PoolReport {
-            copies,
+            snapshot_replicas,
             orphans,
             id: pool.id(),
-            room: pool.room(),
+            store: pool.store(),
             cache,
-            concluded,
+            cache_state,
             usage,
             max_volume: self.max_volume,
             snapshots: pool.snapshots(),
-            occupant: pool.occupant(),
+            occupant: pool.foreign_volume(),
             obstacle,
             storage_failed,
             replicas,
-            mended: match pool.room() {
-                Room::Directory(_) => None,
-                Room::Thin(room) => room.lvm.mended(&room.group),
+            recovered: match pool.store() {
+                ReplicaStore::Directory(_) => None,
+                ReplicaStore::Thin(store) => store.lvm.last_repair(&store.group),
             },
         };
         self.pool = Some(pool);
         Ok(report)
     }
 
-    /// Looks for what belongs to nothing, and removes of it what is asked for.
-    fn check(&mut self, room: &Room, task: &Task) -> Option<Vec<Orphan>> {
+    /// Removes the requested orphans and scans for the remaining ones.
+    fn scan_orphans(&mut self, store: &ReplicaStore, task: &Task) -> Option<Vec<Orphan>> {
         let Some(wanted) = &task.wanted else {
-            self.checked = None;
+            self.last_orphan_scan = None;
             return None;
         };
         if task.remove.is_empty()
-            && let Some((at, of, found)) = &self.checked
-            && at.elapsed() < if of == wanted { CHECK } else { CHECK_CHANGED }
+            && let Some((at, scanned_for, found)) = &self.last_orphan_scan
+            && at.elapsed()
+                < if scanned_for == wanted {
+                    ORPHAN_SCAN_INTERVAL
+                } else {
+                    ORPHAN_RESCAN_INTERVAL
+                }
         {
             return Some(found.clone());
         }
-        let removed = orphans::remove(room, wanted, &task.remove);
-        let found = removed.and_then(|refused| Ok((orphans::find(room, wanted)?, refused)));
+        let removed = orphans::remove(store, wanted, &task.remove);
+        let found = removed.and_then(|failures| Ok((orphans::find(store, wanted)?, failures)));
         match found {
-            Ok((mut found, refused)) => {
-                self.note_refusals(&mut found, refused);
-                self.checked = Some((Instant::now(), wanted.clone(), found.clone()));
+            Ok((mut found, failures)) => {
+                self.record_failed_removals(&mut found, failures);
+                self.last_orphan_scan = Some((Instant::now(), wanted.clone(), found.clone()));
                 Some(found)
             }
             Err(error) => {
-                tracing::warn!(error, "the pool could not be checked for what belongs to nothing");
-                self.checked = None;
+                tracing::warn!(error, "cannot scan the pool for orphans");
+                self.last_orphan_scan = None;
                 None
             }
         }
     }
 
-    /// Adds the removals that have just failed to those before, of what is still there.
-    fn note_refusals(&mut self, found: &mut [Orphan], mut refused: BTreeMap<String, String>) {
-        let mut before = std::mem::take(&mut self.refused);
+    /// Adds the latest failed removals to the failure counts of the orphans that still exist.
+    fn record_failed_removals(&mut self, found: &mut [Orphan], mut failures: BTreeMap<String, String>) {
+        let mut before = std::mem::take(&mut self.failed_removals);
         for orphan in found {
-            orphan.refused = before.remove(&orphan.name).unwrap_or_default();
-            if let Some(why) = refused.remove(&orphan.name) {
-                let times = orphan.refused.times.saturating_add(1);
-                orphan.refused = Refused { times, why };
+            orphan.failures = before.remove(&orphan.name).unwrap_or_default();
+            if let Some(why) = failures.remove(&orphan.name) {
+                let times = orphan.failures.count.saturating_add(1);
+                orphan.failures = RemovalFailures {
+                    count: times,
+                    last_error: why,
+                };
             }
-            self.refused.insert(orphan.name.clone(), orphan.refused.clone());
+            self.failed_removals
+                .insert(orphan.name.clone(), orphan.failures.clone());
         }
     }
 
-    /// Looks for replicas that are not in `known`. `None`: the pool is not open, or could not be read.
+    /// Scans for replicas that are not in `known`. Returns `None` if the pool is not open or cannot be
+    /// listed.
     pub fn search(&self, known: &BTreeSet<Key>) -> Option<Search> {
         let pool = self.pool.as_ref()?;
         let all = match pool.list() {
             Ok(all) => all,
             Err(error) => {
-                tracing::warn!(path = %pool.path().display(), %error, "the pool could not be searched");
+                tracing::warn!(path = %pool.path().display(), %error, "cannot list the replicas in the pool");
                 return None;
             }
         };
@@ -292,58 +313,63 @@ impl Keeper {
         Some(unknown.map(|key| (key, pool.superblock(key))).collect())
     }
 
-    /// Gives the pool back, or goes on with that where it was cut short.
-    pub fn retire(&mut self, spec: &PoolSpec, opener: &Opener) -> Result<(), Kept> {
+    /// Releases the pool's storage, or resumes an interrupted release.
+    pub fn release(&mut self, spec: &PoolSpec, opener: &OpenContext) -> Result<(), ReleaseError> {
         if let Kind::Thin(thin) = &spec.kind
-            && was_refused(thin, &self.lvm, opener).map_err(|error| Kept::by(&error.into()))?
+            && was_rejected(thin, &self.lvm, opener)
+                .map_err(|error| ReleaseError::from_pool_error(&error.into()))?
         {
             return Ok(());
         }
-        let spec = &spec.leaving();
+        let spec = &spec.for_removal();
         let pool = match self.pool.take() {
             Some(pool) => pool,
             None => match backing::open(spec, &self.lvm, opener) {
                 Ok(pool) => pool,
                 Err(error) => {
-                    tracing::debug!(path = %spec.path.display(), %error, "a pool that goes can't be opened");
-                    // What is left is no pool any more.
-                    let closed = error.to_string();
-                    return backing::give_up_rest(spec, &self.lvm, opener, error).map_err(|error| Kept {
-                        why: match error {
-                            PoolError::Thin(ThinError::Unopened { .. }) => format!("{closed}; {error}"),
-                            error => error.to_string(),
-                        },
-                        occupied: false,
+                    tracing::debug!(path = %spec.path.display(), %error, "cannot open the pool that is being removed");
+                    // The remains are no longer a complete pool.
+                    let open_error = error.to_string();
+                    return backing::release_remains(spec, &self.lvm, opener, error).map_err(|error| {
+                        ReleaseError {
+                            reason: match error {
+                                PoolError::Thin(ThinError::Unopened { .. }) => {
+                                    format!("{open_error}; {error}")
+                                }
+                                error => error.to_string(),
+                            },
+                            occupied: false,
+                        }
                     });
                 }
             },
         };
         let path = pool.path().to_owned();
-        match pool.retire() {
-            Ok(true) => tracing::info!(path = %path.display(), "pool given up"),
+        match pool.release() {
+            Ok(true) => tracing::info!(path = %path.display(), "pool released"),
             Ok(false) => tracing::warn!(
                 path = %path.display(),
-                "the pool is no more desired but volumes are left in it; nothing was removed"
+                "the pool is no longer in the desired state but still contains volumes; nothing was removed"
             ),
-            Err(error) => return Err(Kept::by(&error)),
+            Err(error) => return Err(ReleaseError::from_pool_error(&error)),
         }
         Ok(())
     }
 }
 
-/// Why a pool can't be given back yet.
+/// The reason why a pool cannot be released yet.
 #[derive(Debug)]
-pub struct Kept {
-    /// In words.
-    pub why: String,
-    /// There are volumes in it.
+pub struct ReleaseError {
+    /// A human-readable message.
+    pub reason: String,
+    /// The pool still contains volumes.
     pub occupied: bool,
 }
 
-impl Kept {
-    fn by(error: &PoolError) -> Self {
+impl ReleaseError {
+    fn from_pool_error(error: &PoolError) -> Self {
         Self {
-            why: error.to_string(),
+            reason: error.to_string(),
             occupied: matches!(
                 error,
                 PoolError::Thin(ThinError::NotEmpty { .. } | ThinError::InOtherUse { .. })
@@ -352,39 +378,39 @@ impl Kept {
     }
 }
 
-/// The path leads to another pool than the one that was opened, or to none.
-fn is_elsewhere(obstacle: &PoolError) -> bool {
+/// Whether the error means that the path leads to a different pool than the one that was opened, or to none.
+fn is_replaced(obstacle: &PoolError) -> bool {
     matches!(
         obstacle,
-        PoolError::MarkerGone { .. }
-            | PoolError::Exchanged { .. }
-            | PoolError::Thin(ThinError::Exchanged { .. })
+        PoolError::MarkerMissing { .. }
+            | PoolError::IdMismatch { .. }
+            | PoolError::Thin(ThinError::IdMismatch { .. })
     )
 }
 
-/// The same by a look that is made now.
-fn is_elsewhere_now(pool: &mut dyn Backing) -> Result<bool, PoolError> {
+/// Like `is_replaced`, but checks the pool again now.
+fn is_replaced_now(pool: &mut dyn Backing) -> Result<bool, PoolError> {
     let usage = pool.usage()?;
-    Ok(pool.obstacle(usage).as_ref().is_some_and(is_elsewhere))
+    Ok(pool.obstacle(usage).as_ref().is_some_and(is_replaced))
 }
 
-/// LVM gives no answer; the kernel does.
-fn is_silent(obstacle: &PoolError) -> bool {
+/// Whether the error means that LVM commands do not respond, although the kernel does.
+fn is_lvm_unresponsive(obstacle: &PoolError) -> bool {
     matches!(obstacle, PoolError::Thin(ThinError::Command(_)))
 }
 
-fn do_work(pool: &mut dyn Backing, key: Key, work: Work) -> Result<Worked, String> {
-    let worked = match work {
-        Work::Prepare | Work::Make => pool.prepare(key).map(|allocated| Worked {
+fn do_work(pool: &mut dyn Backing, key: Key, work: Work) -> Result<WorkResult, String> {
+    let result = match work {
+        Work::Prepare | Work::Create => pool.prepare(key).map(|allocated| WorkResult {
             allocated,
             deleted: false,
         }),
-        Work::Delete => pool.delete(key).map(|()| Worked {
+        Work::Delete => pool.delete(key).map(|()| WorkResult {
             allocated: 0,
             deleted: true,
         }),
     };
-    worked.map_err(|error| error.to_string())
+    result.map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What the controllers are told of the node's pools, replicas and copies for snapshots.
+//! Status reports to the controllers about the node's pools, replicas and snapshot replicas.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,16 @@ use stor_replication::metadata_format::Superblock;
 
 use super::pool_state::Slot;
 use super::{Key, Storage};
-use crate::desired::snapshots::{CopyKey, CopyWish, WantedCopy};
-use crate::desired::{WantedReplica, Wish};
+use crate::desired::snapshots::{DesiredSnapshotReplica, SnapshotAction, SnapshotReplicaKey};
+use crate::desired::{DesiredReplica, ReplicaAction};
 use crate::pool::orphans::Orphan;
 use crate::pool::subprocess::CommandError;
-use crate::replica_server::{About, ReplicaReport, ReplicaState};
-use crate::snapshot::file_pool::Found;
+use crate::replica_server::{ReplicaReport, ReplicaState, SuperblockInfo};
+use crate::snapshot::file_pool::SnapshotPresence;
 use crate::snapshot::rebuild::Stage;
 
 impl Storage {
-    /// What is told of the pools.
+    /// Returns the status of each pool.
     pub fn pools(&self) -> Vec<proto::PoolStatus> {
         self.pools
             .iter()
@@ -26,8 +26,8 @@ impl Storage {
                     revision: slot.revision,
                     ..Default::default()
                 };
-                if slot.leaving {
-                    status.error = self.in_the_way(name, slot)?;
+                if slot.removing {
+                    status.error = self.name_conflict(name, slot)?;
                     return Some(status);
                 }
                 match &slot.last {
@@ -45,9 +45,9 @@ impl Storage {
                         // Satellites of one machine see the same boot id.
                         status.filesystem = format!("{}/{:x}", self.boot, report.usage.device);
                         report.snapshots.name().clone_into(&mut status.snapshots);
-                        if let Some(mended) = &report.mended {
-                            status.mended.clone_from(&mended.what);
-                            status.mended_at = mended.at;
+                        if let Some(recovered) = &report.recovered {
+                            status.repaired.clone_from(&recovered.description);
+                            status.repaired_at = recovered.at;
                         }
                     }
                     Some(Err(error)) => {
@@ -56,91 +56,100 @@ impl Storage {
                     }
                     None => {}
                 }
-                if let Some(why) = self.waits(slot) {
-                    status.error = why;
+                if let Some(reason) = self.stall_reason(slot) {
+                    status.error = reason;
                     status.storage_failed = true;
                 }
-                // Not looked at yet: saying nothing is better than saying it has no space.
+                // Omit a pool that has not been checked yet instead of reporting it with no free space.
                 (slot.last.is_some() || !status.error.is_empty()).then_some(status)
             })
             .collect()
     }
 
-    /// Why a new pool can't have the name of one that goes, once that was tried for it.
-    fn in_the_way(&self, name: &str, slot: &Slot) -> Option<String> {
-        let wanted = self.desired.pool_revisions.get(name)?;
-        let why = slot.last.as_ref()?.as_ref().err()?;
-        (*wanted == slot.revision)
-            .then(|| format!("the pool that had this name is not given back yet: {why}"))
+    /// Returns the error for a new pool whose name is still held by a pool that is being removed, once the
+    /// release has been attempted for the new pool's revision.
+    fn name_conflict(&self, name: &str, slot: &Slot) -> Option<String> {
+        let desired_revision = self.desired.pool_revisions.get(name)?;
+        let reason = slot.last.as_ref()?.as_ref().err()?;
+        (*desired_revision == slot.revision)
+            .then(|| format!("the previous pool with this name has not been released yet: {reason}"))
     }
 
-    /// What the pool's job waits for, once that takes too long.
-    fn waits(&self, slot: &Slot) -> Option<String> {
-        if let Some(pool) = slot.starts(&self.lvm) {
-            return Some(CommandError::Starts { pool }.to_string());
+    /// Describes what the pool's job is waiting for, if it has been running for too long.
+    fn stall_reason(&self, slot: &Slot) -> Option<String> {
+        if let Some(pool) = slot.activating_pool(&self.lvm) {
+            return Some(CommandError::Activating { pool }.to_string());
         }
-        let since = slot.hangs()?.as_secs();
+        let seconds = slot.hung_for()?.as_secs();
         let path = slot.spec.path.display();
         Some(format!(
-            "{path} gives no answer for {since} s: look for a hanging disk"
+            "{path} has not responded for {seconds} s: check for a hung disk"
         ))
     }
 
-    /// Pools that were taken away and can't be given back yet.
-    pub fn left_pools(&self) -> Vec<proto::LeftPool> {
-        let leaving = self.pools.iter().filter(|(_, slot)| slot.leaving);
-        let failed = leaving.filter_map(|(name, slot)| {
+    /// Returns the deleted pools whose storage cannot be released yet.
+    pub fn unreleased_pools(&self) -> Vec<proto::LeftPool> {
+        let removing = self.pools.iter().filter(|(_, slot)| slot.removing);
+        let failed = removing.filter_map(|(name, slot)| {
             let error = || slot.last.as_ref()?.as_ref().err().cloned();
             Some(proto::LeftPool {
                 name: name.clone(),
-                error: self.waits(slot).or_else(error)?,
+                error: self.stall_reason(slot).or_else(error)?,
             })
         });
         failed.collect()
     }
 
-    /// What is told of copies for snapshots.
-    pub fn snapshot_copies(&self) -> Vec<proto::SnapshotCopyStatus> {
-        let found = |key: &CopyKey, copy: &WantedCopy| {
+    /// Returns the status of each snapshot replica.
+    pub fn snapshot_replicas(&self) -> Vec<proto::SnapshotReplicaStatus> {
+        let found = |key: &SnapshotReplicaKey, copy: &DesiredSnapshotReplica| {
             let report = self.pools.get(&copy.pool)?.last.as_ref()?.as_ref().ok()?;
-            report.copies.get(key)
+            report.snapshot_replicas.get(key)
         };
-        let filling = |key: &CopyKey| {
+        let copy_progress = |key: &SnapshotReplicaKey| {
             let of = |report: &&ReplicaReport| (report.volume, report.replica) == (key.0, key.2);
-            self.reports.iter().find(of)?.filling.get(&key.1).copied()
+            self.reports.iter().find(of)?.cow_progress.get(&key.1).copied()
         };
         self.desired
-            .copies
+            .snapshot_replicas
             .iter()
             .filter_map(|(key, copy)| {
-                if copy.wish == CopyWish::Keep
-                    && let Some(progress) = filling(key)
+                if copy.action == SnapshotAction::Keep
+                    && let Some(progress) = copy_progress(key)
                 {
-                    return Some(being_filled(*key, progress));
+                    return Some(copying_status(*key, progress));
                 }
-                let stage = copy.recopy.as_ref().map(|of| (of.size, self.recopies.stage(key)));
-                Some(copy_status(*key, copy.wish, found(key, copy)?, stage))
+                let stage = copy
+                    .rebuild
+                    .as_ref()
+                    .map(|of| (of.size, self.rebuilds.stage(key)));
+                Some(snapshot_replica_status(
+                    *key,
+                    copy.action,
+                    found(key, copy)?,
+                    stage,
+                ))
             })
             .collect()
     }
 
-    /// What is told of the replicas.
+    /// Returns the status of each replica.
     pub fn replicas(&self) -> Vec<proto::ReplicaStatus> {
         let reports: BTreeMap<_, _> = self
             .reports
             .iter()
             .map(|report| ((report.volume, report.replica), report))
             .collect();
-        let asked = self
+        let desired = self
             .desired
             .replicas
             .iter()
             .filter_map(|(key, wanted)| self.replica(*key, wanted, reports.get(key).copied()));
-        asked.chain(self.found()).collect()
+        desired.chain(self.unknown_replicas()).collect()
     }
 
-    /// Replicas in the pools that nobody asked for.
-    fn found(&self) -> impl Iterator<Item = proto::ReplicaStatus> + '_ {
+    /// Returns the replicas found in the pools that are not in the desired state.
+    fn unknown_replicas(&self) -> impl Iterator<Item = proto::ReplicaStatus> + '_ {
         let searched = self
             .pools
             .iter()
@@ -149,17 +158,17 @@ impl Storage {
             search
                 .iter()
                 .filter(|(key, _)| !self.desired.replicas.contains_key(key))
-                .map(|(key, superblock)| found(*key, name, superblock))
+                .map(|(key, superblock)| unknown_replica_status(*key, name, superblock))
         })
     }
 
     fn replica(
         &self,
         key: Key,
-        wanted: &WantedReplica,
+        wanted: &DesiredReplica,
         report: Option<&ReplicaReport>,
     ) -> Option<proto::ReplicaStatus> {
-        use proto::ReplicaState as Told;
+        use proto::ReplicaState as Reported;
         let mut status = proto::ReplicaStatus {
             volume_id: key.0.to_string(),
             replica: key.1.0,
@@ -169,25 +178,25 @@ impl Storage {
             status.grow_error.clone_from(&report.grow_error);
             status.stored_epoch = report.stored.epoch.0;
             status.stored_config = report.stored.config.0;
-            if let Some(about) = &report.about {
+            if let Some(about) = &report.superblock {
                 status.size_bytes = about.size;
                 status.milestone = about.milestone.0;
                 status.lineage = about.lineage.to_string();
             }
-            let about = report.about.as_ref().filter(|_| self.desired.keep);
-            status.stored = about.map(|about| told(about, &wanted.pool));
-            (status.done_bytes, status.total_bytes) = report.restored.unwrap_or_default();
-            if !report.mended.is_empty() {
-                status.mended.clone_from(&report.mended);
-                status.mended_at = report.mended_at;
+            let about = report.superblock.as_ref().filter(|_| self.desired.recovering);
+            status.stored = about.map(|about| stored_metadata(about, &wanted.pool));
+            (status.done_bytes, status.total_bytes) = report.restore_progress.unwrap_or_default();
+            if !report.repair.is_empty() {
+                status.repaired.clone_from(&report.repair);
+                status.repaired_at = report.repaired_at;
             }
-            status.beyond_help = matches!(report.state, ReplicaState::Damaged(_) | ReplicaState::Missing);
+            status.unrecoverable = matches!(report.state, ReplicaState::Damaged(_) | ReplicaState::Missing);
         }
         if let Some((source, size)) = self.awaited_source(wanted) {
-            match self.recopies.stage(&source) {
-                Stage::Waiting(why) if !why.is_empty() => {
-                    status.state = Told::Failed.into();
-                    status.error = format!("its snapshot cannot be fetched yet: {why}");
+            match self.rebuilds.stage(&source) {
+                Stage::Waiting(cause) if !cause.is_empty() => {
+                    status.state = Reported::Failed.into();
+                    status.error = format!("cannot fetch the source snapshot yet: {cause}");
                     return Some(status);
                 }
                 Stage::Waiting(_) => status.total_bytes = size,
@@ -195,40 +204,49 @@ impl Storage {
                 Stage::Done => (status.done_bytes, status.total_bytes) = (size, size),
             }
         }
-        let looked = self.pools.get(&wanted.pool).and_then(|slot| slot.last.as_ref());
-        let work = looked.and_then(|looked| looked.as_ref().ok()?.replicas.get(&key)?.as_ref().ok());
+        let last_result = self.pools.get(&wanted.pool).and_then(|slot| slot.last.as_ref());
+        let work =
+            last_result.and_then(|last_result| last_result.as_ref().ok()?.replicas.get(&key)?.as_ref().ok());
         status.allocated_bytes = work.map_or(0, |work| work.allocated);
         let served = report.map(|report| &report.state);
-        let (state, error) = match (wanted.wish, served) {
-            (Wish::Delete, _) if self.deleted.contains(&key) => (Told::Deleted, String::new()),
-            (Wish::Serve | Wish::Make { .. }, Some(_)) if self.abandoned.contains(&key) => {
-                (Told::Missing, String::new())
+        let (state, error) = match (wanted.action, served) {
+            (ReplicaAction::Delete, _) if self.deleted.contains(&key) => (Reported::Deleted, String::new()),
+            (ReplicaAction::Serve | ReplicaAction::Create { .. }, Some(_))
+                if self.abandoned.contains(&key) =>
+            {
+                (Reported::Missing, String::new())
             }
-            (Wish::Serve | Wish::Make { .. }, Some(ReplicaState::Ready)) => (Told::Ready, String::new()),
-            (Wish::Serve | Wish::Make { .. }, Some(ReplicaState::Missing)) => (Told::Missing, String::new()),
+            (ReplicaAction::Serve | ReplicaAction::Create { .. }, Some(ReplicaState::Ready)) => {
+                (Reported::Ready, String::new())
+            }
+            (ReplicaAction::Serve | ReplicaAction::Create { .. }, Some(ReplicaState::Missing)) => {
+                (Reported::Missing, String::new())
+            }
             (
-                Wish::Serve | Wish::Make { .. },
+                ReplicaAction::Serve | ReplicaAction::Create { .. },
                 Some(ReplicaState::Failed(reason) | ReplicaState::Damaged(reason)),
-            ) => (Told::Failed, reason.clone()),
-            // Under way, unless something is in the way.
-            (Wish::Delete, _) | (_, Some(ReplicaState::Opening) | None) => match self.obstacle(key, wanted) {
-                Some(why) => (Told::Failed, why),
-                None if status.total_bytes > 0 => (Told::Unspecified, String::new()),
-                None => return None,
-            },
+            ) => (Reported::Failed, reason.clone()),
+            // The operation is still in progress, unless an error blocks it.
+            (ReplicaAction::Delete, _) | (_, Some(ReplicaState::Opening) | None) => {
+                match self.obstacle(key, wanted) {
+                    Some(cause) => (Reported::Failed, cause),
+                    None if status.total_bytes > 0 => (Reported::Unspecified, String::new()),
+                    None => return None,
+                }
+            }
         };
         status.state = state.into();
         status.error = error;
         Some(status)
     }
 
-    /// Why a replica is neither served nor deleted.
-    fn obstacle(&self, key: Key, wanted: &WantedReplica) -> Option<String> {
+    /// Returns the error that prevents a replica from being served or deleted.
+    fn obstacle(&self, key: Key, wanted: &DesiredReplica) -> Option<String> {
         if self.server.is_none() {
-            return Some("this satellite serves no replicas: start it with --data-listen".to_owned());
+            return Some("this satellite does not serve replicas: start it with --data-listen".to_owned());
         }
-        let Some(slot) = self.pools.get(&wanted.pool).filter(|slot| !slot.leaving) else {
-            return Some(format!("this node has no pool {}", wanted.pool));
+        let Some(slot) = self.pools.get(&wanted.pool).filter(|slot| !slot.removing) else {
+            return Some(format!("pool {} not found on this node", wanted.pool));
         };
         match slot.last.as_ref()? {
             Err(error) => Some(error.clone()),
@@ -237,65 +255,76 @@ impl Storage {
     }
 }
 
-fn being_filled(
-    (volume, snapshot, replica): CopyKey,
+fn copying_status(
+    (volume, snapshot, replica): SnapshotReplicaKey,
     (done, total): (u64, u64),
-) -> proto::SnapshotCopyStatus {
-    proto::SnapshotCopyStatus {
+) -> proto::SnapshotReplicaStatus {
+    proto::SnapshotReplicaStatus {
         volume_id: volume.to_string(),
         snapshot_id: snapshot.to_string(),
         replica: replica.0,
-        state: proto::SnapshotCopyState::Copying.into(),
+        state: proto::SnapshotReplicaState::Copying.into(),
         done_bytes: done,
         total_bytes: total,
         ..Default::default()
     }
 }
 
-pub(super) fn copy_status(
-    (volume, snapshot, replica): CopyKey,
-    wish: CopyWish,
-    found: &Result<Found, String>,
-    recopy: Option<(u64, Stage)>,
-) -> proto::SnapshotCopyStatus {
-    use proto::SnapshotCopyState as Told;
-    let mut status = proto::SnapshotCopyStatus {
+pub(super) fn snapshot_replica_status(
+    (volume, snapshot, replica): SnapshotReplicaKey,
+    action: SnapshotAction,
+    found: &Result<SnapshotPresence, String>,
+    rebuild: Option<(u64, Stage)>,
+) -> proto::SnapshotReplicaStatus {
+    use proto::SnapshotReplicaState as Reported;
+    let mut status = proto::SnapshotReplicaStatus {
         volume_id: volume.to_string(),
         snapshot_id: snapshot.to_string(),
         replica: replica.0,
         ..Default::default()
     };
-    // One that is made anew counts when that has come to its end, whatever had its name before.
-    let is_made = !matches!(recopy, Some((_, Stage::Waiting(_) | Stage::Running(_))));
-    let state = match (found, wish) {
-        (&Ok(Found::There { allocated, own }), _) if is_made => {
-            (status.allocated_bytes, status.own_bytes) = (allocated, own.unwrap_or(0));
-            status.own_unknown = own.is_none();
-            Told::There
+    // A snapshot replica that is being rebuilt is valid only once the rebuild has finished, even if an older
+    // one with the same name exists.
+    let is_complete = !matches!(rebuild, Some((_, Stage::Waiting(_) | Stage::Running(_))));
+    let state = match (found, action) {
+        (&Ok(SnapshotPresence::Present { allocated, exclusive }), _) if is_complete => {
+            (status.allocated_bytes, status.exclusive_bytes) = (allocated, exclusive.unwrap_or(0));
+            status.exclusive_unknown = exclusive.is_none();
+            Reported::Present
         }
-        (Ok(_), CopyWish::Recopy) => {
-            let (total, stage) = recopy.unwrap_or((0, Stage::Done));
+        (Ok(_), SnapshotAction::Rebuild) => {
+            let (total, stage) = rebuild.unwrap_or((0, Stage::Done));
             status.total_bytes = total;
             match stage {
-                Stage::Waiting(why) if !why.is_empty() => {
-                    status.error = why;
-                    Told::Failed
+                Stage::Waiting(reason) if !reason.is_empty() => {
+                    status.error = reason;
+                    Reported::Failed
                 }
                 Stage::Running(done) => {
                     status.done_bytes = done;
-                    Told::Copying
+                    Reported::Copying
                 }
-                Stage::Waiting(_) | Stage::Done => Told::Copying,
+                Stage::Waiting(_) | Stage::Done => Reported::Copying,
             }
         }
-        // The controllers give up what is told to be missing: not on the word of a look from before it was made.
-        (Ok(Found::Lost), CopyWish::Keep) => Told::Missing,
-        // Of one that was removed, and is to be kept or made again for all that the last look knew: nothing yet.
-        (Ok(Found::Deleted), CopyWish::Delete) => Told::Deleted,
-        (Ok(Found::Missing | Found::Lost | Found::Deleted | Found::There { .. }), _) => Told::Unspecified,
+        // The controllers abandon a snapshot replica that is reported as missing, so never report that from a
+        // scan that predates its creation.
+        (Ok(SnapshotPresence::Lost), SnapshotAction::Keep) => Reported::Missing,
+        // Report a deletion only if it is still desired. If the snapshot replica must now be kept or
+        // re-created, the last scan is outdated and no state is reported yet.
+        (Ok(SnapshotPresence::Deleted), SnapshotAction::Delete) => Reported::Deleted,
+        (
+            Ok(
+                SnapshotPresence::Missing
+                | SnapshotPresence::Lost
+                | SnapshotPresence::Deleted
+                | SnapshotPresence::Present { .. },
+            ),
+            _,
+        ) => Reported::Unspecified,
         (Err(error), _) => {
             status.error.clone_from(error);
-            Told::Failed
+            Reported::Failed
         }
     };
     status.state = state.into();
@@ -305,14 +334,14 @@ pub(super) fn copy_status(
 fn orphan(from: &Orphan) -> proto::Orphan {
     proto::Orphan {
         name: from.name.clone(),
-        what: from.what.to_owned(),
+        description: from.kind.to_owned(),
         bytes: from.bytes,
-        refusals: from.refused.times,
-        error: from.refused.why.clone(),
+        rejections: from.failures.count,
+        error: from.failures.last_error.clone(),
     }
 }
 
-fn told(about: &About, pool: &str) -> proto::Stored {
+fn stored_metadata(about: &SuperblockInfo, pool: &str) -> proto::Stored {
     proto::Stored {
         fence_epoch: about.fence.0,
         size_bytes: about.size,
@@ -322,7 +351,11 @@ fn told(about: &About, pool: &str) -> proto::Stored {
     }
 }
 
-fn found(key: Key, pool: &str, superblock: &Result<Superblock, String>) -> proto::ReplicaStatus {
+fn unknown_replica_status(
+    key: Key,
+    pool: &str,
+    superblock: &Result<Superblock, String>,
+) -> proto::ReplicaStatus {
     let mut status = proto::ReplicaStatus {
         volume_id: key.0.to_string(),
         replica: key.1.0,
@@ -333,7 +366,7 @@ fn found(key: Key, pool: &str, superblock: &Result<Superblock, String>) -> proto
             status.state = proto::ReplicaState::Found.into();
             status.stored_epoch = superblock.view.epoch.0;
             status.stored_config = superblock.view.config.0;
-            status.stored = Some(told(&superblock.into(), pool));
+            status.stored = Some(stored_metadata(&superblock.into(), pool));
             status.found_milestone = Some(superblock.milestone.0);
         }
         Err(error) => {

@@ -1,4 +1,4 @@
-//! Looks into copies of snapshots that a controller asks for.
+//! Changed-block queries on snapshot replicas, requested by a controller.
 
 use std::path::PathBuf;
 
@@ -8,70 +8,74 @@ use stor_replication::ids::ReplicaId;
 use tokio::sync::mpsc;
 
 use super::Storage;
-use crate::desired::snapshots::CopyKey;
+use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::desired::volume_row;
 use crate::snapshot::diff;
 
 impl Storage {
-    /// Answers when it has looked, unless nobody listens any more.
+    /// Runs the query on a blocking thread and sends the response, unless the session has closed.
     pub(in crate::agent) fn find_changes(
         &self,
-        ask: &proto::FindChanges,
-        answer: mpsc::Sender<proto::FromSatellite>,
+        request: &proto::FindChangedBlocks,
+        response_sender: mpsc::Sender<proto::FromSatellite>,
     ) {
-        let (id, from) = (ask.id, ask.from);
-        let paths = self.paths_of(ask);
+        let (id, from) = (request.id, request.from);
+        let paths = self.paths_of(request);
         tokio::task::spawn_blocking(move || {
-            let found = paths.and_then(|(copy, base, size)| {
-                diff::find(&copy, base.as_deref(), from, size)
-                    .map_err(|error| format!("{} can't be read: {error}", copy.display()))
+            let found = paths.and_then(|(path, base, size)| {
+                diff::find(&path, base.as_deref(), from, size)
+                    .map_err(|error| format!("cannot read {}: {error}", path.display()))
             });
-            let told = match found {
-                Ok(found) => proto::Changed {
+            let response = match found {
+                Ok(found) => proto::ChangedBlocks {
                     id,
                     error: String::new(),
-                    parts: found
-                        .parts
+                    extents: found
+                        .extents
                         .iter()
-                        .map(|part| proto::Part {
+                        .map(|part| proto::Extent {
                             offset: part.offset,
                             length: part.len,
                         })
                         .collect(),
                     next: found.next,
                 },
-                Err(error) => proto::Changed {
+                Err(error) => proto::ChangedBlocks {
                     id,
                     error,
-                    ..proto::Changed::default()
+                    ..proto::ChangedBlocks::default()
                 },
             };
-            let kind = Some(Kind::Changed(told));
-            drop(answer.blocking_send(proto::FromSatellite { kind }));
+            let kind = Some(Kind::ChangedBlocks(response));
+            drop(response_sender.blocking_send(proto::FromSatellite { kind }));
         });
     }
 
-    /// The copy, the other one, and the bytes of the snapshot.
-    fn paths_of(&self, ask: &proto::FindChanges) -> Result<(PathBuf, Option<PathBuf>, u64), String> {
-        let told = |error: volume_row::RowError| error.to_string();
-        let volume = volume_row::volume_id(&ask.volume_id).map_err(told)?;
-        let key = |snapshot: &str, replica: u32| -> Result<CopyKey, String> {
+    /// Returns the path of the snapshot replica, the path of the base snapshot replica, and the snapshot's
+    /// size in bytes.
+    fn paths_of(
+        &self,
+        request: &proto::FindChangedBlocks,
+    ) -> Result<(PathBuf, Option<PathBuf>, u64), String> {
+        let to_message = |error: volume_row::RowError| error.to_string();
+        let volume = volume_row::volume_id(&request.volume_id).map_err(to_message)?;
+        let key = |snapshot: &str, replica: u32| -> Result<SnapshotReplicaKey, String> {
             Ok((
                 volume,
-                volume_row::snapshot_id(snapshot).map_err(told)?,
+                volume_row::snapshot_id(snapshot).map_err(to_message)?,
                 ReplicaId(replica),
             ))
         };
-        let rooms = self.rooms();
-        let find = |key: CopyKey| {
-            let copy = self.desired.copies.get(&key);
-            let found = copy.and_then(|copy| Some((rooms.get(&copy.pool)?.copy(key), copy.size)));
-            found.ok_or_else(|| format!("the node has no copy of snapshot {}", key.1))
+        let stores = self.stores();
+        let find = |key: SnapshotReplicaKey| {
+            let copy = self.desired.snapshot_replicas.get(&key);
+            let found = copy.and_then(|copy| Some((stores.get(&copy.pool)?.snapshot_path(key), copy.size)));
+            found.ok_or_else(|| format!("this node has no replica of snapshot {}", key.1))
         };
-        let (copy, size) = find(key(&ask.snapshot_id, ask.replica)?)?;
-        let base = match ask.base_snapshot_id.as_str() {
+        let (copy, size) = find(key(&request.snapshot_id, request.replica)?)?;
+        let base = match request.base_snapshot_id.as_str() {
             "" => None,
-            base => Some(find(key(base, ask.base_replica)?)?.0),
+            base => Some(find(key(base, request.base_replica)?)?.0),
         };
         Ok((copy, base, size))
     }

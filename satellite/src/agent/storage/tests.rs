@@ -1,4 +1,4 @@
-//! A storage with a real server on a directory.
+//! Tests of `Storage` with a real replica server and a pool in a temporary directory.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,28 +13,28 @@ use std::time::Duration;
 use stor_replication::ids::{Lineage, SnapshotId};
 use tempfile::TempDir;
 
-use super::report::copy_status;
+use super::report::snapshot_replica_status;
 use super::*;
-use crate::desired::WantedReplica;
+use crate::desired::DesiredReplica;
 use crate::peer_tls::Peers;
 use crate::pool::Kind;
-use crate::pool::lvm::{Device, Thin, tests as lvm};
+use crate::pool::lvm::{Device, ThinSpec, tests as lvm};
 
-/// Far above what anything here takes: reached only by a defect.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Far longer than any step takes, so it is reached only if there is a bug.
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn desired(pool: &Path, key: Key, wish: Wish) -> Desired {
+fn desired(pool: &Path, key: Key, action: ReplicaAction) -> Desired {
     let spec = PoolSpec {
         name: "sp01".to_owned(),
         path: pool.to_owned(),
         kind: Kind::File,
     };
-    let replica = WantedReplica {
+    let replica = DesiredReplica {
         volume_name: "db".to_owned(),
         pool: "sp01".to_owned(),
         size: 1 << 20,
         lineage: Lineage::default(),
-        wish,
+        action,
         source: None,
     };
     Desired {
@@ -45,8 +45,8 @@ fn desired(pool: &Path, key: Key, wish: Wish) -> Desired {
 }
 
 #[test]
-fn a_pool_that_is_left_is_not_meant_by_who_names_a_disk_that_is_called_like_its_own() {
-    let of = |disks: &[&str]| {
+fn new_request_with_same_disk_names_does_not_match_old_pool() {
+    let spec_with_disks = |disks: &[&str]| {
         let device = |path: &&str| Device {
             path: (*path).to_owned(),
             ..Device::default()
@@ -54,105 +54,118 @@ fn a_pool_that_is_left_is_not_meant_by_who_names_a_disk_that_is_called_like_its_
         PoolSpec {
             name: "fast".to_owned(),
             path: "/dev/vg/thin".into(),
-            kind: Kind::Thin(Thin {
+            kind: Kind::Thin(ThinSpec {
                 group: "vg".to_owned(),
                 pool: "thin".to_owned(),
                 devices: disks.iter().map(device).collect(),
-                make: true,
+                create: true,
                 adopt: false,
             }),
         }
     };
     let directory = TempDir::new_in("/var/tmp").unwrap();
-    let mut known = Known::load(&directory.path().join("known.json")).unwrap();
-    known.begin(&of(&["/dev/sdb"]), 7).unwrap();
-    assert!(!known.is_meant_by(&of(&["/dev/sdb"]), 9));
-    assert!(known.is_meant_by(&of(&[]), 9));
-    assert!(known.is_meant_by(&of(&["/dev/sdb"]), 0), "a restored catalogue");
+    let mut inventory = Inventory::load(&directory.path().join("known.json")).unwrap();
+    inventory
+        .record_creation(&spec_with_disks(&["/dev/sdb"]), 7)
+        .unwrap();
+    assert!(!inventory.matches_request(&spec_with_disks(&["/dev/sdb"]), 9));
+    assert!(inventory.matches_request(&spec_with_disks(&[]), 9));
+    assert!(
+        inventory.matches_request(&spec_with_disks(&["/dev/sdb"]), 0),
+        "a restored catalogue"
+    );
 }
 
 #[tokio::test]
-async fn a_replica_that_may_be_in_the_making_is_not_deleted_yet() {
+async fn replica_is_not_deleted_while_it_may_still_be_created() {
     let directory = TempDir::new_in("/var/tmp").unwrap();
     let pool = directory.path().join("pool");
     std::fs::create_dir(&pool).unwrap();
     let key = (VolumeId(uuid::Uuid::new_v4()), ReplicaId(1));
-    let known = Known::load(&directory.path().join("known.json")).unwrap();
+    let inventory = Inventory::load(&directory.path().join("known.json")).unwrap();
     let server = Server::start("127.0.0.1:0".parse().unwrap(), Peers::default()).unwrap();
     let (done, mut jobs) = mpsc::channel(4);
-    let mut storage = Storage::new("s1", "boot", known, Some(server), done);
+    let mut storage = Storage::new("s1", "boot", inventory, Some(server), done);
 
-    storage.set(&desired(&pool, key, Wish::Make { in_sync: true }));
+    storage.set(&desired(&pool, key, ReplicaAction::Create { in_sync: true }));
     let prepared = jobs.recv().await.unwrap();
-    storage.take(prepared).unwrap();
-    assert!(storage.specs.contains_key(&key), "the server was told");
-    // Whatever the server has done since, nobody has looked.
-    storage.set(&desired(&pool, key, Wish::Delete));
+    storage.handle_job_result(prepared).unwrap();
+    assert!(
+        storage.specs.contains_key(&key),
+        "the spec was passed to the replica server"
+    );
+    // The server has not been polled since, so its state is unknown.
+    storage.set(&desired(&pool, key, ReplicaAction::Delete));
     assert_eq!(storage.work("sp01"), BTreeMap::new());
 
     let deleted = async {
         while !storage.deleted.contains(&key) {
-            storage.look_at_server().unwrap();
+            storage.poll_server().unwrap();
             storage.tick();
             if let Ok(Some(done)) = tokio::time::timeout(Duration::from_millis(5), jobs.recv()).await {
-                storage.take(done).unwrap();
+                storage.handle_job_result(done).unwrap();
             }
         }
     };
-    tokio::time::timeout(PATIENCE, deleted).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, deleted).await.unwrap();
     assert!(storage.server.as_ref().unwrap().report().is_empty());
-    let left = crate::pool::file::replica_files::has_volumes(&pool).unwrap();
-    assert!(!left, "files are left of a deleted replica");
+    let has_files = crate::pool::file::replica_files::has_volumes(&pool).unwrap();
+    assert!(!has_files, "files of the deleted replica remain");
 }
 
-/// The controllers give up a copy that is told to be missing.
+/// The controllers abandon a snapshot replica that is reported as missing.
 #[test]
-fn a_copy_is_missing_only_when_it_was_to_be_kept_before_it_was_looked_for() {
-    use proto::SnapshotCopyState as Told;
+fn snapshot_replica_is_missing_only_if_the_scan_expected_it() {
+    use proto::SnapshotReplicaState as Reported;
     let pool = TempDir::new_in("/var/tmp").unwrap();
     let id = uuid::Uuid::new_v4();
     let key = (VolumeId(id), SnapshotId(id), ReplicaId(1));
-    let told = |looked: CopyWish| {
-        let work = CopyWork {
-            wish: looked,
+    let reported_state = |action_at_scan: SnapshotAction| {
+        let work = SnapshotTask {
+            action: action_at_scan,
             size: 4096,
         };
-        let found =
-            crate::snapshot::file_pool::Copies::default().look(pool.path(), &BTreeMap::from([(key, work)]));
-        copy_status(key, CopyWish::Keep, &found[&key], None).state()
+        let found = crate::snapshot::file_pool::FilePoolSnapshots::default()
+            .reconcile(pool.path(), &BTreeMap::from([(key, work)]));
+        snapshot_replica_status(key, SnapshotAction::Keep, &found[&key], None).state()
     };
     assert_eq!(
-        told(CopyWish::Make),
-        Told::Unspecified,
-        "it was made since for all we know"
+        reported_state(SnapshotAction::Create),
+        Reported::Unspecified,
+        "it may have been created after the scan"
     );
-    assert_eq!(told(CopyWish::Recopy), Told::Unspecified);
-    assert_eq!(told(CopyWish::Keep), Told::Missing);
-    // Its content is gone: nobody may take it for a volume of zeroes.
+    assert_eq!(reported_state(SnapshotAction::Rebuild), Reported::Unspecified);
+    assert_eq!(reported_state(SnapshotAction::Keep), Reported::Missing);
+    // An empty file has lost its content and must not be mistaken for a volume of zeroes.
     let data = crate::pool::file::replica_files::ReplicaFiles::of(pool.path(), key.0, key.2).data;
     let copy = crate::pool::file::replica_files::snapshot_path(&data, key.1, key.2);
     std::fs::create_dir_all(copy.parent().unwrap()).unwrap();
     std::fs::write(&copy, []).unwrap();
-    assert_eq!(told(CopyWish::Keep), Told::Missing);
+    assert_eq!(reported_state(SnapshotAction::Keep), Reported::Missing);
     std::fs::write(&copy, [0; 512]).unwrap();
-    assert_eq!(told(CopyWish::Keep), Told::Missing, "it was cut off");
+    assert_eq!(
+        reported_state(SnapshotAction::Keep),
+        Reported::Missing,
+        "the file is truncated"
+    );
     std::fs::write(&copy, [0; 4096]).unwrap();
-    assert_eq!(told(CopyWish::Keep), Told::There);
+    assert_eq!(reported_state(SnapshotAction::Keep), Reported::Present);
 }
 
-/// Its satellite ends before it has given the disks back, and the next one is told nothing of the pool.
+/// The satellite exits before it has released the disks, and the desired state of the next one does not
+/// mention the pool.
 #[tokio::test]
-async fn a_pool_that_never_came_to_be_is_given_up_after_a_restart() {
+async fn incompletely_created_pool_is_released_after_a_restart() {
     let (directory, machine) = (TempDir::new_in("/var/tmp").unwrap(), lvm::Machine::new());
-    machine.is_silent();
+    machine.break_lvm();
     let started = async |desired: &Desired| {
-        let known = Known::load(&directory.path().join("known.json")).unwrap();
+        let inventory = Inventory::load(&directory.path().join("known.json")).unwrap();
         let (done, mut jobs) = mpsc::channel(4);
-        let mut storage = Storage::new("s1", "boot", known, None, done);
-        storage.lvm = machine.room(lvm::LIMIT).lvm;
+        let mut storage = Storage::new("s1", "boot", inventory, None, done);
+        storage.lvm = machine.store(lvm::TIMEOUT).lvm;
         storage.set(desired);
-        assert!(storage.pools.contains_key("sp01"), "nobody looks after it");
-        storage.take(jobs.recv().await.unwrap()).unwrap();
+        assert!(storage.pools.contains_key("sp01"), "the pool is not tracked");
+        storage.handle_job_result(jobs.recv().await.unwrap()).unwrap();
         storage
     };
     let wanted = Desired {
@@ -160,7 +173,7 @@ async fn a_pool_that_never_came_to_be_is_given_up_after_a_restart() {
         ..Desired::default()
     };
     started(&wanted).await;
-    assert_eq!(started(&Desired::default()).await.left_pools().len(), 1);
-    machine.answers();
-    assert_eq!(started(&Desired::default()).await.known.pools().count(), 0);
+    assert_eq!(started(&Desired::default()).await.unreleased_pools().len(), 1);
+    machine.install_lvm();
+    assert_eq!(started(&Desired::default()).await.inventory.pools().count(), 0);
 }

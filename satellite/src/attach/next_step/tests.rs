@@ -1,4 +1,4 @@
-//! The plan, state by state: what is there and what is wanted → the next step.
+//! Table-driven tests of the next step for each combination of observed and desired state.
 
 #![allow(
     clippy::unwrap_used,
@@ -8,10 +8,10 @@
 )]
 
 mod driver;
-mod end;
 mod fuse;
-mod guest;
+mod secondary;
 mod serve;
+mod stop;
 
 use std::collections::BTreeMap;
 
@@ -22,17 +22,17 @@ use super::*;
 const SOCKET: Access = Access {
     transport: TransportKind::Socket,
     read_only: false,
-    guest: false,
+    secondary: false,
 };
 const FUSE: Access = Access {
     transport: TransportKind::Fuse,
     read_only: false,
-    guest: false,
+    secondary: false,
 };
 const FUSE_READ_ONLY: Access = Access {
     transport: TransportKind::Fuse,
     read_only: true,
-    guest: false,
+    secondary: false,
 };
 const SERVE: Goal = Goal::Serve(SOCKET);
 const SERVE_FUSE: Goal = Goal::Serve(FUSE);
@@ -59,25 +59,25 @@ fn facts(goal: Goal, epoch: u64, used: u64, now: Instant) -> Facts {
         row: Some(row),
         used: Epoch(used),
         engine: Engine::Absent { not_before: now },
-        unheard: None,
+        hello_deadline: None,
         device: Device::None,
         connection: false,
-        waits: None,
-        free: false,
+        queueing_driver: None,
+        ublk_prepared: false,
         ready: false,
-        cut_off: false,
+        fenced: false,
         connection_epoch: None,
         attachment: 0,
-        device_of: None,
+        device_attachment: None,
         loop_read_only: None,
-        device_behind: false,
+        needs_resize: false,
         device_not_before: now,
         device_busy: false,
-        written: Written::No,
-        asking: false,
-        ask_not_before: now,
+        flush: FlushState::NotFlushed,
+        request_pending: false,
+        request_not_before: now,
         clean: None,
-        given_up: None,
+        released: None,
     }
 }
 
@@ -91,13 +91,13 @@ fn running(epoch: u64, stopping: Option<Instant>) -> Engine {
     }
 }
 
-/// What is different, how, and what is to be done then.
+/// A test case: its label, a change to the base state, and the expected step.
 type Case = (&'static str, fn(&mut Facts, Instant), Step);
 
-fn steps(facts: &Facts, now: Instant, changes: &[Case]) {
-    for (what, change, expected) in changes {
+fn assert_steps(facts: &Facts, now: Instant, cases: &[Case]) {
+    for (label, change, expected) in cases {
         let mut facts = facts.clone();
         change(&mut facts, now);
-        assert_eq!(next(&facts, now), *expected, "{what}: {facts:#?}");
+        assert_eq!(next(&facts, now), *expected, "{label}: {facts:#?}");
     }
 }

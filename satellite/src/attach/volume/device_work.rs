@@ -1,5 +1,5 @@
-//! The device of a volume: one operation at a time, each on a thread made for blocking; and, beside them, the writing out of
-//! what was written to it.
+//! Device operations of a volume. They run one at a time on a blocking thread. Writeback of the device's
+//! cached writes runs concurrently with them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,36 +8,37 @@ use tokio::time::Instant;
 
 use stor_device::blockdev::Claim;
 
-use super::super::device::{ALL_NBD, Connected, DeviceError, Devices, Found};
+use super::super::device::{ALL_NBD, Connected, DeviceError, Devices, ExistingDevice};
 use super::super::process;
-use super::{DEVICE_IS_SLOW, DeviceDone, VolumeTask, Written};
+use super::{DeviceDone, SLOW_DEVICE_THRESHOLD, VolumeTask, Writeback};
 use crate::attach::next_step::Device;
 use crate::desired::TransportKind;
 use crate::engine_control;
 
-/// Between attempts on a device that is used or fails: people are told within a second of its release.
-const DEVICE_AGAIN: Duration = Duration::from_secs(1);
+/// Retry interval for a device that is busy or failing, so that users see progress within a second of its
+/// release.
+const DEVICE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Between the loss of an nbd connection and new ones: mostly several are lost, one after the other.
-const RELINK_AFTER: Duration = Duration::from_millis(100);
+/// Delay before reconnecting a lost nbd connection, because usually several are lost in quick succession.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 impl VolumeTask {
-    /// Since when something has been done with the device, if anything is.
-    pub(super) fn device_since(&self) -> Option<Instant> {
-        let writing = match self.written {
-            Written::UnderWay(since) => Some(since),
-            Written::No | Written::Out(_) => None,
+    /// Start time of the oldest device operation or writeback in progress, if any.
+    pub(super) fn device_busy_since(&self) -> Option<Instant> {
+        let writing = match self.writeback {
+            Writeback::InProgress(since) => Some(since),
+            Writeback::NotStarted | Writeback::Done(_) => None,
         };
         self.operation_since.into_iter().chain(writing).min()
     }
 
-    /// Whether a device operation takes long.
+    /// Whether a device operation has exceeded [`SLOW_DEVICE_THRESHOLD`].
     pub(super) fn device_is_slow(&self) -> bool {
-        self.device_since()
-            .is_some_and(|since| since.elapsed() >= DEVICE_IS_SLOW)
+        self.device_busy_since()
+            .is_some_and(|since| since.elapsed() >= SLOW_DEVICE_THRESHOLD)
     }
 
-    pub(super) fn operate(
+    pub(super) fn run_device_operation(
         &mut self,
         now: Instant,
         work: impl FnOnce(&dyn Devices) -> DeviceDone + Send + 'static,
@@ -46,52 +47,56 @@ impl VolumeTask {
         self.operation_since = Some(now);
         self.operations.spawn_blocking(move || {
             let done = work(&*devices);
-            let found = done.leaves_doubt().then(|| devices.find(volume));
+            let found = done.needs_lookup().then(|| devices.find(volume));
             (done, found)
         });
     }
 
-    pub(super) fn write_out(&mut self, now: Instant) {
+    pub(super) fn start_writeback(&mut self, now: Instant) {
         let (devices, volume) = (Arc::clone(&self.context.devices), self.volume);
-        self.written = Written::UnderWay(now);
-        // One that has failed refuses everything until the volume is attached anew.
-        let is_taken = self.engine_state() != Some(engine_control::State::Failed);
-        self.writing.spawn_blocking(move || {
+        self.writeback = Writeback::InProgress(now);
+        // A failed engine rejects all I/O until the volume is reattached.
+        let accepts_writes = self.engine_state() != Some(engine_control::State::Failed);
+        self.writeback_task.spawn_blocking(move || {
             let claim = devices.claim(volume)?;
-            if is_taken && let Some(claim) = &claim {
-                let failed = |error| DeviceError::Failed(format!("cannot write the device out: {error}"));
-                claim.write_out().map_err(failed)?;
+            if accepts_writes && let Some(claim) = &claim {
+                let failed = |error| DeviceError::Failed(format!("cannot flush the device: {error}"));
+                claim.sync().map_err(failed)?;
             }
             Ok(claim)
         });
     }
 
-    pub(super) fn written_out(&mut self, done: Result<Option<Claim>, DeviceError>) {
-        self.written = match done {
-            Ok(claim) => Written::Out(claim),
+    pub(super) fn on_writeback_done(&mut self, done: Result<Option<Claim>, DeviceError>) {
+        self.writeback = match done {
+            Ok(claim) => Writeback::Done(claim),
             Err(error) => {
-                self.device_failed(Some(error));
-                Written::No
+                self.set_device_error(Some(error));
+                Writeback::NotStarted
             }
         };
     }
 
-    /// Takes the claim to the device out of the task's hands.
-    pub(super) fn claim(&mut self) -> Option<Claim> {
-        match &mut self.written {
-            Written::No | Written::UnderWay(_) => None,
-            Written::Out(claim) => {
+    /// Takes the exclusive claim on the device, if writeback has completed.
+    pub(super) fn take_claim(&mut self) -> Option<Claim> {
+        match &mut self.writeback {
+            Writeback::NotStarted | Writeback::InProgress(_) => None,
+            Writeback::Done(claim) => {
                 let claim = claim.take();
-                self.written = Written::No;
+                self.writeback = Writeback::NotStarted;
                 claim
             }
         }
     }
 
-    pub(super) fn device_done(&mut self, done: DeviceDone, found: Option<Result<Found, DeviceError>>) {
+    pub(super) fn device_done(
+        &mut self,
+        done: DeviceDone,
+        found: Option<Result<ExistingDevice, DeviceError>>,
+    ) {
         self.operation_since = None;
         let error = match done {
-            DeviceDone::Sought => {
+            DeviceDone::LookedUp => {
                 if let Some(found) = found {
                     self.found_device(found);
                 }
@@ -104,16 +109,16 @@ impl VolumeTask {
                 None
             }
             DeviceDone::Attached(Ok(path), read_only) => {
-                tracing::info!(volume = %self.volume, device = %path.display(), "the device is there");
+                tracing::info!(volume = %self.volume, device = %path.display(), "device attached");
                 self.device_path = Some(path);
                 self.loop_read_only = Some(read_only);
-                // One that was there may be of before the volume grew.
+                // An existing loop device may predate a resize of the volume.
                 self.device_size = 0;
                 self.device = Device::Attached;
                 None
             }
-            DeviceDone::Made(Ok((index, new)), read_only) => {
-                tracing::info!(volume = %self.volume, index, new, "the device waits for an engine");
+            DeviceDone::Created(Ok((index, new)), read_only) => {
+                tracing::info!(volume = %self.volume, index, new, "the device is waiting for an engine");
                 self.loop_read_only = Some(read_only);
                 self.driver = Some((TransportKind::Ublk, index));
                 if new {
@@ -123,35 +128,36 @@ impl VolumeTask {
                 self.free = true;
                 None
             }
-            DeviceDone::Connected(Ok(made), wish) => {
-                let Connected { path, index, size } = made;
+            DeviceDone::Connected(Ok(connected), spec) => {
+                let Connected { path, index, size } = connected;
                 tracing::info!(volume = %self.volume, device = %path.display(), index, "the device is connected");
                 self.device_path = Some(path);
-                self.loop_read_only = Some(wish.read_only);
-                self.driver = Some((wish.transport, index));
+                self.loop_read_only = Some(spec.read_only);
+                self.driver = Some((spec.transport, index));
                 self.device_size = size;
-                self.fixed.clear();
+                self.fixed_size_reason.clear();
                 if let Some(running) = &self.running {
                     self.connection_epoch = Some(running.epoch);
                 }
                 let served = self.running.as_ref().map(|running| running.process.pid());
-                // What was lost meanwhile was lost to this connection, or to the next.
-                self.device = if self.relink || served != Some(wish.engine) {
+                // A connection that was lost during the operation may be one of the new ones, so connect
+                // again.
+                self.device = if self.relink || served != Some(spec.engine) {
                     Device::Mounted
                 } else {
                     Device::Attached
                 };
                 None
             }
-            DeviceDone::Down(Ok(())) => {
-                tracing::info!(volume = %self.volume, "the device is taken down");
+            DeviceDone::Removed(Ok(())) => {
+                tracing::info!(volume = %self.volume, "device removed");
                 self.connection = None;
                 self.connection_epoch = None;
                 self.device_path = None;
                 self.loop_read_only = None;
                 self.driver = None;
                 self.free = false;
-                self.fixed.clear();
+                self.fixed_size_reason.clear();
                 self.device = Device::None;
                 None
             }
@@ -159,25 +165,25 @@ impl VolumeTask {
                 self.device_size = size;
                 None
             }
-            DeviceDone::Resized(Err(DeviceError::Fixed(why)), _) => {
-                tracing::warn!(volume = %self.volume, why, "the device does not grow");
-                self.fixed = why;
+            DeviceDone::Resized(Err(DeviceError::NotResizable(reason)), _) => {
+                tracing::warn!(volume = %self.volume, reason, "cannot resize the device");
+                self.fixed_size_reason = reason;
                 None
             }
-            DeviceDone::Made(Err(error), _)
-            | DeviceDone::Down(Err(error))
+            DeviceDone::Created(Err(error), _)
+            | DeviceDone::Removed(Err(error))
             | DeviceDone::Resized(Err(error), _)
             | DeviceDone::Mounted(Err(error))
             | DeviceDone::Attached(Err(error), _) => Some(error),
             DeviceDone::Connected(Err(error), _) => {
-                // It may have been made, or found beyond help.
+                // The device may have been created, or found to be unrecoverable.
                 self.device_path = None;
                 if let Some(running) = &self.running {
                     self.connection_epoch = Some(running.epoch);
                 }
-                // It was taken down, as it can't be connected again.
+                // The device was removed because it cannot be reconnected.
                 if matches!(error, DeviceError::Busy(_)) {
-                    self.set_cut_off(true);
+                    self.set_fenced(true);
                 }
                 Some(error)
             }
@@ -186,52 +192,52 @@ impl VolumeTask {
             self.found_device(found);
         }
         if error.is_none() {
-            self.set_cut_off(false);
+            self.set_fenced(false);
         }
-        self.device_failed(error);
+        self.set_device_error(error);
     }
 
-    /// For this agent and the next one.
-    pub(super) fn set_cut_off(&mut self, is: bool) {
-        if std::mem::replace(&mut self.cut_off, is) != is
-            && let Err(error) = process::record_cut_off(&self.context.paths, self.volume, is)
+    /// Sets the fenced flag and persists it for the next agent.
+    pub(super) fn set_fenced(&mut self, fenced: bool) {
+        if std::mem::replace(&mut self.fenced, fenced) != fenced
+            && let Err(error) = process::record_fenced(&self.context.paths, self.volume, fenced)
         {
-            tracing::error!(volume = %self.volume, is, %error, "cannot note whether the device is cut off");
+            tracing::error!(volume = %self.volume, fenced, %error, "cannot record whether the device is fenced");
         }
     }
 
-    /// Says why something could not be done with the device, and when it is tried again; or that it was done.
-    fn device_failed(&mut self, error: Option<DeviceError>) {
+    /// Records the result of a device operation. On an error, logs it and schedules the retry.
+    fn set_device_error(&mut self, error: Option<DeviceError>) {
         let error = error.map_or_else(String::new, |error| error.to_string());
         if error != self.device_error && !error.is_empty() {
-            tracing::warn!(volume = %self.volume, reason = %error, "the device has to wait");
+            tracing::warn!(volume = %self.volume, reason = %error, "device operation failed; will retry");
         }
         if !error.is_empty() {
-            self.device_not_before = Instant::now() + DEVICE_AGAIN;
+            self.device_not_before = Instant::now() + DEVICE_RETRY_INTERVAL;
         }
         self.device_error = error;
     }
 
-    /// An nbd device lost a connection.
+    /// Handles the loss of a connection of an nbd device.
     pub(super) fn link_dead(&mut self, index: u32) {
         let nbd = self.driver.filter(|(driver, _)| *driver == TransportKind::Nbd);
         if index != ALL_NBD && nbd != Some((TransportKind::Nbd, index)) {
             return;
         }
-        self.unlinked();
+        self.mark_disconnected();
     }
 
-    /// What the nbd or ublk device is connected to may be gone.
-    pub(super) fn unlinked(&mut self) {
-        // It may be being connected, or looked for, just now.
+    /// Marks the nbd or ublk device for reconnection, because it may have lost its engine.
+    pub(super) fn mark_disconnected(&mut self) {
+        // A connect or lookup may be in progress.
         self.relink = true;
         if self.driver.is_some() && self.device == Device::Attached {
             self.device = Device::Mounted;
-            self.device_not_before = self.device_not_before.max(Instant::now() + RELINK_AFTER);
+            self.device_not_before = self.device_not_before.max(Instant::now() + RECONNECT_DELAY);
         }
     }
 
-    fn found_device(&mut self, found: Result<Found, DeviceError>) {
+    fn found_device(&mut self, found: Result<ExistingDevice, DeviceError>) {
         if found.is_ok() && self.device == Device::Unknown {
             self.device_error.clear();
         }
@@ -239,35 +245,40 @@ impl VolumeTask {
         self.driver = None;
         self.free = false;
         match found {
-            Ok(Found::Nbd { index, read_only }) => self.found_in(TransportKind::Nbd, index, read_only),
-            Ok(Found::Ublk { index, read_only }) => self.found_in(TransportKind::Ublk, index, read_only),
-            Ok(Found::Nothing) => {
-                self.device = Device::None;
-                self.set_cut_off(false);
+            Ok(ExistingDevice::Nbd { index, read_only }) => {
+                self.found_driver_device(TransportKind::Nbd, index, read_only)
             }
-            Ok(Found::Mount) => self.device = Device::Mounted,
-            Ok(Found::Loop { read_only }) => {
+            Ok(ExistingDevice::Ublk { index, read_only }) => {
+                self.found_driver_device(TransportKind::Ublk, index, read_only)
+            }
+            Ok(ExistingDevice::Nothing) => {
+                self.device = Device::None;
+                self.set_fenced(false);
+            }
+            Ok(ExistingDevice::Mount) => self.device = Device::Mounted,
+            Ok(ExistingDevice::Loop { read_only }) => {
                 self.loop_read_only = Some(read_only);
-                // The name is put on a loop device once more by an attach, which finds the rest there.
+                // If the path is unknown, the attach step runs again: it reuses the loop device and
+                // re-creates its link.
                 self.device = match self.device_path {
                     Some(_) => Device::Attached,
                     None => Device::Mounted,
                 };
             }
             Err(error) => {
-                tracing::warn!(volume = %self.volume, %error, "cannot look for the volume's device");
+                tracing::warn!(volume = %self.volume, %error, "cannot look up the volume's device");
                 self.device = Device::Unknown;
                 self.device_error = error.to_string();
-                self.device_not_before = Instant::now() + DEVICE_AGAIN;
+                self.device_not_before = Instant::now() + DEVICE_RETRY_INTERVAL;
             }
         }
     }
 
-    fn found_in(&mut self, driver: TransportKind, index: u32, read_only: bool) {
+    fn found_driver_device(&mut self, driver: TransportKind, index: u32, read_only: bool) {
         self.loop_read_only = Some(read_only);
         if self.connection_epoch.is_none() {
-            // It was of the last engine that was started here, whoever the agent was then.
-            self.connection_epoch = Some(self.used);
+            // The device belongs to the last engine started on this node, by this agent or an earlier one.
+            self.connection_epoch = Some(self.used_epoch);
         }
         self.driver = Some((driver, index));
         self.device = match self.device_path {
@@ -278,11 +289,12 @@ impl VolumeTask {
 }
 
 impl DeviceDone {
-    /// It failed, and what was there may be gone, or half of it; or it was only to look.
-    fn leaves_doubt(&self) -> bool {
+    /// Whether the device must be looked up afterwards: the operation was a lookup, or it failed and may have
+    /// removed the device fully or partly.
+    fn needs_lookup(&self) -> bool {
         matches!(
             self,
-            Self::Sought | Self::Made(Err(_), _) | Self::Connected(Err(_), _) | Self::Down(Err(_))
+            Self::LookedUp | Self::Created(Err(_), _) | Self::Connected(Err(_), _) | Self::Removed(Err(_))
         )
     }
 }

@@ -1,4 +1,4 @@
-//! The engine of a volume: its process and the link to it.
+//! Supervision of a volume's engine: its process and the control link to it.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -10,54 +10,60 @@ use tokio::time::Instant;
 
 use super::super::process::{self, ProcessId};
 use super::{Running, VolumeTask};
-use crate::attach::engine_link::{Link, LinkEvent, News};
+use crate::attach::engine_link::{Link, LinkEvent, LinkEventKind};
 use crate::attach::next_step::Goal;
 use crate::desired::TransportKind;
 use crate::engine_control::{self, FromEngine, State, ToEngine, Transport};
 
-/// Back-off after an engine ended: the first pause and the longest.
+/// Initial and maximum backoff after an engine failure.
 const ENGINE_BACK_OFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
-/// An engine that lived this long was not part of a series of failures.
-const ENGINE_IS_WELL: Duration = Duration::from_secs(30);
+/// The failure count is reset after an engine has run for this long.
+const ENGINE_STABLE_UPTIME: Duration = Duration::from_secs(30);
 
-/// Between attempts of a link whose other end is a stranger.
-pub(super) const STRANGER: Duration = Duration::from_secs(1);
+/// Reconnect delay after the peer on the control socket was the wrong process or misbehaved.
+pub(super) const BAD_PEER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An engine that was found running says what it is in this time, or is taken for one of the last epoch used here.
-const HELLO_WITHIN: Duration = Duration::from_secs(5);
+/// An adopted engine that sends no hello within this time is assumed to run at the last epoch used on this
+/// node.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a process that is no child of ours is looked at.
-const LOOK: Duration = Duration::from_millis(50);
+/// Interval for polling a process that is not a child of this agent, and for redialling a lost link.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl VolumeTask {
     pub(super) fn spawn(&mut self, epoch: Epoch, now: Instant) {
-        let guest = self.engine.as_ref().filter(|engine| engine.forwards);
-        let guest = guest.map(|engine| engine.attachment);
-        // A guest's engine has no epoch. What was used before stays so.
-        let epoch = if guest.is_some() { self.used } else { epoch };
-        // Before anything can go wrong: an epoch is for one attempt, whatever became of it.
-        self.used = epoch;
+        let secondary = self.engine.as_ref().filter(|engine| engine.forwards);
+        let secondary = secondary.map(|engine| engine.attachment);
+        // A secondary engine has no epoch, so the last used epoch does not change.
+        let epoch = if secondary.is_some() {
+            self.used_epoch
+        } else {
+            epoch
+        };
+        // Mark the epoch as used before anything can fail: each epoch allows one attempt, whatever its
+        // outcome.
+        self.used_epoch = epoch;
         self.clean = None;
         self.free = false;
         if self.connection.is_some() || self.driver.is_some() {
             self.connection_epoch = Some(epoch);
         }
         let context = Arc::clone(&self.context);
-        if let Some(attachment) = guest {
-            let noted = context
+        if let Some(attachment) = secondary {
+            let recorded = context
                 .paths
-                .make_engine(self.volume)
+                .create_engine_dirs(self.volume)
                 .map_err(|error| error.to_string())
                 .and_then(|()| {
-                    let noted = process::record_guest(&context.paths, self.volume, attachment);
-                    noted.map_err(|error| error.to_string())
+                    let recorded = process::record_secondary(&context.paths, self.volume, attachment);
+                    recorded.map_err(|error| error.to_string())
                 });
-            match noted {
-                Ok(note) => self.guest = Some(note),
+            match recorded {
+                Ok(record) => self.secondary = Some(record),
                 Err(error) => {
-                    tracing::error!(volume = %self.volume, error, "the engine could not be started");
-                    self.last_end = error;
+                    tracing::error!(volume = %self.volume, error, "cannot start the engine");
+                    self.last_failure = error;
                     return self.back_off(now);
                 }
             }
@@ -72,26 +78,26 @@ impl VolumeTask {
         match spawned {
             Ok((process, child)) => {
                 tracing::info!(volume = %self.volume, %epoch, %process, "engine started");
-                self.now_running(process, epoch, Some(child));
-                if let Some(running) = self.running.as_mut().filter(|_| guest.is_some()) {
-                    (running.epoch, running.forwards) = (Epoch(0), guest);
+                self.track_engine(process, epoch, Some(child));
+                if let Some(running) = self.running.as_mut().filter(|_| secondary.is_some()) {
+                    (running.epoch, running.forwards) = (Epoch(0), secondary);
                 }
             }
             Err(error) => {
-                self.last_end = error.to_string();
-                tracing::error!(volume = %self.volume, %epoch, %error, "the engine could not be started");
+                self.last_failure = error.to_string();
+                tracing::error!(volume = %self.volume, %epoch, %error, "cannot start the engine");
                 self.back_off(now);
             }
         }
     }
 
-    pub(super) fn now_running(&mut self, process: ProcessId, epoch: Epoch, child: Option<Child>) {
-        let ends = self.ends.0.clone();
-        let unheard = child.is_none().then(|| Instant::now() + HELLO_WITHIN);
+    pub(super) fn track_engine(&mut self, process: ProcessId, epoch: Epoch, child: Option<Child>) {
+        let exits = self.exits.0.clone();
+        let hello_deadline = child.is_none().then(|| Instant::now() + HELLO_TIMEOUT);
         let watcher = tokio::spawn(async move {
-            let how = how_it_ended(process, child).await;
-            // The task is gone when this fails, and with it the interest.
-            drop(ends.send((process, how)).await);
+            let status = wait_for_exit(process, child).await;
+            // The send fails only if the volume's task has exited and no longer needs the result.
+            drop(exits.send((process, status)).await);
         })
         .abort_handle();
         self.running = Some(Running {
@@ -105,8 +111,8 @@ impl VolumeTask {
             link: None,
             up: false,
             exited: None,
-            unheard,
-            greeted: false,
+            hello_deadline,
+            hello_received: false,
             configured: None,
             report: None,
             features: engine_control::Features::default(),
@@ -124,21 +130,21 @@ impl VolumeTask {
         self.links += 1;
         let socket = self.context.paths.control_socket(self.volume);
         running.up = false;
-        running.greeted = false;
+        running.hello_received = false;
         running.configured = None;
         running.link = Some(Link::start(self.links, socket, self.link_events.0.clone()));
     }
 
-    pub(super) fn lose_link(&mut self, again: Duration) {
+    pub(super) fn drop_link(&mut self, retry_after: Duration) {
         for (_, relayed) in std::mem::take(&mut self.relayed) {
             relayed.abort();
         }
         if let Some(running) = &mut self.running {
             running.link = None;
             running.up = false;
-            running.greeted = false;
+            running.hello_received = false;
             running.configured = None;
-            self.dial_at = Some(Instant::now() + again);
+            self.dial_at = Some(Instant::now() + retry_after);
         }
     }
 
@@ -149,21 +155,21 @@ impl VolumeTask {
         if running.link.as_ref().map(Link::number) != Some(event.link) {
             return;
         }
-        match event.news {
-            News::Up { pid } if pid != 0 && pid != running.process.pid() => {
-                tracing::warn!(volume = %self.volume, pid, "a stranger listens on the engine's control socket");
-                self.lose_link(STRANGER);
+        match event.kind {
+            LinkEventKind::Up { pid } if pid != 0 && pid != running.process.pid() => {
+                tracing::warn!(volume = %self.volume, pid, "an unexpected process is listening on the engine's control socket");
+                self.drop_link(BAD_PEER_RETRY_INTERVAL);
             }
-            News::Up { .. } => running.up = true,
-            News::Message(message, descriptor) => self.heard(*message, descriptor),
-            News::Lost(error) => {
-                tracing::debug!(volume = %self.volume, %error, "link to the engine lost");
-                self.lose_link(LOOK);
+            LinkEventKind::Up { .. } => running.up = true,
+            LinkEventKind::Message(message, descriptor) => self.on_engine_message(*message, descriptor),
+            LinkEventKind::Lost(error) => {
+                tracing::debug!(volume = %self.volume, %error, "lost the connection to the engine");
+                self.drop_link(POLL_INTERVAL);
             }
         }
     }
 
-    pub(super) fn heard(&mut self, message: FromEngine, descriptor: Option<OwnedFd>) {
+    pub(super) fn on_engine_message(&mut self, message: FromEngine, descriptor: Option<OwnedFd>) {
         let Some(running) = &mut self.running else {
             return;
         };
@@ -175,18 +181,18 @@ impl VolumeTask {
                 features,
             } => {
                 if volume != self.volume {
-                    tracing::error!(volume = %self.volume, other = %volume, "the engine is of another volume");
-                    self.lose_link(STRANGER);
+                    tracing::error!(volume = %self.volume, other = %volume, "the engine on the control socket serves a different volume");
+                    self.drop_link(BAD_PEER_RETRY_INTERVAL);
                     return;
                 }
                 if let Some(epoch) = epoch {
                     running.epoch = epoch;
                     running.forwards = forwards;
-                    self.used = self.used.max(epoch);
+                    self.used_epoch = self.used_epoch.max(epoch);
                 }
-                running.greeted = true;
+                running.hello_received = true;
                 (running.features, running.reported_at) = (features, Instant::now());
-                running.unheard = None;
+                running.hello_deadline = None;
                 if self.connection.is_none()
                     && let Some(descriptor) = descriptor
                 {
@@ -205,7 +211,7 @@ impl VolumeTask {
             FromEngine::Propose { id, change } => self.relay(id, change),
             FromEngine::Stopped { clean, milestone } => {
                 let epoch = running.epoch;
-                tracing::info!(volume = %self.volume, %epoch, clean, "the engine says that it ends");
+                tracing::info!(volume = %self.volume, %epoch, clean, "the engine reported that it has stopped");
                 running.ended = true;
                 running.stopping.get_or_insert_with(Instant::now);
                 self.clean = clean.then_some(epoch);
@@ -219,25 +225,25 @@ impl VolumeTask {
             return;
         };
         if let Some(link) = &running.link
-            && running.greeted
+            && running.hello_received
             && !link.send(message)
         {
-            tracing::warn!(volume = %self.volume, "the engine does not read what it is told");
-            self.lose_link(STRANGER);
+            tracing::warn!(volume = %self.volume, "the engine is not reading its control socket");
+            self.drop_link(BAD_PEER_RETRY_INTERVAL);
         }
     }
 
-    /// Tells the engine what it has to know when that has changed.
+    /// Sends the configuration to the engine if it has changed.
     pub(super) fn sync_configuration(&mut self) {
         let (Some(running), Some(volume), Some(engine)) = (&self.running, &self.latest, &self.engine) else {
             return;
         };
         let goal = self.goal();
-        let of_its_epoch = match running.forwards {
+        let matches_engine = match running.forwards {
             Some(attachment) => engine.forwards && engine.attachment == attachment,
             None => !engine.forwards && volume.row.view.epoch == running.epoch,
         };
-        if matches!(goal, Goal::Unknown | Goal::Nothing) || !of_its_epoch || !running.greeted {
+        if matches!(goal, Goal::Unknown | Goal::Nothing) || !matches_engine || !running.hello_received {
             return;
         }
         let transport = match engine.transport {
@@ -247,7 +253,7 @@ impl VolumeTask {
                     device,
                     mark: super::super::ublk::mark(&self.context.paths, self.volume),
                 },
-                // It is about to be ended.
+                // The ublk device is missing, so the engine is about to be stopped.
                 _ => return,
             },
             TransportKind::Nbd => Transport::Nbd {
@@ -268,14 +274,14 @@ impl VolumeTask {
             limits: engine.limits,
             snapshot: engine.snapshot,
             scrub: engine.scrub,
-            right: volume.right.clone(),
+            attach_token: volume.attach_token.clone(),
             identity: self.context.paths.identity(),
             plain: engine.plain,
             forwards: engine.forwards,
             attachment: engine.attachment,
-            guests: engine.guests.clone(),
-            guests_of: engine.volume.row.revision,
-            session: self.guest.map_or(0, |note| note.session),
+            secondaries: engine.secondaries.clone(),
+            secondaries_revision: engine.volume.row.revision,
+            session: self.secondary.map_or(0, |record| record.session),
             features: engine_control::Features::SUPPORTED,
         };
         if running.configured.as_ref() == Some(&config) {
@@ -287,12 +293,12 @@ impl VolumeTask {
         }
     }
 
-    /// The guest's engine that runs becomes the volume's. The epoch is on disk before it is told: whatever becomes of that, the next
-    /// one needs another.
+    /// Promotes the running secondary engine to primary. The epoch is persisted before the engine learns it,
+    /// so the next engine needs a new epoch whatever the outcome.
     pub(super) fn promote(&mut self, epoch: Epoch, now: Instant) {
-        self.used = epoch;
+        self.used_epoch = epoch;
         if let Err(error) = process::record_epoch(&self.context.paths, self.volume, epoch) {
-            tracing::error!(volume = %self.volume, %epoch, %error, "the guest's engine can't become the volume's");
+            tracing::error!(volume = %self.volume, %epoch, %error, "cannot promote the secondary engine to primary");
             return self.stop_engine(now);
         }
         if self.connection.is_some() || self.driver.is_some() {
@@ -300,7 +306,7 @@ impl VolumeTask {
         }
         self.clean = None;
         if let Some(running) = &mut self.running {
-            tracing::info!(volume = %self.volume, %epoch, "the guest's engine becomes the volume's");
+            tracing::info!(volume = %self.volume, %epoch, "promoting the secondary engine to primary");
             (running.epoch, running.forwards, running.configured) = (epoch, None, None);
         }
     }
@@ -318,64 +324,64 @@ impl VolumeTask {
             return;
         };
         let process = running.process;
-        tracing::warn!(volume = %self.volume, %process, "the engine did not end in time and is killed");
-        // Again after the same time: the process may be stuck in the kernel.
+        tracing::warn!(volume = %self.volume, %process, "the engine did not stop in time; killing it");
+        // Restart the grace period so that the kill is repeated: the process may be stuck in the kernel.
         running.stopping = Some(now);
         if let Err(error) = process.kill(self.volume, &self.context.paths) {
-            tracing::error!(volume = %self.volume, %process, %error, "the engine cannot be killed");
+            tracing::error!(volume = %self.volume, %process, %error, "cannot kill the engine");
         }
     }
 
-    pub(super) fn engine_exited(&mut self, process: ProcessId, how: String) {
+    pub(super) fn engine_exited(&mut self, process: ProcessId, status: String) {
         if let Some(running) = self.running.as_mut().filter(|running| running.process == process) {
-            running.exited = Some(how);
+            running.exited = Some(status);
         }
     }
 
-    /// Draws the conclusions from the end of the process, once all that it said before is heard: whether it
-    /// ended clean is the last thing an engine says.
-    pub(super) fn settle_end(&mut self) {
+    /// Handles the engine's exit once all of its messages have been read. Its last message reports whether it
+    /// stopped cleanly.
+    pub(super) fn process_exit_if_drained(&mut self) {
         let ended = |running: &mut Running| running.exited.is_some() && !running.up;
         if let Some(mut running) = self.running.take_if(ended)
-            && let Some(how) = running.exited.take()
+            && let Some(status) = running.exited.take()
         {
-            self.engine_ended(running, &how);
+            self.on_engine_exit(running, &status);
         }
     }
 
-    fn engine_ended(&mut self, running: Running, how: &str) {
+    fn on_engine_exit(&mut self, running: Running, status: &str) {
         let epoch = running.epoch;
-        let asked = running.stopping.is_some();
-        if running.since.elapsed() >= ENGINE_IS_WELL {
+        let stop_requested = running.stopping.is_some();
+        if running.since.elapsed() >= ENGINE_STABLE_UPTIME {
             self.failures = 0;
         }
         drop(running);
-        self.unlinked();
-        self.lose_link(Duration::ZERO);
-        self.used = self.used.max(epoch);
-        if asked {
-            tracing::info!(volume = %self.volume, %epoch, how, "the engine has ended");
-            self.last_end.clear();
+        self.mark_disconnected();
+        self.drop_link(Duration::ZERO);
+        self.used_epoch = self.used_epoch.max(epoch);
+        if stop_requested {
+            tracing::info!(volume = %self.volume, %epoch, status, "engine stopped");
+            self.last_failure.clear();
         } else {
-            tracing::warn!(volume = %self.volume, %epoch, how, "the engine has died");
-            process::note_in_log(
+            tracing::warn!(volume = %self.volume, %epoch, status, "the engine exited unexpectedly");
+            process::append_to_log(
                 &self.context.paths,
                 self.volume,
-                &format!("the engine of epoch {epoch} died: {how}"),
+                &format!("the engine of epoch {epoch} exited unexpectedly: {status}"),
             );
-            self.last_end = format!("the engine died ({how})");
+            self.last_failure = format!("the engine exited unexpectedly ({status})");
             self.back_off(Instant::now());
         }
     }
 
     pub(super) fn back_off(&mut self, now: Instant) {
-        let (first, longest) = ENGINE_BACK_OFF;
-        self.not_before = now + first.saturating_mul(1 << self.failures.min(10)).min(longest);
+        let (first, max) = ENGINE_BACK_OFF;
+        self.not_before = now + first.saturating_mul(1 << self.failures.min(10)).min(max);
         self.failures = self.failures.saturating_add(1);
     }
 }
 
-async fn how_it_ended(process: ProcessId, child: Option<Child>) -> String {
+async fn wait_for_exit(process: ProcessId, child: Option<Child>) -> String {
     if let Some(mut child) = child {
         return match child.wait().await {
             Ok(status) => status.to_string(),
@@ -383,7 +389,7 @@ async fn how_it_ended(process: ProcessId, child: Option<Child>) -> String {
         };
     }
     while process.is_alive() {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    "how is not known".to_owned()
+    "exit status unknown".to_owned()
 }

@@ -1,9 +1,9 @@
-//! What the plan is asked with: the task's knowledge, put together.
+//! Collection of the task's observed and desired state, as input for [`next_step::next`].
 
 use super::super::Wanted;
-use super::{VolumeTask, Written};
+use super::{VolumeTask, Writeback};
 use crate::attach::next_step::{self, Access, Engine, Facts, Goal};
-use crate::desired::WantedEngine;
+use crate::desired::DesiredEngine;
 use crate::engine_control;
 
 impl VolumeTask {
@@ -24,39 +24,39 @@ impl VolumeTask {
             node: self.context.node.clone(),
             goal: self.goal(),
             row: self.latest.as_ref().map(|volume| volume.row.clone()),
-            used: self.used,
+            used: self.used_epoch,
             engine,
-            unheard: self.running.as_ref().and_then(|running| running.unheard),
+            hello_deadline: self.running.as_ref().and_then(|running| running.hello_deadline),
             device: self.device.clone(),
             connection: self.connection.is_some(),
-            waits: self.driver.map(|(transport, _)| transport),
-            free: self.free,
+            queueing_driver: self.driver.map(|(transport, _)| transport),
+            ublk_prepared: self.free,
             ready: matches!(
                 self.engine_state(),
                 Some(engine_control::State::Serving | engine_control::State::Failed)
             ),
-            cut_off: self.cut_off,
+            fenced: self.fenced,
             connection_epoch: self.connection_epoch,
             attachment: self.engine.as_ref().map_or(0, |engine| engine.attachment),
-            device_of: self.guest.map(|note| note.attachment),
+            device_attachment: self.secondary.map(|note| note.attachment),
             loop_read_only: self.loop_read_only,
-            device_behind: self.served_size() > self.device_size && self.fixed.is_empty(),
+            needs_resize: self.served_size() > self.device_size && self.fixed_size_reason.is_empty(),
             device_not_before: self.device_not_before,
             device_busy: self.operation_since.is_some(),
-            written: match self.written {
-                Written::No => next_step::Written::No,
-                Written::UnderWay(_) => next_step::Written::UnderWay,
-                Written::Out(_) => next_step::Written::Out,
+            flush: match self.writeback {
+                Writeback::NotStarted => next_step::FlushState::NotFlushed,
+                Writeback::InProgress(_) => next_step::FlushState::Flushing,
+                Writeback::Done(_) => next_step::FlushState::Flushed,
             },
-            asking: self.asking,
-            ask_not_before: self.ask_not_before,
+            request_pending: self.request_pending,
+            request_not_before: self.request_not_before,
             clean: self.clean,
-            given_up: self.given_up,
+            released: self.released,
         }
     }
 
     pub(super) fn goal(&self) -> Goal {
-        match &*self.wanted.borrow() {
+        match &*self.desired.borrow() {
             Wanted::Unknown => Goal::Unknown,
             Wanted::Nothing => Goal::Nothing,
             Wanted::Engine(engine) if engine.stop => Goal::Stop(access(engine)),
@@ -65,22 +65,22 @@ impl VolumeTask {
         }
     }
 
-    /// What the engine said of itself last.
+    /// The state in the engine's last report.
     pub(super) fn engine_state(&self) -> Option<engine_control::State> {
         Some(self.running.as_ref()?.report.as_ref()?.state)
     }
 
-    /// Bytes the engine serves, as it said last.
+    /// The volume size in bytes from the engine's last report.
     pub(super) fn served_size(&self) -> u64 {
         let report = self.running.as_ref().and_then(|running| running.report.as_ref());
         report.map_or(0, |report| report.size)
     }
 }
 
-fn access(engine: &WantedEngine) -> Access {
+fn access(engine: &DesiredEngine) -> Access {
     Access {
         transport: engine.transport,
         read_only: engine.read_only,
-        guest: engine.forwards,
+        secondary: engine.forwards,
     }
 }

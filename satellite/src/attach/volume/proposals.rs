@@ -1,4 +1,4 @@
-//! Questions to the catalogue: those of the volume's task, and those it relays for the engine.
+//! Catalogue requests of a volume: the task's own, and the proposals that it relays for the engine.
 
 use std::time::Duration;
 
@@ -7,27 +7,27 @@ use stor_replication::volume_row::Change;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::engine::STRANGER;
-use super::{Purpose, VolumeTask, rank};
-use crate::catalogue_requests::{Question, Reply};
+use super::engine::BAD_PEER_RETRY_INTERVAL;
+use super::{Origin, VolumeTask, rank};
+use crate::catalogue_requests::{CatalogueRequest, Reply};
 use crate::desired::volume_row::{self, Volume};
 use crate::engine_control::ToEngine;
 
-/// Proposals of one engine that are open at once. It has one.
-const OPEN_PROPOSALS: usize = 32;
+/// Maximum number of pending proposals per engine. An engine normally has one.
+const MAX_OPEN_PROPOSALS: usize = 32;
 
-/// Between questions that were refused for good: the desired state should change before.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+/// Retry interval after a rejected request. The desired state is expected to change before the retry.
+const REJECTED_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 impl VolumeTask {
-    /// Takes a row from an answer, unless a later one is known.
-    pub(super) fn learn(&mut self, volume: &Volume) {
+    /// Applies the row from a response, unless a newer row is already known.
+    pub(super) fn apply_row_if_newer(&mut self, volume: &Volume) {
         if self
             .latest
             .as_ref()
             .is_none_or(|latest| rank(volume) > rank(latest))
         {
-            self.take_row(volume.clone());
+            self.apply_row(volume.clone());
         }
     }
 
@@ -35,107 +35,112 @@ impl VolumeTask {
         if self.relayed.contains_key(&id) {
             return;
         }
-        if self.relayed.len() >= OPEN_PROPOSALS {
-            tracing::error!(volume = %self.volume, "the engine has too many open proposals");
-            self.lose_link(STRANGER);
+        if self.relayed.len() >= MAX_OPEN_PROPOSALS {
+            tracing::error!(volume = %self.volume, "the engine has too many pending proposals");
+            self.drop_link(BAD_PEER_RETRY_INTERVAL);
             return;
         }
-        // The rights are the agent's and the controllers' business.
+        // Only the agent and the controllers may change attachments and epochs.
         if let Change::Attach { .. } | Change::Restart { .. } | Change::Detach { .. } = change {
-            tracing::error!(volume = %self.volume, ?change, "the engine asks for what is not its business");
+            tracing::error!(volume = %self.volume, ?change, "ignoring a change that an engine is not allowed to propose");
             return;
         }
         if change.withdraws()
-            && let Some(asked) = self.removal.take().and_then(|id| self.relayed.remove(&id))
+            && let Some(pending) = self.removal.take().and_then(|id| self.relayed.remove(&id))
         {
-            // No controller may have heard of it yet, and none is to.
-            asked.abort();
+            // The removal may not have reached a controller yet. Cancel it so that it never does.
+            pending.abort();
         }
         if change.removes() {
             self.removal = Some(id);
         }
-        let purpose = Purpose::Engine {
+        let origin = Origin::Engine {
             id,
             change: change.clone(),
         };
-        let handle = self.ask(purpose, change);
+        let handle = self.request_change(origin, change);
         self.relayed.insert(id, handle);
     }
 
-    pub(super) fn ask_ours(&mut self, change: Change) {
-        self.asking = true;
-        self.ask(Purpose::Ours(change.clone()), change);
+    pub(super) fn request_own_change(&mut self, change: Change) {
+        self.request_pending = true;
+        self.request_change(Origin::Agent(change.clone()), change);
     }
 
-    pub(super) fn ask(&mut self, purpose: Purpose, change: Change) -> AbortHandle {
-        let (asker, volume) = (self.context.asker.clone(), self.volume);
-        self.questions.spawn(async move {
+    pub(super) fn request_change(&mut self, origin: Origin, change: Change) -> AbortHandle {
+        let (client, volume) = (self.context.asker.clone(), self.volume);
+        self.requests.spawn(async move {
             loop {
-                // No answer any more: the agent ends.
-                let reply = asker.ask(volume, Question::Change(change.clone())).await.ok()?;
-                match (&purpose, &reply) {
-                    // No outcome is ever made up, and this is none: the engine waits for one.
-                    (Purpose::Engine { .. }, Reply::Refused { volume: None, .. }) => {
-                        tokio::time::sleep(ASK_AGAIN).await;
+                // An error means that the agent is shutting down.
+                let reply = client
+                    .request(volume, CatalogueRequest::Change(change.clone()))
+                    .await
+                    .ok()?;
+                match (&origin, &reply) {
+                    // A rejection without a row is not an outcome, and outcomes are never invented. Retry
+                    // while the engine waits.
+                    (Origin::Engine { .. }, Reply::Rejected { volume: None, .. }) => {
+                        tokio::time::sleep(REJECTED_RETRY_INTERVAL).await;
                     }
-                    _ => return Some((purpose, reply)),
+                    _ => return Some((origin, reply)),
                 }
             }
         })
     }
 
-    pub(super) fn answered(&mut self, purpose: Purpose, reply: Reply) {
+    pub(super) fn on_response(&mut self, origin: Origin, reply: Reply) {
         let volume = match &reply {
             Reply::Row(volume) => Some(volume.clone()),
-            Reply::Refused { volume, .. } => volume.clone(),
+            Reply::Rejected { volume, .. } => volume.clone(),
         };
         if let Some(volume) = &volume {
-            self.learn(volume);
+            self.apply_row_if_newer(volume);
         }
-        match purpose {
-            Purpose::Engine { id, change } => {
+        match origin {
+            Origin::Engine { id, change } => {
                 self.relayed.remove(&id);
                 let Some(volume) = volume else {
                     return;
                 };
-                let refusal = match &reply {
-                    Reply::Refused { .. } => Some(volume_row::refusal(&volume.row, &change)),
+                let rejection = match &reply {
+                    Reply::Rejected { .. } => Some(volume_row::rejection(&volume.row, &change)),
                     Reply::Row(_) => None,
                 };
                 let row = volume.row;
-                self.send(&ToEngine::Outcome { id, row, refusal });
+                self.send(&ToEngine::Outcome { id, row, rejection });
             }
-            Purpose::Ours(change) => {
-                self.asking = false;
-                let Reply::Refused { code, message, .. } = reply else {
-                    self.refused.clear();
+            Origin::Agent(change) => {
+                self.request_pending = false;
+                let Reply::Rejected { code, message, .. } = reply else {
+                    self.rejection.clear();
                     if let Change::Detach { expect, .. } = change {
-                        self.given_up = Some(expect);
+                        self.released = Some(expect);
                     }
                     if let Change::Restart { expect, .. } = change
-                        && self.used == Epoch(u64::MAX)
+                        && self.used_epoch == Epoch(u64::MAX)
                     {
-                        // The note of the last epoch could not be read. The one made just now is unused.
-                        self.used = expect;
+                        // The epoch file was unreadable. The epoch that was just created is known to be
+                        // unused.
+                        self.used_epoch = expect;
                     }
                     return;
                 };
-                self.ask_not_before = Instant::now() + ASK_AGAIN;
-                // One about a row that has moved on says nothing about what happens now.
-                if !volume.is_some_and(|volume| has_moved_on(&volume, &change)) {
-                    self.refused = format!("the catalogue refused ({code}): {message}");
+                self.request_not_before = Instant::now() + REJECTED_RETRY_INTERVAL;
+                // Do not report a rejection if the epoch has advanced since the request: it is obsolete.
+                if !volume.is_some_and(|volume| epoch_has_advanced(&volume, &change)) {
+                    self.rejection = format!("the catalogue rejected the request ({code}): {message}");
                 }
                 if let Change::Detach { expect, .. } = change
                     && matches!(code.as_str(), "not-found" | "not-attached" | "not-owner")
                 {
-                    self.given_up = Some(expect);
+                    self.released = Some(expect);
                 }
             }
         }
     }
 }
 
-fn has_moved_on(volume: &Volume, change: &Change) -> bool {
+fn epoch_has_advanced(volume: &Volume, change: &Change) -> bool {
     match change {
         Change::Restart { expect, .. } | Change::Detach { expect, .. } => volume.row.view.epoch > *expect,
         _ => false,

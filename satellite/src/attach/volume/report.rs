@@ -1,4 +1,4 @@
-//! What is told to the controllers about one volume's engine.
+//! The status of one volume's engine, as reported to the controllers.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::attach::next_step::{Device, Goal};
 use crate::desired::TransportKind;
 use crate::engine_control::{Fault, Report, State};
 
-/// The status of a volume; `None` when there is nothing to say.
+/// Builds the status of a volume. Returns `None` if there is nothing to report.
 pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
     let goal = task.goal();
     if goal == Goal::Unknown {
@@ -20,10 +20,10 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
     let (state, reason) = state(task, goal)?;
     let transport = task.engine.as_ref().map(|engine| engine.transport);
     let row = task.latest.as_ref().map(|volume| &volume.row);
-    let guest = task.engine.as_ref().filter(|engine| engine.forwards);
+    let secondary = task.engine.as_ref().filter(|engine| engine.forwards);
     let (epoch, attachment) = match (&task.running, row) {
         (Some(running), _) => (running.epoch.0, running.forwards.unwrap_or(0)),
-        (None, _) if guest.is_some() => (0, guest.map_or(0, |engine| engine.attachment)),
+        (None, _) if secondary.is_some() => (0, secondary.map_or(0, |engine| engine.attachment)),
         (None, Some(row)) => (row.view.epoch.0, 0),
         (None, None) => (0, 0),
     };
@@ -46,13 +46,13 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         },
         syncing: report.map(syncing).unwrap_or_default(),
         counters: report.map(counters),
-        transport: transport.map_or("", TransportKind::word).to_owned(),
+        transport: transport.map_or("", TransportKind::as_str).to_owned(),
         read_only: task.engine.as_ref().is_some_and(|engine| engine.read_only),
         snapshot_id: snapshot.map(|(id, _)| id.to_string()).unwrap_or_default(),
-        snapshot_stage: snapshot.map_or("", |(_, stage)| stage_word(stage)).to_owned(),
+        snapshot_stage: snapshot.map_or("", |(_, stage)| stage_name(stage)).to_owned(),
         scrub: report.and_then(|report| report.scrub.as_ref()).map(scrub),
-        guests_of: report.map_or(0, |report| report.guests_of),
-        cut_off: task.cut_off,
+        secondaries_revision: report.map_or(0, |report| report.secondaries_revision),
+        fenced: task.fenced,
         faults: report
             .iter()
             .flat_map(|report| &report.faults)
@@ -91,67 +91,82 @@ fn fault(fault: &Fault) -> proto::ReplicaFault {
     message
 }
 
-fn stage_word(stage: SnapshotStage) -> &'static str {
+fn stage_name(stage: SnapshotStage) -> &'static str {
     match stage {
         SnapshotStage::Waiting => "waiting",
         SnapshotStage::Holding => "holding",
         SnapshotStage::Held => "held",
-        SnapshotStage::Making => "making",
+        SnapshotStage::Creating => "making",
     }
 }
 
 fn state(task: &VolumeTask, goal: Goal) -> Option<(proto::EngineState, String)> {
-    use proto::EngineState as Told;
-    let ending = matches!(goal, Goal::Stop(_) | Goal::Nothing | Goal::Halt);
+    use proto::EngineState as Reported;
+    let stopping = matches!(goal, Goal::Stop(_) | Goal::Nothing | Goal::Halt);
     let Some(running) = &task.running else {
-        let told = if ending { Told::Stopping } else { Told::Starting };
-        let reason = without_engine(task, ending)?;
-        return Some((told, reason));
+        let reported = if stopping {
+            Reported::Stopping
+        } else {
+            Reported::Starting
+        };
+        let reason = without_engine(task, stopping)?;
+        return Some((reported, reason));
     };
-    if ending {
-        return Some((Told::Stopping, first(&[&task.device_error, slow(task)])));
+    if stopping {
+        return Some((
+            Reported::Stopping,
+            first_non_empty(&[&task.device_error, slow_device_reason(task)]),
+        ));
     }
     let Some(report) = &running.report else {
-        return Some((Told::Starting, first(&[&task.device_error, &task.last_end])));
+        return Some((
+            Reported::Starting,
+            first_non_empty(&[&task.device_error, &task.last_failure]),
+        ));
     };
     let with_device = task
         .engine
         .as_ref()
         .is_some_and(|engine| !matches!(engine.transport, TransportKind::Socket | TransportKind::None));
     Some(match report.state {
-        State::Starting => (Told::Starting, report.reason.clone()),
-        // For whoever asked for a device it serves when the device is there.
+        State::Starting => (Reported::Starting, report.reason.clone()),
+        // An attachment with a device is reported as serving only once the device is attached.
         State::Serving if with_device && task.device != Device::Attached => {
             match task.device_error.as_str() {
-                "" => (Told::Starting, first(&[slow(task), "the device is being made"])),
-                error => (Told::Failed, error.to_owned()),
+                "" => (
+                    Reported::Starting,
+                    first_non_empty(&[slow_device_reason(task), "creating the device"]),
+                ),
+                error => (Reported::Failed, error.to_owned()),
             }
         }
-        State::Serving => (Told::Serving, task.fixed.clone()),
-        State::Suspended => (Told::Suspended, report.reason.clone()),
-        State::Fenced => (Told::Fenced, report.reason.clone()),
-        State::Failed => (Told::Failed, report.reason.clone()),
-        State::Stopping => (Told::Stopping, report.reason.clone()),
+        State::Serving => (Reported::Serving, task.fixed_size_reason.clone()),
+        State::Suspended => (Reported::Suspended, report.reason.clone()),
+        State::Fenced => (Reported::Fenced, report.reason.clone()),
+        State::Failed => (Reported::Failed, report.reason.clone()),
+        State::Stopping => (Reported::Stopping, report.reason.clone()),
     })
 }
 
-/// The reason of a volume without an engine; `None` when it is right that it has none.
-fn without_engine(task: &VolumeTask, ending: bool) -> Option<String> {
+/// Returns the status reason for a volume without an engine. `None` if the volume has stopped and nothing
+/// remains of it.
+fn without_engine(task: &VolumeTask, stopping: bool) -> Option<String> {
     let owner = task
         .latest
         .as_ref()
         .and_then(|volume| volume.row.owner.as_deref());
-    let guest = task.engine.as_ref().is_some_and(|engine| engine.forwards);
-    let ours = guest || owner == Some(task.context.node.as_str());
-    if ending {
-        let left = ours
+    let secondary = task.engine.as_ref().is_some_and(|engine| engine.forwards);
+    let ours = secondary || owner == Some(task.context.node.as_str());
+    if stopping {
+        let remains = ours
             || match task.device {
                 Device::None => false,
-                // Nobody has looked yet.
+                // Without an error, the first lookup has not finished yet.
                 Device::Unknown => !task.device_error.is_empty(),
                 Device::Mounted | Device::Attached => true,
             };
-        return left.then(|| first(&[&task.device_error, slow(task), &task.refused]));
+        return remains
+            .then(|| first_non_empty(&[&task.device_error, slow_device_reason(task), &task.rejection]));
     }
     if !ours {
         return Some(match owner {
@@ -159,30 +174,30 @@ fn without_engine(task: &VolumeTask, ending: bool) -> Option<String> {
             None => "the volume is not attached".to_owned(),
         });
     }
-    if task.asking {
-        let waits = "no controller has given a new epoch yet";
-        return Some(match task.last_end.as_str() {
-            "" => waits.to_owned(),
-            end => format!("{end}; {waits}"),
+    if task.request_pending {
+        let waiting = "waiting for a controller to assign a new epoch";
+        return Some(match task.last_failure.as_str() {
+            "" => waiting.to_owned(),
+            end => format!("{end}; {waiting}"),
         });
     }
-    Some(first(&[
-        &task.refused,
+    Some(first_non_empty(&[
+        &task.rejection,
         &task.device_error,
-        slow(task),
-        &task.last_end,
+        slow_device_reason(task),
+        &task.last_failure,
     ]))
 }
 
-fn slow(task: &VolumeTask) -> &'static str {
+fn slow_device_reason(task: &VolumeTask) -> &'static str {
     if task.device_is_slow() {
-        "the kernel takes long to make or take away the device: look for I/O that does not end"
+        "the kernel is slow to create or remove the device: check for hung I/O"
     } else {
         ""
     }
 }
 
-fn first(reasons: &[&str]) -> String {
+fn first_non_empty(reasons: &[&str]) -> String {
     let found = reasons.iter().find(|reason| !reason.is_empty());
     found.map(|reason| (*reason).to_owned()).unwrap_or_default()
 }
@@ -190,11 +205,14 @@ fn first(reasons: &[&str]) -> String {
 fn nbd_uri(task: &VolumeTask) -> String {
     let name = task.latest.as_ref().map_or("", |volume| volume.name.as_str());
     let socket = task.context.paths.nbd_socket(task.volume);
-    format!("nbd+unix:///{name}?socket={}", query(&socket.to_string_lossy()))
+    format!(
+        "nbd+unix:///{name}?socket={}",
+        percent_encode(&socket.to_string_lossy())
+    )
 }
 
-/// Escapes what would end or change a query; clients decode it.
-fn query(path: &str) -> String {
+/// Percent-encodes a path for use in a URI query. Clients decode it.
+fn percent_encode(path: &str) -> String {
     let escape = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'/' | b'-' | b'_' | b'.' | b'~' => {
             char::from(byte).to_string()
@@ -217,7 +235,7 @@ fn scrub(scrub: &crate::engine_control::Scrub) -> proto::ScrubProgress {
     proto::ScrubProgress {
         run: scrub.run.0,
         cursor: scrub.cursor,
-        waits: scrub.waits.clone(),
+        waits: scrub.wait_reason.clone(),
     }
 }
 

@@ -1,46 +1,46 @@
-//! Carries out what the plan decides.
+//! Execution of the steps that [`crate::attach::next_step`] chooses.
 
 use stor_replication::ids::Milestone;
 use stor_replication::volume_row::Change;
 use tokio::time::Instant;
 
-use super::super::device::{Ending, Wish};
+use super::super::device::{DeviceSpec, Teardown};
 use super::{DeviceDone, VolumeTask};
 use crate::attach::next_step::Step;
 use crate::desired::TransportKind;
 use crate::failpoint;
 
 impl VolumeTask {
-    pub(super) fn carry_out(&mut self, step: Step, now: Instant) {
-        tracing::debug!(volume = %self.volume, ?step, "next");
+    pub(super) fn execute(&mut self, step: Step, now: Instant) {
+        tracing::debug!(volume = %self.volume, ?step, "executing the next step");
         match step {
-            Step::Rest(_) | Step::Forget => {}
-            Step::AskRestart { expect } => {
+            Step::Wait(_) | Step::Forget => {}
+            Step::RequestRestart { expect } => {
                 let owner = self.context.node.clone();
-                self.ask_ours(Change::Restart { owner, expect });
+                self.request_own_change(Change::Restart { owner, expect });
             }
-            Step::AskDetach { expect, clean } => {
+            Step::RequestDetach { expect, clean } => {
                 let (epoch, milestone) = self.final_milestone;
                 let milestone = if epoch == expect { milestone } else { Milestone(0) };
-                self.ask_ours(Change::Detach {
+                self.request_own_change(Change::Detach {
                     expect,
                     clean,
                     milestone,
                 });
             }
-            Step::Find => self.operate(now, |_| DeviceDone::Sought),
+            Step::Find => self.run_device_operation(now, |_| DeviceDone::LookedUp),
             Step::Mount => {
                 let volume = self.volume;
                 if self.transport() == Some(TransportKind::Ublk) {
-                    let wish = self.wish(TransportKind::Ublk);
-                    self.operate(now, move |devices| {
-                        let made = devices.make(volume, &wish);
+                    let spec = self.device_spec(TransportKind::Ublk);
+                    self.run_device_operation(now, move |devices| {
+                        let created = devices.prepare_ublk(volume, &spec);
                         failpoint::point("device-made");
-                        DeviceDone::Made(made, wish.read_only)
+                        DeviceDone::Created(created, spec.read_only)
                     });
                     return;
                 }
-                self.operate(now, move |devices| {
+                self.run_device_operation(now, move |devices| {
                     let mounted = devices.mount(volume);
                     failpoint::point("device-made");
                     DeviceDone::Mounted(mounted)
@@ -49,36 +49,36 @@ impl VolumeTask {
             Step::Attach => self.attach(now),
             Step::Resize => {
                 let (volume, size) = (self.volume, self.served_size());
-                self.operate(now, move |devices| {
+                self.run_device_operation(now, move |devices| {
                     let resized = devices.resize(volume, size);
                     failpoint::point("device-grown");
                     DeviceDone::Resized(resized, size)
                 });
             }
-            Step::WriteOut => self.write_out(now),
-            Step::GiveBack => {
-                let claim = self.claim();
-                // Who closes a device last waits for what was written to it.
+            Step::Flush => self.start_writeback(now),
+            Step::ReleaseClaim => {
+                let claim = self.take_claim();
+                // The last close of a device blocks until its cached writes have completed.
                 drop(tokio::task::spawn_blocking(move || drop(claim)));
             }
             Step::TakeDown { force } => {
-                let (volume, name, claim) = (self.volume, self.name(), self.claim());
-                let how = if force {
-                    self.set_cut_off(true);
-                    Ending::ByForce
+                let (volume, name, claim) = (self.volume, self.name(), self.take_claim());
+                let mode = if force {
+                    self.set_fenced(true);
+                    Teardown::Forced
                 } else {
-                    Ending::InOrder(claim)
+                    Teardown::Graceful(claim)
                 };
-                self.operate(now, move |devices| {
-                    let down = devices.take_down(volume, &name, how);
+                self.run_device_operation(now, move |devices| {
+                    let removed = devices.take_down(volume, &name, mode);
                     failpoint::point("device-taken-down");
-                    DeviceDone::Down(down)
+                    DeviceDone::Removed(removed)
                 });
             }
             Step::DropConnection => {
                 self.connection = None;
-                self.set_cut_off(true);
-                // Nobody is to be sent to what is dead now.
+                self.set_fenced(true);
+                // Stop reporting the path of a device that no longer works.
                 self.device_path = None;
             }
             Step::Spawn { epoch } => {
@@ -98,9 +98,9 @@ impl VolumeTask {
         self.engine.as_ref().map(|engine| engine.transport)
     }
 
-    /// What the device of a driver is to be.
-    fn wish(&self, transport: TransportKind) -> Wish {
-        Wish {
+    /// Builds the spec of the nbd or ublk device.
+    fn device_spec(&self, transport: TransportKind) -> DeviceSpec {
+        DeviceSpec {
             transport,
             engine: self.running.as_ref().map_or(0, |running| running.process.pid()),
             name: self.name(),
@@ -112,18 +112,18 @@ impl VolumeTask {
     fn attach(&mut self, now: Instant) {
         let volume = self.volume;
         if let Some(transport @ (TransportKind::Nbd | TransportKind::Ublk)) = self.transport() {
-            let wish = self.wish(transport);
+            let spec = self.device_spec(transport);
             self.relink = false;
-            self.operate(now, move |devices| {
-                let connected = devices.connect(volume, &wish);
+            self.run_device_operation(now, move |devices| {
+                let connected = devices.connect(volume, &spec);
                 failpoint::point("device-connected");
-                DeviceDone::Connected(connected, wish)
+                DeviceDone::Connected(connected, spec)
             });
             return;
         }
         let name = self.name();
         let read_only = self.engine.as_ref().is_some_and(|engine| engine.read_only);
-        self.operate(now, move |devices| {
+        self.run_device_operation(now, move |devices| {
             let attached = devices.attach(volume, &name, read_only);
             failpoint::point("device-connected");
             DeviceDone::Attached(attached, read_only)

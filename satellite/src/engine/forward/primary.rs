@@ -1,9 +1,11 @@
-//! The guests of a volume at the engine that serves it ([`crate::multi_attach`]): other nodes whose requests it does like those of its
-//! own clients.
+//! The primary's side of I/O forwarding ([`crate::multi_attach`]). It executes the requests of secondary
+//! attachments like those of its own clients.
 //!
-//! The engine keeps a connection to each node with a replica, on which guests come by number. A guest has one of them at a time, the last
-//! that it came by. What it was answered is kept until it has it, so that a request that is asked again, because its
-//! answer was lost on the way, is not done again ([`guest`]). An engine that ends begins nothing new, but tells all that was done.
+//! The primary keeps a relay connection to each node with a replica, on which secondaries are identified by
+//! number. A secondary uses one relay at a time: the one through which it last connected. Replies are cached
+//! until the secondary is known to have them, so a request that is resent after a lost reply is not executed
+//! twice ([`super::reply_cache`]). A stopping engine starts no new requests but delivers the replies to all
+//! completed ones.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -18,331 +20,365 @@ use stor_replication::range::{ByteRange, SECTOR};
 use stor_replication::time::Time;
 use stor_replication::wire::{Header, Kind, Status, flags};
 
-use super::reply_cache::{Asked, At, Guest};
+use super::reply_cache::{RequestState, Route, Secondary};
 use crate::channel::Channel;
-use crate::engine::event_loop::{HOST_CONNECT, HOST_RECV, HOST_SEND, Shell, now};
-use crate::engine::request::{Answer, Asker, Outcome};
+use crate::engine::event_loop::{EventLoop, RELAY_CONNECT, RELAY_RECV, RELAY_SEND, now};
+use crate::engine::request::{Outcome, ReplyKind, Requester};
 use crate::engine_control;
-use crate::multi_attach::{QUIET, SILENCE};
+use crate::multi_attach::{KEEPALIVE_INTERVAL, RESPONSE_TIMEOUT};
 use crate::payload::Data;
 
-/// Before a node is dialled again.
-const AGAIN: Duration = Duration::from_millis(200);
-/// Without a word for so long, a node is given up. Guests find another way sooner, and a sign of life may have to wait here behind
-/// all that they read.
-const GONE: Duration = Duration::from_secs(10);
+/// Delay before redialling a relay node.
+const REDIAL_DELAY: Duration = Duration::from_millis(200);
+/// A relay that is silent for this long is disconnected. Secondaries switch relays sooner. This timeout is
+/// longer because a keepalive may be queued behind all of their read data.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection to a node with a replica, or the attempt at one.
+/// An established or pending relay connection to a node with a replica.
 #[derive(Debug)]
-struct Way {
+struct Relay {
     node: String,
     fd: Fd,
     channel: Option<Channel>,
-    heard: Time,
+    last_activity: Time,
     pinged: bool,
 }
 
-/// See the module.
+/// The primary's forwarding state: its relay connections and its secondaries.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Host {
-    ways: HashMap<u64, Way>,
+pub(in crate::engine) struct ForwardingServer {
+    relays: HashMap<u64, Relay>,
     next: u64,
-    /// By the number of their attachment.
-    guests: BTreeMap<u64, Guest>,
-    /// Nodes not to be dialled before.
+    /// The secondaries, by attachment number.
+    secondaries: BTreeMap<u64, Secondary>,
+    /// The earliest time at which each node may be redialled.
     not_before: HashMap<String, Time>,
-    /// The engine ends in order: nothing new is begun, and asked again of the next one.
+    /// The engine is stopping gracefully. New requests are ignored, and secondaries resend them to the next
+    /// primary.
     closed: bool,
 }
 
-impl Host {
-    /// Takes no more requests.
+impl ForwardingServer {
+    /// Stops accepting requests.
     //= docs/replication.md#H1
     pub(in crate::engine) fn close(&mut self) {
         self.closed = true;
     }
 
-    /// Whether the engine was told to end.
+    /// Whether the engine has been asked to stop.
     pub(in crate::engine) fn is_closed(&self) -> bool {
         self.closed
     }
 
-    /// Whether something for guests has not left yet.
+    /// Whether any data for secondaries has not been sent yet.
     pub(in crate::engine) fn is_sending(&self) -> bool {
-        let mut channels = self.ways.values().filter_map(|way| way.channel.as_ref());
+        let mut channels = self.relays.values().filter_map(|relay| relay.channel.as_ref());
         channels.any(Channel::is_sending)
     }
 
-    /// Whether something was done of which a guest may not know: the next engine would do it again.
-    pub(in crate::engine) fn owes(&self) -> bool {
-        self.guests.values().any(Guest::is_owed)
+    /// Whether a secondary may be missing the reply to a completed request. The next primary would execute
+    /// that request again.
+    pub(in crate::engine) fn has_unconfirmed_replies(&self) -> bool {
+        self.secondaries.values().any(Secondary::has_unconfirmed_replies)
     }
 
-    /// Whether this attachment is a guest's.
-    pub(in crate::engine) fn knows(&self, attachment: u64) -> bool {
-        self.guests.contains_key(&attachment)
+    /// Whether `attachment` is one of the current secondaries.
+    pub(in crate::engine) fn has_secondary(&self, attachment: u64) -> bool {
+        self.secondaries.contains_key(&attachment)
     }
 
-    /// The guest that comes by this number.
-    fn at(&mut self, at: At) -> Option<(u64, &mut Guest)> {
-        let mut guests = self.guests.iter_mut();
-        let found = guests.find(|(_, guest)| guest.at() == Some(at));
-        found.map(|(attachment, guest)| (*attachment, guest))
+    /// Returns the secondary that is connected through this route, with its attachment number.
+    fn secondary_at(&mut self, route: Route) -> Option<(u64, &mut Secondary)> {
+        let mut secondaries = self.secondaries.iter_mut();
+        let found = secondaries.find(|(_, secondary)| secondary.route() == Some(route));
+        found.map(|(attachment, secondary)| (*attachment, secondary))
     }
 }
 
-impl Shell {
-    /// Takes over who the guests are.
-    pub(in crate::engine) fn take_guests(&mut self) {
-        let wanted: BTreeMap<u64, engine_control::Guest> = self
+impl EventLoop {
+    /// Applies the list of secondaries from the configuration.
+    pub(in crate::engine) fn update_secondaries(&mut self) {
+        let desired: BTreeMap<u64, engine_control::SecondaryAttachment> = self
             .config
-            .guests
+            .secondaries
             .iter()
-            .map(|guest| (guest.attachment, guest.clone()))
+            .map(|secondary| (secondary.attachment, secondary.clone()))
             .collect();
-        let gone: Vec<_> = self
-            .host
-            .guests
-            .extract_if(.., |attachment, _| !wanted.contains_key(attachment))
-            .filter_map(|(_, guest)| guest.at())
+        let removed: Vec<_> = self
+            .forwarding
+            .secondaries
+            .extract_if(.., |attachment, _| !desired.contains_key(attachment))
+            .filter_map(|(_, secondary)| secondary.route())
             .collect();
-        for at in gone {
-            self.let_guest_go(at);
+        for route in removed {
+            self.disconnect_secondary(route);
         }
-        for (attachment, guest) in wanted {
-            let known = self.host.guests.entry(attachment);
-            known.or_insert_with(|| Guest::new(guest.node, guest.read_only));
+        for (attachment, secondary) in desired {
+            let known = self.forwarding.secondaries.entry(attachment);
+            known.or_insert_with(|| Secondary::new(secondary.node, secondary.read_only));
         }
-        self.tend_guests();
+        self.maintain_relays();
     }
 
-    /// Connects to where guests come, and notices who is gone.
-    pub(in crate::engine) fn tend_guests(&mut self) {
-        if self.host.guests.is_empty() && self.host.ways.is_empty() {
+    /// Connects to relay nodes, sends keepalives, and closes silent or unneeded relay connections.
+    pub(in crate::engine) fn maintain_relays(&mut self) {
+        if self.forwarding.secondaries.is_empty() && self.forwarding.relays.is_empty() {
             return;
         }
         let now = now();
-        let mut wanted = BTreeMap::new();
-        if !self.host.guests.is_empty() {
+        let mut desired = BTreeMap::new();
+        if !self.forwarding.secondaries.is_empty() {
             for (replica, address) in &self.config.addresses {
                 let member = self.engine.row().replicas.get(replica);
                 if let (Some(member), Ok(address)) = (member, address.parse::<SocketAddr>()) {
-                    wanted.insert(member.node.clone(), address);
+                    desired.insert(member.node.clone(), address);
                 }
             }
         }
-        let ways = self.host.ways.iter_mut();
-        let mut ends = Vec::new();
-        for (id, way) in ways {
-            let silent = now.since(way.heard);
-            let most = if way.channel.is_some() { GONE } else { SILENCE };
-            if silent >= most || !wanted.contains_key(&way.node) {
-                ends.push(*id);
-            } else if silent >= QUIET && !way.pinged {
-                way.pinged = true;
-                if let Some(channel) = &mut way.channel {
-                    channel.push(&plain(&self.config, Kind::Ping, ReplicaId(0)), Body::None);
-                    self.host_stirred.push(*id);
+        let relays = self.forwarding.relays.iter_mut();
+        let mut to_close = Vec::new();
+        for (id, relay) in relays {
+            let silent = now.since(relay.last_activity);
+            let timeout = if relay.channel.is_some() {
+                RELAY_TIMEOUT
+            } else {
+                RESPONSE_TIMEOUT
+            };
+            if silent >= timeout || !desired.contains_key(&relay.node) {
+                to_close.push(*id);
+            } else if silent >= KEEPALIVE_INTERVAL && !relay.pinged {
+                relay.pinged = true;
+                if let Some(channel) = &mut relay.channel {
+                    channel.push(
+                        &control_header(&self.config, Kind::Ping, ReplicaId(0)),
+                        Body::None,
+                    );
+                    self.relays_to_flush.push(*id);
                 }
             }
         }
-        for id in ends {
-            self.way_lost(id, "it is silent, or has no replica any more");
+        for id in to_close {
+            self.relay_lost(id, "the node timed out or no longer has a replica");
         }
-        for (node, address) in wanted {
-            let there = self.host.ways.values().any(|way| way.node == node);
-            let early = self.host.not_before.get(&node).is_some_and(|at| now < *at);
-            if there || early {
+        for (node, address) in desired {
+            let connected = self.forwarding.relays.values().any(|relay| relay.node == node);
+            let early = self
+                .forwarding
+                .not_before
+                .get(&node)
+                .is_some_and(|retry_at| now < *retry_at);
+            if connected || early {
                 continue;
             }
-            self.host.next += 1;
-            let id = self.host.next;
-            let fd = self.reactor.connect(address, HOST_CONNECT | id);
-            let way = Way {
+            self.forwarding.next += 1;
+            let id = self.forwarding.next;
+            let fd = self.reactor.connect(address, RELAY_CONNECT | id);
+            let relay = Relay {
                 node,
                 fd,
                 channel: None,
-                heard: now,
+                last_activity: now,
                 pinged: false,
             };
-            self.host.ways.insert(id, way);
+            self.forwarding.relays.insert(id, relay);
         }
     }
 
-    pub(in crate::engine) fn way_connected(&mut self, id: u64, completion: &Completion) {
-        let Some(way) = self.host.ways.get_mut(&id) else {
+    pub(in crate::engine) fn relay_connected(&mut self, id: u64, completion: &Completion) {
+        let Some(relay) = self.forwarding.relays.get_mut(&id) else {
             return;
         };
         if let Err(error) = &completion.result {
             let error = error.to_string();
-            return self.way_lost(id, &error);
+            return self.relay_lost(id, &error);
         }
-        let tokens = (HOST_RECV | id, HOST_SEND | id);
-        let tls = self.agent.peers().dial(&way.node);
+        let tokens = (RELAY_RECV | id, RELAY_SEND | id);
+        let tls = self.agent.peers().dial(&relay.node);
         let channel = tls.map_err(|error| error.to_string()).and_then(|tls| {
-            let channel = Channel::new(way.fd, tls, tokens, &mut self.reactor, &self.pool);
+            let channel = Channel::new(relay.fd, tls, tokens, &mut self.reactor, &self.pool);
             channel.map_err(|error| error.to_string())
         });
         match channel {
             Ok(mut channel) => {
-                way.heard = now();
-                let right = Body::Bytes(self.config.right.bytes().to_vec());
-                channel.push(&plain(&self.config, Kind::Serve, ReplicaId(0)), right);
-                way.channel = Some(channel);
-                self.host_stirred.push(id);
+                relay.last_activity = now();
+                let attach_token = Body::Bytes(self.config.attach_token.bytes().to_vec());
+                channel.push(
+                    &control_header(&self.config, Kind::Serve, ReplicaId(0)),
+                    attach_token,
+                );
+                relay.channel = Some(channel);
+                self.relays_to_flush.push(id);
             }
-            Err(why) => self.way_lost(id, &why),
+            Err(reason) => self.relay_lost(id, &reason),
         }
     }
 
-    pub(in crate::engine) fn way_received(&mut self, id: u64, completion: Completion) {
-        let Some(way) = self.host.ways.get_mut(&id) else {
+    pub(in crate::engine) fn relay_received(&mut self, id: u64, completion: Completion) {
+        let Some(relay) = self.forwarding.relays.get_mut(&id) else {
             return;
         };
-        let Some(channel) = &mut way.channel else { return };
-        (way.heard, way.pinged) = (now(), false);
+        let Some(channel) = &mut relay.channel else { return };
+        (relay.last_activity, relay.pinged) = (now(), false);
         let mut messages = Vec::new();
         let received = channel.received(completion, &mut self.reactor, &self.pool, &mut messages);
-        self.host_stirred.push(id);
+        self.relays_to_flush.push(id);
         for (header, body) in messages {
             match header.kind {
                 Kind::Serve if header.status != Status::Ok => {
-                    return self.way_lost(id, "it does not let this engine serve guests");
+                    return self.relay_lost(id, "the node rejected this engine as primary");
                 }
                 Kind::Serve => {}
                 _ if header.is_reply() => {}
-                Kind::Guest => self.guest_came(id, &header, body.bytes()),
+                Kind::Secondary => self.on_secondary_connect(id, &header, body.bytes()),
                 Kind::Close => {
-                    if let Some((_, guest)) = self.host.at((id, header.replica)) {
-                        guest.leave();
+                    if let Some((_, secondary)) = self.forwarding.secondary_at((id, header.replica)) {
+                        secondary.disconnect();
                     }
                 }
-                _ => self.guest_asked(id, header, body),
+                _ => self.on_secondary_request(id, header, body),
             }
         }
         if let Err(error) = received {
-            self.way_lost(id, &error.to_string());
+            self.relay_lost(id, &error.to_string());
         }
     }
 
-    pub(in crate::engine) fn way_sent(&mut self, id: u64, completion: Completion) {
-        let Some(way) = self.host.ways.get_mut(&id) else {
+    pub(in crate::engine) fn relay_sent(&mut self, id: u64, completion: Completion) {
+        let Some(relay) = self.forwarding.relays.get_mut(&id) else {
             return;
         };
-        way.heard = now();
-        let channel = way.channel.as_mut();
+        relay.last_activity = now();
+        let channel = relay.channel.as_mut();
         let sent = channel.map(|channel| channel.sent(completion, &mut self.reactor, &self.pool));
         if let Some(Err(error)) = sent {
-            self.way_lost(id, &error.to_string());
+            self.relay_lost(id, &error.to_string());
         }
     }
 
-    /// Sends what is there for guests.
-    pub(in crate::engine) fn flush_ways(&mut self) {
-        for id in std::mem::take(&mut self.host_stirred) {
-            let channel = self.host.ways.get_mut(&id).and_then(|way| way.channel.as_mut());
+    /// Sends the data queued for secondaries.
+    pub(in crate::engine) fn flush_relays(&mut self) {
+        for id in std::mem::take(&mut self.relays_to_flush) {
+            let channel = self
+                .forwarding
+                .relays
+                .get_mut(&id)
+                .and_then(|relay| relay.channel.as_mut());
             if let Some(Err(error)) = channel.map(|channel| channel.flush(&mut self.reactor, &self.pool)) {
-                self.way_lost(id, &error.to_string());
+                self.relay_lost(id, &error.to_string());
             }
         }
     }
 
-    fn way_lost(&mut self, id: u64, why: &str) {
-        let Some(way) = self.host.ways.remove(&id) else {
+    fn relay_lost(&mut self, id: u64, reason: &str) {
+        let Some(relay) = self.forwarding.relays.remove(&id) else {
             return;
         };
         if let Some(times) = self
-            .quiet
-            .admit(now().0, &format!("guests by {} {why}", way.node))
+            .log_limiter
+            .admit(now().0, &format!("relay {} {reason}", relay.node))
         {
             tracing::info!(
-                node = way.node,
-                why,
+                node = relay.node,
+                reason,
                 times,
-                "guests of the volume can't come by this node"
+                "lost the relay connection for secondary attachments"
             );
         }
-        self.reactor.close(way.fd);
-        self.host.not_before.insert(way.node, now() + AGAIN);
-        for guest in self.host.guests.values_mut() {
-            if guest.at().is_some_and(|(way, _)| way == id) {
-                guest.leave();
+        self.reactor.close(relay.fd);
+        self.forwarding
+            .not_before
+            .insert(relay.node, now() + REDIAL_DELAY);
+        for secondary in self.forwarding.secondaries.values_mut() {
+            if secondary.route().is_some_and(|(relay, _)| relay == id) {
+                secondary.disconnect();
             }
         }
     }
 
-    /// A guest comes, for the first time or again. What it asked for on an earlier connection and was not begun never
-    /// will be: it sends nothing before it is let in here, and that one counts no more.
+    /// Handles a secondary's connect or reconnect. Requests from its earlier connection that have not started
+    /// never will: the secondary sends nothing until this connection is accepted, and accepting it
+    /// invalidates the earlier one.
     //= docs/replication.md#H5
-    fn guest_came(&mut self, way: u64, header: &Header, node: &[u8]) {
-        let known = self.host.guests.get_mut(&header.view.epoch.0);
-        let known = known.filter(|guest| guest.node.as_bytes() == node);
-        let Some(guest) = known else {
-            return self.say(way, &header.reply(Status::NotOpen), Body::None);
+    fn on_secondary_connect(&mut self, relay: u64, header: &Header, node: &[u8]) {
+        let known = self.forwarding.secondaries.get_mut(&header.view.epoch.0);
+        let known = known.filter(|secondary| secondary.node.as_bytes() == node);
+        let Some(secondary) = known else {
+            return self.send_to_relay(relay, &header.reply(Status::NotOpen), Body::None);
         };
-        let before = guest.at();
-        if !guest.come(header.offset, header.op, (way, header.replica)) {
-            return self.say(way, &header.reply(Status::NotOpen), Body::None);
+        let before = secondary.route();
+        if !secondary.connect(header.offset, header.op, (relay, header.replica)) {
+            return self.send_to_relay(relay, &header.reply(Status::NotOpen), Body::None);
         }
-        tracing::info!(node = guest.node, "a guest's requests come by another way");
+        tracing::info!(
+            node = secondary.node,
+            "a secondary attachment connected through a new route"
+        );
         if let Some(before) = before {
-            self.let_guest_go(before);
+            self.disconnect_secondary(before);
         }
-        let answer = Header {
-            length: self.waits(),
+        let reply = Header {
+            length: self.suspended_flag(),
             ..header.reply(Status::Ok)
         };
-        self.say(way, &answer, Body::None);
+        self.send_to_relay(relay, &reply, Body::None);
     }
 
-    fn guest_asked(&mut self, way: u64, header: Header, body: Body<Data>) {
-        let (closed, size) = (self.host.closed, self.engine.row().size);
-        let Some((attachment, guest)) = self.host.at((way, header.replica)) else {
+    fn on_secondary_request(&mut self, relay: u64, header: Header, body: Body<Data>) {
+        let (closed, size) = (self.forwarding.closed, self.engine.row().size);
+        let Some((attachment, secondary)) = self.forwarding.secondary_at((relay, header.replica)) else {
             return;
         };
         if header.kind == Kind::Ping {
-            guest.has_all_before(OpId(header.view.config.0));
-            let length = self.waits();
-            let answer = Header {
+            secondary.confirm_before(OpId(header.view.config.0));
+            let length = self.suspended_flag();
+            let reply = Header {
                 length,
                 ..header.reply(Status::Ok)
             };
-            return self.say(way, &answer, Body::None);
+            return self.send_to_relay(relay, &reply, Body::None);
         }
-        match guest.ask(header.op) {
-            Asked::Done(status) => return self.say(way, &header.reply(status), Body::None),
-            Asked::UnderWay => return,
-            // The next engine is asked again.
+        match secondary.on_request(header.op) {
+            RequestState::Done(status) => {
+                return self.send_to_relay(relay, &header.reply(status), Body::None);
+            }
+            RequestState::InFlight => return,
+            // The secondary will resend the request to the next primary.
             //= docs/replication.md#H1
-            Asked::New if closed => return,
-            Asked::New => {}
+            RequestState::New if closed => return,
+            RequestState::New => {}
         }
-        let session = guest.session();
+        let session = secondary.session();
         let writes = matches!(header.kind, Kind::Write | Kind::Zero);
-        if writes && guest.read_only {
-            return self.end_asked((attachment, session), &header, Status::Invalid, Body::None);
+        if writes && secondary.read_only {
+            return self.complete_secondary_request(
+                (attachment, session),
+                &header,
+                Status::Invalid,
+                Body::None,
+            );
         }
         let range = header.range();
         let aligned = range.offset.is_multiple_of(SECTOR) && range.len.is_multiple_of(SECTOR);
-        let placed = header.kind == Kind::Flush || (aligned && range.len > 0 && range.end() <= size);
-        let asked = request(&header, range, body).filter(|_| placed);
-        // One that has heard before this engine that the volume is larger comes again.
-        let Some((what, asked)) = asked.filter(|_| !guest.is_full()) else {
-            guest.leave();
-            return self.let_guest_go((way, header.replica));
+        let range_valid = header.kind == Kind::Flush || (aligned && range.len > 0 && range.end() <= size);
+        let io_request = request(&header, range, body).filter(|_| range_valid);
+        // A secondary may learn of a resize before this engine does. It is disconnected and retries.
+        let Some((reply_kind, io_request)) = io_request.filter(|_| !secondary.is_full()) else {
+            secondary.disconnect();
+            return self.disconnect_secondary((relay, header.replica));
         };
-        guest.begin(header.op);
-        let asker = Asker::Guest {
+        secondary.begin(header.op);
+        let requester = Requester::Secondary {
             attachment,
             session,
             header,
-            what,
+            reply_kind,
         };
-        self.submit(asker, asked);
+        self.submit(requester, io_request);
     }
 
-    /// Answers a guest's request. What this engine could not end because another one has the volume, that one does.
-    pub(in crate::engine) fn answer_guest(
+    /// Replies to a secondary's request. A request that failed because this engine is fenced gets no reply:
+    /// the new primary will execute it.
+    pub(in crate::engine) fn reply_to_secondary(
         &mut self,
         (attachment, session): (u64, u64),
         header: &Header,
@@ -355,75 +391,88 @@ impl Shell {
             Err(IoError::Failed) => (Status::DiskFailed, Body::None),
             Err(IoError::Fenced) => return,
         };
-        self.end_asked((attachment, session), header, status, body);
+        self.complete_secondary_request((attachment, session), header, status, body);
     }
 
-    /// The same for [`Kind::Extents`].
-    pub(in crate::engine) fn tell_guest_extents(
+    /// Replies to a secondary's [`Kind::Extents`] request.
+    pub(in crate::engine) fn reply_extents_to_secondary(
         &mut self,
-        guest: (u64, u64),
+        secondary: (u64, u64),
         header: &Header,
         found: &[Extent],
     ) {
-        self.end_asked(guest, header, Status::Ok, Body::Bytes(extents::encode(found)));
+        self.complete_secondary_request(secondary, header, Status::Ok, Body::Bytes(extents::encode(found)));
     }
 
-    fn end_asked(
+    fn complete_secondary_request(
         &mut self,
         (attachment, session): (u64, u64),
         header: &Header,
         status: Status,
         body: Body<Data>,
     ) {
-        let Some(guest) = self.host.guests.get_mut(&attachment) else {
-            // It was cut off. The catalogue waits for the last of its requests.
+        let Some(secondary) = self.forwarding.secondaries.get_mut(&attachment) else {
+            // The secondary was fenced. The catalogue is waiting for its last request to complete, so send a
+            // report.
             self.report_due = true;
             return;
         };
-        if guest.session() != session {
+        if secondary.session() != session {
             return;
         }
-        if let Some((way, replica)) = guest.end(header.op, header.kind, status) {
-            let answer = Header {
+        if let Some((relay, replica)) = secondary.complete(header.op, header.kind, status) {
+            let reply = Header {
                 replica,
                 ..header.reply(status)
             };
-            self.say(way, &answer, body);
+            self.send_to_relay(relay, &reply, body);
         }
     }
 
-    /// Ends a guest's connection.
-    fn let_guest_go(&mut self, (way, number): At) {
-        let close = plain(&self.config, Kind::Close, number);
-        self.say(way, &close, Body::None);
+    /// Closes a secondary's connection.
+    fn disconnect_secondary(&mut self, (relay, number): Route) {
+        let close = control_header(&self.config, Kind::Close, number);
+        self.send_to_relay(relay, &close, Body::None);
     }
 
-    /// Asks guests who may not know of all that was done whether they do.
-    pub(in crate::engine) fn ask_owed(&mut self) {
-        let owed = self.host.guests.values().filter(|guest| guest.is_owed());
-        let owed: Vec<At> = owed.filter_map(Guest::at).collect();
-        for (way, number) in owed {
-            self.say(way, &plain(&self.config, Kind::Ping, number), Body::None);
+    /// Pings each secondary that has unconfirmed replies, so that it reports which replies it has received.
+    pub(in crate::engine) fn request_confirmations(&mut self) {
+        let unconfirmed = self
+            .forwarding
+            .secondaries
+            .values()
+            .filter(|secondary| secondary.has_unconfirmed_replies());
+        let unconfirmed: Vec<Route> = unconfirmed.filter_map(Secondary::route).collect();
+        for (relay, number) in unconfirmed {
+            self.send_to_relay(
+                relay,
+                &control_header(&self.config, Kind::Ping, number),
+                Body::None,
+            );
         }
     }
 
-    fn say(&mut self, way: u64, header: &Header, body: Body<Data>) {
-        let channel = self.host.ways.get_mut(&way).and_then(|way| way.channel.as_mut());
+    fn send_to_relay(&mut self, relay: u64, header: &Header, body: Body<Data>) {
+        let channel = self
+            .forwarding
+            .relays
+            .get_mut(&relay)
+            .and_then(|relay| relay.channel.as_mut());
         if let Some(channel) = channel {
             channel.push(header, body);
-            if self.host_stirred.last() != Some(&way) {
-                self.host_stirred.push(way);
+            if self.relays_to_flush.last() != Some(&relay) {
+                self.relays_to_flush.push(relay);
             }
         }
     }
 
-    /// 1 while I/O waits here.
-    fn waits(&self) -> u32 {
+    /// Returns 1 while this engine is not serving I/O, otherwise 0.
+    fn suspended_flag(&self) -> u32 {
         u32::from(self.engine.state(now()) != State::Serving)
     }
 }
 
-fn plain(config: &engine_control::Config, kind: Kind, number: ReplicaId) -> Header {
+fn control_header(config: &engine_control::Config, kind: Kind, number: ReplicaId) -> Header {
     Header {
         kind,
         flags: 0,
@@ -440,15 +489,15 @@ fn plain(config: &engine_control::Config, kind: Kind, number: ReplicaId) -> Head
     }
 }
 
-fn request(header: &Header, range: ByteRange, body: Body<Data>) -> Option<(Answer, Request<Data>)> {
+fn request(header: &Header, range: ByteRange, body: Body<Data>) -> Option<(ReplyKind, Request<Data>)> {
     let fua = header.fua();
     let (offset, discard) = (range.offset, header.flags & flags::DISCARD != 0);
     Some(match (header.kind, body) {
-        (Kind::Read, _) => (Answer::Read { offset }, Request::Read(range)),
-        (Kind::Write, Body::Data(data)) => (Answer::Done, Request::Write { range, data, fua }),
-        (Kind::Zero, _) => (Answer::Done, Request::Zero { range, discard, fua }),
-        (Kind::Flush, _) => (Answer::Done, Request::Flush),
-        (Kind::Extents, _) if range.len <= u64::from(MAX_RANGE) => (Answer::Done, Request::Extents(range)),
+        (Kind::Read, _) => (ReplyKind::Read { offset }, Request::Read(range)),
+        (Kind::Write, Body::Data(data)) => (ReplyKind::Done, Request::Write { range, data, fua }),
+        (Kind::Zero, _) => (ReplyKind::Done, Request::Zero { range, discard, fua }),
+        (Kind::Flush, _) => (ReplyKind::Done, Request::Flush),
+        (Kind::Extents, _) if range.len <= u64::from(MAX_RANGE) => (ReplyKind::Done, Request::Extents(range)),
         _ => return None,
     })
 }

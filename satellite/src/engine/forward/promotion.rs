@@ -1,47 +1,47 @@
-//! A guest's node gets the volume's right: its process becomes the volume's engine.
+//! Promotion of a secondary engine to primary within the same process.
 //!
-//! Clients, devices and what they have asked for stay where they are. What the engine before had answered may still be on its way
-//! here; that is waited for, so that it is not done again.
+//! Clients, devices and their pending requests are unaffected. Replies from the previous primary may still be
+//! in flight. The promotion waits for them so that those requests are not executed twice.
 
 use std::time::Duration;
 
 use stor_replication::engine::{Engine, Event, Start};
 use stor_replication::time::Time;
 
-use crate::engine::event_loop::{Shell, now};
-use crate::engine::role::Core;
+use crate::engine::event_loop::{EventLoop, now};
+use crate::engine::role::Role;
 use crate::engine_control::Config;
 
-/// Longest wait for the end of the connection to the engine before.
-const LAST_ANSWERS: Duration = Duration::from_secs(2);
+/// Maximum wait for the connection to the previous primary to close.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What it is to be, and since when.
+/// A pending promotion: the new configuration and the time at which the promotion was first requested.
 #[derive(Debug)]
 pub(in crate::engine) struct Promotion {
     config: Config,
     since: Time,
 }
 
-impl Shell {
-    /// It is told to serve. Again and again, maybe: the last word counts.
+impl EventLoop {
+    /// Starts the promotion. If it is called repeatedly, the latest configuration is used.
     pub(in crate::engine) fn begin_promotion(&mut self, config: Config) {
         let since = self.promotion.as_ref().map_or_else(now, |known| known.since);
         self.promotion = Some(Promotion { config, since });
-        if let Core::Forwarder(forwarder) = &mut self.engine {
-            forwarder.leave();
+        if let Role::Secondary(forwarder) = &mut self.engine {
+            forwarder.stop_forwarding();
         }
-        self.tend_promotion();
+        self.poll_promotion();
     }
 
-    /// Begins to serve as soon as it can.
+    /// Completes a pending promotion once the old connection has closed or [`DRAIN_TIMEOUT`] has passed.
     //= docs/replication.md#H4
-    pub(in crate::engine) fn tend_promotion(&mut self) {
-        let Core::Forwarder(forwarder) = &self.engine else {
+    pub(in crate::engine) fn poll_promotion(&mut self) {
+        let Role::Secondary(forwarder) = &self.engine else {
             return;
         };
-        let over =
-            |promotion: &mut Promotion| forwarder.is_down() || now().since(promotion.since) >= LAST_ANSWERS;
-        let Some(Promotion { config, .. }) = self.promotion.take_if(over) else {
+        let drained =
+            |promotion: &mut Promotion| forwarder.is_down() || now().since(promotion.since) >= DRAIN_TIMEOUT;
+        let Some(Promotion { config, .. }) = self.promotion.take_if(drained) else {
             return;
         };
         for (_, link) in self.links.drain() {
@@ -49,29 +49,29 @@ impl Shell {
         }
         let start = Start {
             row: config.row.clone(),
-            // They were answered by the engine before.
-            guest_alive: true,
-            local: crate::engine::event_loop::local(&config.row),
+            // The clients hold acknowledgements from the previous primary.
+            inherited_client: true,
+            local: crate::engine::event_loop::local_replica(&config.row),
         };
-        let engine = Core::Engine(Box::new(Engine::new(now(), start)));
-        let before = std::mem::replace(&mut self.engine, engine);
-        tracing::info!(epoch = %config.epoch, "this node has the volume's right: its engine serves from now on");
-        self.requests.pace.set(config.limits);
+        let engine = Role::Primary(Box::new(Engine::new(now(), start)));
+        let previous = std::mem::replace(&mut self.engine, engine);
+        tracing::info!(epoch = %config.epoch, "promoted to primary: this engine now serves the volume");
+        self.requests.rate_limiter.set(config.limits);
         self.config = config;
         self.agent.promoted(self.config.epoch);
         self.step(Event::Tick);
         self.step(Event::Snapshot(self.config.snapshot));
         self.step(Event::Scrub(self.config.scrub));
-        if let Core::Forwarder(forwarder) = before {
+        if let Role::Secondary(forwarder) = previous {
             for (io, request) in forwarder.into_requests() {
                 self.step(Event::Submit { io, request });
             }
         }
-        if self.host.is_closed() {
-            // It was told meanwhile.
+        if self.forwarding.is_closed() {
+            // A stop request arrived during the promotion.
             self.step(Event::Stop);
         }
-        self.take_guests();
+        self.update_secondaries();
         self.report_due = true;
     }
 }

@@ -1,9 +1,9 @@
-//! What the volume's engine knows of one guest: by which connection it comes, what it has asked for, what it was answered.
+//! The primary's state for one secondary: its current route, its in-flight requests and its cached replies.
 //!
 //! ```text
-//! request --> New --> under way --> answered, and the answer is kept --> the guest has it: forgotten
-//!              ^                                    |
-//!              `--- asked again, by another way ----+--> answered again, not done again
+//! request --> New --> in flight --> completed, reply cached --> receipt confirmed: evicted
+//!              ^                               |
+//!              `--- resent on another route ---+--> reply resent, request not executed again
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,150 +12,153 @@ use std::ops::Bound;
 use stor_replication::ids::{OpId, ReplicaId};
 use stor_replication::wire::{Kind, Status};
 
-use crate::multi_attach::MOST_REQUESTS;
-use crate::mutations::Defect;
+use crate::multi_attach::MAX_FORWARDED_REQUESTS;
+use crate::mutations::Mutation;
 
-/// A connection to a node with a replica, and the guest's number on it.
-pub(super) type At = (u64, ReplicaId);
+/// A relay connection and the secondary's number on that connection.
+pub(super) type Route = (u64, ReplicaId);
 
-/// See the module.
+/// The connection state and reply cache of one secondary attachment.
 #[derive(Debug)]
-pub(super) struct Guest {
+pub(super) struct Secondary {
     pub(super) node: String,
     pub(super) read_only: bool,
-    /// Its process, and which of that one's connections it came by last.
-    came: (u64, OpId),
-    /// Where it can be answered.
-    at: Option<At>,
-    /// Begun and not answered.
+    /// The session number of the secondary's process and its latest accepted connection attempt.
+    connection: (u64, OpId),
+    /// The route for replies, while the secondary is connected.
+    route: Option<Route>,
+    /// Requests that have started but not completed.
     running: BTreeSet<OpId>,
-    /// Answers that it may not have.
+    /// Cached replies that the secondary may not have received.
     done: BTreeMap<OpId, Status>,
-    /// Of the present connection: the last request, how many there were, the answers to them that it may not have, and how many
-    /// more there were.
+    /// The highest request ID on the current connection. The next three fields also cover only that
+    /// connection: the number of requests, the replies sent but not confirmed, and the number of confirmed
+    /// replies.
     last: OpId,
-    asked: usize,
-    told: VecDeque<OpId>,
-    had: usize,
+    request_count: usize,
+    unconfirmed: VecDeque<OpId>,
+    confirmed_count: usize,
 }
 
-/// What becomes of a request.
+/// The result of looking up a request in the reply cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Asked {
-    /// It is to be done.
+pub(super) enum RequestState {
+    /// The request is new and must be executed.
     New,
-    /// It is answered when it ends.
-    UnderWay,
-    /// It was done, so.
+    /// The request is already executing. The reply is sent when it completes.
+    InFlight,
+    /// The request has already completed with this status.
     Done(Status),
 }
 
-impl Guest {
+impl Secondary {
     pub(super) fn new(node: String, read_only: bool) -> Self {
         Self {
             node,
             read_only,
-            came: (0, OpId(0)),
-            at: None,
+            connection: (0, OpId(0)),
+            route: None,
             running: BTreeSet::new(),
             done: BTreeMap::new(),
             last: OpId(0),
-            asked: 0,
-            told: VecDeque::new(),
-            had: 0,
+            request_count: 0,
+            unconfirmed: VecDeque::new(),
+            confirmed_count: 0,
         }
     }
 
-    /// It comes by a connection. `false`: by one from before the present one, or of a process before, whose word may have been
-    /// on its way for long.
+    /// Accepts a connection. Returns `false` for a stale attempt or an earlier process, whose message may
+    /// have been delayed in the network.
     //= docs/replication.md#H5
-    pub(super) fn come(&mut self, session: u64, attempt: OpId, at: At) -> bool {
-        if (session, attempt) <= self.came && !Defect::OldWordCounts.is_on() {
+    pub(super) fn connect(&mut self, session: u64, attempt: OpId, route: Route) -> bool {
+        if (session, attempt) <= self.connection && !Mutation::OldWordCounts.is_on() {
             return false;
         }
-        if session != self.came.0 {
-            // It numbers anew. What the process before asked for and is under way ends before what overlaps it.
+        if session != self.connection.0 {
+            // A new process restarts its request IDs. In-flight requests of the previous process complete
+            // before any request that overlaps them.
             self.done.clear();
             self.running.clear();
         }
-        self.came = (session, attempt);
-        self.at = Some(at);
-        (self.last, self.asked, self.had) = (OpId(0), 0, 0);
-        self.told.clear();
+        self.connection = (session, attempt);
+        self.route = Some(route);
+        (self.last, self.request_count, self.confirmed_count) = (OpId(0), 0, 0);
+        self.unconfirmed.clear();
         true
     }
 
-    pub(super) fn at(&self) -> Option<At> {
-        self.at
+    pub(super) fn route(&self) -> Option<Route> {
+        self.route
     }
 
-    /// Its process.
+    /// The session number of the secondary's process.
     pub(super) fn session(&self) -> u64 {
-        self.came.0
+        self.connection.0
     }
 
-    /// The connection it came by has ended.
-    pub(super) fn leave(&mut self) {
-        self.at = None;
+    /// Records that the secondary's connection has closed.
+    pub(super) fn disconnect(&mut self) {
+        self.route = None;
     }
 
-    /// It asks for something.
-    pub(super) fn ask(&mut self, op: OpId) -> Asked {
-        // It asks in order: to what it leaves out it has an answer.
+    /// Looks up an incoming request and evicts the replies that it implicitly confirms.
+    pub(super) fn on_request(&mut self, op: OpId) -> RequestState {
+        // Requests arrive in ID order, so the secondary already has the reply to every ID that it skips.
         if self.last < op {
-            let left_out = (Bound::Excluded(self.last), Bound::Excluded(op));
-            self.done.extract_if(left_out, |_, _| true).for_each(drop);
+            let skipped = (Bound::Excluded(self.last), Bound::Excluded(op));
+            self.done.extract_if(skipped, |_, _| true).for_each(drop);
             self.last = op;
         }
-        // So many can be without an answer on a connection, which brings answers in their order: the others have arrived.
-        self.asked += 1;
-        while self.had + MOST_REQUESTS < self.asked
-            && let Some(op) = self.told.pop_front()
+        // At most `MAX_FORWARDED_REQUESTS` requests can be unanswered on a connection, and replies arrive in order.
+        // All older replies have therefore been received.
+        self.request_count += 1;
+        while self.confirmed_count + MAX_FORWARDED_REQUESTS < self.request_count
+            && let Some(op) = self.unconfirmed.pop_front()
         {
-            self.had += 1;
+            self.confirmed_count += 1;
             self.done.remove(&op);
         }
         if let Some(status) = self.done.get(&op) {
-            self.told.push_back(op);
-            return Asked::Done(*status);
+            self.unconfirmed.push_back(op);
+            return RequestState::Done(*status);
         }
         if self.running.contains(&op) {
-            Asked::UnderWay
+            RequestState::InFlight
         } else {
-            Asked::New
+            RequestState::New
         }
     }
 
-    /// It is being done.
+    /// Marks a request as in flight.
     pub(super) fn begin(&mut self, op: OpId) {
         self.running.insert(op);
     }
 
-    /// Nobody has so much under way who keeps to the rules.
+    /// Whether more requests are in flight than a correct secondary can have.
     pub(super) fn is_full(&self) -> bool {
-        self.running.len() > 2 * MOST_REQUESTS
+        self.running.len() > 2 * MAX_FORWARDED_REQUESTS
     }
 
-    /// It ended, so. Answers where the guest is to be told.
-    pub(super) fn end(&mut self, op: OpId, kind: Kind, status: Status) -> Option<At> {
+    /// Records a request's completion. Returns the route for the reply, if the secondary is connected.
+    pub(super) fn complete(&mut self, op: OpId, kind: Kind, status: Status) -> Option<Route> {
         self.running.remove(&op);
-        // Reads are done again: they change nothing.
-        if matches!(kind, Kind::Write | Kind::Zero | Kind::Flush) && !Defect::AnswersForgotten.is_on() {
+        // Reads are not cached: executing them again is harmless.
+        if matches!(kind, Kind::Write | Kind::Zero | Kind::Flush) && !Mutation::AnswersForgotten.is_on() {
             self.done.insert(op, status);
         }
-        if self.at.is_some() {
-            self.told.push_back(op);
+        if self.route.is_some() {
+            self.unconfirmed.push_back(op);
         }
-        self.at
+        self.route
     }
 
-    /// It has the answers to all before this one.
-    pub(super) fn has_all_before(&mut self, op: OpId) {
+    /// Evicts the replies to all requests before `op`, which the secondary has confirmed.
+    pub(super) fn confirm_before(&mut self, op: OpId) {
         self.done = self.done.split_off(&op);
     }
 
-    /// Something was done of which it may not know.
-    pub(super) fn is_owed(&self) -> bool {
+    /// Whether the secondary may be missing the reply to a completed request.
+    pub(super) fn has_unconfirmed_replies(&self) -> bool {
         !self.done.is_empty()
     }
 }
@@ -164,88 +167,107 @@ impl Guest {
 mod tests {
     use super::*;
 
-    const HERE: At = (1, ReplicaId(1));
-    const THERE: At = (2, ReplicaId(1));
+    const FIRST_ROUTE: Route = (1, ReplicaId(1));
+    const SECOND_ROUTE: Route = (2, ReplicaId(1));
 
-    /// One that has come.
-    fn guest() -> Guest {
-        let mut guest = Guest::new("k2".to_owned(), false);
-        assert!(guest.come(7, OpId(1), HERE));
-        guest
+    /// Returns a connected secondary.
+    fn connected_secondary() -> Secondary {
+        let mut secondary = Secondary::new("k2".to_owned(), false);
+        assert!(secondary.connect(7, OpId(1), FIRST_ROUTE));
+        secondary
     }
 
-    fn write(guest: &mut Guest, op: u64) {
-        assert_eq!(guest.ask(OpId(op)), Asked::New);
-        guest.begin(OpId(op));
-        guest.end(OpId(op), Kind::Write, Status::Ok);
-    }
-
-    #[test]
-    fn what_was_done_is_answered_again_and_what_is_under_way_once() {
-        let mut guest = guest();
-        write(&mut guest, 1);
-        assert_eq!(guest.ask(OpId(2)), Asked::New);
-        guest.begin(OpId(2));
-        assert!(guest.come(7, OpId(2), THERE));
-        assert_eq!(guest.ask(OpId(1)), Asked::Done(Status::Ok));
-        assert_eq!(guest.ask(OpId(2)), Asked::UnderWay);
-        assert_eq!(guest.end(OpId(2), Kind::Write, Status::Ok), Some(THERE));
-        assert!(guest.is_owed());
-        guest.has_all_before(OpId(3));
-        assert!(!guest.is_owed());
+    fn write(secondary: &mut Secondary, op: u64) {
+        assert_eq!(secondary.on_request(OpId(op)), RequestState::New);
+        secondary.begin(OpId(op));
+        secondary.complete(OpId(op), Kind::Write, Status::Ok);
     }
 
     #[test]
-    fn whoever_came_before_does_not_come_again() {
-        let mut guest = guest();
-        assert!(guest.come(7, OpId(2), THERE));
-        write(&mut guest, 1);
-        assert!(!guest.come(7, OpId(1), HERE), "a connection before");
-        assert!(!guest.come(6, OpId(9), HERE), "a process before");
-        assert_eq!(guest.at(), Some(THERE));
+    fn resent_requests_are_answered_without_executing_twice() {
+        let mut secondary = connected_secondary();
+        write(&mut secondary, 1);
+        assert_eq!(secondary.on_request(OpId(2)), RequestState::New);
+        secondary.begin(OpId(2));
+        assert!(secondary.connect(7, OpId(2), SECOND_ROUTE));
+        assert_eq!(secondary.on_request(OpId(1)), RequestState::Done(Status::Ok));
+        assert_eq!(secondary.on_request(OpId(2)), RequestState::InFlight);
         assert_eq!(
-            guest.ask(OpId(1)),
-            Asked::Done(Status::Ok),
-            "its answers are kept"
+            secondary.complete(OpId(2), Kind::Write, Status::Ok),
+            Some(SECOND_ROUTE)
         );
-        assert!(guest.come(8, OpId(1), HERE), "the next process");
-        assert_eq!(guest.ask(OpId(1)), Asked::New, "which numbers anew");
+        assert!(secondary.has_unconfirmed_replies());
+        secondary.confirm_before(OpId(3));
+        assert!(!secondary.has_unconfirmed_replies());
+    }
+
+    #[test]
+    fn stale_connection_attempts_are_rejected() {
+        let mut secondary = connected_secondary();
+        assert!(secondary.connect(7, OpId(2), SECOND_ROUTE));
+        write(&mut secondary, 1);
+        assert!(
+            !secondary.connect(7, OpId(1), FIRST_ROUTE),
+            "an earlier connection"
+        );
+        assert!(!secondary.connect(6, OpId(9), FIRST_ROUTE), "an earlier process");
+        assert_eq!(secondary.route(), Some(SECOND_ROUTE));
+        assert_eq!(
+            secondary.on_request(OpId(1)),
+            RequestState::Done(Status::Ok),
+            "the cached replies are kept"
+        );
+        assert!(secondary.connect(8, OpId(1), FIRST_ROUTE), "the next process");
+        assert_eq!(
+            secondary.on_request(OpId(1)),
+            RequestState::New,
+            "a new process restarts its request IDs"
+        );
     }
 
     //= docs/replication.md#H5
     #[test]
-    fn without_a_rule_a_test_fails() {
-        assert!(Defect::OldWordCounts.fails(whoever_came_before_does_not_come_again));
-        assert!(Defect::AnswersForgotten.fails(what_was_done_is_answered_again_and_what_is_under_way_once));
+    fn h5_mutations_are_detected() {
+        assert!(Mutation::OldWordCounts.fails(stale_connection_attempts_are_rejected));
+        assert!(Mutation::AnswersForgotten.fails(resent_requests_are_answered_without_executing_twice));
     }
 
     #[test]
-    fn answers_do_not_pile_up_behind_one_request() {
-        let mut guest = guest();
-        assert_eq!(guest.ask(OpId(1)), Asked::New);
-        guest.begin(OpId(1));
-        let most = MOST_REQUESTS as u64;
-        for op in 2..10 * most {
-            write(&mut guest, op);
-            assert!(guest.done.len() <= MOST_REQUESTS && guest.told.len() <= MOST_REQUESTS);
+    fn reply_cache_stays_bounded_behind_a_slow_request() {
+        let mut secondary = connected_secondary();
+        assert_eq!(secondary.on_request(OpId(1)), RequestState::New);
+        secondary.begin(OpId(1));
+        let limit = MAX_FORWARDED_REQUESTS as u64;
+        for op in 2..10 * limit {
+            write(&mut secondary, op);
+            assert!(
+                secondary.done.len() <= MAX_FORWARDED_REQUESTS
+                    && secondary.unconfirmed.len() <= MAX_FORWARDED_REQUESTS
+            );
         }
-        // The last ones may not have arrived. What it does not ask again it has.
-        assert!(guest.done.contains_key(&OpId(9 * most + 1)));
-        for (next, attempt) in (10 * most..).zip(2..20) {
-            assert!(guest.come(7, OpId(attempt), THERE));
-            assert_eq!(guest.ask(OpId(1)), Asked::UnderWay);
-            assert_eq!(guest.ask(OpId(next - 1)), Asked::Done(Status::Ok));
-            write(&mut guest, next);
-            assert!(guest.done.len() <= 2);
+        // The latest replies may not have arrived. A request that is not resent is thereby confirmed.
+        assert!(secondary.done.contains_key(&OpId(9 * limit + 1)));
+        for (next, attempt) in (10 * limit..).zip(2..20) {
+            assert!(secondary.connect(7, OpId(attempt), SECOND_ROUTE));
+            assert_eq!(secondary.on_request(OpId(1)), RequestState::InFlight);
+            assert_eq!(
+                secondary.on_request(OpId(next - 1)),
+                RequestState::Done(Status::Ok)
+            );
+            write(&mut secondary, next);
+            assert!(secondary.done.len() <= 2);
         }
     }
 
     #[test]
-    fn numbers_that_make_no_sense_do_no_harm() {
-        let mut guest = guest();
-        write(&mut guest, u64::MAX);
-        assert_eq!(guest.ask(OpId(u64::MAX)), Asked::Done(Status::Ok));
-        write(&mut guest, 0);
-        write(&mut guest, 5);
+    fn extreme_and_out_of_order_request_ids_are_harmless() {
+        let mut secondary = connected_secondary();
+        write(&mut secondary, u64::MAX);
+        assert_eq!(
+            secondary.on_request(OpId(u64::MAX)),
+            RequestState::Done(Status::Ok)
+        );
+        write(&mut secondary, 0);
+        write(&mut secondary, 5);
     }
 }

@@ -1,40 +1,46 @@
-//! The engine of a guest: it has no right to write, and has everything done by the volume's engine ([`crate::multi_attach`]).
+//! The secondary engine. It may not write to the replicas and forwards all I/O to the primary
+//! ([`crate::multi_attach`]).
 //!
-//! To the shell it looks like that one: the same events, the same commands, the same kinds of messages, without I/O or clock. When
-//! its node gets the volume's right, what it has not been answered goes to a real engine in its place, in this very
-//! process: clients and devices do not notice.
+//! Like the primary, it is a state machine without I/O or clock, and it uses the same events, commands and
+//! message kinds. When its node becomes the primary, a real engine replaces it in the same process and takes
+//! over its unanswered requests. Clients and devices do not notice.
 //!
 //! ```text
-//! Down --(a node with a replica)--> Dialling --(let in)--> Open      what is not answered is sent again,
-//!  ^                                   |                     |       in the order in which it came
-//!  `-----------------------------------+---------------------'
+//! Down --(pick a relay node)--> Dialling --(accepted)--> Open    unanswered requests are resent
+//!  ^                               |                      |      in their original order
+//!  `-------------------------------+----------------------'
 //! ```
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stor_replication::authorization::RightRefusal;
+use stor_replication::authorization::AttachTokenRejection;
 use stor_replication::body::Body;
-use stor_replication::engine::{Command, Counters, Event, IoError, LinkId, OWN_IO, Request, State};
+use stor_replication::engine::{
+    Command, Counters, Event, FIRST_INTERNAL_IO, IoError, LinkId, Request, State,
+};
 use stor_replication::extents::{self, Extent};
 use stor_replication::ids::{ConfigSeq, IoId, OpId, ReplicaId, View};
 use stor_replication::time::Time;
 use stor_replication::volume_row::VolumeRow;
 use stor_replication::wire::{Header, Kind, Status, flags};
 
-use crate::multi_attach::{MOST_BYTES, MOST_REQUESTS, QUIET, SILENCE, patience};
+use crate::multi_attach::{
+    KEEPALIVE_INTERVAL, MAX_FORWARDED_BYTES, MAX_FORWARDED_REQUESTS, RESPONSE_TIMEOUT, keepalive_timeout,
+};
 use crate::payload::Data;
 
-/// Numbers of links are above those of a real engine, which may follow in the same process.
+/// The first link ID. It is above the IDs of a primary engine, which may run later in the same process.
 const FIRST_LINK: u64 = 1 << 48;
-/// After all nodes with a replica were tried: the first pause and the longest. A hand-over takes some tens of milliseconds.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
-/// How long the end may take. After that what was not answered is the writer's to repeat.
-const STOP_WITHIN: Duration = Duration::from_secs(20);
-/// An engine that has a successor is left after this time: what it has answered before it ended should arrive.
-const LAST_ANSWERS: Duration = Duration::from_secs(2);
-/// Looks at the timers.
-const TICK: Duration = Duration::from_millis(250);
+/// Initial and maximum backoff after all relay nodes have been tried. A switchover takes some tens of
+/// milliseconds.
+const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// Maximum duration of a stop. Requests that are still unanswered then fail, and the client must retry them.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the connection to a superseded primary stays open, so that its last replies can arrive.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between timer checks.
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Link {
@@ -49,52 +55,52 @@ enum Link {
     Open {
         replica: ReplicaId,
         link: LinkId,
-        /// Since when the catalogue says that another engine has the volume.
-        old: Option<Time>,
+        /// When the catalogue first reported that a newer engine serves the volume.
+        superseded_at: Option<Time>,
     },
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingRequest {
     io: IoId,
     request: Request<Data>,
 }
 
-/// See the module.
+/// The state machine that forwards a secondary attachment's I/O to the primary.
 #[derive(Debug)]
 pub(in crate::engine) struct Forwarder {
     row: VolumeRow,
-    /// Names this process to the engine.
+    /// Identifies this process to the primary.
     session: u64,
     link: Link,
-    /// Connections tried.
+    /// Total number of connection attempts.
     attempts: u64,
-    /// Of these, since the last one that worked.
+    /// Failed attempts since the last successful connection.
     failures: u32,
-    /// What is not answered, by number.
-    asked: BTreeMap<OpId, Asked>,
+    /// Unanswered requests, by ID.
+    pending: BTreeMap<OpId, PendingRequest>,
     next: OpId,
-    /// The first that was not sent on the present connection.
+    /// The first request not yet sent on the current connection.
     unsent: OpId,
-    heard: Time,
-    /// A sign of life was asked for.
+    last_activity: Time,
+    /// When the outstanding keepalive was sent.
     pinged: Option<Time>,
-    /// The volume's engine said that it waits itself.
-    waits: bool,
+    /// The primary has reported that its I/O is suspended.
+    primary_suspended: bool,
     served: bool,
-    why: String,
+    last_error: String,
     stopping: Option<Time>,
     stopped: Option<bool>,
-    /// Connects no more: its node has the volume's right.
-    leaving: bool,
-    /// The timers are looked at then, if nothing happens before.
+    /// This node is being promoted to primary, so no new connection is opened.
+    promoting: bool,
+    /// Time of the next timer check, unless an event arrives first.
     tick_at: Time,
     counters: Counters,
-    told: Option<State>,
+    reported_state: Option<State>,
 }
 
 impl Forwarder {
-    /// `session`: higher than those of all processes of this attachment before.
+    /// Creates a forwarder. `session` must be higher than that of every earlier process of this attachment.
     pub(in crate::engine) fn new(now: Time, row: VolumeRow, session: u64) -> Self {
         Self {
             row,
@@ -102,20 +108,20 @@ impl Forwarder {
             link: Link::Down { retry_at: now },
             attempts: 0,
             failures: 0,
-            asked: BTreeMap::new(),
+            pending: BTreeMap::new(),
             next: OpId(1),
             unsent: OpId(1),
-            heard: now,
+            last_activity: now,
             pinged: None,
-            waits: false,
+            primary_suspended: false,
             served: false,
-            why: String::new(),
+            last_error: String::new(),
             stopping: None,
             stopped: None,
-            leaving: false,
+            promoting: false,
             tick_at: now,
             counters: Counters::default(),
-            told: None,
+            reported_state: None,
         }
     }
 
@@ -131,46 +137,54 @@ impl Forwarder {
         match (self.stopped, self.stopping, self.link) {
             (Some(clean), ..) => State::Stopped { clean },
             (None, Some(_), _) => State::Stopping,
-            (None, None, Link::Open { .. }) if !self.waits => State::Serving,
-            _ if self.served => State::Suspended(self.waits_for()),
+            (None, None, Link::Open { .. }) if !self.primary_suspended => State::Serving,
+            _ if self.served => State::Suspended(self.wait_reason()),
             _ => State::Starting,
         }
     }
 
-    /// In words.
-    pub(in crate::engine) fn waits_for(&self) -> String {
+    /// Returns a human-readable reason why I/O is waiting.
+    pub(in crate::engine) fn wait_reason(&self) -> String {
         let Some(node) = &self.row.owner else {
-            return "waits for a node that takes over from the one that served the volume".to_owned();
+            return "waiting for another node to take over as the volume's primary".to_owned();
         };
         match self.link {
-            Link::Open { .. } => format!("the volume's engine on node {node} waits for replicas"),
-            _ if self.why.is_empty() => format!("waits for the volume's engine on node {node}"),
-            _ => format!("waits for the volume's engine on node {node}: {}", self.why),
+            Link::Open { .. } => format!("the volume's engine on node {node} is waiting for replicas"),
+            _ if self.last_error.is_empty() => format!("waiting for the volume's engine on node {node}"),
+            _ => format!(
+                "waiting for the volume's engine on node {node}: {}",
+                self.last_error
+            ),
         }
     }
 
     /// When [`Event::Tick`] is due.
     pub(in crate::engine) fn deadline(&self) -> Time {
         match self.link {
-            Link::Down { retry_at } if !self.leaving && self.stopped.is_none() => retry_at.min(self.tick_at),
+            Link::Down { retry_at } if !self.promoting && self.stopped.is_none() => {
+                retry_at.min(self.tick_at)
+            }
             _ => self.tick_at,
         }
     }
 
-    /// Its node has the volume's right from now on: nothing is sent any more.
-    pub(in crate::engine) fn leave(&mut self) {
-        self.leaving = true;
+    /// Stops sending requests because this node is being promoted to primary.
+    pub(in crate::engine) fn stop_forwarding(&mut self) {
+        self.promoting = true;
     }
 
-    /// Whether nothing more can come from the engine before.
+    /// Whether the connection is closed, so that no more replies can arrive from the previous primary.
     pub(in crate::engine) fn is_down(&self) -> bool {
         matches!(self.link, Link::Down { .. })
     }
 
-    /// What was not answered, in the order in which it came.
+    /// Returns the unanswered client requests in their original order.
     pub(in crate::engine) fn into_requests(self) -> impl Iterator<Item = (IoId, Request<Data>)> {
-        let clients = self.asked.into_values().filter(|asked| asked.io.0 < OWN_IO);
-        clients.map(|asked| (asked.io, asked.request))
+        let clients = self
+            .pending
+            .into_values()
+            .filter(|pending| pending.io.0 < FIRST_INTERNAL_IO);
+        clients.map(|pending| (pending.io, pending.request))
     }
 
     pub(in crate::engine) fn step(&mut self, now: Time, event: Event<Data>, out: &mut Vec<Command<Data>>) {
@@ -178,11 +192,13 @@ impl Forwarder {
             Event::Submit { io, request } => self.submit(io, request, out),
             Event::Connected { replica, link } => self.connected(now, replica, link, out),
             Event::Lost { link, .. } if self.link_id() == Some(link) => self.lost(now),
-            Event::Answer {
+            Event::Response {
                 link, header, body, ..
-            } if self.link_id() == Some(link) => self.answer(now, &header, body, out),
+            } if self.link_id() == Some(link) => self.on_message(now, &header, body, out),
             Event::Row(row) => {
-                if let Link::Open { old, .. } = &mut self.link
+                if let Link::Open {
+                    superseded_at: old, ..
+                } = &mut self.link
                     && row.view.epoch > self.row.view.epoch
                 {
                     old.get_or_insert(now);
@@ -191,23 +207,23 @@ impl Forwarder {
             }
             Event::Stop if self.stopping.is_none() => {
                 self.stopping = Some(now);
-                // What its clients were answered is durable when it ends.
-                self.ask(IoId(OWN_IO), Request::Flush);
+                // Flush, so that all acknowledged writes are durable when the engine exits.
+                self.enqueue(IoId(FIRST_INTERNAL_IO), Request::Flush);
             }
             Event::Tick
             | Event::Stop
             | Event::Lost { .. }
-            | Event::Answer { .. }
+            | Event::Response { .. }
             | Event::Outcome { .. }
             | Event::Snapshot(_)
             | Event::Scrub(_) => {}
         }
-        self.tick_at = now + TICK;
-        self.tend(now, out);
+        self.tick_at = now + TICK_INTERVAL;
+        self.poll_timers(now, out);
         self.send(out);
         let state = self.state();
-        if self.told.as_ref() != Some(&state) {
-            self.told = Some(state);
+        if self.reported_state.as_ref() != Some(&state) {
+            self.reported_state = Some(state);
             out.push(Command::StateChanged);
         }
     }
@@ -236,47 +252,50 @@ impl Forwarder {
             let result = Err(IoError::Fenced);
             return out.push(Command::Complete { io, result });
         }
-        self.ask(io, request);
+        self.enqueue(io, request);
     }
 
-    fn ask(&mut self, io: IoId, request: Request<Data>) {
-        self.asked.insert(self.next, Asked { io, request });
+    fn enqueue(&mut self, io: IoId, request: Request<Data>) {
+        self.pending.insert(self.next, PendingRequest { io, request });
         self.next.0 += 1;
     }
 
-    fn tend(&mut self, now: Time, out: &mut Vec<Command<Data>>) {
+    fn poll_timers(&mut self, now: Time, out: &mut Vec<Command<Data>>) {
         if let Some(since) = self.stopping
             && self.stopped.is_none()
         {
-            if self.asked.is_empty() {
+            if self.pending.is_empty() {
                 self.stopped = Some(true);
-                // The engine need not wait for somebody who is gone to hear what was done.
+                // Confirm all replies now, so that the primary does not wait for a secondary that has exited.
                 if let Link::Open { replica, link, .. } = self.link {
                     self.ping(replica, link, out);
                 }
-            } else if now.since(since) >= STOP_WITHIN {
+            } else if now.since(since) >= STOP_TIMEOUT {
                 self.stopped = Some(false);
-                for asked in std::mem::take(&mut self.asked).into_values() {
-                    let (io, result) = (asked.io, Err(IoError::Fenced));
+                for pending in std::mem::take(&mut self.pending).into_values() {
+                    let (io, result) = (pending.io, Err(IoError::Fenced));
                     out.push(Command::Complete { io, result });
                 }
             }
         }
         match self.link {
-            Link::Down { retry_at } if now >= retry_at && !self.leaving && self.stopped.is_none() => {
+            Link::Down { retry_at } if now >= retry_at && !self.promoting && self.stopped.is_none() => {
                 self.dial(now, out);
             }
-            Link::Dialling { since, .. } if now.since(since) >= SILENCE => {
-                self.give_up(now, "nobody answers", out);
+            Link::Dialling { since, .. } if now.since(since) >= RESPONSE_TIMEOUT => {
+                self.disconnect(now, "connection timed out", out);
             }
-            Link::Open { old: Some(at), .. } if now.since(at) >= LAST_ANSWERS => {
-                self.give_up(now, "another engine has it", out);
+            Link::Open {
+                superseded_at: Some(at),
+                ..
+            } if now.since(at) >= DRAIN_TIMEOUT => {
+                self.disconnect(now, "a newer engine serves the volume", out);
             }
             Link::Open { replica, link, .. } => match self.pinged {
-                Some(at) if now.since(at) >= patience(self.on_its_way().1) => {
-                    self.give_up(now, "it does not answer", out);
+                Some(at) if now.since(at) >= keepalive_timeout(self.in_flight().1) => {
+                    self.disconnect(now, "the engine is not responding", out);
                 }
-                None if now.since(self.heard) >= QUIET => {
+                None if now.since(self.last_activity) >= KEEPALIVE_INTERVAL => {
                     self.pinged = Some(now);
                     self.ping(replica, link, out);
                 }
@@ -286,7 +305,7 @@ impl Forwarder {
         }
     }
 
-    /// Asks for a sign of life, and says up to where it has answers.
+    /// Sends a keepalive, which also confirms the replies received so far.
     fn ping(&self, replica: ReplicaId, link: LinkId, out: &mut Vec<Command<Data>>) {
         out.push(Command::Send {
             replica,
@@ -296,7 +315,7 @@ impl Forwarder {
         });
     }
 
-    /// Tries the next node with a replica.
+    /// Connects to the next relay node.
     fn dial(&mut self, now: Time, out: &mut Vec<Command<Data>>) {
         let count = self.row.replicas.len().max(1) as u64;
         let nth = usize::try_from(self.attempts % count).unwrap_or_default();
@@ -317,12 +336,12 @@ impl Forwarder {
         if self.link_id() != Some(link) {
             return;
         }
-        self.heard = now;
+        self.last_activity = now;
         let header = Header {
             offset: self.session,
-            ..self.header(Kind::Guest, OpId(self.attempts))
+            ..self.header(Kind::Secondary, OpId(self.attempts))
         };
-        // The shell puts the right in.
+        // The event loop adds the attach token as the body.
         out.push(Command::Send {
             replica,
             link,
@@ -334,90 +353,90 @@ impl Forwarder {
     fn lost(&mut self, now: Time) {
         self.failures = self.failures.saturating_add(1);
         let nodes = u32::try_from(self.row.replicas.len().max(1)).unwrap_or(1);
-        let (first, longest) = PAUSE;
-        let pause = match self.failures / nodes {
+        let (first, max) = RECONNECT_BACKOFF;
+        let delay = match self.failures / nodes {
             0 => Duration::ZERO,
-            rounds => first.saturating_mul(1 << (rounds - 1).min(10)).min(longest),
+            rounds => first.saturating_mul(1 << (rounds - 1).min(10)).min(max),
         };
         self.link = Link::Down {
-            retry_at: now + pause,
+            retry_at: now + delay,
         };
         self.pinged = None;
-        self.unsent = self.asked.keys().next().copied().unwrap_or(self.next);
+        self.unsent = self.pending.keys().next().copied().unwrap_or(self.next);
     }
 
-    fn give_up(&mut self, now: Time, why: &str, out: &mut Vec<Command<Data>>) {
-        why.clone_into(&mut self.why);
+    fn disconnect(&mut self, now: Time, reason: &str, out: &mut Vec<Command<Data>>) {
+        reason.clone_into(&mut self.last_error);
         if let Link::Dialling { replica, link, .. } | Link::Open { replica, link, .. } = self.link {
             out.push(Command::Disconnect { replica, link });
         }
         self.lost(now);
     }
 
-    fn answer(&mut self, now: Time, header: &Header, body: Body<Data>, out: &mut Vec<Command<Data>>) {
+    fn on_message(&mut self, now: Time, header: &Header, body: Body<Data>, out: &mut Vec<Command<Data>>) {
         if header.volume != self.row.volume {
             return;
         }
         if !header.is_reply() {
-            // An engine that ends asks whether all that it has done is known here.
+            // A stopping primary asks for confirmation that all of its replies have arrived.
             //= docs/replication.md#H2
             if let (Kind::Ping, Link::Open { replica, link, .. }) = (header.kind, self.link) {
                 self.ping(replica, link, out);
             }
             return;
         }
-        self.heard = now;
+        self.last_activity = now;
         self.pinged = None;
         match (header.kind, header.status) {
-            (Kind::Guest, Status::Ok) => {
+            (Kind::Secondary, Status::Ok) => {
                 if let Link::Dialling { replica, link, .. } = self.link {
                     self.link = Link::Open {
                         replica,
                         link,
-                        old: None,
+                        superseded_at: None,
                     };
                     self.failures = 0;
                     self.served = true;
-                    self.waits = header.length != 0;
-                    self.why.clear();
+                    self.primary_suspended = header.length != 0;
+                    self.last_error.clear();
                 }
             }
-            (Kind::Guest, Status::NotAuthorised) => {
-                let why = RightRefusal::from_code(header.length).to_string();
-                self.give_up(now, &format!("this node is not let in: {why}"), out);
+            (Kind::Secondary, Status::NotAuthorised) => {
+                let reason = AttachTokenRejection::from_code(header.length).to_string();
+                self.disconnect(now, &format!("this node is not authorized: {reason}"), out);
             }
-            (Kind::Guest, _) => self.give_up(now, "it is not ready", out),
-            (Kind::Ping, _) => self.waits = header.length != 0,
+            (Kind::Secondary, _) => self.disconnect(now, "the engine is not ready", out),
+            (Kind::Ping, _) => self.primary_suspended = header.length != 0,
             (_, Status::Ok | Status::MediaError | Status::DiskFailed | Status::Invalid) => {
-                // Who is asked all the time is asked for no sign of life.
-                self.waits = false;
-                let asked = self.asked.remove(&header.op);
-                out.extend(asked.map(|asked| complete(&asked, header.status, body)));
+                // A busy connection carries no keepalives, so a normal reply also clears the flag.
+                self.primary_suspended = false;
+                let pending = self.pending.remove(&header.op);
+                out.extend(pending.map(|pending| complete(&pending, header.status, body)));
             }
-            // Not done, and nothing follows for the client.
-            _ => self.give_up(now, "it refuses a request for now", out),
+            // The request was not executed. The client sees no error: it is resent after the reconnect.
+            _ => self.disconnect(now, "the engine temporarily rejected a request", out),
         }
     }
 
-    /// Sends what may be on its way.
+    /// Sends queued requests up to the in-flight limits.
     //= docs/replication.md#H5
     fn send(&mut self, out: &mut Vec<Command<Data>>) {
         let Link::Open { replica, link, .. } = self.link else {
             return;
         };
-        if self.unsent == self.next || self.leaving {
+        if self.unsent == self.next || self.promoting {
             return;
         }
-        let (mut count, mut bytes) = self.on_its_way();
+        let (mut count, mut bytes) = self.in_flight();
         let mut unsent = self.next;
-        for (op, asked) in self.asked.range(self.unsent..) {
-            if count >= MOST_REQUESTS || bytes >= MOST_BYTES {
+        for (op, pending) in self.pending.range(self.unsent..) {
+            if count >= MAX_FORWARDED_REQUESTS || bytes >= MAX_FORWARDED_BYTES {
                 unsent = *op;
                 break;
             }
             count += 1;
-            bytes += size(&asked.request);
-            let (header, body) = message(self.header(Kind::Flush, *op), &asked.request);
+            bytes += size(&pending.request);
+            let (header, body) = message(self.header(Kind::Flush, *op), &pending.request);
             out.push(Command::Send {
                 replica,
                 link,
@@ -428,16 +447,16 @@ impl Forwarder {
         self.unsent = unsent;
     }
 
-    /// Requests that were sent and not answered, and the bytes they move.
-    fn on_its_way(&self) -> (usize, usize) {
-        let sent = self.asked.range(..self.unsent);
-        sent.fold((0, 0), |(count, bytes), (_, asked)| {
-            (count + 1, bytes + size(&asked.request))
+    /// Returns the number of requests in flight and the bytes that they transfer.
+    fn in_flight(&self) -> (usize, usize) {
+        let sent = self.pending.range(..self.unsent);
+        sent.fold((0, 0), |(count, bytes), (_, pending)| {
+            (count + 1, bytes + size(&pending.request))
         })
     }
 
     fn header(&self, kind: Kind, op: OpId) -> Header {
-        let oldest = self.asked.keys().next().copied().unwrap_or(self.next);
+        let oldest = self.pending.keys().next().copied().unwrap_or(self.next);
         Header {
             kind,
             flags: 0,
@@ -455,7 +474,7 @@ impl Forwarder {
     }
 }
 
-/// What a request moves.
+/// Returns the number of payload bytes that a request transfers.
 fn size(request: &Request<Data>) -> usize {
     match request {
         Request::Read(range) | Request::Write { range, .. } => {
@@ -495,9 +514,9 @@ fn message(header: Header, request: &Request<Data>) -> (Header, Body<Data>) {
     (header, body)
 }
 
-fn complete(asked: &Asked, status: Status, body: Body<Data>) -> Command<Data> {
-    let io = asked.io;
-    match (&asked.request, status) {
+fn complete(pending: &PendingRequest, status: Status, body: Body<Data>) -> Command<Data> {
+    let io = pending.io;
+    match (&pending.request, status) {
         (Request::Extents(range), _) => {
             let extents = extents::decode(body.bytes(), range.len);
             let extents = extents.unwrap_or_else(|| vec![Extent::data(range.len)]);

@@ -1,8 +1,8 @@
-//! Which drive a file system is on, and which time the drive is there.
+//! Drive identification by device number and `diskseq`.
 //!
-//! A drive that loses power loses what is in its cache. When it comes back under the same running kernel it
-//! gets its old device number again, and only `diskseq` tells: the kernel counts up (since Linux 5.15) each
-//! time a drive appears.
+//! A drive that loses power loses its write cache. If it reconnects without a reboot, it gets its old device
+//! number again. Only `diskseq` reveals the interruption: since Linux 5.15, the kernel increments this
+//! counter each time a drive appears.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -11,24 +11,24 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use stor_host::mountinfo;
 
-/// Where the kernel tells of block devices, by their numbers.
+/// The sysfs directory of block devices, indexed by device number.
 pub(in crate::pool) const DEVICES: &str = "/sys/dev/block";
 
-/// See the head of this file.
+/// One appearance of a drive. A drive that disconnects and reconnects gets a different value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(in crate::pool) struct Drive {
-    /// Of the file system.
+    /// The device number of the file system or block device.
     pub(in crate::pool) device: u64,
-    /// Of the drive, or zero where the kernel does not tell: an older one, or no block device.
+    /// The drive's `diskseq`. Zero on an older kernel, or if the device is not a block device.
     pub(in crate::pool) appearance: u64,
 }
 
 impl Drive {
-    /// Of the file system `path` is in.
+    /// The drive under the file system that contains `path`.
     pub(in crate::pool) fn under(path: &Path, metadata: &Metadata) -> Self {
         let device = metadata.dev();
         let appearance = appearance(Path::new(DEVICES), device)
-            // btrfs has a device number of its own; the drive is the one that was named when it was mounted.
+            // btrfs has its own device number, so use the source device of the mount.
             .or_else(|| appearance(Path::new(DEVICES), source(path)?));
         Self {
             device,
@@ -36,8 +36,8 @@ impl Drive {
         }
     }
 
-    /// Whether it is there now, and was all the time.
-    pub(in crate::pool) fn is_there(self) -> bool {
+    /// Whether the drive is present and has not been disconnected in the meantime.
+    pub(in crate::pool) fn is_present(self) -> bool {
         self.is_in(Path::new(DEVICES))
     }
 
@@ -47,16 +47,16 @@ impl Drive {
     }
 }
 
-/// The number of the drive that appeared last of all that are there; zero where the kernel does not count them.
+/// The highest `diskseq` of all present drives, or zero if the kernel does not provide it.
 pub(in crate::pool) fn latest() -> u64 {
     latest_of(Path::new(DISKS))
 }
 
-/// Where the kernel has each block device that is no partition.
+/// The sysfs directory of block devices other than partitions.
 const DISKS: &str = "/sys/block";
 
 fn latest_of(disks: &Path) -> u64 {
-    let of = |directory: &Path| -> Vec<PathBuf> {
+    let list_entries = |directory: &Path| -> Vec<PathBuf> {
         let all = fs::read_dir(directory).into_iter().flatten().flatten();
         all.map(|entry| entry.path()).collect()
     };
@@ -64,11 +64,13 @@ fn latest_of(disks: &Path) -> u64 {
         path.file_name()
             .is_some_and(|name| name.as_encoded_bytes().starts_with(b"dm-"))
     };
-    // Of mapped devices only those are drives that several paths lead to: they are found by their paths, for there may be
-    // thousands of others.
-    let (_, drives): (Vec<_>, Vec<_>) = of(disks).into_iter().partition(is_mapped);
-    let holders = drives.iter().flat_map(|drive| of(&drive.join("holders")));
-    let multipath = holders.filter(|holder| is_whole(holder));
+    // Among device-mapper devices, only multipath devices count as drives. They are found through the holders
+    // of their paths, because there may be thousands of other mapped devices.
+    let (_, drives): (Vec<_>, Vec<_>) = list_entries(disks).into_iter().partition(is_mapped);
+    let holders = drives
+        .iter()
+        .flat_map(|drive| list_entries(&drive.join("holders")));
+    let multipath = holders.filter(|holder| is_single_drive(holder));
     let number = |drive: PathBuf| {
         fs::read_to_string(drive.join("diskseq"))
             .ok()?
@@ -80,37 +82,38 @@ fn latest_of(disks: &Path) -> u64 {
     all.filter_map(number).max().unwrap_or(0)
 }
 
-/// Whether a device is a drive of its own, though it is on others: a RAID (md) outlives one of its disks, and a drive that several
-/// paths lead to outlives one of these. What is in their caches is not lost with that.
-fn is_whole(device: &Path) -> bool {
-    device.join("md").exists() || has_paths(device)
+/// Whether a stacked device counts as a single drive. An md RAID survives the loss of one disk, and a
+/// multipath device survives the loss of one path, without losing cached writes.
+fn is_single_drive(device: &Path) -> bool {
+    device.join("md").exists() || is_multipath(device)
 }
 
-fn has_paths(device: &Path) -> bool {
+fn is_multipath(device: &Path) -> bool {
     let mapped = fs::read_to_string(device.join("dm/uuid"));
     mapped.is_ok_and(|uuid| uuid.starts_with("mpath-"))
 }
 
-/// The drives that a mapped device is on, below all that is stacked on each other; itself, when it is on none.
-pub(in crate::pool) fn below(device: u64) -> Vec<Drive> {
-    sorted(Path::new(DEVICES), device, is_whole)
+/// The drives at the bottom of a device stack, or the device itself if it is not stacked.
+pub(in crate::pool) fn drives_below(device: u64) -> Vec<Drive> {
+    sorted(Path::new(DEVICES), device, is_single_drive)
 }
 
-/// The same down to single disks and paths, below RAID too.
+/// Like [`drives_below`], but also descends into RAID and multipath devices, down to individual disks and
+/// paths.
 pub(in crate::pool) fn disks_below(device: u64) -> Vec<Drive> {
     sorted(Path::new(DEVICES), device, |_| false)
 }
 
-/// Of each drive below that several paths lead to, these. The mapped device stays while it is in use, also when the drive was without power:
-/// then all of its paths are others.
+/// The paths of each multipath drive under `device`. A multipath device persists while it is in use, even if
+/// the drive loses power. In that case all of its paths are replaced.
 pub(in crate::pool) fn paths_below(device: u64) -> Vec<Vec<Drive>> {
     paths(Path::new(DEVICES), device)
 }
 
 fn paths(devices: &Path, device: u64) -> Vec<Vec<Drive>> {
-    let drives = sorted(devices, device, is_whole).into_iter();
-    let several = drives.filter(|drive| has_paths(&directory(devices, drive.device)));
-    several
+    let drives = sorted(devices, device, is_single_drive).into_iter();
+    let multipath = drives.filter(|drive| is_multipath(&directory(devices, drive.device)));
+    multipath
         .map(|drive| sorted(devices, drive.device, |_| false))
         .collect()
 }
@@ -131,8 +134,8 @@ fn sorted(devices: &Path, device: u64, is_drive: fn(&Path) -> bool) -> Vec<Drive
     drives
 }
 
-/// Deeper than this nothing is stacked.
-const MOST_LAYERS: u32 = 16;
+/// Maximum depth of a device stack.
+const MAX_STACK_DEPTH: u32 = 16;
 
 fn collect(
     devices: &Path,
@@ -143,8 +146,8 @@ fn collect(
     let directory = directory(devices, device);
     let slaves = fs::read_dir(directory.join("slaves")).into_iter().flatten();
     let lower: Vec<u64> = slaves
-        .take_while(|_| layer < MOST_LAYERS && !is_drive(&directory))
-        .filter_map(|entry| number(&fs::read_to_string(entry.ok()?.path().join("dev")).ok()?))
+        .take_while(|_| layer < MAX_STACK_DEPTH && !is_drive(&directory))
+        .filter_map(|entry| parse_device_number(&fs::read_to_string(entry.ok()?.path().join("dev")).ok()?))
         .collect();
     if lower.is_empty() {
         drives.push(Drive {
@@ -157,34 +160,35 @@ fn collect(
     }
 }
 
-/// `MAJOR:MINOR`.
-fn number(text: &str) -> Option<u64> {
+/// Parses `MAJOR:MINOR`.
+fn parse_device_number(text: &str) -> Option<u64> {
     let (major, minor) = text.trim().split_once(':')?;
     Some(rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?))
 }
 
-/// Which one it is of all the drives that have appeared since the boot.
+/// The drive's `diskseq`, which is unique among all drives that have appeared since boot.
 pub(in crate::pool) fn appearance(devices: &Path, device: u64) -> Option<u64> {
-    told(devices, device, "diskseq")?.parse().ok()
+    read_attribute(devices, device, "diskseq")?.parse().ok()
 }
 
-/// The world-wide name of a drive.
+/// The World Wide Identifier (WWID) of a drive.
 pub(in crate::pool) fn wwid(devices: &Path, device: u64) -> Option<String> {
-    // Of NVMe, and of SCSI.
-    let name = told(devices, device, "wwid").or_else(|| told(devices, device, "device/wwid"));
+    // NVMe uses the first attribute, SCSI the second.
+    let name =
+        read_attribute(devices, device, "wwid").or_else(|| read_attribute(devices, device, "device/wwid"));
     name.filter(|name| !name.is_empty())
 }
 
-/// What the kernel tells of a drive, or of the drive that a partition is on.
-fn told(devices: &Path, device: u64, what: &str) -> Option<String> {
-    // Where the link leads: the directory of a partition is in that of its drive.
+/// Reads a sysfs attribute of a drive. For a partition, falls back to the drive that contains it.
+fn read_attribute(devices: &Path, device: u64, attribute: &str) -> Option<String> {
+    // Resolve the link, because a partition's directory is inside the directory of its drive.
     let directory = fs::canonicalize(directory(devices, device)).ok()?;
-    let read = |directory: &Path| fs::read_to_string(directory.join(what)).ok();
+    let read = |directory: &Path| fs::read_to_string(directory.join(attribute)).ok();
     let text = read(&directory).or_else(|| read(directory.parent()?))?;
     Some(text.trim().to_owned())
 }
 
-/// The block device that was named when the file system of `path` was mounted.
+/// The source block device of the mount that contains `path`.
 fn source(path: &Path) -> Option<u64> {
     let path = fs::canonicalize(path).ok()?;
     let table = mountinfo::read().ok()?;
@@ -198,7 +202,7 @@ fn source_in(table: &[u8], path: &Path) -> Option<PathBuf> {
         path.starts_with(&at)
             .then(|| (at.components().count(), mount.source.to_path()))
     };
-    // Of two at the same place, the later one hides the earlier.
+    // If two mounts share a mount point, the later one hides the earlier one.
     let (_, source) = mountinfo::parse(table)
         .filter_map(above)
         .max_by_key(|(depth, _)| *depth)?;
@@ -217,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drive_that_was_away_is_another_one() {
+    fn reconnected_drive_has_new_identity() {
         let sys = TempDir::new().unwrap();
         let drive = sys.path().join("devices/sda");
         fs::create_dir_all(drive.join("sda1")).unwrap();
@@ -232,15 +236,15 @@ mod tests {
             assert_eq!(appearance(&devices, makedev(8, 1)), Some(sequence), "a partition");
         }
         assert_eq!(appearance(&devices, makedev(0, 31)), None, "no drive");
-        let is_there = |device, appearance| Drive { device, appearance }.is_in(&devices);
-        assert!(is_there(makedev(8, 1), 12) && !is_there(makedev(8, 1), 7));
-        assert!(!is_there(makedev(8, 2), 0));
+        let is_present = |device, appearance| Drive { device, appearance }.is_in(&devices);
+        assert!(is_present(makedev(8, 1), 12) && !is_present(makedev(8, 1), 7));
+        assert!(!is_present(makedev(8, 2), 0));
         let mapped = sys.path().join("devices/dm-0");
         fs::create_dir(&mapped).unwrap();
         fs::write(mapped.join("diskseq"), "13\n").unwrap();
         let latest = || latest_of(&sys.path().join("devices"));
         assert_eq!(latest(), 12);
-        // Another path leads to the same drive.
+        // A multipath device on top of the drive.
         fs::create_dir_all(drive.join("holders/dm-0/dm")).unwrap();
         fs::write(drive.join("holders/dm-0/diskseq"), "13\n").unwrap();
         fs::write(drive.join("holders/dm-0/dm/uuid"), "mpath-3600a\n").unwrap();
@@ -248,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drive_has_its_name_where_its_driver_puts_it() {
+    fn wwid_is_read_for_scsi_and_nvme() {
         let sys = TempDir::new().unwrap();
         let (scsi, nvme) = (sys.path().join("block/sda"), sys.path().join("nvme0/nvme0n1"));
         for directory in [scsi.join("sda1"), scsi.join("device"), nvme.join("nvme0n1p1")] {
@@ -263,7 +267,7 @@ mod tests {
             symlink(directory, sys.path().join(number)).unwrap();
         }
         let name = |major, minor| wwid(sys.path(), makedev(major, minor));
-        assert_eq!(name(8, 0), None, "a virtual one");
+        assert_eq!(name(8, 0), None, "a virtual disk has no WWID");
         fs::write(scsi.join("device/wwid"), "naa.5000c500a\n").unwrap();
         fs::write(nvme.join("wwid"), "eui.0025385\n").unwrap();
         let (scsi, nvme) = (Some("naa.5000c500a".to_owned()), Some("eui.0025385".to_owned()));
@@ -272,9 +276,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mapped_is_on_the_drives_at_the_bottom() {
+    fn stacked_device_resolves_to_underlying_drives() {
         let sys = TempDir::new().unwrap();
-        let make = |device: &str, slaves: &[&str]| {
+        let add_device = |device: &str, slaves: &[&str]| {
             fs::create_dir_all(sys.path().join(device).join("slaves")).unwrap();
             fs::write(sys.path().join(device).join("dev"), device).unwrap();
             for slave in slaves {
@@ -285,12 +289,12 @@ mod tests {
                 .unwrap();
             }
         };
-        make("8:0", &[]);
-        make("8:16", &[]);
+        add_device("8:0", &[]);
+        add_device("8:16", &[]);
         fs::write(sys.path().join("8:16/diskseq"), "5\n").unwrap();
-        make("253:0", &["8:0"]);
-        make("253:1", &["8:0", "8:16"]);
-        make("253:2", &["253:0", "253:1"]);
+        add_device("253:0", &["8:0"]);
+        add_device("253:1", &["8:0", "8:16"]);
+        add_device("253:2", &["253:0", "253:1"]);
         let found = |device, is_drive| -> Vec<_> {
             let drives = sorted(sys.path(), device, is_drive);
             drives
@@ -299,24 +303,24 @@ mod tests {
                 .collect()
         };
         let both = [(makedev(8, 0), 0), (makedev(8, 16), 5)];
-        assert_eq!(found(makedev(253, 2), is_whole), both);
-        // A RAID, and a drive that two paths lead to.
-        make("9:127", &["8:0", "8:16"]);
+        assert_eq!(found(makedev(253, 2), is_single_drive), both);
+        // A RAID, and a multipath drive with two paths.
+        add_device("9:127", &["8:0", "8:16"]);
         fs::create_dir(sys.path().join("9:127/md")).unwrap();
-        make("253:3", &["8:0", "8:16"]);
+        add_device("253:3", &["8:0", "8:16"]);
         fs::create_dir(sys.path().join("253:3/dm")).unwrap();
         fs::write(sys.path().join("253:3/dm/uuid"), "mpath-3600a\n").unwrap();
         fs::write(sys.path().join("253:3/diskseq"), "6\n").unwrap();
-        make("253:4", &["9:127", "253:3"]);
-        let whole = [(makedev(9, 127), 0), (makedev(253, 3), 6)];
-        assert_eq!(found(makedev(253, 4), is_whole), whole);
+        add_device("253:4", &["9:127", "253:3"]);
+        let single_drives = [(makedev(9, 127), 0), (makedev(253, 3), 6)];
+        assert_eq!(found(makedev(253, 4), is_single_drive), single_drives);
         assert_eq!(found(makedev(253, 4), |_| false), both);
         let paths = paths(sys.path(), makedev(253, 4));
         assert_eq!(paths, [sorted(sys.path(), makedev(253, 3), |_| false)]);
     }
 
     #[test]
-    fn the_drive_of_a_mount_is_the_one_of_the_deepest_and_latest() {
+    fn mount_source_comes_from_deepest_and_latest_mount() {
         let table = b"22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n\
                      40 22 0:41 / /srv/pool rw - btrfs /dev/sdb rw\n\
                      41 22 0:42 / /srv/pool rw,noatime shared:2 - btrfs /dev/sdc rw\n";

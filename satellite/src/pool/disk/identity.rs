@@ -1,5 +1,7 @@
-//! Which disk is at a path. Model and serial number tell it of most, but many virtual disks have neither: another one of
-//! the same size at the same path looks the same. The kernel tells them apart as long as it runs.
+//! Disk identity beyond model and serial number.
+//!
+//! Many virtual disks have neither, so a replacement of the same size at the same path looks identical. The
+//! kernel can distinguish such disks until the next reboot.
 
 use std::fmt::{self, Display, Formatter};
 use std::fs;
@@ -8,25 +10,26 @@ use std::path::Path;
 
 use super::diskseq;
 
-/// What is known of a disk beyond what it says of itself.
+/// The WWID and kernel sequence number of a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Identity {
-    /// Its world-wide name; empty where it has none.
+    /// The disk's WWID; empty if it has none.
     pub wwid: String,
-    /// In which boot the kernel gave it its number.
+    /// The id of the boot in which the kernel assigned `number`.
     pub boot: String,
-    /// The kernel gives each disk that appears another one (`diskseq`); zero where it gives none, before Linux 5.15.
+    /// The `diskseq` value, which is unique for each disk that appears. Zero before Linux 5.15.
     pub number: u64,
 }
 
 impl Identity {
-    /// Of the disk at a path now, or of the disk that the device there is a part of.
+    /// The current identity of the disk at `path`. For a partition, the identity of the disk that contains
+    /// it.
     pub(in crate::pool) fn of(path: &Path) -> Self {
         let Ok(metadata) = fs::metadata(path) else {
             return Self::default();
         };
         let devices = Path::new(diskseq::DEVICES);
-        // A number is worth nothing without its boot.
+        // A sequence number is meaningless without its boot id.
         let boot = stor_device::clock::boot_id().unwrap_or_default();
         let number = diskseq::appearance(devices, metadata.rdev()).filter(|_| !boot.is_empty());
         Self {
@@ -36,7 +39,7 @@ impl Identity {
         }
     }
 
-    /// Whether the disk that is at the path `now` can be this one.
+    /// Whether `now`, the identity currently at the path, can belong to the same disk.
     pub(in crate::pool) fn may_be(&self, now: &Self) -> bool {
         if self.number > 0 && self.boot == now.boot {
             self.number == now.number
@@ -45,8 +48,9 @@ impl Identity {
         }
     }
 
-    /// Its number is of an earlier boot, and it has no name that would last.
-    pub(in crate::pool) fn is_forgotten(&self, now: &Self) -> bool {
+    /// Whether the identity can no longer be verified: the sequence number is from an earlier boot, and there
+    /// is no WWID.
+    pub(in crate::pool) fn is_unverifiable(&self, now: &Self) -> bool {
         self.number > 0 && self.boot != now.boot && self.wwid.is_empty()
     }
 }
@@ -77,8 +81,8 @@ mod tests {
     }
 
     #[test]
-    fn numbers_count_within_a_boot_and_names_beyond() {
-        for (chosen, now, may_be, is_forgotten) in [
+    fn diskseq_applies_within_a_boot_and_wwid_across_boots() {
+        for (chosen, now, may_be, is_unverifiable) in [
             (("", "a", 7), ("", "a", 7), true, false),
             (("", "a", 7), ("", "a", 8), false, false),
             (("w", "a", 7), ("w", "a", 8), false, false),
@@ -86,7 +90,7 @@ mod tests {
             (("w", "a", 7), ("w", "b", 9), true, false),
             (("w", "a", 7), ("x", "b", 7), false, false),
             (("w", "a", 7), ("", "b", 7), false, false),
-            // Kernels that don't number disks.
+            // Kernels without `diskseq`.
             (("", "a", 0), ("", "b", 0), true, false),
             (("w", "a", 0), ("x", "a", 0), false, false),
         ] {
@@ -95,17 +99,22 @@ mod tests {
                 identity(now.0, now.1, now.2),
             );
             assert_eq!(chosen.may_be(&now), may_be, "{chosen:?} {now:?}");
-            assert_eq!(chosen.is_forgotten(&now), is_forgotten, "{chosen:?} {now:?}");
+            assert_eq!(
+                chosen.is_unverifiable(&now),
+                is_unverifiable,
+                "{chosen:?} {now:?}"
+            );
         }
     }
 
-    /// A loop device is the nearest thing to a virtual disk that is exchanged: no model, no serial number, the same path.
+    /// A loop device is the closest match for a replaced virtual disk: no model, no serial number, and the
+    /// same path.
     #[test]
-    fn another_disk_of_the_same_size_at_the_same_path_is_another() {
-        if let Err(why) = loopdev::is_available() {
+    fn replacement_disk_at_same_path_has_different_identity() {
+        if let Err(reason) = loopdev::is_available() {
             return stor_test_support::skipped(
-                "another_disk_of_the_same_size_at_the_same_path_is_another",
-                why,
+                "replacement_disk_at_same_path_has_different_identity",
+                reason,
             );
         }
         let directory = tempfile::tempdir().unwrap();
@@ -120,29 +129,29 @@ mod tests {
             file.set_len(1 << 20).unwrap();
             loopdev::attach(&file, &path, AttachOptions::default()).unwrap()
         };
-        let mut seen: Vec<(std::path::PathBuf, Identity)> = Vec::new();
-        // Others may take a device that is free; one of a few comes back.
-        for turn in 0..50 {
-            let device = attach(&turn.to_string());
+        let mut earlier: Vec<(std::path::PathBuf, Identity)> = Vec::new();
+        // Other processes may claim a free loop device, so retry until a device path is reused.
+        for attempt in 0..50 {
+            let device = attach(&attempt.to_string());
             let now = Identity::of(&device.path);
             assert_eq!(
                 now,
                 Identity::of(&device.path),
-                "it is the same as long as it is there"
+                "the identity must be stable while the disk is attached"
             );
-            loopdev::detach(device.number, &directory.path().join(turn.to_string())).unwrap();
+            loopdev::detach(device.number, &directory.path().join(attempt.to_string())).unwrap();
             if now.number == 0 {
                 return stor_test_support::skipped(
-                    "another_disk_of_the_same_size_at_the_same_path_is_another",
+                    "replacement_disk_at_same_path_has_different_identity",
                     "Linux 5.15",
                 );
             }
-            if let Some((_, before)) = seen.iter().find(|(path, _)| *path == device.path) {
-                assert!(!before.may_be(&now), "{before:?} is taken for {now:?}");
+            if let Some((_, before)) = earlier.iter().find(|(path, _)| *path == device.path) {
+                assert!(!before.may_be(&now), "{before:?} is mistaken for {now:?}");
                 return;
             }
-            seen.push((device.path, now));
+            earlier.push((device.path, now));
         }
-        panic!("no loop device was given twice: {seen:?}");
+        panic!("no loop device path was reused: {earlier:?}");
     }
 }

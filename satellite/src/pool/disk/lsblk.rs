@@ -1,8 +1,8 @@
-//! The node's block devices, and why each can or cannot become a pool.
+//! Discovery of the node's block devices, with the reason why each can or cannot be used for a pool.
 //!
-//! `lsblk` is asked because it knows what udev and blkid know; what it prints differs between releases
-//! (numbers as strings, columns that are missing), so that everything is read leniently. A disk is only
-//! called free when nothing speaks against it, its own first bytes included.
+//! Uses `lsblk`, because it has the information from udev and blkid. Its output differs between releases
+//! (numbers as strings, missing columns), so parsing is lenient. A disk is reported as free only if it passes
+//! every check, including a read of its first bytes.
 
 use std::fs;
 use std::io;
@@ -14,114 +14,114 @@ use serde::Deserialize;
 use serde_json::Value;
 use thiserror::Error;
 
-use super::fingerprint::{self, Content};
+use super::fingerprint::{self, Fingerprint};
 use super::identity::Identity;
 use crate::pool::subprocess::{self, CommandError};
 
-/// `lsblk` answers in milliseconds unless a disk hangs.
-pub(in crate::pool) const LSBLK_DEADLINE: Duration = Duration::from_secs(30);
+/// Timeout for `lsblk`, which finishes in milliseconds unless a disk hangs.
+pub(in crate::pool) const LSBLK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A block device of the node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Disk {
-    /// `/dev/…`.
+    /// Device path under `/dev`.
     pub path: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// As the device says.
+    /// Model as reported by the device.
     pub model: String,
-    /// As the device says.
+    /// Serial number as reported by the device.
     pub serial: String,
-    /// What else tells it from others.
+    /// Additional attributes that distinguish the disk from others.
     pub identity: Identity,
-    /// It has a seek time.
+    /// Whether the disk is rotational.
     pub rotational: bool,
-    /// Why it can't be given to a pool; `None` when it can.
+    /// The reason why the disk cannot be used for a pool; `None` if it is free.
     pub in_use: Option<String>,
-    /// What speaks against it, if nobody uses that. With consent, it can be overwritten.
-    pub left: Option<Left>,
-    /// What it holds; `None` while somebody has it for himself, or it can't be read.
-    pub content: Option<Content>,
+    /// Leftover data on a disk that is not in use. It can be wiped after confirmation.
+    pub leftover: Option<Leftover>,
+    /// Fingerprint of the contents; `None` if the disk is opened exclusively or cannot be read.
+    pub fingerprint: Option<Fingerprint>,
 }
 
-/// What is on a disk that nobody uses.
+/// The kind of data found on a disk that is not in use.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Left {
+pub enum Leftover {
     /// A partition table.
     Partitions,
-    /// What `blkid` knows by this name.
+    /// A signature, with the name that `blkid` gives it.
     Signature(String),
-    /// Bytes that nobody has a name for.
+    /// Unrecognized data.
     Data,
 }
 
-/// Why a disk can't be given to a pool that can't be written to.
+/// The [`Disk::in_use`] reason for a read-only disk.
 pub(in crate::pool) const READ_ONLY: &str = "is read-only";
 
-/// What `blkid` calls a disk in LVM's hands.
-const OF_LVM: &str = "LVM2_member";
+/// The `blkid` signature of an LVM physical volume.
+const LVM_SIGNATURE: &str = "LVM2_member";
 
 impl Disk {
-    /// Nobody uses it, and on it is nothing that is known to be of others than LVM.
-    pub fn may_be_what_lvm_left(&self) -> bool {
-        match &self.left {
+    /// Whether the disk is unused and holds nothing that is recognizable as non-LVM data.
+    pub fn may_be_lvm_leftover(&self) -> bool {
+        match &self.leftover {
             None => self.in_use.is_none(),
-            Some(Left::Partitions) => false,
-            Some(Left::Signature(name)) => name == OF_LVM,
-            Some(Left::Data) => true,
+            Some(Leftover::Partitions) => false,
+            Some(Leftover::Signature(name)) => name == LVM_SIGNATURE,
+            Some(Leftover::Data) => true,
         }
     }
 }
 
-/// What is looked at beside disks.
+/// Selects the devices that a scan includes in addition to disks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Looks {
-    /// Loop devices, for tests.
+pub struct ScanOptions {
+    /// Include loop devices. Used by tests.
     pub loops: bool,
 }
 
-/// Why the disks could not be listed.
+/// An error while listing disks.
 #[derive(Debug, Error)]
 pub enum DiskError {
-    /// `lsblk` gave no answer.
+    /// `lsblk` failed or timed out.
     #[error(transparent)]
     Run(#[from] CommandError),
-    /// The first bytes of a disk can't be read.
-    #[error("a disk gives no answer within {} s", LSBLK_DEADLINE.as_secs())]
-    Deadline,
-    /// Not JSON.
-    #[error("cannot read what lsblk printed: {0}")]
+    /// Reading the first bytes of a disk timed out.
+    #[error("disk scan timed out: a disk did not respond within {} s", LSBLK_TIMEOUT.as_secs())]
+    Timeout,
+    /// The output is not valid JSON.
+    #[error("cannot parse the output of lsblk: {0}")]
     Parse(#[source] serde_json::Error),
-    /// The look at the disks was cut short.
-    #[error("the disks could not be looked at")]
+    /// The scan was interrupted.
+    #[error("the disk scan was interrupted")]
     Interrupted,
 }
 
-/// Looks at the disks. Blocks; [`super::scan_cache`] does it for whoever may not.
-pub fn look(looks: Looks) -> Result<Vec<Disk>, DiskError> {
-    look_at(&[], looks)
+/// Scans all disks. Blocks; async code uses [`super::scan_cache`] instead.
+pub fn scan(options: ScanOptions) -> Result<Vec<Disk>, DiskError> {
+    run_scan(&[], options)
 }
 
-/// Looks at the disks at these paths, loop devices too. No other is read: it may be a volume that waits for its engine. Those that are not
-/// there are left out.
-pub fn look_only_at(paths: &[&str]) -> Result<Vec<Disk>, DiskError> {
-    let is_there =
+/// Scans only the disks at `paths`, including loop devices, and omits paths that do not exist. No other
+/// device is read, because it could be a volume that is waiting for its engine.
+pub fn scan_paths(paths: &[&str]) -> Result<Vec<Disk>, DiskError> {
+    let is_block_device =
         |path: &&str| fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device());
-    let there: Vec<_> = paths.iter().copied().filter(is_there).collect();
-    if there.is_empty() {
+    let present: Vec<_> = paths.iter().copied().filter(is_block_device).collect();
+    if present.is_empty() {
         return Ok(Vec::new());
     }
-    look_at(&there, Looks { loops: true })
+    run_scan(&present, ScanOptions { loops: true })
 }
 
-/// At all, where no path is given.
-fn look_at(paths: &[&str], looks: Looks) -> Result<Vec<Disk>, DiskError> {
-    // Not memory, and not nbd: a device of a volume whose engine is gone for the moment answers nothing.
+/// Scans the disks at `paths`, or all disks if `paths` is empty.
+fn run_scan(paths: &[&str], options: ScanOptions) -> Result<Vec<Disk>, DiskError> {
+    // Exclude RAM disks and nbd devices. A volume's device does not respond while its engine is down.
     let arguments = ["--json", "--bytes", "--output-all", "--exclude", "1,43"];
     let arguments = [&arguments[..], paths].concat();
-    let printed = subprocess::run(Path::new("lsblk"), &arguments, LSBLK_DEADLINE)?;
-    let disks = parse_with(&printed, looks).map_err(DiskError::Parse)?;
-    Ok(disks.into_iter().map(look_inside).collect())
+    let output = subprocess::run(Path::new("lsblk"), &arguments, LSBLK_TIMEOUT)?;
+    let disks = parse_with(&output, options).map_err(DiskError::Parse)?;
+    Ok(disks.into_iter().map(inspect).collect())
 }
 
 #[derive(Deserialize)]
@@ -158,33 +158,34 @@ struct Device {
     children: Vec<Device>,
 }
 
-/// Reads what `lsblk --json` printed: whole disks with a size, without what is no disk.
+/// Parses the output of `lsblk --json`. Returns only whole disks of non-zero size.
 pub fn parse(json: &[u8]) -> Result<Vec<Disk>, serde_json::Error> {
-    parse_with(json, Looks::default())
+    parse_with(json, ScanOptions::default())
 }
 
-/// As [`parse`], with what else is looked at.
-pub fn parse_with(json: &[u8], looks: Looks) -> Result<Vec<Disk>, serde_json::Error> {
+/// Like [`parse`], with scan options.
+pub fn parse_with(json: &[u8], options: ScanOptions) -> Result<Vec<Disk>, serde_json::Error> {
     let listing: Listing = serde_json::from_slice(json)?;
     Ok(listing
         .blockdevices
         .iter()
-        .filter_map(|device| disk(device, looks))
+        .filter_map(|device| disk(device, options))
         .collect())
 }
 
-fn disk(device: &Device, looks: Looks) -> Option<Disk> {
+fn disk(device: &Device, options: ScanOptions) -> Option<Disk> {
     let kind = text(&device.kind);
     let size = number(&device.size);
     let virtual_disk = ["loop", "zram", "ram", "sr", "fd", "nbd", "ublkb"]
         .iter()
         .any(|kind| is_numbered(&device.name, kind));
-    let wanted = (kind == "disk" && !virtual_disk) || (kind == "loop" && looks.loops);
+    let wanted = (kind == "disk" && !virtual_disk) || (kind == "loop" && options.loops);
     if !wanted || size == 0 {
         return None;
     }
     let path = text(&device.path);
-    let (in_use, left) = use_of(device).map_or((None, None), |(why, left)| (Some(why), left));
+    let (in_use, leftover) =
+        use_of(device).map_or((None, None), |(reason, leftover)| (Some(reason), leftover));
     Some(Disk {
         path: if path.is_empty() {
             format!("/dev/{}", device.name)
@@ -194,101 +195,109 @@ fn disk(device: &Device, looks: Looks) -> Option<Disk> {
         size,
         model: text(&device.model),
         serial: text(&device.serial),
-        // Asked of the kernel when it is looked at.
+        // Filled in from sysfs when the disk is inspected.
         identity: Identity::default(),
         rotational: flag(&device.rota),
         in_use,
-        left,
-        content: None,
+        leftover,
+        fingerprint: None,
     })
 }
 
-/// `zram0`, but not `zramdisk`.
+/// Whether `name` is `kind` followed by a number: matches `zram0`, but not `zramdisk`.
 fn is_numbered(name: &str, kind: &str) -> bool {
     name.strip_prefix(kind)
         .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
 }
 
-/// What speaks against a disk, and what that is if nobody uses it.
-fn use_of(device: &Device) -> Option<(String, Option<Left>)> {
-    if let Some(why) = used_now(device, 0) {
-        return Some((why, None));
+/// The reason why a disk is not free, and the kind of leftover data if the disk is not in use.
+fn use_of(device: &Device) -> Option<(String, Option<Leftover>)> {
+    if let Some(reason) = used_now(device, 0) {
+        return Some((reason, None));
     }
     if flag(&device.ro) {
         return Some((READ_ONLY.to_owned(), None));
     }
     match device.children.len() {
         0 => {}
-        1 => return Some(("has 1 partition".to_owned(), Some(Left::Partitions))),
-        more => return Some((format!("has {more} partitions"), Some(Left::Partitions))),
+        1 => return Some(("has 1 partition".to_owned(), Some(Leftover::Partitions))),
+        more => return Some((format!("has {more} partitions"), Some(Leftover::Partitions))),
     }
     let (table, content) = (text(&device.pttype), text(&device.fstype));
     if !table.is_empty() {
-        return Some((format!("has a partition table ({table})"), Some(Left::Partitions)));
+        return Some((
+            format!("has a partition table ({table})"),
+            Some(Leftover::Partitions),
+        ));
     }
     (!content.is_empty()).then(|| {
-        let why = format!("has a signature ({content})");
-        (why, Some(Left::Signature(content)))
+        let reason = format!("has a signature ({content})");
+        (reason, Some(Leftover::Signature(content)))
     })
 }
 
-/// Deeper than this nothing is stacked on a disk.
-const MOST_LAYERS: u32 = 16;
+/// Maximum depth of the device stack on a disk.
+const MAX_STACK_DEPTH: u32 = 16;
 
-/// Who uses a disk, or a partition of it.
+/// Describes the current use of a disk or of one of its partitions, if any.
 fn used_now(device: &Device, layer: u32) -> Option<String> {
-    let of = if layer == 0 {
+    let suffix = if layer == 0 {
         String::new()
     } else {
-        format!(" (its partition {})", device.name)
+        format!(" (partition {})", device.name)
     };
-    if let Some(place) = mounts(device).first() {
-        return Some(format!("is mounted on {place}{of}"));
+    if let Some(mount_point) = mounts(device).first() {
+        return Some(format!("is mounted on {mount_point}{suffix}"));
     }
     let holder = device.children.iter().find(|child| text(&child.kind) != "part");
     if let Some(holder) = holder {
-        return Some(format!("is used by {} ({}){of}", holder.name, text(&holder.kind)));
+        return Some(format!(
+            "is used by {} ({}){suffix}",
+            holder.name,
+            text(&holder.kind)
+        ));
     }
-    let deeper = device.children.iter().take_while(|_| layer < MOST_LAYERS);
+    let deeper = device.children.iter().take_while(|_| layer < MAX_STACK_DEPTH);
     deeper.into_iter().find_map(|child| used_now(child, layer + 1))
 }
 
 fn mounts(device: &Device) -> Vec<String> {
-    let mut places = vec![text(&device.mountpoint)];
+    let mut mount_points = vec![text(&device.mountpoint)];
     if let Value::Array(more) = &device.mountpoints {
-        places.extend(more.iter().map(text));
+        mount_points.extend(more.iter().map(text));
     }
-    places.retain(|place| !place.is_empty());
-    places
+    mount_points.retain(|mount_point| !mount_point.is_empty());
+    mount_points
 }
 
-/// Without udev, `lsblk` knows no signatures: a disk that is free by its account is read before it is
-/// called free. And it is tried whether the kernel lets it go: who uses it is not always told.
-fn look_inside(mut disk: Disk) -> Disk {
-    let content = content(disk.path.as_ref());
-    if disk.in_use.is_none() || disk.left.is_some() {
+/// Reads a disk before it is reported as free, because `lsblk` sees no signatures without udev. Also checks
+/// whether the kernel has claimed the disk, because `lsblk` does not show every user.
+fn inspect(mut disk: Disk) -> Disk {
+    let content = read_fingerprint(disk.path.as_ref());
+    if disk.in_use.is_none() || disk.leftover.is_some() {
         match &content {
-            Ok(None) => (disk.in_use, disk.left) = (Some("is used by the kernel".to_owned()), None),
-            Err(error) => (disk.in_use, disk.left) = (Some(format!("cannot be read: {error}")), None),
+            Ok(None) => (disk.in_use, disk.leftover) = (Some("is used by the kernel".to_owned()), None),
+            Err(error) => (disk.in_use, disk.leftover) = (Some(format!("cannot be read: {error}")), None),
             Ok(Some(content)) if disk.in_use.is_none() && !content.begins_blank() => {
-                let why = format!("holds data in its first {} KiB", fingerprint::PIECE >> 10);
-                (disk.in_use, disk.left) = (Some(why), Some(Left::Data));
+                let reason = format!("holds data in its first {} KiB", fingerprint::SAMPLE_SIZE >> 10);
+                (disk.in_use, disk.leftover) = (Some(reason), Some(Leftover::Data));
             }
             Ok(Some(_)) => {}
         }
     }
-    disk.content = content.ok().flatten();
-    // Last: one that came in the place of another meanwhile is not taken for it.
+    disk.fingerprint = content.ok().flatten();
+    // Read the identity last, so that a disk that was swapped in during the scan is not mistaken for the
+    // original.
     disk.identity = Identity::of(disk.path.as_ref());
     disk
 }
 
-/// What is on a disk, if nobody has it for himself.
-pub(in crate::pool) fn content(disk: &Path) -> io::Result<Option<Content>> {
+/// The fingerprint of a disk, or `None` if the disk is opened exclusively.
+pub(in crate::pool) fn read_fingerprint(disk: &Path) -> io::Result<Option<Fingerprint>> {
     if stor_device::blockdev::is_claimed(disk)? {
         return Ok(None);
     }
-    Content::of(disk).map(Some)
+    Fingerprint::of(disk).map(Some)
 }
 
 fn text(value: &Value) -> String {
@@ -322,11 +331,11 @@ mod tests {
 
     use super::*;
 
-    /// Others may be volumes that wait for their engines.
+    /// Other devices could be volumes that are waiting for their engines.
     #[test]
-    fn only_the_disks_that_are_asked_for_are_looked_at() {
-        if let Err(why) = loopdev::is_available() {
-            return stor_test_support::skipped("only_the_disks_that_are_asked_for_are_looked_at", why);
+    fn scan_paths_returns_only_requested_disks() {
+        if let Err(reason) = loopdev::is_available() {
+            return stor_test_support::skipped("scan_paths_returns_only_requested_disks", reason);
         }
         let directory = tempfile::tempdir().unwrap();
         let attached = ["one", "other"].map(|name| {
@@ -343,14 +352,14 @@ mod tests {
                 path,
             )
         });
-        let asked = attached[0].0.path.to_str().unwrap().to_owned();
-        let found = look_only_at(&[&asked, "/dev/not-there"]);
-        let none = look_only_at(&["/dev/not-there"]);
+        let requested = attached[0].0.path.to_str().unwrap().to_owned();
+        let found = scan_paths(&[&requested, "/dev/not-there"]);
+        let none = scan_paths(&["/dev/not-there"]);
         for (device, path) in attached {
             loopdev::detach(device.number, &path).unwrap();
         }
         let paths: Vec<_> = found.unwrap().into_iter().map(|disk| disk.path).collect();
-        assert_eq!(paths, [asked]);
+        assert_eq!(paths, [requested]);
         assert_eq!(none.unwrap(), []);
     }
 }

@@ -1,7 +1,11 @@
-//! The node's disks as they were seen last. `lsblk` looks through everything the system knows of every device; that is done
-//! again only when something speaks for a change: other devices, holders, mounts or swap space, other bytes at the beginning of
-//! a disk that nobody uses; and otherwise once a minute. The minute begins when two looks in a row agree. What is new is looked at
-//! twice at once: what is written to a disk while it is looked at is in the first one's bytes, but not in what it says.
+//! Cache of the last disk scan.
+//!
+//! `lsblk` collects all available information about every device, so it runs again only once per minute, or
+//! when something indicates a change: different devices, holders, mounts or swap areas, or a different
+//! fingerprint of an unused disk. The minute starts when two consecutive scans agree.
+//!
+//! A scan with a new result is repeated immediately. Data written during a scan can be in that scan's
+//! fingerprint but missing from its description of the disk.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,189 +15,193 @@ use std::time::{Duration, Instant};
 
 use stor_host::mountinfo;
 
-use super::fingerprint::Content;
-use super::lsblk::{self, Disk, DiskError, LSBLK_DEADLINE, Looks, READ_ONLY};
-use crate::pool::serial_executor::Turns;
+use super::fingerprint::Fingerprint;
+use super::lsblk::{self, Disk, DiskError, LSBLK_TIMEOUT, READ_ONLY, ScanOptions};
+use crate::pool::serial_executor::SerialExecutor;
 
-/// For so long it counts though nothing speaks against it.
-const COUNTS: Duration = Duration::from_mins(1);
+/// Maximum age of a cached scan.
+const CACHE_TTL: Duration = Duration::from_mins(1);
 
-/// Devices that are no disks; what becomes of them, again and again, is no news of the disks.
-const OTHERS: [&str; 6] = ["dm-", "mapper/", "nbd", "ublkb", "zram", "ram"];
+/// Name prefixes of devices that are not disks. They change often, and these changes do not invalidate the
+/// cache.
+const IGNORED_PREFIXES: [&str; 6] = ["dm-", "mapper/", "nbd", "ublkb", "zram", "ram"];
 
-/// See the head of this file.
+/// Lists the node's disks and caches the result.
 #[derive(Clone, Debug, Default)]
-pub struct Disks {
-    seen: Arc<Mutex<Option<Seen>>>,
-    /// A disk may hang: the next look is not begun before the last one has come to its end.
-    turns: Turns,
+pub struct DiskScanCache {
+    cached: Arc<Mutex<Option<CachedScan>>>,
+    /// Runs one scan at a time, because a disk may hang.
+    executor: SerialExecutor,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct CachedScan {
     at: Instant,
-    /// The look before it has found the same.
+    /// Whether the previous scan had the same result.
     agreed: bool,
-    found: Found,
+    scan: Scan,
 }
 
 #[derive(PartialEq, Eq, Debug)]
-struct Found {
-    signs: BTreeSet<String>,
+struct Scan {
+    indicators: BTreeSet<String>,
     disks: Vec<Disk>,
 }
 
-/// What is asked of the machine, but in tests.
+/// Access to the host's disks. Tests substitute a fake.
 trait Machine {
-    /// See [`signs`].
-    fn signs(&self) -> BTreeSet<String>;
-    /// What a disk holds now, as [`Disk::content`] tells it.
-    fn content(&self, disk: &Disk) -> Option<Content>;
-    /// See [`lsblk::look`].
-    fn look(&self) -> Result<Vec<Disk>, DiskError>;
+    /// See [`change_indicators`].
+    fn indicators(&self) -> BTreeSet<String>;
+    /// The current fingerprint of a disk, comparable with [`Disk::fingerprint`].
+    fn fingerprint(&self, disk: &Disk) -> Option<Fingerprint>;
+    /// See [`lsblk::scan`].
+    fn scan(&self) -> Result<Vec<Disk>, DiskError>;
 }
 
-struct Here(Looks);
+struct LocalMachine(ScanOptions);
 
-impl Machine for Here {
-    fn signs(&self) -> BTreeSet<String> {
-        signs(self.0)
+impl Machine for LocalMachine {
+    fn indicators(&self) -> BTreeSet<String> {
+        change_indicators(self.0)
     }
 
-    fn content(&self, disk: &Disk) -> Option<Content> {
-        lsblk::content(disk.path.as_ref()).ok().flatten()
+    fn fingerprint(&self, disk: &Disk) -> Option<Fingerprint> {
+        lsblk::read_fingerprint(disk.path.as_ref()).ok().flatten()
     }
 
-    fn look(&self) -> Result<Vec<Disk>, DiskError> {
-        lsblk::look(self.0)
+    fn scan(&self) -> Result<Vec<Disk>, DiskError> {
+        lsblk::scan(self.0)
     }
 }
 
-impl Disks {
-    /// Lists them. Cancel-safe: what was begun comes to its end on a thread of its own.
-    pub async fn list(&self, looks: Looks) -> Result<Vec<Disk>, DiskError> {
+impl DiskScanCache {
+    /// Lists the disks. Cancel-safe: a scan that has started runs to completion on its own thread.
+    pub async fn list(&self, options: ScanOptions) -> Result<Vec<Disk>, DiskError> {
         let disks = self.clone();
-        let look = move || {
-            let (turns, limit) = (disks.turns.clone(), LSBLK_DEADLINE * 2);
-            turns.run(limit, move || disks.look(&Here(looks)))
+        let scan = move || {
+            let (executor, limit) = (disks.executor.clone(), LSBLK_TIMEOUT * 2);
+            executor.run(limit, move || disks.refresh(&LocalMachine(options)))
         };
-        tokio::task::spawn_blocking(look)
+        tokio::task::spawn_blocking(scan)
             .await
             .map_err(|_| DiskError::Interrupted)?
-            .map_err(|_| DiskError::Deadline)?
+            .map_err(|_| DiskError::Timeout)?
     }
 
-    fn look(&self, machine: &impl Machine) -> Result<Vec<Disk>, DiskError> {
-        let signs = machine.signs();
-        let counts = |seen: &Seen| {
-            let is_same = |disk: &Disk| machine.content(disk) == disk.content;
-            seen.agreed
-                && seen.at.elapsed() < COUNTS
-                && seen.found.signs == signs
-                && seen.found.disks.iter().all(is_same)
+    fn refresh(&self, machine: &impl Machine) -> Result<Vec<Disk>, DiskError> {
+        let indicators = machine.indicators();
+        let is_valid = |cached: &CachedScan| {
+            let is_same = |disk: &Disk| machine.fingerprint(disk) == disk.fingerprint;
+            cached.agreed
+                && cached.at.elapsed() < CACHE_TTL
+                && cached.scan.indicators == indicators
+                && cached.scan.disks.iter().all(is_same)
         };
-        // Not held meanwhile: a disk may hang.
-        let before = self.seen().take();
-        let seen = match before {
-            Some(seen) if counts(&seen) => seen,
+        // Do not hold the lock during the scan, because a disk may hang.
+        let before = self.lock_cached().take();
+        let cached = match before {
+            Some(cached) if is_valid(&cached) => cached,
             before => {
-                let look = || -> Result<Found, DiskError> {
-                    let signs = signs.clone();
-                    let disks = machine.look()?;
-                    Ok(Found { signs, disks })
+                let scan = || -> Result<Scan, DiskError> {
+                    let indicators = indicators.clone();
+                    let disks = machine.scan()?;
+                    Ok(Scan { indicators, disks })
                 };
-                let mut found = look()?;
-                let agreed = before.is_some_and(|before| before.found == found);
+                let mut found = scan()?;
+                let agreed = before.is_some_and(|before| before.scan == found);
                 if !agreed {
-                    found = look()?.after(&found);
+                    found = scan()?.after(&found);
                 }
-                Seen {
+                CachedScan {
                     at: Instant::now(),
-                    agreed: agreed && found.is_settled(),
-                    found,
+                    agreed: agreed && found.is_stable(),
+                    scan: found,
                 }
             }
         };
-        let disks = seen.found.disks.clone();
-        *self.seen() = Some(seen);
+        let disks = cached.scan.disks.clone();
+        *self.lock_cached() = Some(cached);
         Ok(disks)
     }
 
-    fn seen(&self) -> MutexGuard<'_, Option<Seen>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_cached(&self) -> MutexGuard<'_, Option<CachedScan>> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Found {
-    /// What was found right after `before`. Of a disk that is being written to nobody knows what it is that he would agree to lose.
+impl Scan {
+    /// Compares this scan with `before`, which ran just before it. A disk that changed in between is marked
+    /// as in use, because a user cannot confirm a wipe of contents that are still changing.
     fn after(mut self, before: &Self) -> Self {
         for disk in &mut self.disks {
-            let is_same = |before: &Disk| before.path == disk.path && before.content == disk.content;
-            if disk.left.is_some() && !before.disks.iter().any(is_same) {
-                (disk.in_use, disk.left) = (Some("is being written to".to_owned()), None);
+            let is_same = |before: &Disk| before.path == disk.path && before.fingerprint == disk.fingerprint;
+            if disk.leftover.is_some() && !before.disks.iter().any(is_same) {
+                (disk.in_use, disk.leftover) = (Some("is being written to".to_owned()), None);
             }
         }
         self
     }
 
-    /// Nobody had a disk for a moment only, such as another who looked.
-    fn is_settled(&self) -> bool {
-        let passing = |disk: &Disk| {
-            let why = disk.in_use.as_deref().filter(|why| *why != READ_ONLY);
-            why.is_some() && disk.left.is_none() && disk.content.is_some()
+    /// Whether no disk was busy only briefly, for example because another process was scanning it.
+    fn is_stable(&self) -> bool {
+        let is_briefly_busy = |disk: &Disk| {
+            let reason = disk.in_use.as_deref().filter(|reason| *reason != READ_ONLY);
+            reason.is_some() && disk.leftover.is_none() && disk.fingerprint.is_some()
         };
-        !self.disks.iter().any(passing)
+        !self.disks.iter().any(is_briefly_busy)
     }
 }
 
-/// Disks and partitions with their sizes and holders, which disk it is, and where they are mounted, as the kernel tells it to everybody.
-fn signs(looks: Looks) -> BTreeSet<String> {
+/// Cheap indicators of change from `/proc` and `/sys`: disks and partitions with their sizes, holders,
+/// sequence numbers, mounts and swap use.
+fn change_indicators(options: ScanOptions) -> BTreeSet<String> {
     let table = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let mut signs = devices(&table("/proc/partitions"), looks);
-    for name in signs.clone() {
+    let mut indicators = devices(&table("/proc/partitions"), options);
+    for name in indicators.clone() {
         let name = name.rsplit(' ').next().unwrap_or_default();
         let device = Path::new("/sys/class/block").join(name);
         let holders = fs::read_dir(device.join("holders"));
         for holder in holders.into_iter().flatten().flatten() {
-            signs.insert(format!("{name} held by {}", holder.file_name().display()));
+            indicators.insert(format!("{name} held by {}", holder.file_name().display()));
         }
-        // Another number for every disk that comes, also in the place of one of the same size. Partitions have none.
+        // Each new disk gets a new `diskseq`, even if it replaces a disk of the same size. Partitions have
+        // none.
         if let Ok(number) = fs::read_to_string(device.join("diskseq")) {
-            signs.insert(format!("{name} is disk {}", number.trim()));
+            indicators.insert(format!("{name} is disk {}", number.trim()));
         }
     }
-    // Whole lines are compared, so that a change of any field counts.
+    // Whole lines are compared, so a change in any field is detected.
     let mounts = mountinfo::read().unwrap_or_default();
-    signs.extend(uses(&String::from_utf8_lossy(&mounts), looks).map(str::to_owned));
-    // Behind the name is how full it is.
+    indicators.extend(uses(&String::from_utf8_lossy(&mounts), options).map(str::to_owned));
+    // Use only the device name, because the later columns include the current swap usage.
     let swaps = table("/proc/swaps");
-    signs.extend(
-        uses(&swaps, looks).filter_map(|line| Some(line.split_ascii_whitespace().next()?.to_owned())),
+    indicators.extend(
+        uses(&swaps, options).filter_map(|line| Some(line.split_ascii_whitespace().next()?.to_owned())),
     );
-    signs
+    indicators
 }
 
-fn is_other(name: &str, looks: Looks) -> bool {
-    OTHERS.iter().any(|kind| name.starts_with(kind)) || (name.starts_with("loop") && !looks.loops)
+fn is_ignored(name: &str, options: ScanOptions) -> bool {
+    IGNORED_PREFIXES.iter().any(|kind| name.starts_with(kind)) || (name.starts_with("loop") && !options.loops)
 }
 
-/// Of `/proc/partitions`: major, minor, size, name.
-fn devices(table: &str, looks: Looks) -> BTreeSet<String> {
+/// The lines of `/proc/partitions` (major, minor, size, name) that describe disks and partitions.
+fn devices(table: &str, options: ScanOptions) -> BTreeSet<String> {
     let device = |line: &str| {
         let words: Vec<_> = line.split_ascii_whitespace().collect();
-        let name = words.get(3).filter(|name| !is_other(name, looks))?;
+        let name = words.get(3).filter(|name| !is_ignored(name, options))?;
         (**name != *"name").then(|| words.join(" "))
     };
     table.lines().filter_map(device).collect()
 }
 
-/// The lines of a table in which a disk or partition is named.
-fn uses(table: &str, looks: Looks) -> impl Iterator<Item = &str> {
+/// The lines of `table` that name a disk or partition.
+fn uses(table: &str, options: ScanOptions) -> impl Iterator<Item = &str> {
     let names = move |line: &&str| {
         let mut devices = line
             .split_ascii_whitespace()
             .filter_map(|word| word.strip_prefix("/dev/"));
-        devices.any(|name| !is_other(name, looks))
+        devices.any(|name| !is_ignored(name, options))
     };
     table.lines().filter(names)
 }
@@ -204,59 +212,59 @@ mod tests {
 
     use super::super::identity::Identity;
     use super::*;
-    use crate::pool::disk::lsblk::Left;
+    use crate::pool::disk::lsblk::Leftover;
 
     #[test]
-    fn what_becomes_of_volumes_is_no_news_of_the_disks() {
+    fn volume_devices_are_not_change_indicators() {
         let partitions = "major minor  #blocks  name\n\n   8        0   1048576 sda\n   8        1    524288 sda1\n\
              253        3     65536 dm-3\n  43        0     65536 nbd0\n   7        0      1024 loop0\n";
-        let found = devices(partitions, Looks::default());
+        let found = devices(partitions, ScanOptions::default());
         assert_eq!(
             found,
             ["8 0 1048576 sda", "8 1 524288 sda1"].map(str::to_owned).into()
         );
-        assert_eq!(devices(partitions, Looks { loops: true }).len(), 3);
+        assert_eq!(devices(partitions, ScanOptions { loops: true }).len(), 3);
         let mounts = "22 1 8:1 / / rw - ext4 /dev/sda1 rw\n23 22 43:0 / /mnt rw - xfs /dev/nbd0 rw\n\
              24 22 0:41 / /proc rw - proc proc rw\n25 22 253:3 / /srv rw - xfs /dev/mapper/vg-lv rw\n";
-        let found: Vec<_> = uses(mounts, Looks::default()).collect();
+        let found: Vec<_> = uses(mounts, ScanOptions::default()).collect();
         assert_eq!(found, ["22 1 8:1 / / rw - ext4 /dev/sda1 rw"]);
     }
 
-    /// A machine with one disk: what is on it, why it can't be had, and how often `lsblk` was run.
+    /// A fake machine with one disk. It counts the `lsblk` runs.
     #[derive(Default)]
-    struct One {
-        holds: Cell<u8>,
+    struct FakeMachine {
+        contents: Cell<u8>,
         in_use: RefCell<Option<String>>,
-        signs: Cell<u8>,
-        looked: Cell<u32>,
-        /// So many times something is written when `lsblk` has looked and nobody else has yet.
-        meanwhile: Cell<u8>,
+        indicators: Cell<u8>,
+        scans: Cell<u32>,
+        /// The number of upcoming scans in which a write lands between `lsblk` and the fingerprint read.
+        racing_writes: Cell<u8>,
     }
 
-    impl One {
-        fn holds(&self) -> Content {
-            Content::told(self.holds.get().to_string())
+    impl FakeMachine {
+        fn current_fingerprint(&self) -> Fingerprint {
+            Fingerprint::from_text(self.contents.get().to_string())
         }
     }
 
-    impl Machine for One {
-        fn signs(&self) -> BTreeSet<String> {
-            BTreeSet::from([self.signs.get().to_string()])
+    impl Machine for FakeMachine {
+        fn indicators(&self) -> BTreeSet<String> {
+            BTreeSet::from([self.indicators.get().to_string()])
         }
 
-        fn content(&self, _: &Disk) -> Option<Content> {
-            Some(self.holds())
+        fn fingerprint(&self, _: &Disk) -> Option<Fingerprint> {
+            Some(self.current_fingerprint())
         }
 
-        fn look(&self) -> Result<Vec<Disk>, DiskError> {
-            self.looked.set(self.looked.get() + 1);
-            let holds = self.holds.get() > 0;
-            if let Some(less) = self.meanwhile.get().checked_sub(1) {
-                self.meanwhile.set(less);
-                self.holds.set(self.holds.get() + 1);
+        fn scan(&self) -> Result<Vec<Disk>, DiskError> {
+            self.scans.set(self.scans.get() + 1);
+            let has_data = self.contents.get() > 0;
+            if let Some(remaining) = self.racing_writes.get().checked_sub(1) {
+                self.racing_writes.set(remaining);
+                self.contents.set(self.contents.get() + 1);
             }
-            let left = holds.then(|| Left::Signature("xfs".to_owned()));
-            let why = left.as_ref().map(|_| "has a signature (xfs)".to_owned());
+            let leftover = has_data.then(|| Leftover::Signature("xfs".to_owned()));
+            let reason = leftover.as_ref().map(|_| "has a signature (xfs)".to_owned());
             Ok(vec![Disk {
                 path: "/dev/sdx".to_owned(),
                 size: 1 << 30,
@@ -264,58 +272,66 @@ mod tests {
                 serial: String::new(),
                 identity: Identity::default(),
                 rotational: false,
-                in_use: self.in_use.borrow().clone().or(why),
-                left,
-                content: Some(self.holds()),
+                in_use: self.in_use.borrow().clone().or(reason),
+                leftover,
+                fingerprint: Some(self.current_fingerprint()),
             }])
         }
     }
 
-    fn times(disks: &Disks, machine: &One) -> u32 {
+    fn count_scans(disks: &DiskScanCache, machine: &FakeMachine) -> u32 {
         for _ in 0..5 {
-            disks.look(machine).unwrap();
+            disks.refresh(machine).unwrap();
         }
-        machine.looked.take()
+        machine.scans.take()
     }
 
     #[test]
-    fn disks_are_looked_at_until_two_looks_agree_and_again_when_something_changes() {
-        let (disks, machine) = (Disks::default(), One::default());
-        assert_eq!(times(&disks, &machine), 3);
-        assert_eq!(times(&disks, &machine), 0);
-        machine.signs.set(1);
-        assert_eq!(times(&disks, &machine), 3, "another device, mount or holder");
-        machine.holds.set(2);
-        assert_eq!(times(&disks, &machine), 3, "something was written to it");
-        *machine.in_use.borrow_mut() = Some(READ_ONLY.to_owned());
-        machine.holds.set(0);
-        assert_eq!(times(&disks, &machine), 3, "a read-only disk stays one");
-    }
-
-    #[test]
-    fn a_disk_that_somebody_has_for_a_moment_is_looked_at_again() {
-        let (disks, machine) = (Disks::default(), One::default());
-        *machine.in_use.borrow_mut() = Some("is used by the kernel".to_owned());
-        assert_eq!(times(&disks, &machine), 6);
-    }
-
-    /// Nobody is shown a file system with what another one holds.
-    #[test]
-    fn what_is_written_during_a_look_is_seen_and_none_can_agree_to_lose_it_before() {
-        let (disks, machine) = (Disks::default(), One::default());
-        let look = || disks.look(&machine).unwrap().remove(0);
-        machine.meanwhile.set(1);
-        assert_eq!(look().in_use.as_deref(), Some("has a signature (xfs)"));
-        machine.meanwhile.set(2);
-        machine.signs.set(1);
-        let written = look();
+    fn scan_repeats_until_stable_and_after_changes() {
+        let (disks, machine) = (DiskScanCache::default(), FakeMachine::default());
+        assert_eq!(count_scans(&disks, &machine), 3);
+        assert_eq!(count_scans(&disks, &machine), 0);
+        machine.indicators.set(1);
         assert_eq!(
-            (written.in_use.as_deref(), written.left),
+            count_scans(&disks, &machine),
+            3,
+            "a device, mount or holder changed"
+        );
+        machine.contents.set(2);
+        assert_eq!(count_scans(&disks, &machine), 3, "the disk was written to");
+        *machine.in_use.borrow_mut() = Some(READ_ONLY.to_owned());
+        machine.contents.set(0);
+        assert_eq!(
+            count_scans(&disks, &machine),
+            3,
+            "a read-only disk is a stable result"
+        );
+    }
+
+    #[test]
+    fn briefly_busy_disk_is_scanned_again() {
+        let (disks, machine) = (DiskScanCache::default(), FakeMachine::default());
+        *machine.in_use.borrow_mut() = Some("is used by the kernel".to_owned());
+        assert_eq!(count_scans(&disks, &machine), 6);
+    }
+
+    /// A scan must not pair the description of one file system with the fingerprint of another.
+    #[test]
+    fn write_during_scan_is_detected_and_blocks_wipe_confirmation() {
+        let (disks, machine) = (DiskScanCache::default(), FakeMachine::default());
+        let scan = || disks.refresh(&machine).unwrap().remove(0);
+        machine.racing_writes.set(1);
+        assert_eq!(scan().in_use.as_deref(), Some("has a signature (xfs)"));
+        machine.racing_writes.set(2);
+        machine.indicators.set(1);
+        let written = scan();
+        assert_eq!(
+            (written.in_use.as_deref(), written.leftover),
             (Some("is being written to"), None)
         );
-        let then = look();
+        let then = scan();
         assert!(
-            then.left.is_some() && then.content == Some(machine.holds()),
+            then.leftover.is_some() && then.fingerprint == Some(machine.current_fingerprint()),
             "{then:?}"
         );
     }

@@ -1,20 +1,20 @@
-//! Where a directory must not become a pool.
+//! Directories that must not be used as a pool.
 
 use std::path::Path;
 
-use super::look_error;
+use super::stat_error;
 use crate::pool::{PoolError, marker};
 
-/// The system's own, with all that is in them.
-const TREES: [&str; 12] = [
+/// System directories that are forbidden together with everything below them.
+const SYSTEM_TREES: [&str; 12] = [
     "/bin", "/boot", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/libx32", "/proc", "/sbin", "/sys", "/usr",
 ];
 
-/// In them, and not the system's all the same: what people build and install.
-const LOCAL: [&str; 2] = ["/usr/local", "/usr/src"];
+/// Exceptions to [`SYSTEM_TREES`]: the trees for locally built and installed software.
+const LOCAL_TREES: [&str; 2] = ["/usr/local", "/usr/src"];
 
-/// Directories for everybody: one in them may be a pool, they themselves not.
-const SHARED: [&str; 11] = [
+/// Shared directories that cannot be pools themselves. Their subdirectories can.
+const SHARED_DIRECTORIES: [&str; 11] = [
     "/",
     "/home",
     "/opt",
@@ -28,17 +28,17 @@ const SHARED: [&str; 11] = [
     "/var/tmp",
 ];
 
-/// Refuses a directory that is to become a pool and is the system's, or inside of another pool.
-pub(in crate::pool) fn may_be_pool(path: &Path) -> Result<(), PoolError> {
-    // By whatever links it is reached.
-    let real = path.canonicalize().map_err(|source| look_error(path, source))?;
-    if is_of_the_system(&real) {
-        return Err(PoolError::OfTheSystem {
+/// Rejects the directory of a new pool if it is a system directory or is inside another pool.
+pub(in crate::pool) fn check_allowed(path: &Path) -> Result<(), PoolError> {
+    // Resolve symbolic links first.
+    let real = path.canonicalize().map_err(|source| stat_error(path, source))?;
+    if is_system_directory(&real) {
+        return Err(PoolError::SystemDirectory {
             path: path.to_owned(),
         });
     }
     for outer in real.ancestors().skip(1) {
-        // One that can't be read says nothing against it; it may be anybody's.
+        // Ignore an unreadable marker, because it may belong to any user.
         if let Ok(Some(marker)) = marker::read(outer) {
             return Err(PoolError::Nested {
                 path: path.to_owned(),
@@ -51,9 +51,10 @@ pub(in crate::pool) fn may_be_pool(path: &Path) -> Result<(), PoolError> {
     Ok(())
 }
 
-fn is_of_the_system(path: &Path) -> bool {
+fn is_system_directory(path: &Path) -> bool {
     let is_in = |trees: &[&str]| trees.iter().any(|tree| path.starts_with(tree));
-    (is_in(&TREES) && !is_in(&LOCAL)) || SHARED.iter().any(|shared| path == Path::new(shared))
+    (is_in(&SYSTEM_TREES) && !is_in(&LOCAL_TREES))
+        || SHARED_DIRECTORIES.iter().any(|shared| path == Path::new(shared))
 }
 
 #[cfg(test)]
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_the_systems_is_no_pool() {
+    fn system_directories_are_rejected() {
         for path in [
             "/",
             "/etc",
@@ -71,7 +72,7 @@ mod tests {
             "/var/lib",
             "/tmp",
         ] {
-            assert!(is_of_the_system(Path::new(path)), "{path}");
+            assert!(is_system_directory(Path::new(path)), "{path}");
         }
         for path in [
             "/srv",
@@ -84,7 +85,7 @@ mod tests {
             "/usr/src/stor/target/pool",
             "/usr/local/stor",
         ] {
-            assert!(!is_of_the_system(Path::new(path)), "{path}");
+            assert!(!is_system_directory(Path::new(path)), "{path}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! File pools: replicas stored as sparse files in a directory.
 //!
-//! [`Pool::open`] refuses a directory that cannot hold replicas safely, and says why and what to do.
-//! [`Pool::usage`] tells the truth of the file system, not an estimate.
+//! [`Pool::open`] rejects a directory that cannot hold replicas safely, with an error that gives the reason
+//! and the fix. [`Pool::usage`] returns the file system's own figures, not an estimate.
 
 mod forbidden_paths;
 pub mod replica_files;
@@ -16,30 +16,31 @@ use uuid::Uuid;
 
 use super::disk::diskseq::Drive;
 use super::marker::{self, Marker};
-use super::probe::{self, Snapshots};
-use super::{FULL_BELOW, Opener, PoolError, PoolSpec, Usage, write_cache_id};
+use super::probe::{self, SnapshotMethod};
+use super::{MIN_POOL_FREE_BYTES, OpenContext, PoolError, PoolSpec, Usage, write_cache_id};
 use crate::failpoint;
 
-/// A directory that was found good. Held until dropped: no other process can open it.
+/// An open, validated file pool. The directory stays locked against other processes until this value is
+/// dropped.
 #[derive(Debug)]
 pub struct Pool {
     spec: PoolSpec,
     marker: Marker,
     drive: Drive,
-    snapshots: Snapshots,
+    snapshots: SnapshotMethod,
     _lock: File,
 }
 
 impl Pool {
-    /// Checks the directory and takes it. Writes the marker at the first use.
-    pub fn open(spec: &PoolSpec, opener: &Opener) -> Result<Self, PoolError> {
+    /// Validates and locks the directory. Writes the marker on first use.
+    pub fn open(spec: &PoolSpec, opener: &OpenContext) -> Result<Self, PoolError> {
         let path = spec.path.as_path();
         if !path.is_absolute() {
             return Err(PoolError::Relative {
                 path: path.to_owned(),
             });
         }
-        let metadata = fs::metadata(path).map_err(|source| look_error(path, source))?;
+        let metadata = fs::metadata(path).map_err(|source| stat_error(path, source))?;
         if !metadata.is_dir() {
             return Err(PoolError::NotADirectory {
                 path: path.to_owned(),
@@ -51,40 +52,41 @@ impl Pool {
         };
         let found = check_marker(spec, opener, marker::read(path)?)?;
         if found.is_none() {
-            forbidden_paths::may_be_pool(path)?;
+            forbidden_paths::check_allowed(path)?;
         }
         let usage = usage(path)?;
-        let abilities = probe::probe(path).map_err(|source| write_error(path, source, usage.free));
-        let (marker, snapshots) = match (found, abilities) {
-            (_, Ok(abilities)) if !abilities.direct => {
+        let capabilities = probe::probe(path).map_err(|source| write_error(path, source, usage.free));
+        let (marker, snapshots) = match (found, capabilities) {
+            (_, Ok(capabilities)) if !capabilities.direct => {
                 return Err(PoolError::NoDirectIo {
                     path: path.to_owned(),
                 });
             }
-            (Some(marker), Ok(abilities)) => {
-                if let Some(reason) = abilities.unsuitable {
-                    tracing::warn!(pool = spec.name, path = %path.display(), %reason, "the pool should be moved");
+            (Some(marker), Ok(capabilities)) => {
+                if let Some(reason) = capabilities.unsuitable {
+                    tracing::warn!(pool = spec.name, path = %path.display(), %reason, "the pool is on an unsuitable file system and should be moved");
                 }
-                (marker, abilities.snapshots)
+                (marker, capabilities.snapshots)
             }
-            // What is there is served as long as it can be read; `usage` goes on saying what is wrong.
+            // Existing replicas are served as long as they can be read. `usage` continues to report the
+            // problem.
             (Some(marker), Err(PoolError::Full { .. } | PoolError::ReadOnly { .. })) => {
-                (marker, Snapshots::Copy)
+                (marker, SnapshotMethod::Copy)
             }
-            (None, Ok(_)) if usage.free < FULL_BELOW => {
+            (None, Ok(_)) if usage.free < MIN_POOL_FREE_BYTES => {
                 return Err(PoolError::Full {
                     path: path.to_owned(),
                     free: usage.free,
                 });
             }
-            (None, Ok(abilities)) => {
-                if let Some(reason) = abilities.unsuitable {
+            (None, Ok(capabilities)) => {
+                if let Some(reason) = capabilities.unsuitable {
                     return Err(system("create a pool in", path, io::Error::other(reason)));
                 }
                 let marker = Marker::new(&opener.node, &spec.name);
                 marker::write(path, &marker)?;
                 failpoint::point("pool-marked");
-                (marker, abilities.snapshots)
+                (marker, capabilities.snapshots)
             }
             (_, Err(error)) => return Err(error),
         };
@@ -97,27 +99,27 @@ impl Pool {
         })
     }
 
-    /// The directory.
+    /// The pool's directory.
     pub fn path(&self) -> &Path {
         &self.spec.path
     }
 
-    /// Id in the marker.
+    /// The pool id from the marker.
     pub fn id(&self) -> Uuid {
         self.marker.id
     }
 
-    /// How snapshots are made.
-    pub fn snapshots(&self) -> Snapshots {
+    /// The snapshot method that the pool supports.
+    pub fn snapshots(&self) -> SnapshotMethod {
         self.snapshots
     }
 
-    /// Capacity and free space now.
+    /// The current capacity and free space.
     pub fn usage(&self) -> Result<Usage, PoolError> {
         usage(self.path())
     }
 
-    /// Why nothing new can be put into the pool now, if so.
+    /// The condition, if any, that currently prevents new replicas in the pool.
     pub fn obstacle(&self, usage: Usage) -> Option<PoolError> {
         let path = self.path().to_owned();
         let read_only = rustix::fs::statvfs(self.path())
@@ -128,7 +130,7 @@ impl Pool {
         match marker::read(self.path()) {
             Ok(Some(marker)) if marker.id == self.marker.id => {}
             Ok(Some(marker)) => {
-                return Some(PoolError::Exchanged {
+                return Some(PoolError::IdMismatch {
                     path,
                     pool: self.spec.name.clone(),
                     found: marker.id,
@@ -137,34 +139,39 @@ impl Pool {
             }
             Ok(None) => {
                 let pool = self.spec.name.clone();
-                return Some(PoolError::MarkerGone { path, pool });
+                return Some(PoolError::MarkerMissing { path, pool });
             }
             Err(error) => return Some(error.into()),
         }
-        (usage.free < FULL_BELOW).then_some(PoolError::Full {
+        (usage.free < MIN_POOL_FREE_BYTES).then_some(PoolError::Full {
             path,
             free: usage.free,
         })
     }
 
-    /// Whether the path still leads to the file system that was opened. Another one may have been mounted
-    /// there since, or the same one again.
+    /// Whether the path still refers to the file system that was opened. A different file system may have
+    /// been mounted there, or the same one may have been remounted.
     pub fn is_in_place(&self) -> bool {
-        // What cannot be looked at is no other file system; the error shows when it is used.
+        // A failed `stat` does not prove that the file system changed. The error surfaces when the pool is
+        // used.
         fs::metadata(self.path()).map_or(true, |metadata| {
             Drive::under(self.path(), &metadata) == self.drive
         })
     }
 
-    /// Identity of the volatile state under the pool: the same as long as the kernel runs and the file
-    /// system is on the same drive, which was not away in between.
-    pub fn cache(&self, boot: &str) -> CacheId {
-        write_cache_id::identity(&write_cache_id::kernel(boot), &[self.drive], self.marker.id)
+    /// The pool's write cache id. It stays the same until the node reboots, or the file system's drive
+    /// changes or is disconnected.
+    pub fn write_cache_id(&self, boot: &str) -> CacheId {
+        write_cache_id::identity(
+            &write_cache_id::effective_boot_id(boot),
+            &[self.drive],
+            self.marker.id,
+        )
     }
 
-    /// Gives the directory back when no volume is left in it, so that it can become another pool.
-    /// Returns whether it was.
-    pub fn retire(self) -> Result<bool, PoolError> {
+    /// Releases the directory for reuse by another pool if it holds no volumes. Returns whether it was
+    /// released.
+    pub fn release(self) -> Result<bool, PoolError> {
         if replica_files::has_volumes(self.path())? {
             return Ok(false);
         }
@@ -177,21 +184,22 @@ impl Pool {
 
 fn check_marker(
     spec: &PoolSpec,
-    opener: &Opener,
+    opener: &OpenContext,
     found: Option<Marker>,
 ) -> Result<Option<Marker>, PoolError> {
     let path = spec.path.clone();
     let pool = spec.name.clone();
-    match (found, opener.known) {
+    match (found, opener.known_id) {
         (None, None) => Ok(None),
-        (None, Some(_)) => Err(PoolError::MarkerGone { path, pool }),
+        (None, Some(_)) => Err(PoolError::MarkerMissing { path, pool }),
         (Some(marker), _) if marker.node != opener.node => Err(PoolError::Used {
             path,
             pool: marker.pool,
             node: marker.node,
         }),
         (Some(marker), _) if marker.pool != spec.name => {
-            // A pool of ours that was deleted; when nothing is left of it, its marker is a leftover.
+            // The marker names another pool of this node. It is stale if that pool was deleted and no volumes
+            // remain.
             if opener.pools.contains(&marker.pool) || replica_files::has_volumes(&path)? {
                 return Err(PoolError::Used {
                     path,
@@ -202,7 +210,7 @@ fn check_marker(
             marker::remove(&path).map_err(|source| system("remove the marker of", &path, source))?;
             Ok(None)
         }
-        (Some(marker), Some(expected)) if marker.id != expected => Err(PoolError::Exchanged {
+        (Some(marker), Some(expected)) if marker.id != expected => Err(PoolError::IdMismatch {
             path,
             pool,
             found: marker.id,
@@ -212,8 +220,9 @@ fn check_marker(
     }
 }
 
-/// Whose the directory is that somebody else holds, as far as its marker says it.
-fn locked(spec: &PoolSpec, opener: &Opener) -> PoolError {
+/// The error for a directory that another process has locked. Names the owner if the marker shows a different
+/// one.
+fn locked(spec: &PoolSpec, opener: &OpenContext) -> PoolError {
     let path = spec.path.clone();
     match marker::read(&path) {
         Ok(Some(marker)) if marker.node != opener.node || marker.pool != spec.name => PoolError::Used {
@@ -226,26 +235,26 @@ fn locked(spec: &PoolSpec, opener: &Opener) -> PoolError {
 }
 
 fn usage(path: &Path) -> Result<Usage, PoolError> {
-    let info = rustix::fs::statvfs(path).map_err(|error| system("look at", path, error.into()))?;
-    let metadata = fs::metadata(path).map_err(|source| look_error(path, source))?;
+    let info = rustix::fs::statvfs(path).map_err(|error| system("stat", path, error.into()))?;
+    let metadata = fs::metadata(path).map_err(|source| stat_error(path, source))?;
     Ok(Usage {
         device: metadata.dev(),
         capacity: info.f_frsize.saturating_mul(info.f_blocks),
-        // Blocks kept for root are not counted: a pool must not use up what the system lives on.
+        // Exclude the blocks reserved for root, so that a pool cannot use up the space that the system needs.
         free: info.f_frsize.saturating_mul(info.f_bavail),
         ..Usage::default()
     })
 }
 
-fn system(doing: &'static str, path: &Path, source: io::Error) -> PoolError {
+fn system(operation: &'static str, path: &Path, source: io::Error) -> PoolError {
     PoolError::System {
-        doing,
+        operation,
         path: path.to_owned(),
         source,
     }
 }
 
-fn look_error(path: &Path, source: io::Error) -> PoolError {
+fn stat_error(path: &Path, source: io::Error) -> PoolError {
     match source.kind() {
         io::ErrorKind::NotFound => PoolError::Missing {
             path: path.to_owned(),
@@ -253,7 +262,7 @@ fn look_error(path: &Path, source: io::Error) -> PoolError {
         io::ErrorKind::NotADirectory => PoolError::NotADirectory {
             path: path.to_owned(),
         },
-        _ => system("look at", path, source),
+        _ => system("stat", path, source),
     }
 }
 

@@ -1,17 +1,17 @@
-//! The files of the replicas in a pool's directory.
+//! The replica files in the directory of a file pool.
 //!
 //! ```text
-//! POOL_DIR/stor-pool.json                 whose pool it is
-//! POOL_DIR/<volume id>/r<replica>.data    the volume's bytes, sparse, at their own offsets
-//! POOL_DIR/<volume id>/r<replica>.meta    superblock, dirty map, out-of-sync maps
-//! POOL_DIR/<volume id>/r<replica>.data.pre-sync   what it held before it is brought up to date
-//! POOL_DIR/<volume id>/r<replica>.*.unfinished    of a replica that is being made
-//! POOL_DIR/<volume id>/r<replica>.meta.deleted   what is left of the metadata of a replica in deletion
+//! POOL_DIR/stor-pool.json                         marker that identifies the pool
+//! POOL_DIR/<volume id>/r<replica>.data            volume data, sparse, at the volume's offsets
+//! POOL_DIR/<volume id>/r<replica>.meta            superblock, dirty map, out-of-sync maps
+//! POOL_DIR/<volume id>/r<replica>.data.pre-sync   clone of the data from before a resync
+//! POOL_DIR/<volume id>/r<replica>.*.unfinished    files of a replica that is being created
+//! POOL_DIR/<volume id>/r<replica>.meta.deleted    metadata of a replica that is being deleted
 //! ```
 //!
-//! The replica server makes and opens the two files; here is what comes before (the directory) and after
-//! (the removal). A removal begins with the rename of the metadata: from then on the replica cannot be
-//! opened, so that a crash in the middle never leaves half a replica that looks whole.
+//! The replica server creates and opens the data and metadata files. This module creates their directory and
+//! deletes replicas. A deletion first renames the metadata file, after which the replica cannot be opened. A
+//! crash during deletion therefore never leaves a partial replica that appears complete.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -26,7 +26,7 @@ use uuid::Uuid;
 
 use crate::failpoint;
 
-/// End of the name of the metadata of a replica in deletion.
+/// File name suffix for the metadata of a replica that is being deleted.
 const TOMBSTONE: &str = ".deleted";
 
 /// The name of a replica's or snapshot's file until it is complete.
@@ -44,36 +44,36 @@ pub(crate) fn pre_sync_path(data: &Path) -> PathBuf {
     data.with_added_extension("pre-sync")
 }
 
-/// That clone under both of its names: complete and unfinished.
+/// Both paths of the pre-resync clone: the complete one and the unfinished one.
 pub(crate) fn pre_sync_files(data: &Path) -> [PathBuf; 2] {
     let complete = pre_sync_path(data);
     let partial = unfinished(&complete);
     [complete, partial]
 }
 
-/// Where a replica's files are.
+/// The paths of a replica's files.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaFiles {
     directory: PathBuf,
-    /// The data.
+    /// The data file.
     pub data: PathBuf,
-    /// Superblock and maps.
+    /// The metadata file, with the superblock and maps.
     pub meta: PathBuf,
 }
 
-/// What could not be done with a replica's files.
+/// A failed operation on a replica's files.
 #[derive(Debug, Error)]
-#[error("cannot {doing} {}: {source}", path.display())]
+#[error("cannot {operation} {}: {source}", path.display())]
 pub struct FilesError {
-    doing: &'static str,
+    operation: &'static str,
     path: PathBuf,
     source: io::Error,
 }
 
 impl FilesError {
-    fn new(doing: &'static str, path: &Path, source: io::Error) -> Self {
+    fn new(operation: &'static str, path: &Path, source: io::Error) -> Self {
         Self {
-            doing,
+            operation,
             path: path.to_owned(),
             source,
         }
@@ -97,9 +97,9 @@ impl ReplicaFiles {
         path.into()
     }
 
-    /// Makes the directory the server will make the files in.
+    /// Creates the directory in which the replica server will create the files.
     pub fn prepare(&self) -> Result<(), FilesError> {
-        let fail = |source| FilesError::new("make the directory", &self.directory, source);
+        let fail = |source| FilesError::new("create the directory", &self.directory, source);
         match fs::DirBuilder::new().mode(0o700).create(&self.directory) {
             Ok(()) => {
                 let pool = self.directory.parent().unwrap_or(Path::new("/"));
@@ -110,7 +110,7 @@ impl ReplicaFiles {
         }
     }
 
-    /// Bytes the file system gave to both files; zero when there are none.
+    /// The bytes allocated to both files; zero if they do not exist.
     pub fn allocated(&self) -> Result<u64, FilesError> {
         let mut bytes = 0u64;
         for path in [&self.data, &self.meta] {
@@ -118,19 +118,18 @@ impl ReplicaFiles {
                 // The unit of st_blocks is 512 bytes on every file system.
                 Ok(metadata) => bytes = bytes.saturating_add(metadata.blocks().saturating_mul(512)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(FilesError::new("look at", path, error)),
+                Err(error) => return Err(FilesError::new("stat", path, error)),
             }
         }
         Ok(bytes)
     }
 
-    /// Removes the replica. Nothing may have its files open. Doing it again, or after a crash in the
-    /// middle, is the same as doing it once.
+    /// Deletes the replica. Its files must not be open. Idempotent, including after a crash partway through.
     pub fn delete(&self) -> Result<(), FilesError> {
         let tombstone = self.tombstone();
         match fs::rename(&self.meta, &tombstone) {
             Ok(()) => {
-                // Before any byte of the data goes: the rename must not be what a power cut undoes.
+                // Make the rename durable before any data is deleted, so that a power failure cannot undo it.
                 sync_directory(&self.directory)
                     .map_err(|error| FilesError::new("sync", &self.directory, error))?;
                 failpoint::point("replica-buried");
@@ -139,8 +138,8 @@ impl ReplicaFiles {
             Err(error) => return Err(FilesError::new("rename", &self.meta, error)),
         }
         let unfinished = [&self.data, &self.meta].map(|path| unfinished(path));
-        let beside = pre_sync_files(&self.data).into_iter().chain(unfinished);
-        for path in beside.chain([self.data.clone(), tombstone]) {
+        let auxiliary = pre_sync_files(&self.data).into_iter().chain(unfinished);
+        for path in auxiliary.chain([self.data.clone(), tombstone]) {
             remove_file(&path)?;
             failpoint::point("replica-file-removed");
         }
@@ -149,7 +148,7 @@ impl ReplicaFiles {
                 let pool = self.directory.parent().unwrap_or(Path::new("/"));
                 sync_directory(pool).map_err(|error| FilesError::new("sync", pool, error))
             }
-            // Another replica of the volume, made to replace this one, may be in it.
+            // The directory may contain a replacement replica of the same volume.
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => sync_directory(&self.directory)
                 .map_err(|error| FilesError::new("sync", &self.directory, error)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -165,7 +164,7 @@ fn remove_file(path: &Path) -> Result<(), FilesError> {
     }
 }
 
-/// Goes on with removals that a crash cut short. Returns how many there were.
+/// Completes deletions that a crash interrupted, and returns their number.
 pub fn finish_deletions(pool: &Path) -> Result<usize, FilesError> {
     let mut finished = 0;
     for directory in volume_directories(pool)? {
@@ -183,41 +182,47 @@ pub fn finish_deletions(pool: &Path) -> Result<usize, FilesError> {
 }
 
 fn tombstone_of(directory: &Path, name: &std::ffi::OsStr) -> Option<(VolumeId, ReplicaId)> {
-    numbered(directory, name, concat!(".meta", ".deleted"))
+    parse_replica_file(directory, name, concat!(".meta", ".deleted"))
 }
 
-/// The replica that a file in a volume's directory is of, by its name.
-fn numbered(directory: &Path, name: &std::ffi::OsStr, end: &str) -> Option<(VolumeId, ReplicaId)> {
+/// Parses the volume id and replica id from a volume directory and a file name that ends with `suffix`.
+fn parse_replica_file(
+    directory: &Path,
+    name: &std::ffi::OsStr,
+    suffix: &str,
+) -> Option<(VolumeId, ReplicaId)> {
     let volume = VolumeId(Uuid::parse_str(directory.file_name()?.to_str()?).ok()?);
-    let number = name.to_str()?.strip_prefix('r')?.strip_suffix(end)?;
+    let number = name.to_str()?.strip_prefix('r')?.strip_suffix(suffix)?;
     Some((volume, ReplicaId(number.parse().ok()?)))
 }
 
-/// Whether any volume's directory is in the pool.
+/// Whether the pool contains any volume directory.
 pub fn has_volumes(pool: &Path) -> Result<bool, FilesError> {
     Ok(!volume_directories(pool)?.is_empty())
 }
 
-/// Every replica whose metadata is in the pool.
+/// Lists every replica that has a metadata file in the pool.
 pub fn list(pool: &Path) -> Result<Vec<(VolumeId, ReplicaId)>, FilesError> {
     let mut found = Vec::new();
     for directory in volume_directories(pool)? {
         let entries = fs::read_dir(&directory).map_err(|error| FilesError::new("list", &directory, error))?;
         for entry in entries {
             let entry = entry.map_err(|error| FilesError::new("list", &directory, error))?;
-            found.extend(numbered(&directory, &entry.file_name(), ".meta"));
+            found.extend(parse_replica_file(&directory, &entry.file_name(), ".meta"));
         }
     }
     Ok(found)
 }
 
-/// Reads what a replica that is not served says of itself. Nothing is written or locked.
+/// Reads the superblock of a replica that is not being served. Does not write or lock anything.
 pub fn superblock(pool: &Path, volume: VolumeId, replica: ReplicaId) -> Result<Superblock, String> {
     let path = ReplicaFiles::of(pool, volume, replica).meta;
-    let told = |error: io::Error| format!("cannot read {}: {error}", path.display());
+    let read_error = |error: io::Error| format!("cannot read {}: {error}", path.display());
     let mut bytes = Vec::with_capacity(2 * PAGE);
-    let file = File::open(&path).map_err(told)?;
-    file.take(2 * PAGE as u64).read_to_end(&mut bytes).map_err(told)?;
+    let file = File::open(&path).map_err(read_error)?;
+    file.take(2 * PAGE as u64)
+        .read_to_end(&mut bytes)
+        .map_err(read_error)?;
     let (first, second) = bytes.split_at_checked(PAGE).unwrap_or((&bytes, &[]));
     decode_superblock(first, second, volume, replica)
         .map(|(_, superblock)| superblock)
@@ -240,7 +245,8 @@ fn volume_directories(pool: &Path) -> Result<Vec<PathBuf>, FilesError> {
     Ok(found)
 }
 
-/// Holds a pool's directory for this process: a second satellite on it is refused.
+/// Locks a pool's directory for this process, to keep out a second satellite. Returns `None` if it is already
+/// locked.
 pub(in crate::pool) fn lock(directory: &Path) -> io::Result<Option<File>> {
     let file = File::open(directory)?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {

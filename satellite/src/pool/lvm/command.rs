@@ -1,5 +1,5 @@
-//! Running `lvm`. Reports are read as JSON, never as tables. What a command that was ended midway has
-//! left behind is seen by the next look at the volume group, and every change here can be made again.
+//! Execution of `lvm` commands. Reports are parsed as JSON, never as tables. The next scan of the volume
+//! group detects anything that an interrupted command left behind, and every change can be repeated.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,44 +9,46 @@ use std::time::Duration;
 use stor_device::device_mapper;
 
 use super::ThinError;
-use super::config::{self, Configured};
-use super::crash_recovery::Mended;
-use super::dm_status::{Mapped, mapped_name};
-use super::exclusive_usage::Own;
+use super::config::{self, HostConfig};
+use super::crash_recovery::Repair;
+use super::dm_status::{DmStatus, mapped_name};
+use super::exclusive_usage::ExclusiveBytes;
 use super::report::{self, Lv};
-use super::report_cache::Said;
+use super::report_cache::ReportCache;
 use crate::failpoint;
-use crate::pool::subprocess::{CommandError, line, run};
+use crate::pool::subprocess::{CommandError, command_line, run};
 
-/// A question: seconds on a machine that is busy, unless a disk hangs.
-const ASK: Duration = Duration::from_secs(30);
-/// A change: it may have to wait for another program's change of the volume group.
-const CHANGE: Duration = Duration::from_mins(1);
+/// Timeout for a report. A report takes seconds on a busy machine, unless a disk hangs.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a change, which may have to wait while another process changes the volume group.
+const CHANGE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Before a thin pool is started, all of its metadata is checked: up to half an hour for a large one on hard disks, and more on
-/// disks that are busy. One that was cut short would begin anew each time.
-const START: Duration = Duration::from_hours(12);
+/// Timeout for activating a thin pool. LVM first checks all of the pool's metadata, which takes up to half an
+/// hour for a large pool on hard disks, and longer on busy disks. An interrupted check would restart from the
+/// beginning each time.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_hours(12);
 
-/// A question to the kernel about a group's devices: microseconds, unless it has to wait until a thin pool has written its
-/// metadata to a disk.
-const KERNEL: Duration = Duration::from_secs(10);
+/// Timeout for a device-mapper status query. A query takes microseconds, unless it has to wait for a thin
+/// pool to write its metadata to disk.
+const DM_STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// All of a thin pool's metadata, at most 16 GiB, is read from a disk that is busy.
-const WALK: Duration = Duration::from_mins(10);
+/// Timeout for `thin_ls`, which reads all of a thin pool's metadata (at most 16 GiB), possibly from a busy
+/// disk.
+const METADATA_SCAN_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// What the machine's own configuration says; asked once.
-static CONFIGURED: OnceLock<Configured> = OnceLock::new();
+/// The host's LVM configuration, read once.
+static HOST_CONFIG: OnceLock<HostConfig> = OnceLock::new();
 
-/// The programs, their limits, and what was said.
+/// Runs LVM commands with timeouts and caches their reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Lvm {
     node: String,
     program: PathBuf,
     thin_ls: PathBuf,
-    ask: Duration,
-    change: Duration,
-    start: Duration,
-    said: Said,
+    report_timeout: Duration,
+    change_timeout: Duration,
+    activation_timeout: Duration,
+    cache: ReportCache,
 }
 
 impl Default for Lvm {
@@ -55,16 +57,17 @@ impl Default for Lvm {
             node: String::new(),
             program: "lvm".into(),
             thin_ls: "thin_ls".into(),
-            ask: ASK,
-            change: CHANGE,
-            start: START,
-            said: Said::default(),
+            report_timeout: REPORT_TIMEOUT,
+            change_timeout: CHANGE_TIMEOUT,
+            activation_timeout: ACTIVATION_TIMEOUT,
+            cache: ReportCache::default(),
         }
     }
 }
 
 impl Lvm {
-    /// Of this node, which tells its groups from others'.
+    /// Creates an instance for `node`. The node name distinguishes this node's volume groups from those of
+    /// other nodes.
     pub fn of(node: &str) -> Self {
         Self {
             node: node.to_owned(),
@@ -77,43 +80,44 @@ impl Lvm {
         &self.node
     }
 
-    /// With other programs and limits, for tests.
-    pub fn with(program: PathBuf, limit: Duration) -> Self {
+    /// Creates an instance with a custom program and timeout, for tests.
+    pub fn with(program: PathBuf, timeout: Duration) -> Self {
         Self {
             program,
             thin_ls: "false".into(),
-            ask: limit,
-            change: limit,
-            start: limit,
+            report_timeout: timeout,
+            change_timeout: timeout,
+            activation_timeout: timeout,
             ..Self::default()
         }
     }
 
     fn config(&self) -> Result<String, CommandError> {
-        let own = if let Some(own) = CONFIGURED.get() {
-            own
+        let host_config = if let Some(host_config) = HOST_CONFIG.get() {
+            host_config
         } else {
-            // Without an answer, nobody knows which disks are not to be touched.
-            let printed = run(&self.program, &["lvmconfig"], self.ask)?;
-            CONFIGURED.get_or_init(|| Configured::read(&String::from_utf8_lossy(&printed)))
+            // Fail if this command fails: without the host's filters, it is unknown which disks must not be
+            // touched.
+            let output = run(&self.program, &["lvmconfig"], self.report_timeout)?;
+            HOST_CONFIG.get_or_init(|| HostConfig::read(&String::from_utf8_lossy(&output)))
         };
-        Ok(config::text(own))
+        Ok(config::text(host_config))
     }
 
-    /// Asks for a report, in JSON: sizes in bytes, everything under its own name.
+    /// Runs a report command with JSON output and sizes in bytes.
     pub fn report(&self, command: &str, arguments: &[&str]) -> Result<serde_json::Value, CommandError> {
         let mut all = vec![command, "--reportformat", "json", "--units", "b", "--nosuffix"];
         let config = self.config()?;
         all.extend(["--config", &config]);
         all.extend(arguments);
-        let printed = run(&self.program, &all, self.ask)?;
-        serde_json::from_slice(&printed).map_err(|source| CommandError::Unreadable {
-            command: line(&self.program, &all),
+        let output = run(&self.program, &all, self.report_timeout)?;
+        serde_json::from_slice(&output).map_err(|source| CommandError::Unreadable {
+            command: command_line(&self.program, &all),
             source,
         })
     }
 
-    /// Asks for a report about one volume group.
+    /// Runs a report command for one volume group.
     pub(super) fn report_of(
         &self,
         group: &str,
@@ -121,113 +125,124 @@ impl Lvm {
         arguments: &[&str],
     ) -> Result<serde_json::Value, CommandError> {
         let report = self.report(command, &[arguments, &[group]].concat());
-        report.map_err(|error| self.held(group, error))
+        report.map_err(|error| self.explain_timeout(group, error))
     }
 
-    /// Changes something in a volume group.
+    /// Runs a command that changes a volume group.
     pub fn change(&self, group: &str, command: &str, arguments: &[&str]) -> Result<(), CommandError> {
-        let done = self.change_within(self.change, group, command, arguments);
-        done.map_err(|error| self.held(group, error))
+        let result = self.change_within(self.change_timeout, group, command, arguments);
+        result.map_err(|error| self.explain_timeout(group, error))
     }
 
-    /// What a command has waited for in vain, if it is the start of a thin pool in its group, whoever starts it.
-    fn held(&self, group: &str, error: CommandError) -> CommandError {
-        let is_late = matches!(error, CommandError::Deadline { .. });
-        let mapped = is_late.then(|| self.mapped(group).ok()).flatten();
-        match mapped.and_then(|mapped| mapped.checked(group)) {
-            Some(pool) => CommandError::Starts {
+    /// Replaces a timeout with a more specific error if a thin pool in the group is being activated, by any
+    /// process.
+    fn explain_timeout(&self, group: &str, error: CommandError) -> CommandError {
+        let timed_out = matches!(error, CommandError::Timeout { .. });
+        let mapped = timed_out.then(|| self.mapped(group).ok()).flatten();
+        match mapped.and_then(|mapped| mapped.pool_being_checked(group)) {
+            Some(pool) => CommandError::Activating {
                 pool: format!("{group}/{pool}"),
             },
             None => error,
         }
     }
 
-    /// Starts a thin pool, which may take long: see [`Lvm::starts`].
-    pub(super) fn start(&self, group: &str, pool: &str) -> Result<(), CommandError> {
-        self.said.starts(group, Some(pool));
-        let done = self.change_within(self.start, group, "lvchange", &["--activate", "y", pool]);
-        self.said.starts(group, None);
-        done
+    /// Activates a thin pool, which may take a long time. See [`Lvm::activating_pool`].
+    pub(super) fn activate_pool(&self, group: &str, pool: &str) -> Result<(), CommandError> {
+        self.cache.set_activating_pool(group, Some(pool));
+        let result = self.change_within(
+            self.activation_timeout,
+            group,
+            "lvchange",
+            &["--activate", "y", pool],
+        );
+        self.cache.set_activating_pool(group, None);
+        result
     }
 
-    /// The thin pool of a group that is being started now, as `VG/POOL`.
-    pub fn starts(&self, group: &str) -> Option<String> {
-        self.said.started(group)
+    /// The thin pool of `group` that is currently being activated, as `VG/POOL`.
+    pub fn activating_pool(&self, group: &str) -> Option<String> {
+        self.cache.activating_pool(group)
     }
 
     fn change_within(
         &self,
-        limit: Duration,
+        timeout: Duration,
         group: &str,
         command: &str,
         arguments: &[&str],
     ) -> Result<(), CommandError> {
         let config = self.config()?;
         let mut all = vec![command, "--config", &config];
-        // Not asked about it, LVM takes a disk with all that is on it; there may be a file system since it was looked at.
+        // With `--yes`, these commands would overwrite a file system that was created after the disk was
+        // checked.
         if !matches!(command, "pvcreate" | "vgcreate") {
             all.push("--yes");
         }
         all.extend(arguments);
-        tracing::debug!(command = line(&self.program, &all), "lvm");
+        tracing::debug!(command = command_line(&self.program, &all), "lvm");
         failpoint::point(&format!("before-{command}"));
-        self.said.forget(group);
-        let done = run(&self.program, &all, limit);
-        // Also one that failed may have changed something.
-        self.said.forget(group);
-        done?;
+        self.cache.invalidate(group);
+        let result = run(&self.program, &all, timeout);
+        // A failed command may also have changed something.
+        self.cache.invalidate(group);
+        result?;
         failpoint::point(&format!("after-{command}"));
         failpoint::point("lvm-changed");
         Ok(())
     }
 
-    /// All logical volumes of a volume group, hidden ones too, as LVM said it last, if nothing has changed since: see
-    /// [`super::report_cache`]. `mapped`: what the kernel shows now; `check`: refuses an answer that nothing may be concluded from.
+    /// All logical volumes of a volume group, including hidden ones. Uses the cached report if nothing has
+    /// changed: see [`super::report_cache`]. `mapped` is the current device-mapper status. `check` rejects a
+    /// report that is not reliable.
     pub fn volumes(
         &self,
         group: &str,
-        mapped: &Mapped,
+        mapped: &DmStatus,
         check: impl Fn(&[Lv]) -> Result<(), ThinError>,
     ) -> Result<Vec<Lv>, ThinError> {
-        let ask = || report::volumes(self, group);
-        self.said.volumes(group, mapped, check, ask)
+        let query = || report::volumes(self, group);
+        self.cache.volumes(group, mapped, check, query)
     }
 
-    /// What LVM said of a group counts no more.
-    pub fn forget(&self, group: &str) {
-        self.said.forget(group);
+    /// Invalidates the cached report of a volume group.
+    pub fn invalidate(&self, group: &str) {
+        self.cache.invalidate(group);
     }
 
-    /// Something was mended in a group.
-    pub(super) fn note(&self, group: &str, mended: Mended) {
-        self.said.note(group, mended);
+    /// Records a repair in a volume group.
+    pub(super) fn record_repair(&self, group: &str, repair: Repair) {
+        self.cache.record_repair(group, repair);
     }
 
-    /// What was mended last in a group, since this process began.
-    pub fn mended(&self, group: &str) -> Option<Mended> {
-        self.said.mended(group)
+    /// The last repair in a volume group since this process started.
+    pub fn last_repair(&self, group: &str) -> Option<Repair> {
+        self.cache.last_repair(group)
     }
 
-    /// What the kernel shows of a group. One question about a group at a time: a pool that hangs keeps up those who ask about its own
-    /// group, and no others.
-    pub fn mapped(&self, group: &str) -> Result<Mapped, ThinError> {
-        let of = group.to_owned();
-        let told = self.said.kernel(group).run(KERNEL, move || Mapped::now(&of));
-        told.flatten().map_err(|error| match error.kind() {
-            io::ErrorKind::TimedOut => ThinError::Hangs {
+    /// The device-mapper status of a volume group. Queries are serialized per group, so a hung pool blocks
+    /// only the queries for its own group.
+    pub fn mapped(&self, group: &str) -> Result<DmStatus, ThinError> {
+        let group_name = group.to_owned();
+        let result = self
+            .cache
+            .kernel(group)
+            .run(DM_STATUS_TIMEOUT, move || DmStatus::now(&group_name));
+        result.flatten().map_err(|error| match error.kind() {
+            io::ErrorKind::TimedOut => ThinError::StatusTimeout {
                 group: group.to_owned(),
-                seconds: KERNEL.as_secs(),
+                seconds: DM_STATUS_TIMEOUT.as_secs(),
             },
             _ => ThinError::Mapper(error),
         })
     }
 
-    /// Bytes that each volume of a thin pool has to itself, by its number there. Takes as long as it takes to read the pool's
-    /// metadata, as it is at one moment.
-    pub fn exclusive(&self, group: &str, pool: &str) -> Result<Own, ThinError> {
-        let hold = || tell(group, pool, "reserve_metadata_snap");
-        // One may be left of a process that was killed: there is one at a time.
-        hold().or_else(|_| release(group, pool).and_then(|()| hold()))?;
+    /// The exclusive bytes of each volume in a thin pool, by thin device id. Reads all of the pool's metadata
+    /// from a metadata snapshot, which may take a long time.
+    pub fn exclusive(&self, group: &str, pool: &str) -> Result<ExclusiveBytes, ThinError> {
+        let reserve = || send_pool_message(group, pool, "reserve_metadata_snap");
+        // A pool has at most one metadata snapshot, and a killed process may have left one behind.
+        reserve().or_else(|_| release_metadata_snapshot(group, pool).and_then(|()| reserve()))?;
         let device = format!("/dev/mapper/{}", mapped_name(group, &format!("{pool}_tmeta")));
         let fields = [
             "--metadata-snap",
@@ -236,30 +251,30 @@ impl Lvm {
             "DEV,EXCLUSIVE_BYTES",
             &device,
         ];
-        let printed = run(&self.thin_ls, &fields, WALK);
-        release(group, pool)?;
-        Ok(numbers(&String::from_utf8_lossy(&printed?)))
+        let output = run(&self.thin_ls, &fields, METADATA_SCAN_TIMEOUT);
+        release_metadata_snapshot(group, pool)?;
+        Ok(parse_thin_ls(&String::from_utf8_lossy(&output?)))
     }
 }
 
-/// Lets go of the state of a thin pool's metadata that is held to be read.
-pub(super) fn release(group: &str, pool: &str) -> Result<(), ThinError> {
-    tell(group, pool, "release_metadata_snap")
+/// Releases the metadata snapshot of a thin pool.
+pub(super) fn release_metadata_snapshot(group: &str, pool: &str) -> Result<(), ThinError> {
+    send_pool_message(group, pool, "release_metadata_snap")
 }
 
-/// Says something to a thin pool.
-pub(super) fn tell(group: &str, pool: &str, message: &str) -> Result<(), ThinError> {
+/// Sends a device-mapper message to a thin pool.
+pub(super) fn send_pool_message(group: &str, pool: &str, message: &str) -> Result<(), ThinError> {
     let layer = format!("{}-tpool", mapped_name(group, pool));
     device_mapper::message(&layer, message).map_err(ThinError::Mapper)
 }
 
-/// Two numbers a line.
-fn numbers(printed: &str) -> Own {
+/// Parses `thin_ls` output, which has a device id and a byte count on each line.
+fn parse_thin_ls(output: &str) -> ExclusiveBytes {
     let pair = |line: &str| {
         let mut words = line.split_ascii_whitespace();
         Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
     };
-    printed.lines().filter_map(pair).collect()
+    output.lines().filter_map(pair).collect()
 }
 
 #[cfg(test)]
@@ -273,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thin_pool_may_take_long_to_start_and_that_is_known_meanwhile() {
+    fn slow_pool_activation_is_allowed_and_reported() {
         let directory = tempfile::tempdir().unwrap();
         let (program, go) = (directory.path().join("lvm"), directory.path().join("go"));
         let script = format!(
@@ -283,27 +298,27 @@ mod tests {
         fs::write(&program, script).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         let lvm = Lvm {
-            change: Duration::from_millis(50),
+            change_timeout: Duration::from_millis(50),
             ..Lvm::with(program, Duration::from_mins(1))
         };
         let other = lvm.change("vg", "lvchange", &["vg/thin"]);
-        assert!(matches!(other, Err(CommandError::Deadline { .. })), "{other:?}");
+        assert!(matches!(other, Err(CommandError::Timeout { .. })), "{other:?}");
         thread::scope(|scope| {
-            let start = scope.spawn(|| lvm.start("vg", "vg/thin"));
-            while lvm.starts("vg").is_none() {
+            let start = scope.spawn(|| lvm.activate_pool("vg", "vg/thin"));
+            while lvm.activating_pool("vg").is_none() {
                 assert!(!start.is_finished());
                 thread::sleep(Duration::from_millis(5));
             }
-            assert_eq!(lvm.starts("vg").as_deref(), Some("vg/thin"));
+            assert_eq!(lvm.activating_pool("vg").as_deref(), Some("vg/thin"));
             fs::write(&go, "").unwrap();
             start.join().unwrap().unwrap();
         });
-        assert_eq!(lvm.starts("vg"), None);
+        assert_eq!(lvm.activating_pool("vg"), None);
     }
 
     #[test]
-    fn what_thin_ls_prints_is_read() {
-        let own = numbers("  1  65536\n 12 0\nDEV EXCLUSIVE_BYTES\n\n");
-        assert_eq!(own, Own::from([(1, 65536), (12, 0)]));
+    fn parses_thin_ls_output() {
+        let exclusive = parse_thin_ls("  1  65536\n 12 0\nDEV EXCLUSIVE_BYTES\n\n");
+        assert_eq!(exclusive, ExclusiveBytes::from([(1, 65536), (12, 0)]));
     }
 }

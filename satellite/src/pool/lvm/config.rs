@@ -1,31 +1,38 @@
-//! The configuration that LVM's commands get from Stor, beside the machine's own.
+//! The configuration that Stor passes to LVM commands, in addition to the host's configuration.
 
 use super::filter;
 
-/// Without udev, LVM makes the nodes in /dev itself and waits for nobody: in a container, nobody would answer. What
-/// is inside of volumes is not LVM's business, and the fill of pools is watched here. Copies of LVM's metadata in /etc/lvm
-/// are not written: a snapshot holds writers up for as long as its command takes. Nor does LVM go before everything else on the
-/// machine (its priority is -18 else): replicas that don't get to answer are taken for dead.
-/// Reports have words for flags, whatever `lvm.conf` says.
-const ALWAYS: &str = "activation{udev_sync=0 udev_rules=0 monitoring=0 process_priority=0} backup{backup=0 archive=0} \
+/// Settings for every command:
+///
+/// * udev is disabled, so LVM creates the nodes in /dev itself. In a container it would wait for udev in
+///   vain.
+/// * LVM does not scan inside volumes, and does not monitor pool usage because Stor does that itself.
+/// * Metadata backups in /etc/lvm are disabled, because a snapshot blocks writes for as long as its command
+///   runs.
+/// * LVM runs at normal priority instead of -18, because replicas that get no CPU time to respond are treated
+///   as failed.
+/// * Reports show flags as words, regardless of `lvm.conf`.
+const BASE_CONFIG: &str = "activation{udev_sync=0 udev_rules=0 monitoring=0 process_priority=0} backup{backup=0 archive=0} \
     report{binary_values_as_numeric=0}";
 
-/// A check of a thin pool's metadata that finds nothing wrong ends the kernel's wish for one: not every LVM has that done by itself.
-const CHECK: &str = r#" global{thin_check_options=["-q","--clear-needs-check-flag"]}"#;
+/// Makes a successful check of a thin pool's metadata clear the kernel's `needs_check` flag. Not every LVM
+/// version does this by default.
+const THIN_CHECK_CONFIG: &str = r#" global{thin_check_options=["-q","--clear-needs-check-flag"]}"#;
 
-/// What the machine's own configuration says of what is set here too. Lists are without their brackets, and empty where nothing is set.
+/// The host's values for the settings that Stor also sets. Lists are stored without brackets, and are empty
+/// if unset.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Configured {
+pub(super) struct HostConfig {
     pub(super) filter: String,
     pub(super) global_filter: String,
     thin_check_options: String,
 }
 
-impl Configured {
-    /// Reads what `lvmconfig` prints.
-    pub(super) fn read(printed: &str) -> Self {
+impl HostConfig {
+    /// Parses the output of `lvmconfig`.
+    pub(super) fn read(output: &str) -> Self {
         let of = |key: &str| {
-            let value = printed
+            let value = output
                 .lines()
                 .find_map(|line| line.trim().strip_prefix(key)?.strip_prefix('='));
             let value = value.unwrap_or_default().trim();
@@ -38,23 +45,27 @@ impl Configured {
         }
     }
 
-    /// Whether each of the filters accepts something by name.
+    /// Whether both filters contain an accept pattern.
     pub(super) fn accepts_in_both(&self) -> bool {
         [&self.filter, &self.global_filter]
             .iter()
-            .all(|own| own.contains("\"a"))
+            .all(|host_config| host_config.contains("\"a"))
     }
 }
 
-/// What is given with `--config`.
-pub(super) fn text(own: &Configured) -> String {
-    // Options that somebody has set are not added to: with one that checks less, the kernel's wish for a check would end without one.
-    let check = if own.thin_check_options.is_empty() {
-        CHECK
+/// The value of the `--config` option.
+pub(super) fn text(host_config: &HostConfig) -> String {
+    // Do not extend options that the administrator has set. If one of them skips part of the check, the
+    // `needs_check` flag would be cleared without a full check.
+    let check = if host_config.thin_check_options.is_empty() {
+        THIN_CHECK_CONFIG
     } else {
         ""
     };
-    format!("{ALWAYS}{check} devices{{scan_lvs=0{}}}", filter::setting(own))
+    format!(
+        "{BASE_CONFIG}{check} devices{{scan_lvs=0{}}}",
+        filter::setting(host_config)
+    )
 }
 
 #[cfg(test)]
@@ -62,10 +73,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_the_machine_has_thin_pools_checked_stays_as_it_is() {
-        let of = |printed: &str| text(&Configured::read(printed));
-        assert!(of("global {\n\tumask=63\n}\ndevices {\n}\n").contains(CHECK));
-        let own = of("global {\n\tthin_check_options=[\"-q\",\"--skip-mappings\"]\n}\n");
-        assert!(!own.contains("thin_check_options"), "{own}");
+    fn host_thin_check_options_are_preserved() {
+        let of = |output: &str| text(&HostConfig::read(output));
+        assert!(of("global {\n\tumask=63\n}\ndevices {\n}\n").contains(THIN_CHECK_CONFIG));
+        let host_config = of("global {\n\tthin_check_options=[\"-q\",\"--skip-mappings\"]\n}\n");
+        assert!(!host_config.contains("thin_check_options"), "{host_config}");
     }
 }

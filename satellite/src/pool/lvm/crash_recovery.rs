@@ -1,108 +1,122 @@
-//! What an LVM command leaves in the kernel that was killed midway, or whose machine lost its power, and no later one puts right:
+//! Recovery from LVM commands that were interrupted by a kill or a power failure. Such a command can leave
+//! kernel state that no later LVM command repairs:
 //!
-//! * A device that is suspended: all I/O on it waits, until somebody has LVM refresh the volume.
-//! * A snapshot that the kernel has made, but not counted as a change of the pool, which is the command's last step. Each further
-//!   change in the pool then begins with making it once more, and fails at that (`already contain thin device`).
+//! * A suspended device. All I/O to it blocks until the volume is refreshed.
+//! * A snapshot that exists in the kernel while the pool's transaction id was not advanced, which is the
+//!   command's last step. Every later change to the pool then tries to create the snapshot again and fails
+//!   (`already contain thin device`).
 //!
-//! Both are told as an event of the pool.
+//! Both repairs are reported as pool events.
 
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::ThinError;
-use super::command::tell;
+use super::command::send_pool_message;
 use super::create::is_pool;
-use super::dm_status::Mapped;
+use super::dm_status::DmStatus;
 use super::report::Lv;
-use super::thin_volumes::{MOST_AT_ONCE, OURS, ThinRoom};
+use super::thin_volumes::{MAX_VOLUMES_PER_COMMAND, STOR_TAG, ThinStore};
 
-/// What was mended last in a volume group.
+/// The most recent repair in a volume group.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Mended {
-    /// What was wrong, and what was done, for people.
-    pub what: String,
-    /// Seconds since 1970.
+pub struct Repair {
+    /// Human-readable description of the problem and the repair.
+    pub description: String,
+    /// Time of the repair, in seconds since the Unix epoch.
     pub at: u64,
 }
 
-impl Mended {
-    fn now(what: String) -> Self {
+impl Repair {
+    fn now(description: String) -> Self {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         let at = since.map_or(0, |since| since.as_secs());
-        Self { what, at }
+        Self { description, at }
     }
 }
 
-impl ThinRoom {
-    /// Puts right what is left of such commands. `all` is what LVM says of the group, `before` what the kernel showed before that.
-    pub(super) fn mend(&self, all: &[Lv], before: &Mapped) -> Result<(), ThinError> {
-        let mended = [self.complete(all, before)?, self.resume(all, before)?];
-        let mended: Vec<_> = mended.into_iter().flatten().collect();
-        if !mended.is_empty() {
-            let what = mended.join("; ");
-            tracing::warn!(pool = %self.path().display(), what, "mended");
-            self.lvm.note(&self.group, Mended::now(what));
+impl ThinStore {
+    /// Repairs the state left by interrupted commands. `all` is LVM's report for the group, and `before` is
+    /// the device-mapper status from before that report.
+    pub(super) fn recover(&self, all: &[Lv], before: &DmStatus) -> Result<(), ThinError> {
+        let repairs = [self.complete_transaction(all, before)?, self.resume(all, before)?];
+        let repairs: Vec<_> = repairs.into_iter().flatten().collect();
+        if !repairs.is_empty() {
+            let description = repairs.join("; ");
+            tracing::warn!(pool = %self.path().display(), description, "repaired the state left by an interrupted LVM command");
+            self.lvm.record_repair(&self.group, Repair::now(description));
         }
         Ok(())
     }
 
-    /// Does the last step of a change that the kernel has made: whoever began it, nothing of it is lost or taken from him.
-    fn complete(&self, all: &[Lv], before: &Mapped) -> Result<Option<String>, ThinError> {
-        let begun = all.iter().find(|lv| is_pool(lv, self));
-        let begun = begun.and_then(|pool| pool.transaction);
-        let open = |mapped: &Mapped| {
+    /// Completes a transaction that the kernel has already applied. This loses no data, regardless of which
+    /// process started the transaction.
+    fn complete_transaction(&self, all: &[Lv], before: &DmStatus) -> Result<Option<String>, ThinError> {
+        let lvm_transaction = all.iter().find(|lv| is_pool(lv, self));
+        let lvm_transaction = lvm_transaction.and_then(|pool| pool.transaction);
+        let open = |mapped: &DmStatus| {
             let done = mapped.pool(&self.group, &self.pool)?.transaction;
             let is_next = |lv: &&Lv| lv.pool == self.pool && lv.transaction == Some(done);
             let lv = all.iter().find(is_next)?;
-            (done.checked_add(1) == begun).then_some((done, lv))
+            (done.checked_add(1) == lvm_transaction).then_some((done, lv))
         };
-        // LVM answers when no command is under way, and another command can't do anything before this one is out of the way.
+        // LVM reports only while no command is running, and no other command can proceed until this
+        // transaction is complete.
         if open(before).is_none() {
             return Ok(None);
         }
         let Some((done, lv)) = open(&self.lvm.mapped(&self.group)?) else {
             return Ok(None);
         };
-        let Some(number) = lv.number else { return Ok(None) };
-        // A snapshot of itself is never made: this only asks whether it is there.
-        match self.tell(&format!("create_snap {number} {number}")) {
+        let Some(number) = lv.thin_id else { return Ok(None) };
+        // Snapshotting a device onto itself always fails, so this only tests whether the device exists.
+        match self.send_message(&format!("create_snap {number} {number}")) {
             Err(ThinError::Mapper(error)) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            // LVM's next command makes it.
+            // The device does not exist. The next LVM command creates it.
             _ => return Ok(None),
         }
-        self.tell(&format!("set_transaction_id {done} {}", done.saturating_add(1)))?;
-        let name = self.full(&lv.name);
+        self.send_message(&format!("set_transaction_id {done} {}", done.saturating_add(1)))?;
+        let name = self.qualified_name(&lv.name);
         Ok(Some(format!(
-            "an LVM command that was cut short while it made {name} kept every other one from changing the pool; that is over"
+            "an LVM command was interrupted while creating {name} and blocked all changes to the pool; its \
+             transaction was completed"
         )))
     }
 
-    fn tell(&self, message: &str) -> Result<(), ThinError> {
-        tell(&self.group, &self.pool, message)
+    fn send_message(&self, message: &str) -> Result<(), ThinError> {
+        send_pool_message(&self.group, &self.pool, message)
     }
 
-    /// Lets I/O go on where it waits for nobody.
-    fn resume(&self, all: &[Lv], before: &Mapped) -> Result<Option<String>, ThinError> {
+    /// Resumes devices that are suspended although no command is working on them.
+    fn resume(&self, all: &[Lv], before: &DmStatus) -> Result<Option<String>, ThinError> {
         if !before.has_suspended(&self.group) {
             return Ok(None);
         }
-        // LVM answers when no command is under way: who is suspended before and after is not being changed.
+        // LVM reports only while no command is running. A device that is suspended both before and after the
+        // report is therefore not being changed.
         let now = self.lvm.mapped(&self.group)?;
-        let waits = |lv: &&Lv| {
+        let is_stuck = |lv: &&Lv| {
             [before, &now]
                 .iter()
                 .all(|mapped| mapped.is_suspended(&self.group, &lv.name))
         };
         let (ours, others): (Vec<_>, Vec<_>) = all
             .iter()
-            .filter(waits)
-            .partition(|lv| lv.pool == self.pool && lv.has(OURS));
-        let is_of_pool = |lv: &&Lv| lv.name.strip_prefix(&self.pool).is_some_and(is_part);
-        let pool = others.iter().any(is_of_pool).then(|| self.full(&self.pool));
-        let ours: Vec<_> = ours.iter().map(|lv| self.full(&lv.name)).collect();
-        // Volumes go on only when the pool below them does.
-        for some in pool.as_slice().chunks(1).chain(ours.chunks(MOST_AT_ONCE)) {
-            let names = some.iter().map(String::as_str);
+            .filter(is_stuck)
+            .partition(|lv| lv.pool == self.pool && lv.has(STOR_TAG));
+        let is_of_pool = |lv: &&Lv| lv.name.strip_prefix(&self.pool).is_some_and(is_component_suffix);
+        let pool = others
+            .iter()
+            .any(is_of_pool)
+            .then(|| self.qualified_name(&self.pool));
+        let ours: Vec<_> = ours.iter().map(|lv| self.qualified_name(&lv.name)).collect();
+        // Resume the pool first, because its volumes depend on it.
+        for batch in pool
+            .as_slice()
+            .chunks(1)
+            .chain(ours.chunks(MAX_VOLUMES_PER_COMMAND))
+        {
+            let names = batch.iter().map(String::as_str);
             self.change(
                 "lvchange",
                 &["--refresh"].into_iter().chain(names).collect::<Vec<_>>(),
@@ -117,12 +131,13 @@ impl ThinRoom {
             more => format!(" and {more} more"),
         };
         Ok(Some(format!(
-            "an LVM command that was cut short had left {first}{more} suspended, and all I/O there waited; it goes on"
+            "an interrupted LVM command left {first}{more} suspended, which blocked I/O; I/O was resumed"
         )))
     }
 }
 
-/// Whether that is what follows a thin pool's name in those of its parts; nothing: the pool itself.
-pub(super) fn is_part(rest: &str) -> bool {
-    ["", "_tdata", "_tmeta"].contains(&rest)
+/// Whether `suffix`, appended to a thin pool's name, names one of its components. An empty suffix names the
+/// pool itself.
+pub(super) fn is_component_suffix(suffix: &str) -> bool {
+    ["", "_tdata", "_tmeta"].contains(&suffix)
 }

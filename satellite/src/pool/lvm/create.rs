@@ -1,6 +1,6 @@
-//! Making a thin pool out of disks, and taking one that is there.
+//! Creation of a thin pool from disks, and claiming of an existing thin pool.
 //!
-//! Each step looks what is there and does what comes next, so that a step that was cut short is done again:
+//! Each step inspects the current state and performs the next action, so an interrupted step is repeated:
 //!
 //! ```text
 //! disks ──► VG (stor.made, stor.making) ──► VG/POOL ──► errorwhenfull ──► VG/POOL (stor.id=…) ──► VG less stor.making
@@ -11,86 +11,91 @@ use std::io::ErrorKind;
 use uuid::Uuid;
 
 use super::command::Lvm;
-use super::destroy::Disks;
-use super::health::{is_whole, missing};
+use super::destroy::DiskOps;
+use super::health::{check_no_missing_disks, check_pool_disks};
 use super::report::{self, Group, Lv};
-use super::thin_volumes::{OURS, ThinRoom};
-use super::{Device, Thin, ThinError};
-use crate::pool::disk::fingerprint::Consent;
+use super::thin_volumes::{STOR_TAG, ThinStore};
+use super::{Device, ThinError, ThinSpec};
+use crate::pool::disk::fingerprint::WipeConfirmation;
 use crate::pool::disk::identity::Identity;
 use crate::pool::disk::lsblk::Disk;
 use crate::pool::subprocess::CommandError;
-use crate::pool::{Opener, PoolSpec};
+use crate::pool::{OpenContext, PoolSpec};
 
-/// On a group whose disks were given to Stor.
-pub(super) const MADE: &str = "stor.made";
-/// On a group that is not complete yet, or on its way out.
-pub(super) const MAKING: &str = "stor.making";
+/// Tag of a volume group that Stor created from disks.
+pub(super) const CREATED_TAG: &str = "stor.made";
+/// Tag of a volume group that is being created or destroyed.
+pub(super) const INCOMPLETE_TAG: &str = "stor.making";
 
-/// Of a pool's size, this part is its metadata: 128 bytes for each chunk of 64 KiB. A mapping takes some 50 bytes where
-/// the maps are half full; the rest is for snapshots.
-const METADATA_PART: u64 = 512;
-/// Metadata is at least and at most so large: less can't be repaired in practice, more can't be addressed.
+/// Ratio of pool size to metadata size: 128 bytes per 64 KiB chunk. A mapping takes about 50 bytes when the
+/// mapping trees are half full. The rest is for snapshots.
+const METADATA_DIVISOR: u64 = 512;
+/// Minimum and maximum size of the pool's metadata. Smaller metadata cannot be repaired in practice, and
+/// larger metadata cannot be addressed.
 const METADATA_SIZE: (u64, u64) = (16 << 20, 15 << 30);
-/// What LVM itself knows of the group is on each disk, in an area of at least and at most so much. It takes some 430 bytes for
-/// each volume, and twice: LVM's default of 1 MiB is full at some 1,200 volumes, and then none can be changed or removed.
-pub(super) const AREA: (u64, u64) = (1 << 20, 64 << 20);
-/// Of the smallest disk, this part is that area.
-const AREA_PART: u64 = 128;
-/// The smallest chunk there is: what a replica is copied in.
-const CHUNK: u64 = 64 << 10;
-/// Chunks that the largest metadata has room for, with a reserve.
-const MOST_CHUNKS: u64 = 200 << 20;
+/// Minimum and maximum size of the LVM metadata area on each disk. LVM stores about 430 bytes per volume,
+/// twice. The default area of 1 MiB is full at about 1,200 volumes, after which no volume can be changed or
+/// removed.
+pub(super) const METADATA_AREA_SIZE: (u64, u64) = (1 << 20, 64 << 20);
+/// Ratio of the size of the smallest disk to the size of the LVM metadata area.
+const METADATA_AREA_DIVISOR: u64 = 128;
+/// The smallest possible chunk size. It equals the block size in which replicas are copied.
+const MIN_CHUNK_SIZE: u64 = 64 << 10;
+/// The number of chunks that metadata of the maximum size can map, with a safety margin.
+const MAX_CHUNKS: u64 = 200 << 20;
 
 /// LVM's exit status for arguments that it does not accept.
 const INVALID_COMMAND_LINE: i32 = 3;
 
-/// Makes the volume group and the thin pool of its disks, as far as that is still to do.
-pub(super) fn make_if_asked(
-    room: &ThinRoom,
-    thin: &Thin,
+/// Creates the volume group and the thin pool from the spec's disks, if requested. Skips steps that are
+/// already done.
+pub(super) fn create_if_requested(
+    store: &ThinStore,
+    thin: &ThinSpec,
     spec: &PoolSpec,
-    opener: &Opener,
-    disks: Disks<'_>,
+    opener: &OpenContext,
+    disks: DiskOps<'_>,
 ) -> Result<(), ThinError> {
-    if thin.devices.is_empty() || !thin.make || opener.known.is_some() {
+    if thin.devices.is_empty() || !thin.create || opener.known_id.is_some() {
         return Ok(());
     }
-    let whose = whose(spec, opener);
-    match report::group(&room.lvm, &room.group)? {
-        None => make_group(room, thin, &whose, disks)?,
-        Some(group) if !whose.iter().all(|tag| group.has(tag)) => {
-            return Err(ThinError::Taken {
+    let ownership = owner_tags(spec, opener);
+    match report::group(&store.lvm, &store.group)? {
+        None => create_group(store, thin, &ownership, disks)?,
+        Some(group) if !ownership.iter().all(|tag| group.has(tag)) => {
+            return Err(ThinError::GroupExists {
                 group: group.name.clone(),
             });
         }
-        // Complete: whether the pool in it is good shows when it is taken.
-        Some(group) if !group.has(MAKING) => return is_on_its_disks(room, thin),
-        Some(group) => missing(&group)?,
+        // The group is complete. The pool in it is validated when it is claimed.
+        Some(group) if !group.has(INCOMPLETE_TAG) => return check_group_disks(store, thin),
+        Some(group) => check_no_missing_disks(&group)?,
     }
-    let all = report::volumes(&room.lvm, &room.group)?;
-    if !all.iter().any(|lv| is_pool(lv, room)) {
-        // What a command that was cut short has left: nothing else can be in a group that was never complete.
+    let all = report::volumes(&store.lvm, &store.group)?;
+    if !all.iter().any(|lv| is_pool(lv, store)) {
+        // Remove the leftovers of an interrupted command. A group that was never complete can contain nothing
+        // else.
         for lv in &all {
             if !is_hidden(&lv.name) {
-                room.change("lvremove", &[&format!("{}/{}", room.group, lv.name)])?;
+                store.change("lvremove", &[&format!("{}/{}", store.group, lv.name)])?;
             }
         }
-        make_pool(room, thin)?;
+        create_pool(store, thin)?;
     }
     Ok(())
 }
 
-/// Whether nothing can have been made of a pool's disks: the node has no LVM, or an earlier pool has its group's name. There is nothing
-/// to give back then, and that earlier one is not this one's to remove.
-pub fn was_refused(thin: &Thin, lvm: &Lvm, opener: &Opener) -> Result<bool, ThinError> {
-    if thin.devices.is_empty() || opener.known.is_some() {
+/// Whether the pool's disks cannot have been used, because LVM is not installed or an earlier pool has the
+/// same volume group name. In that case there is nothing to release, and the earlier pool must not be
+/// removed.
+pub fn was_rejected(thin: &ThinSpec, lvm: &Lvm, opener: &OpenContext) -> Result<bool, ThinError> {
+    if thin.devices.is_empty() || opener.known_id.is_some() {
         return Ok(false);
     }
     match report::group(lvm, &thin.group) {
         Err(CommandError::Start { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(true),
         Err(error) => Err(error.into()),
-        Ok(Some(group)) if !group.has(MAKING) => match is_on_its_disks(&thin.room(lvm), thin) {
+        Ok(Some(group)) if !group.has(INCOMPLETE_TAG) => match check_group_disks(&thin.store(lvm), thin) {
             Err(ThinError::OnOtherDisks { .. }) => Ok(true),
             other => other.map(|()| false),
         },
@@ -98,31 +103,31 @@ pub fn was_refused(thin: &Thin, lvm: &Lvm, opener: &Opener) -> Result<bool, Thin
     }
 }
 
-/// Refuses a group that is on none of the disks of which it was to be made.
-fn is_on_its_disks(room: &ThinRoom, thin: &Thin) -> Result<(), ThinError> {
-    let mut all = report::disks(&room.lvm)?;
-    all.retain(|(_, group)| *group == room.group);
+/// Rejects a volume group that is on none of the disks in the spec.
+fn check_group_disks(store: &ThinStore, thin: &ThinSpec) -> Result<(), ThinError> {
+    let mut all = report::disks(&store.lvm)?;
+    all.retain(|(_, group)| *group == store.group);
     let paths: Vec<_> = all.into_iter().map(|(path, _)| path).collect();
     if thin.devices.iter().any(|device| paths.contains(&device.path)) {
         return Ok(());
     }
-    let (group, disks) = (room.group.clone(), paths.join(", "));
+    let (group, disks) = (store.group.clone(), paths.join(", "));
     Err(ThinError::OnOtherDisks { group, disks })
 }
 
-pub(super) fn is_pool(lv: &Lv, room: &ThinRoom) -> bool {
-    lv.name == room.pool && lv.segment == "thin-pool"
+pub(super) fn is_pool(lv: &Lv, store: &ThinStore) -> bool {
+    lv.name == store.pool && lv.segment == "thin-pool"
 }
 
-/// A part of a thin pool, which LVM removes with it.
+/// Whether `name` is an internal volume of a thin pool, which LVM removes together with the pool.
 pub(super) fn is_hidden(name: &str) -> bool {
     ["_tdata", "_tmeta", "_pmspare"]
         .iter()
         .any(|end| name.ends_with(end))
 }
 
-/// The tags that say whose pool it is, without its id.
-pub(super) fn whose(spec: &PoolSpec, opener: &Opener) -> Vec<String> {
+/// The tags that identify the pool's node, name and cluster. They do not include the pool id.
+pub(super) fn owner_tags(spec: &PoolSpec, opener: &OpenContext) -> Vec<String> {
     let mut tags = vec![
         format!("stor.node={}", opener.node),
         format!("stor.pool={}", spec.name),
@@ -133,98 +138,111 @@ pub(super) fn whose(spec: &PoolSpec, opener: &Opener) -> Vec<String> {
     tags
 }
 
-fn make_group(room: &ThinRoom, thin: &Thin, whose: &[String], disks: Disks<'_>) -> Result<(), ThinError> {
+fn create_group(
+    store: &ThinStore,
+    thin: &ThinSpec,
+    ownership: &[String],
+    disks: DiskOps<'_>,
+) -> Result<(), ThinError> {
     let paths = || thin.devices.iter().map(|device| device.path.as_str());
-    let all = (disks.look)(&paths().collect::<Vec<_>>())?;
-    // A disk in LVM's hands but in no group holds nothing: an earlier attempt may have left it so.
-    let idle: Vec<_> = report::disks(&room.lvm)?
+    let all = (disks.scan)(&paths().collect::<Vec<_>>())?;
+    // A physical volume that is in no group holds no data. An earlier attempt may have left it behind.
+    let unassigned: Vec<_> = report::disks(&store.lvm)?
         .into_iter()
         .filter(|(_, group)| group.is_empty())
         .map(|(path, _)| path)
         .collect();
-    // All are checked before one is touched.
-    let lost = lost(thin, &all, &idle)?;
-    for (disk, why) in lost {
+    // Check all disks before modifying any.
+    let to_wipe = disks_to_wipe(thin, &all, &unassigned)?;
+    for (disk, reason) in to_wipe {
         let (path, model, serial) = (&disk.path, &disk.model, &disk.serial);
-        tracing::warn!(disk = path, model, serial, why, "a disk is wiped");
+        tracing::warn!(disk = path, model, serial, reason, "wiping disk");
         let is_wiped = (disks.overwrite)(disk).map_err(|source| ThinError::Wipe {
             path: path.clone(),
             source,
         })?;
         if !is_wiped {
-            let (path, why) = (path.clone(), "was written to just now".to_owned());
-            return Err(ThinError::Disk { path, why });
+            let (path, reason) = (path.clone(), "changed after it was checked".to_owned());
+            return Err(ThinError::Disk { path, reason });
         }
     }
     let smallest = thin.devices.iter().map(|device| device.size).min();
-    let area = part(smallest.unwrap_or_default(), AREA_PART, AREA);
+    let area = part(
+        smallest.unwrap_or_default(),
+        METADATA_AREA_DIVISOR,
+        METADATA_AREA_SIZE,
+    );
     let labelled: Vec<_> = paths()
-        .filter(|path| idle.iter().any(|idle| idle == path))
+        .filter(|path| unassigned.iter().any(|unassigned| unassigned == path))
         .collect();
     let size = ["--metadatasize", area.as_str()];
     if !labelled.is_empty() {
-        // `vgcreate` leaves such a disk the area that it has.
+        // `vgcreate` does not resize the metadata area of an existing physical volume.
         let arguments: Vec<_> = size.into_iter().chain(labelled).collect();
-        room.change("pvcreate", &arguments)?;
+        store.change("pvcreate", &arguments)?;
     }
     let mut arguments = size.to_vec();
-    for tag in [OURS, MADE, MAKING]
+    for tag in [STOR_TAG, CREATED_TAG, INCOMPLETE_TAG]
         .into_iter()
-        .chain(whose.iter().map(String::as_str))
+        .chain(ownership.iter().map(String::as_str))
     {
         arguments.extend(["--addtag", tag]);
     }
-    arguments.push(&room.group);
+    arguments.push(&store.group);
     arguments.extend(paths());
     // The satellite activates its volumes itself. At boot, other programs could claim them first.
     let without_autoactivation = [&["--setautoactivation", "n"], arguments.as_slice()].concat();
-    match room.change("vgcreate", &without_autoactivation) {
+    match store.change("vgcreate", &without_autoactivation) {
         // Older versions of LVM lack the option.
         Err(CommandError::Failed { status, .. }) if status.code() == Some(INVALID_COMMAND_LINE) => {
-            Ok(room.change("vgcreate", &arguments)?)
+            Ok(store.change("vgcreate", &arguments)?)
         }
         result => Ok(result?),
     }
 }
 
-/// The disks on which something is lost, and what that is; refuses those that can't be taken. Consent to lose it is each
-/// disk's own, and counts for what was on it.
-fn lost<'a>(thin: &Thin, all: &'a [Disk], idle: &[String]) -> Result<Vec<(&'a Disk, String)>, ThinError> {
-    let mut lost = Vec::new();
+/// The disks that must be wiped, each with a description of its contents. Fails if any disk cannot be used. A
+/// wipe confirmation applies to one disk, and only to the contents it had at the time.
+fn disks_to_wipe<'a>(
+    thin: &ThinSpec,
+    all: &'a [Disk],
+    unassigned: &[String],
+) -> Result<Vec<(&'a Disk, String)>, ThinError> {
+    let mut to_wipe = Vec::new();
     for device in &thin.devices {
         let found = check(device, all)?;
-        let Some(why) = &found.in_use else { continue };
-        if idle.contains(&device.path) && found.may_be_what_lvm_left() {
+        let Some(reason) = &found.in_use else { continue };
+        if unassigned.contains(&device.path) && found.may_be_lvm_leftover() {
             continue;
         }
-        let (path, why) = (device.path.clone(), why.clone());
-        if found.left.is_none() {
-            return Err(ThinError::Disk { path, why });
+        let (path, reason) = (device.path.clone(), reason.clone());
+        if found.leftover.is_none() {
+            return Err(ThinError::Disk { path, reason });
         }
         let chosen = device.identity.as_ref();
-        if found.serial.is_empty() && chosen.is_some_and(|chosen| chosen.is_forgotten(&found.identity)) {
-            return Err(ThinError::Forgotten { path, why });
+        if found.serial.is_empty() && chosen.is_some_and(|chosen| chosen.is_unverifiable(&found.identity)) {
+            return Err(ThinError::UnverifiableDisk { path, reason });
         }
-        let consent = device.consent.as_ref();
-        let is_agreed = |consent: &Consent| {
-            let now = found.content.as_ref();
-            now.is_some_and(|now| now.has_nothing_new(&consent.content))
+        let confirmation = device.wipe_confirmation.as_ref();
+        let is_confirmed = |confirmation: &WipeConfirmation| {
+            let now = found.fingerprint.as_ref();
+            now.is_some_and(|now| now.has_nothing_new(&confirmation.fingerprint))
         };
-        if !consent.is_some_and(is_agreed) {
-            let shown = consent.map(|consent| consent.shown.clone());
-            return Err(ThinError::Unagreed { path, why, shown });
+        if !confirmation.is_some_and(is_confirmed) {
+            let shown = confirmation.map(|confirmation| confirmation.description.clone());
+            return Err(ThinError::WipeNotConfirmed { path, reason, shown });
         }
-        lost.push((found, why));
+        to_wipe.push((found, reason));
     }
-    Ok(lost)
+    Ok(to_wipe)
 }
 
-/// The disk at a path, if it is still the one that was chosen.
+/// Finds the disk at the device's path and verifies that it is still the selected disk.
 fn check<'a>(device: &Device, disks: &'a [Disk]) -> Result<&'a Disk, ThinError> {
     let path = device.path.clone();
     let Some(found) = disks.iter().find(|disk| disk.path == path) else {
-        let why = "is not there".to_owned();
-        return Err(ThinError::Disk { path, why });
+        let reason = "was not found".to_owned();
+        return Err(ThinError::Disk { path, reason });
     };
     let chosen = device.identity.as_ref();
     let same = found.size == device.size
@@ -234,21 +252,21 @@ fn check<'a>(device: &Device, disks: &'a [Disk]) -> Result<&'a Disk, ThinError> 
     if same {
         return Ok(found);
     }
-    let words = |size: u64, model: &str, serial: &str, identity: Option<&Identity>| {
+    let describe = |size: u64, model: &str, serial: &str, identity: Option<&Identity>| {
         let identity = identity.map(Identity::to_string).unwrap_or_default();
         format!("{size} bytes, model {model:?}, serial {serial:?}{identity}")
     };
     Err(ThinError::OtherDisk {
         path,
-        found: words(found.size, &found.model, &found.serial, Some(&found.identity)),
-        expected: words(device.size, &device.model, &device.serial, chosen),
+        found: describe(found.size, &found.model, &found.serial, Some(&found.identity)),
+        expected: describe(device.size, &device.model, &device.serial, chosen),
     })
 }
 
-fn make_pool(room: &ThinRoom, thin: &Thin) -> Result<(), ThinError> {
+fn create_pool(store: &ThinStore, thin: &ThinSpec) -> Result<(), ThinError> {
     let size: u64 = thin.devices.iter().map(|device| device.size).sum();
-    let chunk = format!("{}b", chunk(size));
-    let metadata = part(size, METADATA_PART, METADATA_SIZE);
+    let chunk = format!("{}b", chunk_size(size));
+    let metadata = part(size, METADATA_DIVISOR, METADATA_SIZE);
     let arguments = [
         "--type",
         "thin-pool",
@@ -263,102 +281,108 @@ fn make_pool(room: &ThinRoom, thin: &Thin) -> Result<(), ThinError> {
         "--discards",
         "passdown",
         "--addtag",
-        OURS,
+        STOR_TAG,
         "--name",
-        &room.pool,
-        &room.group,
+        &store.pool,
+        &store.group,
     ];
-    Ok(room.change("lvcreate", &arguments)?)
+    Ok(store.change("lvcreate", &arguments)?)
 }
 
-/// A part of a size, between limits of whole MiB, as LVM is told it: one that is no number of sectors it refuses.
-fn part(size: u64, part: u64, (least, most): (u64, u64)) -> String {
-    let bytes = (size / part).clamp(least, most);
+/// Formats `size / divisor`, clamped to the limits, as an LVM size in whole MiB. LVM rejects a size that is
+/// not a whole number of sectors.
+fn part(size: u64, part: u64, (min, max): (u64, u64)) -> String {
+    let bytes = (size / part).clamp(min, max);
     format!("{}m", bytes >> 20)
 }
 
-/// The smallest chunk with which the metadata can address so much.
-fn chunk(size: u64) -> u64 {
-    let mut chunk = CHUNK;
-    while size / chunk > MOST_CHUNKS {
+/// The smallest chunk size with which the metadata can address a pool of `size` bytes.
+fn chunk_size(size: u64) -> u64 {
+    let mut chunk = MIN_CHUNK_SIZE;
+    while size / chunk > MAX_CHUNKS {
         chunk *= 2;
     }
     chunk
 }
 
-/// Takes a thin pool that is there; its id.
-pub(super) fn take(
-    room: &ThinRoom,
-    thin: &Thin,
+/// Validates, activates and claims an existing thin pool. Returns the pool id.
+pub(super) fn claim(
+    store: &ThinStore,
+    thin: &ThinSpec,
     spec: &PoolSpec,
-    opener: &Opener,
+    opener: &OpenContext,
 ) -> Result<Uuid, ThinError> {
-    let (group, pool) = (room.group.clone(), room.pool.clone());
-    let Some(found) = report::group(&room.lvm, &group)? else {
-        return Err(match opener.known {
-            Some(_) => ThinError::Gone { group, pool },
+    let (group, pool) = (store.group.clone(), store.pool.clone());
+    let Some(found) = report::group(&store.lvm, &group)? else {
+        return Err(match opener.known_id {
+            Some(_) => ThinError::GroupMissing { group, pool },
             None => ThinError::NoGroup { group },
         });
     };
-    let all = report::volumes(&room.lvm, &group)?;
+    let all = report::volumes(&store.lvm, &group)?;
     let Some(lv) = all.iter().find(|lv| lv.name == pool) else {
-        missing(&found)?;
-        return Err(match opener.known {
-            Some(_) => ThinError::Gone { group, pool },
-            None => not_thin(group, pool, "not there"),
+        check_no_missing_disks(&found)?;
+        return Err(match opener.known_id {
+            Some(_) => ThinError::GroupMissing { group, pool },
+            None => not_thin(group, pool, "missing"),
         });
     };
     if lv.segment != "thin-pool" {
-        let what = format!("of type {}", lv.segment);
-        return Err(not_thin(group, pool, &what));
+        let description = format!("of type {}", lv.segment);
+        return Err(not_thin(group, pool, &description));
     }
-    is_whole(lv, &all)?;
+    check_pool_disks(lv, &all)?;
     if !lv.zeroes {
         return Err(ThinError::NotZeroing { group, pool });
     }
-    let id = match whose_is(lv, room, spec, opener) {
+    let id = match check_ownership(lv, store, spec, opener) {
         Err(ThinError::Used {
             node,
             used_as,
             cluster: Some(former),
             ..
-        }) if thin.adopt && opener.known.is_none() && node == opener.node && used_as == spec.name => {
-            change_cluster(room, &found, &former, opener)?;
+        }) if thin.adopt && opener.known_id.is_none() && node == opener.node && used_as == spec.name => {
+            change_cluster(store, &found, &former, opener)?;
             lv.tagged("stor.id").and_then(|id| Uuid::try_parse(id).ok())
         }
         other => other?,
     };
-    let ours = id.is_some() || whose(spec, opener).iter().all(|tag| found.has(tag));
+    let ours = id.is_some() || owner_tags(spec, opener).iter().all(|tag| found.has(tag));
     if !ours && !thin.adopt {
         return Err(ThinError::Foreign { group });
     }
-    let full = format!("{group}/{pool}");
+    let full_name = format!("{group}/{pool}");
     if lv.when_full != "error" {
-        // It would hold writes back for a minute and look like a hang.
-        room.change("lvchange", &["--errorwhenfull", "y", &full])?;
+        // By default, a full pool queues writes for a minute, which looks like a hang.
+        store.change("lvchange", &["--errorwhenfull", "y", &full_name])?;
     }
-    room.activate(&[lv])?;
+    store.activate(&[lv])?;
     let id = match id {
         Some(id) => id,
-        None => sign(room, spec, opener)?,
+        None => tag_pool(store, spec, opener)?,
     };
-    if found.has(MAKING) {
-        room.change("vgchange", &["--deltag", MAKING, &group])?;
+    if found.has(INCOMPLETE_TAG) {
+        store.change("vgchange", &["--deltag", INCOMPLETE_TAG, &group])?;
     }
     Ok(id)
 }
 
-/// Tags a pool of the cluster `former` as this cluster's. The pool's own tag goes last, so that an interrupted change
-/// is repeated.
-fn change_cluster(room: &ThinRoom, group: &Group, former: &str, opener: &Opener) -> Result<(), ThinError> {
+/// Retags a pool of the cluster `former` for this cluster. The thin pool's tag changes last, so that an
+/// interrupted change is repeated.
+fn change_cluster(
+    store: &ThinStore,
+    group: &Group,
+    former: &str,
+    opener: &OpenContext,
+) -> Result<(), ThinError> {
     let [old, new] = [former, &opener.cluster].map(|id| format!("stor.cluster={id}"));
     if group.has(&old) {
-        room.change("vgchange", &["--deltag", &old, "--addtag", &new, &room.group])?;
+        store.change("vgchange", &["--deltag", &old, "--addtag", &new, &store.group])?;
     }
-    let full = format!("{}/{}", room.group, room.pool);
-    room.change("lvchange", &["--deltag", &old, "--addtag", &new, &full])?;
+    let full_name = format!("{}/{}", store.group, store.pool);
+    store.change("lvchange", &["--deltag", &old, "--addtag", &new, &full_name])?;
     tracing::warn!(
-        pool = full,
+        pool = full_name,
         former,
         "the thin pool was taken over from another cluster"
     );
@@ -370,24 +394,33 @@ fn not_thin(group: String, pool: String, found: &str) -> ThinError {
     ThinError::NotThin { group, pool, found }
 }
 
-/// The id in the tags, if they say it is this very pool; refuses those of another.
-fn whose_is(lv: &Lv, room: &ThinRoom, spec: &PoolSpec, opener: &Opener) -> Result<Option<Uuid>, ThinError> {
-    let (group, pool) = (room.group.clone(), room.pool.clone());
+/// The pool id from the tags, if there is one. Fails if the tags belong to a different pool, node or cluster.
+fn check_ownership(
+    lv: &Lv,
+    store: &ThinStore,
+    spec: &PoolSpec,
+    opener: &OpenContext,
+) -> Result<Option<Uuid>, ThinError> {
+    let (group, pool) = (store.group.clone(), store.pool.clone());
     let found = lv.tagged("stor.id");
     let id = found.and_then(|text| Uuid::try_parse(text).ok());
-    if let Some(expected) = opener.known
+    if let Some(expected) = opener.known_id
         && id != Some(expected)
     {
         let found = found.unwrap_or("none").to_owned();
-        return Err(ThinError::Exchanged {
+        return Err(ThinError::IdMismatch {
             group,
             pool,
             found,
             expected,
         });
     }
-    let told = |key| lv.tagged(key).unwrap_or_default().to_owned();
-    let (node, used_as, cluster) = (told("stor.node"), told("stor.pool"), told("stor.cluster"));
+    let tag_value = |key| lv.tagged(key).unwrap_or_default().to_owned();
+    let (node, used_as, cluster) = (
+        tag_value("stor.node"),
+        tag_value("stor.pool"),
+        tag_value("stor.cluster"),
+    );
     let other_cluster = !cluster.is_empty() && !opener.cluster.is_empty() && cluster != opener.cluster;
     if id.is_some() && (node != opener.node || used_as != spec.name || other_cluster) {
         return Err(ThinError::Used {
@@ -401,18 +434,18 @@ fn whose_is(lv: &Lv, room: &ThinRoom, spec: &PoolSpec, opener: &Opener) -> Resul
     Ok(id)
 }
 
-/// Writes whose pool it is into its tags, in one change.
-fn sign(room: &ThinRoom, spec: &PoolSpec, opener: &Opener) -> Result<Uuid, ThinError> {
+/// Writes the owner tags and a new pool id in a single change.
+fn tag_pool(store: &ThinStore, spec: &PoolSpec, opener: &OpenContext) -> Result<Uuid, ThinError> {
     let id = Uuid::new_v4();
-    let mut tags = whose(spec, opener);
-    tags.extend([OURS.to_owned(), format!("stor.id={id}")]);
-    let full = format!("{}/{}", room.group, room.pool);
+    let mut tags = owner_tags(spec, opener);
+    tags.extend([STOR_TAG.to_owned(), format!("stor.id={id}")]);
+    let full_name = format!("{}/{}", store.group, store.pool);
     let mut arguments = Vec::new();
     for tag in &tags {
         arguments.extend(["--addtag", tag.as_str()]);
     }
-    arguments.push(&full);
-    room.change("lvchange", &arguments)?;
+    arguments.push(&full_name);
+    store.change("lvchange", &arguments)?;
     Ok(id)
 }
 
@@ -421,10 +454,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_grow_with_the_pool() {
-        assert_eq!(chunk(1 << 30), CHUNK);
-        assert_eq!(chunk(12 << 40), CHUNK);
-        assert_eq!(chunk(20 << 40), 2 * CHUNK);
-        assert!(chunk(u64::MAX) >= CHUNK);
+    fn chunk_size_grows_with_pool_size() {
+        assert_eq!(chunk_size(1 << 30), MIN_CHUNK_SIZE);
+        assert_eq!(chunk_size(12 << 40), MIN_CHUNK_SIZE);
+        assert_eq!(chunk_size(20 << 40), 2 * MIN_CHUNK_SIZE);
+        assert!(chunk_size(u64::MAX) >= MIN_CHUNK_SIZE);
     }
 }

@@ -1,40 +1,49 @@
-//! What is done to disks before there is a pool on them, and when it is given up before it was ever ready.
+//! Tests for the handling of disks before a pool is created, and for the removal of a pool that never became
+//! ready.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 use std::cell::Cell;
 
-use super::tests::{LIMIT, Machine, agreed, device, disk, make, none, opener, spec, thin};
+use super::tests::{
+    Machine, TIMEOUT, confirmed_device, create_and_claim, device, disk, no_disk_ops, opener, spec, thin,
+};
 use super::*;
 use crate::pool::Kind;
-use crate::pool::disk::fingerprint::Content;
-use crate::pool::disk::lsblk::{Disk, Left};
+use crate::pool::disk::fingerprint::Fingerprint;
+use crate::pool::disk::lsblk::{Disk, Leftover};
 
 #[test]
-fn no_disk_is_wiped_before_all_are_found_good() {
+fn no_disk_is_wiped_until_all_are_validated() {
     let machine = Machine::new();
     let path = "/dev/sdc".to_owned();
     let second = Device {
         path: path.clone(),
-        ..agreed()
+        ..confirmed_device()
     };
-    let wish = Thin {
-        devices: vec![agreed(), second],
+    let requested = ThinSpec {
+        devices: vec![confirmed_device(), second],
         ..thin()
     };
     let found = [
-        disk(Some("has 1 partition"), Some(Left::Partitions)),
+        disk(Some("has 1 partition"), Some(Leftover::Partitions)),
         Disk {
             path,
             ..disk(Some("is mounted on /data"), None)
         },
     ];
-    let disks = destroy::Disks {
-        look: &|_| Ok(found.to_vec()),
-        ..none()
+    let disks = destroy::DiskOps {
+        scan: &|_| Ok(found.to_vec()),
+        ..no_disk_ops()
     };
-    let made = create::make_if_asked(&machine.room(LIMIT), &wish, &spec(&wish), &opener(), disks);
-    let error = made.unwrap_err();
+    let result = create::create_if_requested(
+        &machine.store(TIMEOUT),
+        &requested,
+        &spec(&requested),
+        &opener(),
+        disks,
+    );
+    let error = result.unwrap_err();
     assert!(
         matches!(&error, ThinError::Disk { path, .. } if path == "/dev/sdc"),
         "{error}"
@@ -42,14 +51,14 @@ fn no_disk_is_wiped_before_all_are_found_good() {
     assert!(machine.state().is_empty());
 }
 
-/// Consent is one disk's, and for what was on it when somebody was asked.
+/// A wipe confirmation applies to one disk, and only to the contents it had at the time.
 #[test]
-fn only_what_was_agreed_to_be_lost_is_lost() {
+fn only_confirmed_contents_are_wiped() {
     let ext4 = |content: &str| Disk {
-        content: Some(Content::told(content.to_owned())),
+        fingerprint: Some(Fingerprint::from_text(content.to_owned())),
         ..disk(
             Some("has a signature (ext4)"),
-            Some(Left::Signature("ext4".to_owned())),
+            Some(Leftover::Signature("ext4".to_owned())),
         )
     };
     let sdc = |disk: Disk| Disk {
@@ -57,29 +66,29 @@ fn only_what_was_agreed_to_be_lost_is_lost() {
         ..disk
     };
     let blank = || disk(None, None);
-    for (first, second, is_same, refused) in [
+    for (first, second, is_same, rejection) in [
         (ext4("a-b"), blank(), true, None),
-        // Another file system, or the same one used since.
+        // A different file system, or the same one modified since the confirmation.
         (
             ext4("c-b"),
             blank(),
             true,
-            Some("when somebody was asked, it held something else"),
+            Some("its contents changed after the confirmation"),
         ),
-        // It was not shown with anything on it.
+        // The second disk was empty at the time of the confirmation.
         (
             ext4("a-b"),
             ext4("a-b"),
             true,
-            Some("/dev/sdc has a signature (ext4), and nobody has agreed to lose that;"),
+            Some("/dev/sdc has a signature (ext4), and wiping it was not confirmed;"),
         ),
-        // Written to between the look and the wipe.
-        (ext4("a-b"), blank(), false, Some("was written to just now")),
-        // The wipe was cut short, and the kernel has not forgotten the partitions yet.
+        // The disk is written to between the check and the wipe.
+        (ext4("a-b"), blank(), false, Some("changed after it was checked")),
+        // The wipe was interrupted, and the kernel still shows the partitions.
         (
             Disk {
-                content: Some(Content::told("0-b".to_owned())),
-                ..disk(Some("has 1 partition"), Some(Left::Partitions))
+                fingerprint: Some(Fingerprint::from_text("0-b".to_owned())),
+                ..disk(Some("has 1 partition"), Some(Leftover::Partitions))
             },
             blank(),
             true,
@@ -93,42 +102,48 @@ fn only_what_was_agreed_to_be_lost_is_lost() {
             path: second.path.clone(),
             ..device()
         };
-        let wish = Thin {
-            devices: vec![agreed(), other],
+        let requested = ThinSpec {
+            devices: vec![confirmed_device(), other],
             ..thin()
         };
-        let disks = destroy::Disks {
-            look: &|_| Ok(vec![first.clone(), second.clone()]),
+        let disks = destroy::DiskOps {
+            scan: &|_| Ok(vec![first.clone(), second.clone()]),
             overwrite: &|disk| {
                 assert_eq!(disk.path, "/dev/sdb");
                 overwritten.set(overwritten.get() + u32::from(is_same));
                 Ok(is_same)
             },
-            ..none()
+            ..no_disk_ops()
         };
-        let made = create::make_if_asked(&machine.room(LIMIT), &wish, &spec(&wish), &opener(), disks);
-        let said = made.err().map(|error| error.to_string());
-        match (&said, refused) {
+        let result = create::create_if_requested(
+            &machine.store(TIMEOUT),
+            &requested,
+            &spec(&requested),
+            &opener(),
+            disks,
+        );
+        let message = result.err().map(|error| error.to_string());
+        match (&message, rejection) {
             (None, None) => {}
-            (Some(said), Some(wanted)) if said.contains(wanted) => {}
-            _ => panic!("{case}: {said:?}"),
+            (Some(message), Some(wanted)) if message.contains(wanted) => {}
+            _ => panic!("{case}: {message:?}"),
         }
-        assert_eq!(overwritten.get(), u32::from(said.is_none()), "{case}");
-        assert_eq!(machine.state().is_empty(), said.is_some(), "{case}");
+        assert_eq!(overwritten.get(), u32::from(message.is_none()), "{case}");
+        assert_eq!(machine.state().is_empty(), message.is_some(), "{case}");
     }
 }
 
-/// On disks of sizes as they have them; also on one that LVM has in its hands, with the area that it gives by itself.
+/// Uses realistic disk sizes. Also covers an existing physical volume with LVM's default metadata area.
 #[test]
-fn there_is_room_for_what_lvm_knows_of_many_volumes() {
+fn lvm_metadata_area_is_sized_for_many_volumes() {
     for (size, area) in [(480_103_981_056, "64m"), (1 << 30, "8m"), (64 << 20, "1m")] {
         for has_label in [false, true] {
             let machine = Machine::new();
-            let room = machine.room(LIMIT);
+            let store = machine.store(TIMEOUT);
             if has_label {
-                room.change("pvcreate", &["/dev/sdb"]).unwrap();
+                store.change("pvcreate", &["/dev/sdb"]).unwrap();
             }
-            let wish = Thin {
+            let requested = ThinSpec {
                 devices: vec![Device { size, ..device() }],
                 ..thin()
             };
@@ -136,7 +151,7 @@ fn there_is_room_for_what_lvm_knows_of_many_volumes() {
                 size,
                 ..disk(None, None)
             };
-            make(&room, &wish, &found).unwrap();
+            create_and_claim(&store, &requested, &found).unwrap();
             let state = machine.state();
             assert!(
                 state.contains(&format!("vg/stor-sp01/areas: {area}")),
@@ -146,99 +161,108 @@ fn there_is_room_for_what_lvm_knows_of_many_volumes() {
     }
 }
 
-/// As the agent does it with a pool that it has never had open.
+/// Follows the agent's steps for a pool that it has never opened.
 #[test]
-fn a_pool_whose_making_was_cut_short_is_given_up_without_being_made() {
-    let wish = Thin {
-        devices: vec![agreed()],
+fn partly_created_pool_is_removed_without_completing_it() {
+    let requested = ThinSpec {
+        devices: vec![confirmed_device()],
         ..thin()
     };
-    let leaving = spec(&wish).leaving();
-    let Kind::Thin(thin) = &leaving.kind else {
-        panic!("{leaving:?}")
+    let removal_spec = spec(&requested).for_removal();
+    let Kind::Thin(thin) = &removal_spec.kind else {
+        panic!("{removal_spec:?}")
     };
     for kind in ["before", "after"] {
         for nth in 1..=5 {
             let machine = Machine::new();
-            let room = machine.room(LIMIT);
-            machine.trouble(nth, kind);
-            make(&room, &wish, &disk(None, None)).unwrap_err();
-            machine.trouble(0, "none");
+            let store = machine.store(TIMEOUT);
+            machine.inject_fault(nth, kind);
+            create_and_claim(&store, &requested, &disk(None, None)).unwrap_err();
+            machine.inject_fault(0, "none");
             let is_begun = !machine.state().is_empty();
             let wiped = Cell::new(false);
             let wipe = |_: &Path| {
                 wiped.set(true);
                 Ok(())
             };
-            let disks = destroy::Disks {
+            let disks = destroy::DiskOps {
                 wipe: &wipe,
-                ..none()
+                ..no_disk_ops()
             };
-            create::make_if_asked(&room, thin, &leaving, &opener(), disks).unwrap();
-            let given_up = match create::take(&room, thin, &leaving, &opener()) {
-                Ok(_) => destroy::unmake(&room, &wipe),
-                Err(_) => destroy::unmake_rest(&room, &leaving, thin, &opener(), disks),
+            create::create_if_requested(&store, thin, &removal_spec, &opener(), disks).unwrap();
+            let released = match create::claim(&store, thin, &removal_spec, &opener()) {
+                Ok(_) => destroy::release_pool(&store, &wipe),
+                Err(_) => destroy::release_remains(&store, &removal_spec, thin, &opener(), disks),
             };
-            given_up.unwrap();
+            released.unwrap();
             assert!(machine.state().is_empty(), "{kind} {nth}: {:?}", machine.state());
-            assert_eq!(wiped.get(), is_begun, "{kind} {nth}: only what Stor had taken");
+            assert_eq!(
+                wiped.get(),
+                is_begun,
+                "{kind} {nth}: only disks that Stor claimed may be wiped"
+            );
         }
     }
 }
 
-/// Their disks are not kept in silence.
+/// The release must fail with an error instead of silently keeping the disks.
 #[test]
-fn a_group_in_which_others_have_a_volume_is_not_given_back() {
+fn group_with_foreign_volume_is_not_destroyed() {
     let machine = Machine::new();
-    let room = machine.room(LIMIT);
-    make(&room, &thin(), &disk(None, None)).unwrap();
-    let theirs = ["--virtualsize", "8m", "--name", "theirs", &room.group];
-    room.change("lvcreate", &theirs).unwrap();
+    let store = machine.store(TIMEOUT);
+    create_and_claim(&store, &thin(), &disk(None, None)).unwrap();
+    let theirs = ["--virtualsize", "8m", "--name", "theirs", &store.group];
+    store.change("lvcreate", &theirs).unwrap();
     let before = machine.state();
-    let refused = destroy::unmake(&room, &|_| Ok(())).unwrap_err().to_string();
-    assert!(refused.contains("`lvremove stor-sp01/theirs`"), "{refused}");
+    let rejection = destroy::release_pool(&store, &|_| Ok(()))
+        .unwrap_err()
+        .to_string();
+    assert!(rejection.contains("`lvremove stor-sp01/theirs`"), "{rejection}");
     assert_eq!(machine.state(), before);
 
-    // A second pool in the group goes without it, and so the first can.
-    let adopted = Thin {
+    // A second pool in the group is released without the group. The first pool can be destroyed afterwards.
+    let adopted = ThinSpec {
         pool: "second".to_owned(),
         devices: Vec::new(),
         adopt: true,
         ..thin()
     };
-    let second = ThinRoom {
+    let second = ThinStore {
         pool: adopted.pool.clone(),
-        ..room.clone()
+        ..store.clone()
     };
-    room.change("lvremove", &["stor-sp01/theirs"]).unwrap();
-    room.change(
-        "lvcreate",
-        &["--type", "thin-pool", "--name", "second", &room.group],
-    )
-    .unwrap();
+    store.change("lvremove", &["stor-sp01/theirs"]).unwrap();
+    store
+        .change(
+            "lvcreate",
+            &["--type", "thin-pool", "--name", "second", &store.group],
+        )
+        .unwrap();
     let other = PoolSpec {
         name: "sp02".to_owned(),
         ..spec(&adopted)
     };
-    create::take(&second, &adopted, &other, &opener()).unwrap();
-    destroy::unmake(&room, &|_| Ok(())).unwrap_err();
-    destroy::unmake(&second, &|_| Ok(())).unwrap();
-    room.change("lvremove", &["stor-sp01/second"]).unwrap();
-    destroy::unmake(&room, &|_| Ok(())).unwrap();
-    assert!(report::group(&room.lvm, &room.group).unwrap().is_none());
+    create::claim(&second, &adopted, &other, &opener()).unwrap();
+    destroy::release_pool(&store, &|_| Ok(())).unwrap_err();
+    destroy::release_pool(&second, &|_| Ok(())).unwrap();
+    store.change("lvremove", &["stor-sp01/second"]).unwrap();
+    destroy::release_pool(&store, &|_| Ok(())).unwrap();
+    assert!(report::group(&store.lvm, &store.group).unwrap().is_none());
 }
 
-/// The node was installed anew, and has no record of it.
+/// The node was reinstalled and has no record of the earlier pool.
 #[test]
-fn an_earlier_pool_of_the_same_name_is_not_taken_for_one_on_other_disks() {
-    let (machine, room) = Machine::with_replica();
+fn earlier_pool_with_same_name_on_other_disks_is_rejected() {
+    let (machine, store) = Machine::with_replica();
     let before = machine.state();
     let path = "/dev/sdc".to_owned();
-    let wish = Thin {
+    let requested = ThinSpec {
         devices: vec![Device { path, ..device() }],
         ..thin()
     };
-    let refused = make(&room, &wish, &disk(None, None)).unwrap_err().to_string();
-    assert!(refused.contains("on /dev/sdb"), "{refused}");
+    let rejection = create_and_claim(&store, &requested, &disk(None, None))
+        .unwrap_err()
+        .to_string();
+    assert!(rejection.contains("on /dev/sdb"), "{rejection}");
     assert_eq!(machine.state(), before);
 }

@@ -1,11 +1,11 @@
-//! Giving a thin pool back, and its disks, if Stor made it of them.
+//! Release of a thin pool, including its disks if Stor created the pool from them.
 //!
 //! ```text
 //! VG/POOL without replicas ──► VG (stor.making) ──► VG without POOL ──► no VG ──► disks without a trace of LVM
 //! ```
 //!
-//! After a crash on the way, disks are all that is left to go by, and they may be somebody else's by then: one is only
-//! wiped while it holds nothing but what LVM wrote of this pool.
+//! After a crash partway through, only the disks may remain, and they may have been reused by then. A disk is
+//! therefore wiped only if it holds nothing but this pool's LVM metadata.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,137 +13,140 @@ use std::path::Path;
 
 use uuid::Uuid;
 
-use super::create::{AREA, MADE, MAKING, is_hidden, is_pool, whose};
-use super::health::missing;
+use super::create::{CREATED_TAG, INCOMPLETE_TAG, METADATA_AREA_SIZE, is_hidden, is_pool, owner_tags};
+use super::health::check_no_missing_disks;
 use super::report::{self, Group, Lv};
-use super::thin_volumes::{OURS, ThinRoom};
-use super::{Thin, ThinError};
-use crate::pool::disk::fingerprint::Content;
+use super::thin_volumes::{STOR_TAG, ThinStore};
+use super::{ThinError, ThinSpec};
+use crate::pool::disk::fingerprint::Fingerprint;
 use crate::pool::disk::identity::Identity;
 use crate::pool::disk::lsblk::{self, Disk, DiskError};
-use crate::pool::{Opener, PoolSpec};
+use crate::pool::{OpenContext, PoolSpec};
 
-/// Where LVM keeps what it knows of a group, at the beginning of each disk: its end is where the disk's own blocks begin one.
-const LVM_AREA: u64 = AREA.1 + (4 << 20);
-/// Overwritten at the beginning and at the end of a disk that is wiped: partition tables, file systems, RAID and LVM all have
-/// what they are recognised by there, and nothing is left of what LVM knew.
-const WIPED: (u64, u64) = (LVM_AREA, 2 << 20);
-/// So much of that area is read at a time.
-const PIECE: u64 = 1 << 20;
-/// What that area begins with, after a checksum.
+/// Upper bound for the LVM metadata area at the start of each disk. The data blocks begin after it.
+const LVM_AREA: u64 = METADATA_AREA_SIZE.1 + (4 << 20);
+/// The bytes that a wipe overwrites at the start and at the end of a disk. This covers the signatures of
+/// partition tables, file systems, RAID and LVM, and all LVM metadata.
+const WIPE_LENGTHS: (u64, u64) = (LVM_AREA, 2 << 20);
+/// Size of one read of the LVM metadata area.
+const READ_SIZE: u64 = 1 << 20;
+/// The magic string at the start of the LVM metadata area, after a checksum.
 const LVM_MAGIC: &[u8] = b" LVM2 x[5A%r0N*>";
-const CHECKSUM: usize = 4;
-/// A disk in LVM's hands has a sector that begins so before it.
+const CHECKSUM_LEN: usize = 4;
+/// The start of a physical volume's label sector, which precedes the metadata area.
 const LABEL: &[u8] = b"LABELONE";
 const SECTOR: usize = 512;
 
-/// Overwrites both ends of a disk that nobody uses.
+/// Overwrites both ends of an unused disk.
 pub(super) fn wipe_ends(disk: &Path) -> io::Result<()> {
-    stor_device::blockdev::wipe(disk, WIPED.0, WIPED.1, || true).map(drop)
+    stor_device::blockdev::wipe(disk, WIPE_LENGTHS.0, WIPE_LENGTHS.1, || true).map(drop)
 }
 
-/// The same, if it is the disk that was looked at and holds what it did then: whether it was.
+/// Like [`wipe_ends`], but only if the disk's identity and fingerprint are unchanged since the scan. Returns
+/// whether the disk was wiped.
 fn overwrite(disk: &Disk) -> io::Result<bool> {
     let path = Path::new(&disk.path);
-    let is_same = || Identity::of(path) == disk.identity && Content::of(path).ok() == disk.content;
-    stor_device::blockdev::wipe(path, WIPED.0, WIPED.1, is_same)
+    let is_same = || Identity::of(path) == disk.identity && Fingerprint::of(path).ok() == disk.fingerprint;
+    stor_device::blockdev::wipe(path, WIPE_LENGTHS.0, WIPE_LENGTHS.1, is_same)
 }
 
-/// How a disk is wiped: [`wipe_ends`], but in tests, whose disks are none.
+/// A function that wipes a disk: [`wipe_ends`], or a fake in tests.
 pub(super) type Wipe<'a> = &'a dyn Fn(&Path) -> io::Result<()>;
 
-/// How the disks at some paths are found, but in tests.
-pub(super) type Look<'a> = &'a dyn Fn(&[&str]) -> Result<Vec<Disk>, DiskError>;
+/// A function that scans the disks at the given paths. Tests substitute a fake.
+pub(super) type ScanFn<'a> = &'a dyn Fn(&[&str]) -> Result<Vec<Disk>, DiskError>;
 
-/// What is done with disks themselves, but in tests, whose disks are none.
+/// Operations on raw disks. Tests substitute fakes.
 #[derive(Clone, Copy)]
-pub(super) struct Disks<'a> {
-    /// See [`lsblk::look_only_at`].
-    pub(super) look: Look<'a>,
-    /// See [`tells_of`].
-    pub(super) tells_of: &'a dyn Fn(&Path, Uuid) -> bool,
+pub(super) struct DiskOps<'a> {
+    /// See [`lsblk::scan_paths`].
+    pub(super) scan: ScanFn<'a>,
+    /// See [`has_pool_metadata`].
+    pub(super) has_pool_metadata: &'a dyn Fn(&Path, Uuid) -> bool,
     /// See [`wipe_ends`].
     pub(super) wipe: Wipe<'a>,
     /// See [`overwrite`].
     pub(super) overwrite: &'a dyn Fn(&Disk) -> io::Result<bool>,
 }
 
-impl Disks<'_> {
-    /// Those of this machine.
+impl DiskOps<'_> {
+    /// The operations on this host's real disks.
     pub(super) fn real() -> Self {
         Self {
-            look: &lsblk::look_only_at,
-            tells_of: &tells_of,
+            scan: &lsblk::scan_paths,
+            has_pool_metadata: &has_pool_metadata,
             wipe: &wipe_ends,
             overwrite: &overwrite,
         }
     }
 }
 
-/// Gives an empty thin pool back. One that Stor made is removed with its volume group, so that its disks are unused
-/// again, unless somebody has a volume there; of another one only our tags go. What was cut short is done by doing it again.
-pub(super) fn unmake(room: &ThinRoom, wipe: Wipe<'_>) -> Result<(), ThinError> {
-    let Some(group) = report::group(&room.lvm, &room.group)? else {
+/// Releases an empty thin pool. Can be repeated after an interruption.
+///
+/// A pool that Stor created is removed together with its volume group, which frees the disks. This fails if
+/// the group contains a foreign volume. For an adopted pool, only Stor's tags are removed.
+pub(super) fn release_pool(store: &ThinStore, wipe: Wipe<'_>) -> Result<(), ThinError> {
+    let Some(group) = report::group(&store.lvm, &store.group)? else {
         return Ok(());
     };
-    let all = report::volumes(&room.lvm, &room.group)?;
-    let full = format!("{}/{}", room.group, room.pool);
-    let lv = all.iter().find(|lv| is_pool(lv, room));
-    if lv.map_or(group.has(MADE), |lv| is_made_for(&group, lv)) {
-        in_other_use(room, &all)?;
-        return remove_group(room, &group, lv.is_some(), wipe);
+    let all = report::volumes(&store.lvm, &store.group)?;
+    let full_name = format!("{}/{}", store.group, store.pool);
+    let lv = all.iter().find(|lv| is_pool(lv, store));
+    if lv.map_or(group.has(CREATED_TAG), |lv| was_created_for(&group, lv)) {
+        check_no_other_volumes(store, &all)?;
+        return remove_group(store, &group, lv.is_some(), wipe);
     }
     let Some(lv) = lv else { return Ok(()) };
     let mut arguments = Vec::new();
     for tag in lv
         .tags
         .iter()
-        .filter(|tag| *tag == OURS || tag.starts_with("stor."))
+        .filter(|tag| *tag == STOR_TAG || tag.starts_with("stor."))
     {
         arguments.extend(["--deltag", tag.as_str()]);
     }
     if arguments.is_empty() {
         return Ok(());
     }
-    arguments.push(&full);
-    Ok(room.change("lvchange", &arguments)?)
+    arguments.push(&full_name);
+    Ok(store.change("lvchange", &arguments)?)
 }
 
-/// The same for one that can't be opened any more: its group is ours and was begun with, or its disks have what was
-/// left of it.
-pub(super) fn unmake_rest(
-    room: &ThinRoom,
+/// Like [`release_pool`], for a pool that can no longer be opened. Removes the volume group if it belongs to
+/// this pool and is tagged as incomplete, and wipes disks that still hold the pool's metadata.
+pub(super) fn release_remains(
+    store: &ThinStore,
     spec: &PoolSpec,
-    thin: &Thin,
-    opener: &Opener,
-    disks: Disks<'_>,
+    thin: &ThinSpec,
+    opener: &OpenContext,
+    disks: DiskOps<'_>,
 ) -> Result<(), ThinError> {
-    if let Some(group) = report::group(&room.lvm, &room.group)? {
-        let ours = group.has(MADE) && whose(spec, opener).iter().all(|tag| group.has(tag));
+    if let Some(group) = report::group(&store.lvm, &store.group)? {
+        let ours = group.has(CREATED_TAG) && owner_tags(spec, opener).iter().all(|tag| group.has(tag));
         if !ours {
-            // Our tags may be on a pool in it.
-            return if opener.known.is_some() {
-                missing(&group)
+            // A thin pool in the group may still have Stor's tags.
+            return if opener.known_id.is_some() {
+                check_no_missing_disks(&group)
             } else {
                 Ok(())
             };
         }
-        if !group.has(MAKING) {
+        if !group.has(INCOMPLETE_TAG) {
             return Err(ThinError::Unopened { group: group.name });
         }
-        let all = report::volumes(&room.lvm, &room.group)?;
-        in_other_use(room, &all)?;
-        let has_pool = all.iter().any(|lv| is_pool(lv, room));
-        remove_group(room, &group, has_pool, disks.wipe)?;
+        let all = report::volumes(&store.lvm, &store.group)?;
+        check_no_other_volumes(store, &all)?;
+        let has_pool = all.iter().any(|lv| is_pool(lv, store));
+        remove_group(store, &group, has_pool, disks.wipe)?;
     }
-    let Some(id) = opener.known else { return Ok(()) };
-    let tell = |device: &&super::Device| (disks.tells_of)(Path::new(&device.path), id);
-    let ours: Vec<_> = thin.devices.iter().filter(tell).collect();
+    let Some(id) = opener.known_id else { return Ok(()) };
+    let has_metadata = |device: &&super::Device| (disks.has_pool_metadata)(Path::new(&device.path), id);
+    let ours: Vec<_> = thin.devices.iter().filter(has_metadata).collect();
     if ours.is_empty() {
         return Ok(());
     }
     let paths: Vec<_> = ours.iter().map(|device| device.path.as_str()).collect();
-    let (in_lvm, all) = (report::disks(&room.lvm)?, (disks.look)(&paths)?);
+    let (in_lvm, all) = (report::disks(&store.lvm)?, (disks.scan)(&paths)?);
     for device in ours {
         let path = &device.path;
         let group = in_lvm
@@ -151,20 +154,20 @@ pub(super) fn unmake_rest(
             .find(|(disk, _)| disk == path)
             .map(|(_, group)| group);
         let found = all.iter().find(|disk| disk.path == *path);
-        // The text is there for as long as nobody has written over it, whatever became of the disk since.
-        if group.is_some_and(|group| !group.is_empty()) || !found.is_some_and(Disk::may_be_what_lvm_left) {
-            let why = found.and_then(|disk| disk.in_use.as_deref());
+        // The metadata text remains until it is overwritten, even if the disk has been reused.
+        if group.is_some_and(|group| !group.is_empty()) || !found.is_some_and(Disk::may_be_lvm_leftover) {
+            let reason = found.and_then(|disk| disk.in_use.as_deref());
             tracing::warn!(
                 disk = path,
-                why,
-                "a disk of a pool that goes is in other use, and is left as it is"
+                reason,
+                "not wiping a disk of the deleted pool: it is used for something else"
             );
             continue;
         }
         if group.is_some() {
-            room.change("pvremove", &[path])?;
+            store.change("pvremove", &[path])?;
         }
-        // Refused while anybody uses it.
+        // The wipe fails while the disk is in use.
         (disks.wipe)(Path::new(path)).map_err(|source| ThinError::Wipe {
             path: path.clone(),
             source,
@@ -173,38 +176,39 @@ pub(super) fn unmake_rest(
     Ok(())
 }
 
-/// Whether a group was made of a pool's disks, and goes with it. Another pool may have been adopted in it.
-pub(super) fn is_made_for(group: &Group, pool: &Lv) -> bool {
+/// Whether `group` was created for `pool` and must be removed with it. The group may also contain other,
+/// adopted pools.
+pub(super) fn was_created_for(group: &Group, pool: &Lv) -> bool {
     let is_same = |key| group.tagged(key) == pool.tagged(key);
-    group.has(MADE) && is_same("stor.node") && is_same("stor.pool")
+    group.has(CREATED_TAG) && is_same("stor.node") && is_same("stor.pool")
 }
 
-/// Refuses a group that holds more than the pool.
-fn in_other_use(room: &ThinRoom, all: &[Lv]) -> Result<(), ThinError> {
-    let other = |lv: &&Lv| lv.name != room.pool && !is_hidden(&lv.name);
+/// Fails if the volume group contains volumes other than the pool.
+fn check_no_other_volumes(store: &ThinStore, all: &[Lv]) -> Result<(), ThinError> {
+    let other = |lv: &&Lv| lv.name != store.pool && !is_hidden(&lv.name);
     all.iter().find(other).map_or(Ok(()), |lv| {
         Err(ThinError::InOtherUse {
-            group: room.group.clone(),
+            group: store.group.clone(),
             volume: lv.name.clone(),
         })
     })
 }
 
-/// What LVM has written at a disk's beginning names the pool, and nobody has written before that since. A disk that
-/// can't be read, or is not there, says nothing.
-fn tells_of(disk: &Path, id: Uuid) -> bool {
+/// Whether the LVM metadata at the start of the disk contains the pool id, and nothing else has been written
+/// in front of that metadata. Returns `false` for a missing or unreadable disk.
+fn has_pool_metadata(disk: &Path, id: Uuid) -> bool {
     File::open(disk)
-        .and_then(|file| is_left_of(file, id))
+        .and_then(|file| contains_pool_id(file, id))
         .unwrap_or(false)
 }
 
-fn is_left_of(disk: impl Read, id: Uuid) -> io::Result<bool> {
+fn contains_pool_id(disk: impl Read, id: Uuid) -> io::Result<bool> {
     let mut disk = disk.take(LVM_AREA);
-    let mut piece = Vec::new();
-    let mut read = |piece: &mut Vec<u8>| disk.by_ref().take(PIECE).read_to_end(piece);
-    read(&mut piece)?;
-    let area = find(&piece, LVM_MAGIC).and_then(|at| at.checked_sub(CHECKSUM));
-    let Some(before) = area.and_then(|area| piece.get(..area)) else {
+    let mut buffer = Vec::new();
+    let mut read = |buffer: &mut Vec<u8>| disk.by_ref().take(READ_SIZE).read_to_end(buffer);
+    read(&mut buffer)?;
+    let area = find(&buffer, LVM_MAGIC).and_then(|at| at.checked_sub(CHECKSUM_LEN));
+    let Some(before) = area.and_then(|area| buffer.get(..area)) else {
         return Ok(false);
     };
     let is_untouched = |sector: &[u8]| sector.starts_with(LABEL) || sector.iter().all(|byte| *byte == 0);
@@ -212,10 +216,10 @@ fn is_left_of(disk: impl Read, id: Uuid) -> io::Result<bool> {
         return Ok(false);
     }
     let name = format!("stor.id={id}");
-    while find(&piece, name.as_bytes()).is_none() {
-        // What a piece ends in the midst of is found with the next one.
-        piece.drain(..piece.len().saturating_sub(name.len()));
-        if read(&mut piece)? == 0 {
+    while find(&buffer, name.as_bytes()).is_none() {
+        // Keep the tail of the buffer, so that a match across two reads is found.
+        buffer.drain(..buffer.len().saturating_sub(name.len()));
+        if read(&mut buffer)? == 0 {
             return Ok(false);
         }
     }
@@ -226,24 +230,25 @@ fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
     bytes.windows(wanted.len()).position(|part| part == wanted)
 }
 
-fn remove_group(room: &ThinRoom, group: &Group, has_pool: bool, wipe: Wipe<'_>) -> Result<(), ThinError> {
-    let disks: Vec<_> = report::disks(&room.lvm)?
+fn remove_group(store: &ThinStore, group: &Group, has_pool: bool, wipe: Wipe<'_>) -> Result<(), ThinError> {
+    let disks: Vec<_> = report::disks(&store.lvm)?
         .into_iter()
         .filter(|(_, of)| *of == group.name)
         .map(|(path, _)| path)
         .collect();
-    if !group.has(MAKING) {
-        room.change("vgchange", &["--addtag", MAKING, &group.name])?;
+    if !group.has(INCOMPLETE_TAG) {
+        store.change("vgchange", &["--addtag", INCOMPLETE_TAG, &group.name])?;
     }
     if has_pool {
-        room.change("lvremove", &[&format!("{}/{}", room.group, room.pool)])?;
+        store.change("lvremove", &[&format!("{}/{}", store.group, store.pool)])?;
     }
-    room.change("vgremove", &[&group.name])?;
+    store.change("vgremove", &[&group.name])?;
     let mut arguments: Vec<&str> = Vec::new();
     arguments.extend(disks.iter().map(String::as_str));
-    // What is left of it otherwise is the label of a disk in no group, which is taken for an unused one.
-    room.change("pvremove", &arguments)?;
-    // The label is gone; what it said of volumes is still there to be read.
+    // If this step is skipped, only the label of a physical volume without a group remains, which counts as
+    // an unused disk.
+    store.change("pvremove", &arguments)?;
+    // The label is removed, but the volume metadata is still readable on the disk.
     for path in disks {
         wipe(path.as_ref()).map_err(|source| ThinError::Wipe { path, source })?;
     }
@@ -255,34 +260,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_tells_of_a_pool_until_somebody_writes_to_its_beginning() {
+    fn pool_metadata_is_recognized_until_disk_start_is_overwritten() {
         let id = Uuid::from_u128(7);
         let mut disk = vec![0; 64 << 10];
         let mut put = |at: usize, bytes: &[u8]| {
             disk[at..at + bytes.len()].copy_from_slice(bytes);
-            is_left_of(disk.as_slice(), id).unwrap()
+            contains_pool_id(disk.as_slice(), id).unwrap()
         };
         assert!(!put(5120, format!("tags = [\"stor.id={id}\"]").as_bytes()));
         assert!(put(4096, b"crc. LVM2 x[5A%r0N*>"));
         assert!(put(512, b"LABELONE and what follows"));
         assert!(!put(1024 + 56, &[0x53, 0xef]), "ext4 has its superblock there");
-        assert!(!is_left_of(disk.as_slice(), Uuid::from_u128(8)).unwrap());
+        assert!(!contains_pool_id(disk.as_slice(), Uuid::from_u128(8)).unwrap());
     }
 
-    /// LVM writes its text anew behind the last one, round and round.
+    /// LVM uses the area as a ring buffer and appends each new version of its metadata.
     #[test]
-    fn a_disk_tells_of_a_pool_wherever_in_its_area_lvm_wrote_last() {
+    fn pool_id_is_found_anywhere_in_metadata_area() {
         let id = Uuid::from_u128(7);
         let name = format!("stor.id={id}");
-        let tells = |at: u64| {
+        let is_found = |at: u64| {
             let at = usize::try_from(at).unwrap();
             let mut disk = vec![0; at + name.len()];
             disk[4100..4100 + LVM_MAGIC.len()].copy_from_slice(LVM_MAGIC);
             disk[at..].copy_from_slice(name.as_bytes());
-            is_left_of(disk.as_slice(), id).unwrap()
+            contains_pool_id(disk.as_slice(), id).unwrap()
         };
-        for at in [PIECE - 1, PIECE, 2 * PIECE - 20] {
-            assert!(tells(at), "at {at}");
+        for at in [READ_SIZE - 1, READ_SIZE, 2 * READ_SIZE - 20] {
+            assert!(is_found(at), "at {at}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What the kernel says of thin pools and the volumes in them: how full they are, whether they work.
+//! Device-mapper status of thin pools and thin volumes: space usage and health.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,29 +8,29 @@ use stor_device::device_mapper::{self, Target};
 /// The unit of lengths in the device mapper.
 const SECTOR: u64 = 512;
 
-/// How full a thin pool is, and whether it works.
+/// The space usage and health of a thin pool.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Fill {
-    /// Changes of its volumes that were made.
+pub struct ThinPoolStatus {
+    /// The transaction id: the number of completed changes to the pool's volumes.
     pub transaction: u64,
-    /// Parts of the metadata in use, and all.
+    /// Used and total metadata blocks.
     pub metadata: (u64, u64),
-    /// Chunks in use, and all.
+    /// Used and total data chunks.
     pub data: (u64, u64),
-    /// Bytes of all chunks.
+    /// Total size of the data chunks in bytes.
     pub size: u64,
     /// `rw`, `ro`, `out_of_data_space`, or `Fail`.
     pub mode: String,
-    /// `error` or `queue`, when it is full.
+    /// Behaviour when the pool is full: `error` or `queue`.
     pub when_full: String,
-    /// Its metadata has to be checked before it can be written to again.
+    /// Whether the metadata must be checked before the pool is writable again.
     pub needs_check: bool,
-    /// A state of its metadata is held to be read: what volumes give back meanwhile stays taken.
-    pub held: bool,
+    /// Whether a metadata snapshot is reserved. Space that volumes free in the meantime stays allocated.
+    pub has_metadata_snapshot: bool,
 }
 
-impl Fill {
-    /// Bytes of the chunks that are not in use.
+impl ThinPoolStatus {
+    /// The size of the unused chunks in bytes.
     pub fn free_bytes(&self) -> u64 {
         let (used, all) = self.data;
         let chunk = self.size.checked_div(all).unwrap_or(0);
@@ -38,22 +38,22 @@ impl Fill {
     }
 }
 
-/// Mapped devices, by [`mapped_name`].
+/// The status of device-mapper devices, indexed by [`mapped_name`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Mapped(BTreeMap<String, device_mapper::Mapped>);
+pub struct DmStatus(BTreeMap<String, device_mapper::Mapped>);
 
-/// What a mapped device is, without how full it is.
+/// The configuration of a mapped device, without its space usage.
 #[derive(PartialEq, Eq, Debug)]
-struct Shape<'a> {
+struct DeviceLayout<'a> {
     name: &'a str,
     device: u64,
     suspended: bool,
     targets: Vec<(&'a str, u64)>,
 }
 
-impl Mapped {
-    /// Those of a volume group, as they are now. For one who may not ask there are none: LVM tells him why. Others are not asked
-    /// about: whoever asks waits for a thin pool that hangs.
+impl DmStatus {
+    /// The current status of a volume group's devices. Empty if permission is denied; LVM then reports that
+    /// error. Other groups are not queried, because a query blocks on a hung thin pool.
     pub fn now(group: &str) -> io::Result<Self> {
         let start = mapped_name(group, "");
         let is_in = |name: &str| name.strip_prefix(&start).is_some_and(is_volume);
@@ -64,31 +64,31 @@ impl Mapped {
         }
     }
 
-    /// These.
+    /// Builds the status from a list of devices.
     pub fn of(all: impl IntoIterator<Item = device_mapper::Mapped>) -> Self {
         Self(all.into_iter().map(|one| (one.name.clone(), one)).collect())
     }
 
-    /// How a thin pool is.
-    pub fn pool(&self, group: &str, pool: &str) -> Option<Fill> {
+    /// The status of a thin pool.
+    pub fn pool(&self, group: &str, pool: &str) -> Option<ThinPoolStatus> {
         let name = mapped_name(group, pool);
         let of = |name: &str| self.target(name, "thin-pool");
         let layer = of(&format!("{name}-tpool")).or_else(|| of(&name));
-        layer.map(fill)
+        layer.map(parse_pool_status)
     }
 
-    /// Bytes that a thin volume has of its own or shares.
+    /// The bytes allocated to a thin volume, whether exclusive or shared.
     pub fn allocated(&self, group: &str, volume: &str) -> Option<u64> {
         let thin = self.target(&mapped_name(group, volume), "thin")?;
         Some(thin_sectors(thin).saturating_mul(SECTOR))
     }
 
-    /// Whether I/O on any device of a group waits.
+    /// Whether any device of the group is suspended.
     pub fn has_suspended(&self, group: &str) -> bool {
         self.of_group(group).any(|one| one.suspended)
     }
 
-    /// Whether I/O on a volume waits; of a thin pool, on the layer that its volumes are on.
+    /// Whether a volume is suspended. For a thin pool, also checks the `-tpool` layer under its volumes.
     pub fn is_suspended(&self, group: &str, volume: &str) -> bool {
         let name = mapped_name(group, volume);
         let layer = format!("{name}-tpool");
@@ -96,8 +96,9 @@ impl Mapped {
         of(&name) || of(&layer)
     }
 
-    /// A thin pool of a group whose metadata is there, and nothing above it: LVM checks that before it starts the pool.
-    pub fn checked(&self, group: &str) -> Option<String> {
+    /// The thin pool of the group, if any, whose metadata device is active while the pool is not. This is the
+    /// state while LVM checks the metadata before activation.
+    pub fn pool_being_checked(&self, group: &str) -> Option<String> {
         let start = mapped_name(group, "");
         self.of_group(group).find_map(|one| {
             let pool = one.name.strip_suffix("_tmeta")?;
@@ -113,14 +114,14 @@ impl Mapped {
         targets.iter().find(|target| target.kind == kind)
     }
 
-    /// Whether the devices of a volume group are the same in both, whatever they hold: nothing was made, removed, renamed,
-    /// grown, started or stopped in between.
-    pub fn is_like(&self, other: &Self, group: &str) -> bool {
-        self.shapes(group).eq(other.shapes(group))
+    /// Whether the group has the same devices in both values, ignoring space usage: no device was created,
+    /// removed, renamed, resized, activated or deactivated in between.
+    pub fn has_same_layout(&self, other: &Self, group: &str) -> bool {
+        self.layouts(group).eq(other.layouts(group))
     }
 
-    fn shapes<'a>(&'a self, group: &str) -> impl Iterator<Item = Shape<'a>> {
-        self.of_group(group).map(|one| Shape {
+    fn layouts<'a>(&'a self, group: &str) -> impl Iterator<Item = DeviceLayout<'a>> {
+        self.of_group(group).map(|one| DeviceLayout {
             name: &one.name,
             device: one.device,
             suspended: one.suspended,
@@ -140,12 +141,12 @@ impl Mapped {
             .map(|(_, one)| one)
     }
 
-    /// What every thin volume of a group has, and its thin pools: as long as this is the same, nothing was written that took
-    /// space or gave some back.
+    /// The space usage of every thin volume and thin pool of a group. While it stays the same, no write has
+    /// allocated or freed space.
     pub fn used(&self, group: &str) -> Vec<(String, u64)> {
         let used = |target: &Target| match target.kind.as_str() {
             "thin" => Some(thin_sectors(target)),
-            "thin-pool" => Some(fill(target).data.0),
+            "thin-pool" => Some(parse_pool_status(target).data.0),
             _ => None,
         };
         self.of_group(group)
@@ -154,20 +155,21 @@ impl Mapped {
     }
 }
 
-/// Whether that is what follows the name of a group and a hyphen. No volume's name begins with one: two are one in the name of
-/// a group.
+/// Whether `rest`, the text after a group name and a hyphen, is a volume name. No volume name starts with a
+/// hyphen. A double hyphen is an escaped hyphen in a longer group name.
 fn is_volume(rest: &str) -> bool {
     !rest.starts_with('-')
 }
 
-/// The first word of a thin volume's status.
+/// The allocated sectors of a thin volume, which are the first field of its status.
 fn thin_sectors(target: &Target) -> u64 {
     let first = target.status.split_ascii_whitespace().next();
     first.and_then(|word| word.parse().ok()).unwrap_or(0)
 }
 
-/// Reads a thin pool's status: Documentation/admin-guide/device-mapper/thin-provisioning.rst.
-fn fill(pool: &Target) -> Fill {
+/// Parses a thin pool's status line. See Documentation/admin-guide/device-mapper/thin-provisioning.rst in the
+/// Linux source.
+fn parse_pool_status(pool: &Target) -> ThinPoolStatus {
     let words: Vec<_> = pool.status.split_ascii_whitespace().collect();
     let of = |word: Option<&&str>| -> (u64, u64) {
         let parts = word.and_then(|word| word.split_once('/'));
@@ -178,7 +180,7 @@ fn fill(pool: &Target) -> Fill {
     let mode = ["rw", "ro", "out_of_data_space"]
         .into_iter()
         .find(|mode| has(mode));
-    Fill {
+    ThinPoolStatus {
         transaction: words.first().and_then(|word| word.parse().ok()).unwrap_or(0),
         metadata: of(words.get(1)),
         data: of(words.get(2)),
@@ -191,11 +193,11 @@ fn fill(pool: &Target) -> Fill {
         }
         .to_owned(),
         needs_check: has("needs_check"),
-        held: words.get(3).is_some_and(|root| *root != "-"),
+        has_metadata_snapshot: words.get(3).is_some_and(|root| *root != "-"),
     }
 }
 
-/// The device mapper's name of a logical volume: hyphens are doubled in it.
+/// The device-mapper name of a logical volume. Hyphens in the group and volume names are doubled.
 pub fn mapped_name(group: &str, volume: &str) -> String {
     format!("{}-{}", group.replace('-', "--"), volume.replace('-', "--"))
 }
@@ -204,8 +206,8 @@ pub fn mapped_name(group: &str, volume: &str) -> String {
 pub(super) mod tests {
     use super::*;
 
-    /// Of lines as `dmsetup status` prints them: `NAME: START LENGTH TARGET …`.
-    pub(in crate::pool::lvm) fn mapped(lines: &str) -> Mapped {
+    /// Parses lines in the format of `dmsetup status`: `NAME: START LENGTH TARGET …`.
+    pub(in crate::pool::lvm) fn mapped(lines: &str) -> DmStatus {
         let device = |(line, device): (&str, u64)| {
             let (name, rest) = line.split_once(": ").unwrap();
             let mut words = rest.splitn(4, ' ').skip(1);
@@ -221,11 +223,11 @@ pub(super) mod tests {
                 targets: vec![target],
             }
         };
-        Mapped::of(lines.lines().zip(1..).map(device))
+        DmStatus::of(lines.lines().zip(1..).map(device))
     }
 
     #[test]
-    fn the_kernels_words_are_read() {
+    fn parses_device_mapper_status() {
         let mapped = mapped(
             "stor--sp01-stor.0c.r1.data: 0 204800 thin 1792 2047\n\
              stor--sp01-thin: 0 4120576 linear\n\
@@ -233,11 +235,11 @@ pub(super) mod tests {
              a-b: 0 8 thin-pool 1 1/2 3/3 97 out_of_data_space discard_passdown queue_if_no_space needs_check 1024\n\
              broken-x: 0 8 thin-pool Fail",
         );
-        let fill = mapped.pool("stor-sp01", "thin").unwrap();
-        assert_eq!((fill.metadata, fill.data), ((425, 4096), (14, 32192)));
-        assert_eq!(fill.free_bytes(), (32192 - 14) << 16);
-        assert_eq!((fill.mode.as_str(), fill.when_full.as_str()), ("rw", "error"));
-        assert!(!fill.needs_check && !fill.held);
+        let status = mapped.pool("stor-sp01", "thin").unwrap();
+        assert_eq!((status.metadata, status.data), ((425, 4096), (14, 32192)));
+        assert_eq!(status.free_bytes(), (32192 - 14) << 16);
+        assert_eq!((status.mode.as_str(), status.when_full.as_str()), ("rw", "error"));
+        assert!(!status.needs_check && !status.has_metadata_snapshot);
         assert_eq!(mapped.allocated("stor-sp01", "stor.0c.r1.data"), Some(1792 * 512));
         assert_eq!(mapped.allocated("stor-sp01", "stor.0c.r1.meta"), None);
         let full = mapped.pool("a", "b").unwrap();
@@ -245,13 +247,13 @@ pub(super) mod tests {
             (full.mode.as_str(), full.when_full.as_str()),
             ("out_of_data_space", "queue")
         );
-        assert!(full.needs_check && full.held);
+        assert!(full.needs_check && full.has_metadata_snapshot);
         let broken = mapped.pool("broken", "x").unwrap();
-        assert!(broken.mode == "Fail" && !broken.held);
+        assert!(broken.mode == "Fail" && !broken.has_metadata_snapshot);
     }
 
     #[test]
-    fn a_thin_pool_waits_when_the_layer_below_its_volumes_does() {
+    fn thin_pool_is_suspended_when_its_tpool_layer_is() {
         let mut mapped = mapped(
             "a-x: 0 8 thin 3 7\na-p: 0 8 linear\na-p-tpool: 0 8 thin-pool 7 1/2 3/3\nb-x: 0 8 thin 1 7",
         );
@@ -263,28 +265,28 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_thin_pool_is_being_checked_while_only_its_metadata_is_there() {
+    fn pool_with_only_metadata_active_is_being_checked() {
         let a = "a-p_tdata: 0 8 linear\na-p_tmeta: 0 8 linear\na-p-tpool: 0 8 thin-pool 7 1/2 3/3\n";
-        assert_eq!(mapped(a).checked("a"), None);
+        assert_eq!(mapped(a).pool_being_checked("a"), None);
         let both = mapped(&format!(
             "{a}a-my--pool_tmeta: 0 8 linear\na--b-p_tmeta: 0 8 linear"
         ));
-        assert_eq!(both.checked("a").as_deref(), Some("my-pool"));
-        assert_eq!(both.checked("a-b").as_deref(), Some("p"));
-        assert_eq!(both.checked("b"), None);
+        assert_eq!(both.pool_being_checked("a").as_deref(), Some("my-pool"));
+        assert_eq!(both.pool_being_checked("a-b").as_deref(), Some("p"));
+        assert_eq!(both.pool_being_checked("b"), None);
     }
 
     #[test]
-    fn a_group_changes_by_what_its_devices_are_and_not_by_what_they_hold() {
+    fn layout_comparison_ignores_space_usage() {
         let one = "a-x: 0 8 thin 3 7\na--b-x: 0 8 linear";
-        let is_like = |other: &str, group: &str| mapped(one).is_like(&mapped(other), group);
-        assert!(is_like("a-x: 0 8 thin 5 7\na--b-x: 0 8 linear", "a"));
-        assert!(!is_like("a-x: 0 16 thin 3 7\na--b-x: 0 8 linear", "a"), "grown");
-        assert!(!is_like("a-y: 0 8 thin 3 7\na--b-x: 0 8 linear", "a"), "renamed");
-        assert!(!is_like("", "a"), "gone");
-        // Of other groups.
-        assert!(is_like("a-x: 0 8 thin 3 7\na--b-x: 0 9 linear", "a"));
-        assert!(!is_like("a-x: 0 8 thin 3 7\na--b-x: 0 9 linear", "a-b"));
+        let is_same = |other: &str, group: &str| mapped(one).has_same_layout(&mapped(other), group);
+        assert!(is_same("a-x: 0 8 thin 5 7\na--b-x: 0 8 linear", "a"));
+        assert!(!is_same("a-x: 0 16 thin 3 7\na--b-x: 0 8 linear", "a"), "grown");
+        assert!(!is_same("a-y: 0 8 thin 3 7\na--b-x: 0 8 linear", "a"), "renamed");
+        assert!(!is_same("", "a"), "removed");
+        // A change affects only the device's own group.
+        assert!(is_same("a-x: 0 8 thin 3 7\na--b-x: 0 9 linear", "a"));
+        assert!(!is_same("a-x: 0 8 thin 3 7\na--b-x: 0 9 linear", "a-b"));
         assert_eq!(mapped(one).used("a"), [("a-x".to_owned(), 3)]);
     }
 }

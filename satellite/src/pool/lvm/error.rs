@@ -1,4 +1,4 @@
-//! Why a thin pool can't be used, for people: each says what to do.
+//! Errors of thin pools. Each message tells the administrator what to do.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use super::METADATA_FULL_PERCENT;
 use crate::pool::disk::lsblk::DiskError;
 use crate::pool::subprocess::CommandError;
 
-/// Why a thin pool, or a replica in it, can't be used.
+/// The reason why a thin pool, or a replica in it, cannot be used.
 #[derive(Debug, Error)]
 pub enum ThinError {
     /// See [`CommandError`].
@@ -18,232 +18,247 @@ pub enum ThinError {
     /// See [`DiskError`].
     #[error(transparent)]
     Disks(#[from] DiskError),
-    /// The kernel does not answer.
+    /// A device-mapper request failed.
     #[error(
-        "cannot ask the device mapper (/dev/mapper/control): {0}; in a container, mount the machine's /dev"
+        "cannot query the device mapper (/dev/mapper/control): {0}; in a container, mount the host's /dev"
     )]
     Mapper(#[source] std::io::Error),
-    /// It has to wait for a disk.
+    /// A device-mapper query timed out, probably while waiting for a disk.
     #[error(
-        "the kernel gives no answer about the volume group {group} within {seconds} s: look for a hanging disk"
+        "the kernel did not report the status of volume group {group} within {seconds} s; check for a hung \
+         disk"
     )]
-    Hangs {
-        /// Its name.
+    StatusTimeout {
+        /// The volume group.
         group: String,
-        /// The limit.
+        /// The timeout in seconds.
         seconds: u64,
     },
-    /// No volume group.
+    /// The volume group does not exist.
     #[error(
-        "there is no volume group {group} on this node; name one that is there, or give disks to make it of"
+        "volume group {group} not found on this node; specify an existing volume group, or disks from \
+         which to create it"
     )]
     NoGroup {
-        /// Its name.
+        /// The volume group.
         group: String,
     },
-    /// It was there.
+    /// The volume group or thin pool was used before and is now missing.
     #[error(
-        "the volume group {group} is away, although this node has used {group}/{pool} as a pool: are its disks there?"
+        "volume group {group} is missing, although this node has used {group}/{pool} as a pool; check that \
+         its disks are connected"
     )]
-    Gone {
-        /// Its name.
+    GroupMissing {
+        /// The volume group.
         group: String,
         /// The thin pool.
         pool: String,
     },
-    /// Disks of it are away.
-    #[error("{count} of the disks of volume group {group} are away; bring them back (`vgs {group}`, `pvs`)")]
+    /// Disks of the volume group are missing.
+    #[error(
+        "volume group {group} is missing {count} of its disks; reconnect them (see `vgs {group}` and `pvs`)"
+    )]
     MissingDisks {
-        /// Its name.
+        /// The volume group.
         group: String,
-        /// How many.
+        /// The number of missing disks.
         count: u64,
     },
-    /// Disks of it are away on which the pool is not.
+    /// Disks of the volume group are missing, but the thin pool does not use them.
     #[error(
-        "{count} of the disks of volume group {group} are away; the thin pool {group}/{pool} is on none of them, and what is in it is served, but \
-             LVM makes nothing new before they are back, or are given up: remove or repair the volumes that were on them first \
-             (`lvs -a -o+devices {group}`), then `vgreduce --removemissing {group}`"
+        "volume group {group} is missing {count} of its disks; the thin pool {group}/{pool} does not use \
+         them and is still served, but LVM cannot create volumes until the disks are reconnected or \
+         removed; to remove them, first remove or repair the volumes that were on them (`lvs -a -o+devices \
+         {group}`), then run `vgreduce --removemissing {group}`"
     )]
-    OthersMissing {
-        /// Its name.
+    UnrelatedDisksMissing {
+        /// The volume group.
         group: String,
         /// The thin pool.
         pool: String,
-        /// How many.
+        /// The number of missing disks.
         count: u64,
     },
-    /// Somebody else's.
+    /// The volume group was not created by Stor.
     #[error(
-        "Stor did not make the volume group {group}; to use a thin pool in it beside what else is there, say so with --adopt"
+        "volume group {group} was not created by Stor; to use a thin pool in it alongside its other \
+         volumes, pass --adopt"
     )]
     Foreign {
-        /// Its name.
+        /// The volume group.
         group: String,
     },
-    /// The name of the new one is taken.
+    /// The name of the new volume group is already in use.
     #[error(
-        "there is a volume group {group} already, which is not this pool's; choose another name with --lvm-thin VG/POOL, or use \
-             what is there without --device"
+        "volume group {group} already exists and does not belong to this pool; choose another name with \
+         --lvm-thin VG/POOL, or omit --device to use the existing group"
     )]
-    Taken {
-        /// Its name.
+    GroupExists {
+        /// The volume group.
         group: String,
     },
-    /// It is left of an earlier pool of this name.
+    /// The volume group remains from an earlier pool with the same name.
     #[error(
-        "there is a volume group {group} of an earlier pool of this name, on {disks}; choose another name with --lvm-thin VG/POOL, or use \
-             what is there without --device"
+        "volume group {group} already exists on {disks}, from an earlier pool with the same name; choose \
+         another name with --lvm-thin VG/POOL, or omit --device to use the existing group"
     )]
     OnOtherDisks {
-        /// Its name.
+        /// The volume group.
         group: String,
-        /// Those it is on.
+        /// The disks of the existing group.
         disks: String,
     },
-    /// Another pool's.
-    #[error("{group}/{pool} is pool {used_as} of node {node}{}", cluster.as_ref().map_or_else(String::new, |id| format!(" of cluster {id}; if that cluster is gone, create the pool under the same node and pool name with --adopt")))]
+    /// The thin pool belongs to another Stor pool.
+    #[error("{group}/{pool} is already used as pool {used_as} of node {node}{}", cluster.as_ref().map_or_else(String::new, |id| format!(" of cluster {id}; if that cluster no longer exists, create the pool with the same node and pool \
+         name and pass --adopt")))]
     Used {
         /// The volume group.
         group: String,
         /// The thin pool.
         pool: String,
-        /// The name it is used by.
+        /// The name of the Stor pool that uses it.
         used_as: String,
         /// The node that uses it.
         node: String,
-        /// The cluster, if it is another.
+        /// The cluster that uses it, if that is a different cluster.
         cluster: Option<String>,
     },
-    /// Not the one that was used.
+    /// The thin pool's id differs from the recorded id.
     #[error(
-        "{group}/{pool} is another thin pool than the one this node has used (id {found}, expected {expected}): are the right disks there?"
+        "{group}/{pool} is not the thin pool that this node used before (id {found}, expected {expected}); \
+         check that the correct disks are connected"
     )]
-    Exchanged {
+    IdMismatch {
         /// The volume group.
         group: String,
         /// The thin pool.
         pool: String,
-        /// In its tags.
+        /// The id in the tags.
         found: String,
-        /// On record.
+        /// The recorded id.
         expected: Uuid,
     },
-    /// No such volume, or something else.
+    /// The logical volume does not exist or is not a thin pool.
     #[error(
-        "{group}/{pool} is {found}, not a thin pool; make one (`lvcreate --type thin-pool`) or name another"
+        "cannot use {group}/{pool} as a thin pool: it is {found}; create a thin pool (`lvcreate --type \
+         thin-pool`) or specify another one"
     )]
     NotThin {
         /// The volume group.
         group: String,
-        /// The name.
+        /// The name of the logical volume.
         pool: String,
-        /// What it is.
+        /// A description of what was found.
         found: String,
     },
-    /// Replicas would differ, and see what others had written.
-    #[error("{group}/{pool} does not zero its chunks; set that: lvchange --zero y {group}/{pool}")]
+    /// The pool does not zero new chunks. Replicas would diverge and expose data of other volumes.
+    #[error(
+        "{group}/{pool} does not zero new chunks; enable zeroing with `lvchange --zero y {group}/{pool}`"
+    )]
     NotZeroing {
         /// The volume group.
         group: String,
         /// The thin pool.
         pool: String,
     },
-    /// A disk that can't be taken.
-    #[error("{path} can't be used: it {why}")]
+    /// A disk cannot be used.
+    #[error("cannot use disk {path}: it {reason}")]
     Disk {
         /// The disk.
         path: String,
-        /// What speaks against it.
-        why: String,
+        /// The reason why the disk cannot be used.
+        reason: String,
     },
-    /// A disk that holds what nobody agreed to lose.
+    /// A disk holds data, and the user has not confirmed wiping that data.
     #[error(
-        "{path} {why}, and nobody has agreed to lose that{}; nothing on it was touched; look at it (`storctl disk list`), and to \
-             choose anew, take the pool away (`storctl pool delete NAME --node NODE`) and create it again, with --wipe if it can go for good",
-        shown.as_ref().map_or_else(String::new, |shown| format!(": when somebody was asked, it held something else (it {shown})"))
+        "{path} {reason}, and wiping it was not confirmed{}; the disk was not modified; inspect it (`storctl \
+         disk list`), then delete the pool (`storctl pool delete NAME --node NODE`) and create it again, \
+         with --wipe if the data can be destroyed",
+        shown.as_ref().map_or_else(String::new, |shown| format!(": its contents changed after the confirmation (previous status: {shown})"))
     )]
-    Unagreed {
+    WipeNotConfirmed {
         /// The disk.
         path: String,
-        /// What speaks against it.
-        why: String,
-        /// What did when somebody agreed to lose it.
+        /// A description of the disk's current contents.
+        reason: String,
+        /// The description that the user saw when confirming the wipe, if there was a confirmation.
         shown: Option<String>,
     },
-    /// A disk that is another one now.
+    /// A different disk is now at the selected path.
     #[error(
-        "{path} is not the disk that was chosen: it is {found} now, and was {expected}; nothing on it was touched; to choose \
-             anew, take the pool away (`storctl pool delete NAME --node NODE`) and create it again"
+        "{path} is not the selected disk: found {found}; expected {expected}; the disk was not modified; \
+         to select disks again, delete the pool (`storctl pool delete NAME --node NODE`) and create it \
+         again"
     )]
     OtherDisk {
-        /// The path.
+        /// The disk's path.
         path: String,
-        /// What is there.
+        /// A description of the current disk.
         found: String,
-        /// What was.
+        /// A description of the selected disk.
         expected: String,
     },
-    /// A disk that may be another one now.
+    /// The disk at the selected path may have been replaced.
     #[error(
-        "{path} {why}, and whether it is the disk that was chosen can't be known: it has no serial number, and the machine has \
-             started anew since; nothing on it was touched; look at it, and to choose anew, \
-             take the pool away (`storctl pool delete NAME --node NODE`) and create it again"
+        "{path} {reason}, and its identity cannot be verified: it has no serial number, and the machine has \
+         rebooted since it was selected; the disk was not modified; inspect it, then delete the pool \
+         (`storctl pool delete NAME --node NODE`) and create it again"
     )]
-    Forgotten {
-        /// The path.
+    UnverifiableDisk {
+        /// The disk's path.
         path: String,
-        /// What speaks against it.
-        why: String,
+        /// A description of the disk's contents.
+        reason: String,
     },
-    /// It could not be overwritten.
+    /// A disk could not be wiped.
     #[error("cannot wipe {path}: {source}")]
     Wipe {
         /// The disk.
         path: String,
-        /// What the system said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// Out of order.
+    /// The thin pool has failed, is read-only or needs a metadata check.
     #[error(
-        "the thin pool {group}/{pool} is {state}, and nothing can be written to it; stop the satellite, `lvchange -an --select pool_lv={pool} {group}`, \
-             `lvchange -an {group}/{pool}`, and start the satellite: LVM checks the pool's metadata then; only if that check \
-             fails: `lvconvert --repair {group}/{pool}` (lvmthin(7))"
+        "the thin pool {group}/{pool} is {state} and does not accept writes; stop the satellite, run \
+         `lvchange -an --select pool_lv={pool} {group}`, `lvchange -an {group}/{pool}`, and start the \
+         satellite, so that LVM checks the pool's metadata; only if that check fails, run `lvconvert \
+         --repair {group}/{pool}` (see lvmthin(7))"
     )]
     Broken {
         /// The volume group.
         group: String,
         /// The thin pool.
         pool: String,
-        /// In the kernel's words.
+        /// The state that the kernel reports.
         state: String,
     },
-    /// The kernel does not know it.
-    #[error("the thin pool {group}/{pool} is not active and can't be activated")]
+    /// The kernel has no device for the thin pool.
+    #[error("the thin pool {group}/{pool} is not active and cannot be activated")]
     Inactive {
         /// The volume group.
         group: String,
         /// The thin pool.
         pool: String,
     },
-    /// No room for maps.
+    /// The thin pool's metadata is full or nearly full.
     #[error(
-        "the metadata of the thin pool {group}/{pool} is {percent} % full ({}); \
-             grow it: `vgextend --metadatasize 64m {group} DISK` unless the volume group has room (one that Stor made has none), then \
-             `lvextend --poolmetadatasize +SIZE {group}/{pool}`",
-        if *read_only { "it is read-only until there is room".to_owned() } else { format!("nothing new from {METADATA_FULL_PERCENT} % on") }
+        "the metadata of the thin pool {group}/{pool} is {percent} % full ({}); if the volume group has no \
+         free space (a group created by Stor has none), run `vgextend --metadatasize 64m {group} DISK`; \
+         then extend the metadata with `lvextend --poolmetadatasize +SIZE {group}/{pool}`",
+        if *read_only { "the pool is read-only until the metadata is extended".to_owned() } else { format!("no new replicas or snapshots at {METADATA_FULL_PERCENT} % or more") }
     )]
     MetadataFull {
         /// The volume group.
         group: String,
         /// The thin pool.
         pool: String,
-        /// How full.
+        /// Metadata usage in percent.
         percent: u64,
-        /// The kernel writes nothing any more.
+        /// Whether the kernel has switched the pool to read-only.
         read_only: bool,
     },
-    /// No room.
+    /// The thin pool is out of data space.
     #[error(
         "the thin pool {group}/{pool} is full ({free} bytes free); add a disk (`vgextend --metadatasize 64m {group} DISK`, \
              `lvextend -l +100%FREE {group}/{pool}`) or free some space"
@@ -253,59 +268,62 @@ pub enum ThinError {
         group: String,
         /// The thin pool.
         pool: String,
-        /// What is left.
+        /// Free space in bytes.
         free: u64,
     },
-    /// It can't be given back.
+    /// The thin pool cannot be released because it still contains Stor's volumes.
     #[error(
-        "the thin pool {group}/{pool} still holds {volume}{}, which nobody asked for; nothing was removed; once nobody needs what is \
-             there (`lvs {group}`, `lvremove {group}/{volume}`), the pool is given back by itself",
-        if *more > 0 { format!(" and {more} more volumes of Stor's") } else { String::new() }
+        "the thin pool {group}/{pool} still contains orphaned data: {volume}{}; nothing was removed; if \
+         the data is not needed, remove it (`lvs {group}`, `lvremove {group}/{volume}`), and the pool is \
+         then released automatically",
+        if *more > 0 { format!(" and {more} more Stor volumes") } else { String::new() }
     )]
     NotEmpty {
         /// The volume group.
         group: String,
         /// The thin pool.
         pool: String,
-        /// One that is left.
+        /// One of the remaining volumes.
         volume: String,
-        /// How many others are.
+        /// The number of other remaining volumes.
         more: usize,
     },
-    /// Its disks can't be given back.
+    /// The pool's disks cannot be released because the volume group contains a foreign volume.
     #[error(
-        "the volume group {group} was made of this pool's disks, and by now holds {volume} too, which is not the pool's; nothing was removed; \
-             once nobody needs that (`lvremove {group}/{volume}`), the pool is given back by itself"
+        "volume group {group} was created from this pool's disks, but also contains {volume}, which does \
+         not belong to the pool; nothing was removed; if that volume is not needed, remove it (`lvremove \
+         {group}/{volume}`), and the pool is then released automatically"
     )]
     InOtherUse {
         /// The volume group.
         group: String,
-        /// A volume beside the pool, or in it.
+        /// A foreign volume in the volume group or in the thin pool.
         volume: String,
     },
-    /// It may hold something, and can't be looked into.
+    /// The pool cannot be opened and may still contain data.
     #[error(
-        "nothing was removed; if the pool is beyond help and nobody needs what is in its volume group: `vgreduce --removemissing --force {group}`, \
-             `vgremove {group}`; then it is given back by itself"
+        "nothing was removed; if the pool cannot be repaired and the data in its volume group is not \
+         needed, run `vgreduce --removemissing --force {group}` and `vgremove {group}`, and the pool is \
+         then released automatically"
     )]
     Unopened {
         /// The volume group.
         group: String,
     },
-    /// /dev does not lead to it.
-    #[error("{} does not lead to the volume {volume}; is /dev the machine's own?", path.display())]
+    /// The node in /dev is missing or refers to a different device.
+    #[error("{} is not the device node of volume {volume}; check that /dev is the host's /dev", path.display())]
     Node {
-        /// The node.
+        /// The path of the device node.
         path: PathBuf,
         /// The volume.
         volume: String,
     },
-    /// In another pool.
-    #[error("{volume} is in the thin pool {pool}, not in this one; nothing was touched")]
-    Elsewhere {
+    /// A volume with the expected name is in a different thin pool.
+    #[error("{volume} is in a different thin pool, {pool}; nothing was modified")]
+    WrongPool {
         /// The volume.
         volume: String,
-        /// The pool.
+        /// The thin pool that contains the volume.
         pool: String,
     },
 }

@@ -1,6 +1,8 @@
-//! How much each thin volume has to itself. The kernel does not tell: it is known by a walk through the pool's metadata
-//! (`thin_ls`), as it is at one moment. The walk reads all of it, so that it is made beside everything else, the longer it takes
-//! the more seldom, and only when something was written since the last one.
+//! Exclusive space usage of thin volumes.
+//!
+//! The kernel does not report it, so `thin_ls` computes it from a snapshot of the pool's metadata. The scan
+//! reads all of the metadata. It therefore runs in the background, only after usage has changed, and less
+//! often the longer it takes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,64 +10,67 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::ThinError;
-use super::command::release;
-use super::dm_status::Mapped;
-use super::thin_volumes::ThinRoom;
+use super::command::release_metadata_snapshot;
+use super::dm_status::DmStatus;
+use super::thin_volumes::ThinStore;
 
-/// From one walk to the next: at least this, and this many times as long as it took.
-const AGAIN: Duration = Duration::from_secs(20);
-const REST: u32 = 20;
+/// Minimum interval between scans. The interval is also at least `SCAN_INTERVAL_FACTOR` times the duration of
+/// the last scan.
+const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(20);
+const SCAN_INTERVAL_FACTOR: u32 = 20;
 
-/// Bytes by the number that a volume has in its pool.
-pub type Own = BTreeMap<u32, u64>;
+/// Exclusive bytes by thin device id.
+pub type ExclusiveBytes = BTreeMap<u32, u64>;
 
-/// See [`Mapped::used`].
+/// See [`DmStatus::used`].
 type Used = Vec<(String, u64)>;
 
-/// What the last walk through a pool's metadata found.
+/// Caches the result of the last metadata scan of a thin pool.
 #[derive(Debug, Default)]
-pub struct OwnSpace(Arc<Mutex<State>>);
+pub struct ExclusiveUsage(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    walks: bool,
+    is_scanning: bool,
     not_before: Option<Instant>,
-    /// What the volumes held when the last walk that came to its end began, and the one before it.
+    /// The space usage at the start of the last two successful scans.
     used: [Option<Used>; 2],
-    found: Own,
-    /// Why there was none; said when it changes.
-    failed: String,
+    found: ExclusiveBytes,
+    /// The error of the last scan, logged only when it changes.
+    last_error: String,
 }
 
-impl OwnSpace {
-    /// What was found last; has somebody look again if it is time. Nothing is known where there is no `thin_ls`.
-    pub fn of(&self, room: &ThinRoom, mapped: &Mapped) -> Own {
+impl ExclusiveUsage {
+    /// Returns the last result, and starts a new scan if one is due. The result is empty if `thin_ls` is not
+    /// installed.
+    pub fn of(&self, store: &ThinStore, mapped: &DmStatus) -> ExclusiveBytes {
         let mut state = lock(&self.0);
-        let due = !state.walks && state.not_before.is_none_or(|time| time <= Instant::now());
-        let used = mapped.used(&room.group);
-        // Twice the same: who has what is changed by a discard a moment after that is shown.
+        let due = !state.is_scanning && state.not_before.is_none_or(|time| time <= Instant::now());
+        let used = mapped.used(&store.group);
+        // Require two scans with the same usage, because a discard changes chunk ownership shortly after the
+        // usage reflects it.
         let is_known = state.used.iter().all(|before| before.as_ref() == Some(&used));
         if due && !is_known {
-            state.walks = true;
-            let (shared, room) = (Arc::clone(&self.0), room.clone());
+            state.is_scanning = true;
+            let (shared, store) = (Arc::clone(&self.0), store.clone());
             let started = thread::Builder::new()
                 .name("thin-ls".to_owned())
-                .spawn(move || walk(&shared, &room, used));
+                .spawn(move || scan_metadata(&shared, &store, used));
             if let Err(error) = started {
-                tracing::warn!(%error, "no thread to look what thin volumes have to themselves");
-                state.walks = false;
+                tracing::warn!(%error, "cannot start the thread that scans the exclusive usage of thin volumes");
+                state.is_scanning = false;
             }
         }
         state.found.clone()
     }
 
-    /// Ends a walk whose process was killed. Without snapshots there is no next one to do it, and what volumes give back would
-    /// stay taken.
-    pub fn end_former(&self, room: &ThinRoom) -> Result<(), ThinError> {
+    /// Releases the metadata snapshot of a scan whose process was killed. In a pool without snapshots no
+    /// later scan would release it, and space that volumes free would stay allocated.
+    pub fn release_stale_snapshot(&self, store: &ThinStore) -> Result<(), ThinError> {
         let state = lock(&self.0);
-        let (_, fill) = room.mapped()?;
-        if fill.held && !state.walks {
-            release(&room.group, &room.pool)?;
+        let (_, status) = store.mapped()?;
+        if status.has_metadata_snapshot && !state.is_scanning {
+            release_metadata_snapshot(&store.group, &store.pool)?;
         }
         Ok(())
     }
@@ -75,14 +80,14 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn walk(shared: &Mutex<State>, room: &ThinRoom, used: Used) {
+fn scan_metadata(shared: &Mutex<State>, store: &ThinStore, used: Used) {
     let start = Instant::now();
-    let found = room.lvm.exclusive(&room.group, &room.pool);
-    let rest = (start.elapsed() * REST).max(AGAIN);
+    let found = store.lvm.exclusive(&store.group, &store.pool);
+    let interval = (start.elapsed() * SCAN_INTERVAL_FACTOR).max(MIN_SCAN_INTERVAL);
     let mut state = lock(shared);
-    state.walks = false;
-    state.not_before = Some(Instant::now() + rest);
-    let failed = match found {
+    state.is_scanning = false;
+    state.not_before = Some(Instant::now() + interval);
+    let last_error = match found {
         Ok(found) => {
             state.found = found;
             let before = state.used[0].replace(used);
@@ -91,9 +96,9 @@ fn walk(shared: &Mutex<State>, room: &ThinRoom, used: Used) {
         }
         Err(error) => error.to_string(),
     };
-    if failed != state.failed && !failed.is_empty() {
-        let pool = room.path();
-        tracing::warn!(pool = %pool.display(), error = failed, "what snapshots have to themselves is not known");
+    if last_error != state.last_error && !last_error.is_empty() {
+        let pool = store.path();
+        tracing::warn!(pool = %pool.display(), error = last_error, "cannot determine the exclusive usage of snapshots");
     }
-    state.failed = failed;
+    state.last_error = last_error;
 }

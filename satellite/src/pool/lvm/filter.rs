@@ -1,78 +1,88 @@
-//! What LVM has to keep away from: the devices of volumes, and what is stacked on them. Each of its commands reads the beginning
-//! of every block device it may, and would wait for an engine that may itself wait for a replica in this very group.
+//! The LVM device filter that excludes Stor's volumes and the devices stacked on them.
+//!
+//! Every LVM command reads the start of each block device that the filter accepts. Reading a volume would
+//! wait for its engine, which may itself be waiting for a replica in the same volume group.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use super::config::Configured;
+use super::config::HostConfig;
 
-/// Where the kernel tells of block devices by their names, partitions too.
+/// The sysfs directory of block devices and partitions, indexed by name.
 const BLOCKS: &str = "/sys/class/block";
 
-/// Drivers whose devices are volumes. These come and go while LVM looks.
+/// Drivers that provide volume devices. Their devices can appear and disappear while LVM scans.
 const DRIVERS: [&str; 2] = [NBD, "ublkb"];
-/// Other programs have devices of this one, too.
+/// Other programs also use nbd devices.
 const NBD: &str = "nbd";
 
-/// Where volumes have their names.
-const NAMES: &str = "^/dev/stor/";
+/// Pattern for the named links to volumes.
+const VOLUME_LINKS: &str = "^/dev/stor/";
 
-/// Most links that are refused: all that LVM is told has to fit into one argument of 128 KiB.
-const MOST_LINKS: usize = 500;
+/// Maximum number of rejected links. The whole LVM configuration must fit in one argument of 128 KiB.
+const MAX_LINKS: usize = 500;
 
-/// What leaves volumes out, in the section `devices`, in front of what the machine's own configuration says.
-pub(super) fn setting(own: &Configured) -> String {
+/// The filter settings for the `devices` section. Patterns that reject volumes precede the host's own
+/// patterns.
+pub(super) fn setting(host_config: &HostConfig) -> String {
     let blocks = Path::new(BLOCKS);
     let found = on_volumes(blocks);
-    let links = if own.accepts_in_both() {
+    let links = if host_config.accepts_in_both() {
         links(blocks, Path::new("/dev"), &found)
     } else {
         Vec::new()
     };
-    compose(&patterns(blocks, &found), &links, own)
+    compose(&patterns(blocks, &found), &links, host_config)
 }
 
-/// A device has several names. A filter takes it for any of them that it accepts, whatever it says of the others: so
-/// what the machine accepts would undo what is refused here. It has to pass both filters, and mostly the machine accepts something in
-/// one of them at most. Where it does in both, one has to refuse the device's other names, too: `links`.
-fn compose(patterns: &[String], links: &[String], own: &Configured) -> String {
-    let list = |patterns: &[&[String]], own: &str| {
-        let refused = patterns.iter().copied().flatten();
-        let refused = refused.map(|one| format!("\"r|{one}|\""));
-        let all: Vec<_> = refused.chain((!own.is_empty()).then(|| own.to_owned())).collect();
+/// Combines Stor's reject patterns with the host's filters.
+///
+/// A device has several names, and a filter accepts the device if it accepts any of them. An accept pattern
+/// of the host could therefore override Stor's reject patterns. A device must pass both filters, and usually
+/// at most one of them has accept patterns. If both do, one filter must also reject the device's other names,
+/// which are given in `links`.
+fn compose(patterns: &[String], links: &[String], host_config: &HostConfig) -> String {
+    let list = |patterns: &[&[String]], host_config: &str| {
+        let rejected = patterns.iter().copied().flatten();
+        let rejected = rejected.map(|one| format!("\"r|{one}|\""));
+        let all: Vec<_> = rejected
+            .chain((!host_config.is_empty()).then(|| host_config.to_owned()))
+            .collect();
         format!("[{}]", all.join(","))
     };
     format!(
         " global_filter={} filter={}",
-        list(&[patterns, links], &own.global_filter),
-        list(&[patterns], &own.filter)
+        list(&[patterns, links], &host_config.global_filter),
+        list(&[patterns], &host_config.filter)
     )
 }
 
-/// The names that the kernel gives these devices.
+/// Patterns for the kernel names of the devices in `found`.
 fn patterns(blocks: &Path, found: &BTreeSet<String>) -> Vec<String> {
-    let has_others = names(blocks).iter().any(|name| is_others(&blocks.join(name)));
+    let has_foreign_nbd = names(blocks)
+        .iter()
+        .any(|name| is_foreign_nbd(&blocks.join(name)));
     let drivers = DRIVERS.iter().filter_map(|driver| {
-        if *driver == NBD && has_others {
-            return numbered(found);
+        if *driver == NBD && has_foreign_nbd {
+            return nbd_pattern(found);
         }
         Some(format!("^/dev/{driver}"))
     });
-    let others = found.iter().filter(|name| !is_driven(name));
+    let others = found.iter().filter(|name| !has_volume_driver(name));
     let others = others.flat_map(|name| [Some(name.clone()), mapped(blocks, name)]);
-    let others = others.flatten().map(|name| exactly(&name));
-    drivers.chain([NAMES.to_owned()]).chain(others).collect()
+    let others = others.flatten().map(|name| exact_pattern(&name));
+    drivers.chain([VOLUME_LINKS.to_owned()]).chain(others).collect()
 }
 
-/// The name in /dev that a device has from the device mapper.
+/// The device-mapper name of a device, relative to /dev.
 fn mapped(blocks: &Path, name: &str) -> Option<String> {
     let mapped = fs::read_to_string(blocks.join(name).join("dm/name")).ok()?;
     Some(format!("mapper/{}", mapped.trim()))
 }
 
-/// The names that udev and LVM give these devices: by their numbers, and by what is on them.
+/// Patterns for the links that udev and LVM create for these devices, by device number and by contents.
 fn links(blocks: &Path, dev: &Path, found: &BTreeSet<String>) -> Vec<String> {
     let number = |name: &String| fs::read_to_string(blocks.join(name).join("dev")).ok();
     let numbers = found.iter().filter_map(number);
@@ -81,7 +91,8 @@ fn links(blocks: &Path, dev: &Path, found: &BTreeSet<String>) -> Vec<String> {
 
     let mapped = found.iter().filter_map(|name| mapped(blocks, name));
     let targets: BTreeSet<_> = found.iter().cloned().chain(mapped).collect();
-    // /dev/VG/LV, /dev/md/NAME, /dev/disk/by-…/NAME. What is in these two is refused already.
+    // Search /dev/VG/LV, /dev/md/NAME and /dev/disk/by-…/NAME. The links in block/ and stor/ are already
+    // rejected.
     let mut directories = directories(dev, "");
     directories.retain(|name| !matches!(name.as_str(), "block/" | "stor/"));
     directories.extend(self::directories(dev, "disk/"));
@@ -90,18 +101,20 @@ fn links(blocks: &Path, dev: &Path, found: &BTreeSet<String>) -> Vec<String> {
         names.map(move |name| format!("{directory}{name}"))
     });
     let links = links.filter(|link| target(dev, link).is_some_and(|target| targets.contains(&target)));
-    let links = links.take(MOST_LINKS).map(|link| exactly(&link));
+    let links = links.take(MAX_LINKS).map(|link| exact_pattern(&link));
     numbers.into_iter().chain(links).collect()
 }
 
-/// The directories in one of /dev, with a slash behind each. LVM follows no links to others.
+/// The subdirectories of a directory in /dev, each with a trailing slash. Links to directories are skipped,
+/// because LVM does not follow them.
 fn directories(dev: &Path, within: &str) -> Vec<String> {
     let mut names = names(&dev.join(within));
     names.retain(|name| fs::symlink_metadata(dev.join(within).join(name)).is_ok_and(|found| found.is_dir()));
     names.iter().map(|name| format!("{within}{name}/")).collect()
 }
 
-/// Which name in /dev a link there leads to. Nothing but the link is looked at: it may lead to a file system that hangs.
+/// The target of a link, relative to /dev. Reads only the link itself, because the target may be on a hung
+/// file system.
 fn target(dev: &Path, link: &str) -> Option<String> {
     let link = dev.join(link);
     let mut path = PathBuf::new();
@@ -115,20 +128,20 @@ fn target(dev: &Path, link: &str) -> Option<String> {
     path.strip_prefix(dev).ok()?.to_str().map(str::to_owned)
 }
 
-/// The pattern of those devices of nbd that were found, and of all partitions that they may get.
-fn numbered(found: &BTreeSet<String>) -> Option<String> {
+/// The pattern for the nbd devices in `found`, including any partitions that they may get.
+fn nbd_pattern(found: &BTreeSet<String>) -> Option<String> {
     let numbers: Vec<_> = found.iter().filter_map(|name| nbd_number(name)).collect();
     (!numbers.is_empty()).then(|| format!("^/dev/{NBD}({})(p[0-9]+)?$", numbers.join("|")))
 }
 
-/// Of a whole device.
+/// The number of an nbd device; `None` for a partition.
 fn nbd_number(name: &str) -> Option<&str> {
     let number = name.strip_prefix(NBD)?;
     number.parse::<u32>().is_ok().then_some(number)
 }
 
-/// The pattern of a name in /dev. What has a meaning in patterns stands for any character.
-fn exactly(name: &str) -> String {
+/// The pattern for one name in /dev. Regular expression metacharacters are replaced by `.`.
+fn exact_pattern(name: &str) -> String {
     let plain = |one: char| one.is_ascii_alphanumeric() || "/_-".contains(one);
     let name: String = name
         .chars()
@@ -137,18 +150,19 @@ fn exactly(name: &str) -> String {
     format!("^/dev/{name}$")
 }
 
-/// Volumes, their partitions, and all that is stacked on these: encryption, RAID, a guest's LVM.
+/// Volume devices, their partitions, and all devices stacked on them, such as encryption, RAID or a virtual
+/// machine's LVM.
 fn on_volumes(blocks: &Path) -> BTreeSet<String> {
-    let mut due = names(blocks);
-    due.retain(|name| is_volume(name, &blocks.join(name)));
+    let mut queue = names(blocks);
+    queue.retain(|name| is_volume(name, &blocks.join(name)));
     let mut found = BTreeSet::new();
-    while let Some(name) = due.pop() {
+    while let Some(name) = queue.pop() {
         let device = blocks.join(&name);
         if found.insert(name) {
-            due.extend(names(&device.join("holders")));
+            queue.extend(names(&device.join("holders")));
             let mut parts = names(&device);
             parts.retain(|part| device.join(part).join("partition").exists());
-            due.extend(parts);
+            queue.extend(parts);
         }
     }
     found
@@ -161,38 +175,40 @@ fn names(directory: &Path) -> Vec<String> {
         .collect()
 }
 
-fn is_driven(name: &str) -> bool {
+fn has_volume_driver(name: &str) -> bool {
     DRIVERS.iter().any(|driver| name.starts_with(driver))
 }
 
-/// Whether it is a volume's device, or one that may become a volume's any moment. Partitions are found by what they are on.
+/// Whether a device belongs to a volume or may be assigned to one at any time. Partitions are found through
+/// their parent device.
 fn is_volume(name: &str, device: &Path) -> bool {
     if name.starts_with(NBD) {
-        return nbd_number(name).is_some() && !is_others(device);
+        return nbd_number(name).is_some() && !is_foreign_nbd(device);
     }
-    is_driven(name) || is_on_file(device)
+    has_volume_driver(name) || is_volume_loop_device(device)
 }
 
-/// Between the two files that the kernel makes of a device that is being connected lie microseconds.
-const CONNECTING: Duration = Duration::from_millis(5);
+/// Time to wait for the `backend` file of a connecting nbd device. The kernel creates it microseconds after
+/// `pid`.
+const NBD_BACKEND_DELAY: Duration = Duration::from_millis(5);
 
-/// Whether it is a device of nbd that another program has connected: the machine's own disks may be on it.
-fn is_others(device: &Path) -> bool {
+/// Whether another program has connected this nbd device. The host's own storage may be on such a device.
+fn is_foreign_nbd(device: &Path) -> bool {
     let backend = || fs::read_to_string(device.join("backend"));
-    // Only one that is connected has it.
+    // Only a connected device has a `pid` file.
     if !device.join("pid").exists() {
         return false;
     }
-    // The kernel tells of one of Stor's a moment later whose it is.
+    // For Stor's devices, the `backend` file appears slightly later.
     let backend = backend().or_else(|_| {
-        std::thread::sleep(CONNECTING);
+        std::thread::sleep(NBD_BACKEND_DELAY);
         backend()
     });
     !backend.is_ok_and(|backend| backend.starts_with("stor:"))
 }
 
-/// Whether it is a loop device on the file of a volume.
-fn is_on_file(device: &Path) -> bool {
+/// Whether the device is a loop device backed by a volume's FUSE file.
+fn is_volume_loop_device(device: &Path) -> bool {
     let file = fs::read_to_string(device.join("loop/backing_file")).unwrap_or_default();
     file.contains("/fuse/") && file.trim_end().ends_with("/volume")
 }
@@ -204,15 +220,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_machine_accepts_does_not_undo_what_is_refused() {
-        let refused = ["^/dev/nbd".to_owned(), "^/dev/loop3$".to_owned()];
+    fn reject_patterns_precede_host_filters() {
+        let rejected = ["^/dev/nbd".to_owned(), "^/dev/loop3$".to_owned()];
         assert_eq!(
-            compose(&refused, &[], &Configured::read("devices {\n\tdir=\"/dev\"\n}\n")),
+            compose(
+                &rejected,
+                &[],
+                &HostConfig::read("devices {\n\tdir=\"/dev\"\n}\n")
+            ),
             " global_filter=[\"r|^/dev/nbd|\",\"r|^/dev/loop3$|\"] filter=[\"r|^/dev/nbd|\",\"r|^/dev/loop3$|\"]"
         );
-        let own = "devices {\n\tfilter=[\"a|/dev/sd.*|\",\"r|.*|\"]\n\tglobal_filter=\"r|/dev/zd.*|\"\n}\n";
+        let host_config =
+            "devices {\n\tfilter=[\"a|/dev/sd.*|\",\"r|.*|\"]\n\tglobal_filter=\"r|/dev/zd.*|\"\n}\n";
         assert_eq!(
-            compose(&refused[..1], &refused[1..], &Configured::read(own)),
+            compose(&rejected[..1], &rejected[1..], &HostConfig::read(host_config)),
             " global_filter=[\"r|^/dev/nbd|\",\"r|^/dev/loop3$|\",\"r|/dev/zd.*|\"] filter=[\"r|^/dev/nbd|\",\"a|/dev/sd.*|\",\"r|.*|\"]"
         );
     }
@@ -223,15 +244,15 @@ mod tests {
         fs::write(path, text).unwrap();
     }
 
-    fn refused(sys: &Path) -> Vec<String> {
+    fn reject_patterns(sys: &Path) -> Vec<String> {
         patterns(sys, &on_volumes(sys))
     }
 
     #[test]
-    fn what_is_on_volumes_is_refused_with_them_by_each_of_its_names() {
+    fn devices_stacked_on_volumes_are_rejected_by_every_name() {
         let sys = tempfile::tempdir().unwrap();
         let put = |path: &str, text: &str| put(sys.path(), path, text);
-        // LUKS on a partition, and a RAID with partitions on that; a disk with the machine's own LVM.
+        // LUKS on a partition, with a partitioned RAID on top. Also a disk with the host's own LVM.
         put("nbd0/nbd0p1/partition", "1");
         put("nbd0p1/holders/dm-7", "");
         put("dm-7/dm/name", "luks-a.b\n");
@@ -243,7 +264,7 @@ mod tests {
         put("loop3/loop3p1/partition", "1");
         put("loop4/loop/backing_file", "/srv/disk.img\n");
         assert_eq!(
-            refused(sys.path()),
+            reject_patterns(sys.path()),
             [
                 "^/dev/nbd",
                 "^/dev/ublkb",
@@ -258,26 +279,26 @@ mod tests {
         );
     }
 
-    /// The machine's own volume group may be on a RAID with a leg on one.
+    /// The host's volume group may be on a RAID that has an nbd device as a member.
     #[test]
-    fn another_programs_nbd_device_is_not_a_volume_nor_what_is_on_it() {
+    fn foreign_nbd_device_and_its_holders_are_not_rejected() {
         let sys = tempfile::tempdir().unwrap();
         let put = |path: &str, text: &str| put(sys.path(), path, text);
-        // One of Stor's, and one that is free.
+        // One device of Stor and one free device.
         put("nbd0/pid", "7");
         put("nbd0/backend", "stor:x:/run/stor\n");
         put("nbd0/holders/dm-3", "");
         put("nbd1/size", "0");
         let before = ["^/dev/nbd", "^/dev/ublkb", "^/dev/stor/", "^/dev/dm-3$"];
-        assert_eq!(refused(sys.path()), before);
-        // qemu-nbd says nothing of itself.
+        assert_eq!(reject_patterns(sys.path()), before);
+        // qemu-nbd does not set a backend identifier.
         put("nbd12/pid", "8");
         put("nbd12/nbd12p1/partition", "1");
         put("nbd12p1/partition", "1");
         put("nbd12p1/holders/md0", "");
         put("md0/size", "9");
         assert_eq!(
-            refused(sys.path()),
+            reject_patterns(sys.path()),
             [
                 "^/dev/nbd(0|1)(p[0-9]+)?$",
                 "^/dev/ublkb",
@@ -286,16 +307,17 @@ mod tests {
             ]
         );
         put("nbd12/backend", "theirs\n");
-        assert_eq!(refused(sys.path()).len(), 4);
+        assert_eq!(reject_patterns(sys.path()).len(), 4);
     }
 
     #[test]
-    fn where_the_machine_accepts_everything_links_to_volumes_are_refused_too() {
-        let own = |global: &str| {
-            let own = "devices {\n\tfilter=[\"r|/dev/x|\",\"a|.*|\"]\n\tglobal_filter=[GLOBAL]\n}\n";
-            Configured::read(&own.replace("GLOBAL", global)).accepts_in_both()
+    fn links_are_rejected_when_both_host_filters_accept() {
+        let accepts_in_both = |global: &str| {
+            let accepts_in_both =
+                "devices {\n\tfilter=[\"r|/dev/x|\",\"a|.*|\"]\n\tglobal_filter=[GLOBAL]\n}\n";
+            HostConfig::read(&accepts_in_both.replace("GLOBAL", global)).accepts_in_both()
         };
-        assert!(own("\"a|.*|\"") && !own("\"r|/dev/a|\"") && !own(""));
+        assert!(accepts_in_both("\"a|.*|\"") && !accepts_in_both("\"r|/dev/a|\"") && !accepts_in_both(""));
 
         let machine = tempfile::tempdir().unwrap();
         let (sys, dev) = (machine.path().join("sys"), machine.path().join("dev"));
@@ -304,7 +326,7 @@ mod tests {
         put(&sys, "dm-7/dev", "253:7\n");
         put(&sys, "dm-7/dm/name", "guest-root\n");
         put(&sys, "sda/dev", "8:0\n");
-        // The third as LVM makes it without udev.
+        // The third link is absolute, as LVM creates it without udev.
         let root = dev.join("mapper/guest-root");
         for (link, target) in [
             ("disk/by-uuid/a-1", Path::new("../../nbd0")),

@@ -1,12 +1,12 @@
-//! What keeps a thin pool from being used: disks that are away, metadata that is full or broken.
+//! Health checks for thin pools: missing disks, and full or corrupt metadata.
 
-use super::dm_status::Fill;
+use super::dm_status::ThinPoolStatus;
 use super::report::{Group, Lv};
-use super::thin_volumes::ThinRoom;
+use super::thin_volumes::ThinStore;
 use super::{METADATA_FULL_PERCENT, ThinError, crash_recovery};
 
-/// Refuses a volume group of which disks are away.
-pub(super) fn missing(group: &Group) -> Result<(), ThinError> {
+/// Fails if the volume group has missing disks.
+pub(super) fn check_no_missing_disks(group: &Group) -> Result<(), ThinError> {
     if group.missing > 0 {
         return Err(ThinError::MissingDisks {
             group: group.name.clone(),
@@ -16,40 +16,42 @@ pub(super) fn missing(group: &Group) -> Result<(), ThinError> {
     Ok(())
 }
 
-/// Refuses a thin pool that is on disks that are away; `all` is what is in its group. With all of its own disks there, what LVM says of
-/// its volumes is true: without one of them, nobody could have changed anything in it.
-pub(super) fn is_whole(pool: &Lv, all: &[Lv]) -> Result<(), ThinError> {
-    let is_part = |lv: &&Lv| {
+/// Fails if the thin pool is on a missing disk. `all` lists the volumes of its group.
+///
+/// If all of the pool's own disks are present, LVM's report of its volumes is accurate, because the pool
+/// cannot have been changed without one of them.
+pub(super) fn check_pool_disks(pool: &Lv, all: &[Lv]) -> Result<(), ThinError> {
+    let is_component = |lv: &&Lv| {
         lv.name
             .strip_prefix(&pool.name)
-            .is_some_and(crash_recovery::is_part)
+            .is_some_and(crash_recovery::is_component_suffix)
     };
-    if all.iter().filter(is_part).any(|lv| lv.health == PARTIAL) {
-        return missing(&pool.group);
+    if all.iter().filter(is_component).any(|lv| lv.health == PARTIAL) {
+        return check_no_missing_disks(&pool.group);
     }
     Ok(())
 }
 
-/// LVM's word for a volume that is on disks that are away.
+/// LVM's health status for a volume on a missing disk.
 const PARTIAL: &str = "partial";
 
-impl ThinRoom {
-    /// Whether writes can be served, as the kernel says it.
-    pub fn may_write(&self) -> Result<(), ThinError> {
-        let (_, fill) = self.mapped()?;
-        self.broken(&fill).map_or(Ok(()), Err)
+impl ThinStore {
+    /// Checks that the pool accepts writes, according to the kernel.
+    pub fn check_writable(&self) -> Result<(), ThinError> {
+        let (_, status) = self.mapped()?;
+        self.write_error(&status).map_or(Ok(()), Err)
     }
 
-    /// Why no volume of the pool can be written to, if so.
-    pub(super) fn broken(&self, fill: &Fill) -> Option<ThinError> {
-        let state = match fill.mode.as_str() {
-            // It may be full as well, which is told once it is checked.
-            _ if fill.needs_check => "in need of a check",
-            "ro" => match self.metadata_full(fill) {
+    /// The error, if any, that makes all volumes of the pool unwritable.
+    pub(super) fn write_error(&self, status: &ThinPoolStatus) -> Option<ThinError> {
+        let state = match status.mode.as_str() {
+            // The metadata may also be full. That is reported after the check.
+            _ if status.needs_check => "flagged for a metadata check",
+            "ro" => match self.metadata_full(status) {
                 Some(full) => return Some(full),
                 None => "read-only",
             },
-            "Fail" => "failed",
+            "Fail" => "in a failed state",
             _ => return None,
         };
         Some(ThinError::Broken {
@@ -59,15 +61,15 @@ impl ThinRoom {
         })
     }
 
-    /// Why nothing new is put into the pool, if it is for want of metadata.
-    pub(super) fn metadata_full(&self, fill: &Fill) -> Option<ThinError> {
-        let (used, all) = fill.metadata;
+    /// Returns an error if the metadata is too full to accept new volumes.
+    pub(super) fn metadata_full(&self, status: &ThinPoolStatus) -> Option<ThinError> {
+        let (used, all) = status.metadata;
         let percent = used.saturating_mul(100) / all.max(1);
         (percent >= METADATA_FULL_PERCENT).then(|| ThinError::MetadataFull {
             group: self.group.clone(),
             pool: self.pool.clone(),
             percent,
-            read_only: fill.mode == "ro",
+            read_only: status.mode == "ro",
         })
     }
 }
@@ -77,10 +79,10 @@ mod tests {
     use super::*;
     use crate::pool::lvm::command::Lvm;
 
-    /// What helps against the one does not help against the other.
+    /// The two conditions need different fixes.
     #[test]
-    fn a_pool_whose_metadata_is_full_is_to_grow_and_one_that_is_broken_to_be_checked() {
-        let room = ThinRoom {
+    fn full_metadata_needs_extension_and_broken_pool_needs_check() {
+        let store = ThinStore {
             lvm: Lvm::default(),
             group: "vg".to_owned(),
             pool: "thin".to_owned(),
@@ -93,18 +95,18 @@ mod tests {
             ("ro", 50, false, Some(check)),
             ("Fail", 0, false, Some(check)),
         ] {
-            let fill = Fill {
+            let status = ThinPoolStatus {
                 mode: mode.to_owned(),
                 metadata: (used, 100),
                 needs_check,
-                ..Fill::default()
+                ..ThinPoolStatus::default()
             };
-            let told = room.broken(&fill).map(|error| error.to_string());
-            let is_right = match (&told, wanted) {
-                (Some(told), Some(wanted)) => told.contains(wanted),
-                (told, wanted) => told.is_none() && wanted.is_none(),
+            let message = store.write_error(&status).map(|error| error.to_string());
+            let is_expected = match (&message, wanted) {
+                (Some(message), Some(wanted)) => message.contains(wanted),
+                (message, wanted) => message.is_none() && wanted.is_none(),
             };
-            assert!(is_right, "{mode} {used} {needs_check}: {told:?}");
+            assert!(is_expected, "{mode} {used} {needs_check}: {message:?}");
         }
     }
 }

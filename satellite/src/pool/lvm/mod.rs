@@ -1,22 +1,22 @@
 //! Pools of kind `lvm-thin`: an LVM thin pool in which each replica has two thin volumes.
 //!
 //! ```text
-//! VG       tags: stor, stor.made (its disks were given to Stor), stor.making (not complete yet)
-//! VG/POOL  tags: stor, stor.id=…, stor.node=…, stor.pool=…, stor.cluster=…   whose pool it is
+//! VG       tags: stor, stor.made (created by Stor from disks), stor.making (incomplete)
+//! VG/POOL  tags: stor, stor.id=…, stor.node=…, stor.pool=…, stor.cluster=…   (identify the owner)
 //! ```
 //!
-//! The tags are to a thin pool what `stor-pool.json` is to a directory: they keep two nodes or pools apart, and tell
-//! a pool that is away from one that was never made. A volume group that Stor did not make is refused unless the
-//! pool was made with consent to it. The truth about space is the kernel's.
+//! The tags serve the same purpose as `stor-pool.json` in a file pool. They keep two nodes or pools from
+//! sharing a thin pool, and distinguish a missing pool from one that was never created. A volume group that
+//! Stor did not create is rejected unless the user chose to adopt it. Space usage comes from the kernel.
 
-#[cfg(test)]
-mod away_tests;
 pub mod command;
 mod config;
 pub mod crash_recovery;
 mod create;
 #[cfg(test)]
 mod create_tests;
+#[cfg(test)]
+mod degraded_tests;
 mod destroy;
 pub mod dm_status;
 mod error;
@@ -40,41 +40,41 @@ use uuid::Uuid;
 
 pub use self::error::ThinError;
 use self::report::Lv;
-use super::backing::{Backing, Key, Room};
+use super::backing::{Backing, Key, ReplicaStore};
 use super::disk::diskseq::{self, Drive};
-use super::disk::fingerprint::Consent;
+use super::disk::fingerprint::WipeConfirmation;
 use super::disk::identity::Identity;
-use super::probe::Snapshots;
+use super::probe::SnapshotMethod;
 use super::subprocess::CommandError;
-use super::write_cache_id::Cache;
-use super::{FULL_BELOW, Opener, PoolError, PoolSpec, Usage};
+use super::write_cache_id::WriteCache;
+use super::{MIN_POOL_FREE_BYTES, OpenContext, PoolError, PoolSpec, Usage};
 use command::Lvm;
-pub use create::was_refused;
-use dm_status::{Fill, Mapped};
-use thin_volumes::{Pair, Part, ThinRoom, owner};
+pub use create::was_rejected;
+use dm_status::{DmStatus, ThinPoolStatus};
+use thin_volumes::{Pair, Part, ThinStore, parse_replica_name};
 
-/// Nothing new is put into a pool whose metadata is fuller than this, in percent: when it is full, the pool is
-/// read-only and its replicas fail.
+/// Metadata usage in percent at which a pool stops accepting new volumes. When the metadata is full, the pool
+/// becomes read-only and its replicas fail.
 pub const METADATA_FULL_PERCENT: u64 = 90;
 
-/// What is asked of a thin pool.
+/// The spec of a thin pool.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Thin {
+pub struct ThinSpec {
     /// Volume group.
     pub group: String,
-    /// Thin pool in it.
+    /// Thin pool in the volume group.
     pub pool: String,
-    /// Disks to make it of, if it has to be made.
+    /// The disks from which to create the pool, if it must be created.
     pub devices: Vec<Device>,
-    /// It was never seen ready: it may be made.
-    pub make: bool,
-    /// Consent to a volume group that Stor did not make.
+    /// Whether the pool may be created. True only if it has never been ready.
+    pub create: bool,
+    /// Whether a volume group that Stor did not create may be used.
     pub adopt: bool,
 }
 
-impl Thin {
-    fn room(&self, lvm: &Lvm) -> ThinRoom {
-        ThinRoom {
+impl ThinSpec {
+    fn store(&self, lvm: &Lvm) -> ThinStore {
+        ThinStore {
             lvm: lvm.clone(),
             group: self.group.clone(),
             pool: self.pool.clone(),
@@ -82,113 +82,124 @@ impl Thin {
     }
 }
 
-/// A disk, as it was seen when it was chosen.
+/// A disk, as it was when the user selected it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Device {
-    /// `/dev/…`.
+    /// Device path under `/dev`.
     pub path: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// As the device says.
+    /// Model as reported by the device.
     pub model: String,
-    /// As the device says.
+    /// Serial number as reported by the device.
     pub serial: String,
-    /// What else was known of it; nothing, if an older version chose it.
+    /// The WWID and sequence number; `None` if an older version recorded the selection.
     pub identity: Option<Identity>,
-    /// To overwrite what is on it.
-    pub consent: Option<Consent>,
+    /// The user's confirmation to wipe the disk.
+    pub wipe_confirmation: Option<WipeConfirmation>,
 }
 
-/// Goes on with giving up a thin pool that was made of disks, wherever that was cut short.
-pub fn give_up_rest(spec: &PoolSpec, thin: &Thin, lvm: &Lvm, opener: &Opener) -> Result<(), ThinError> {
-    let room = thin.room(lvm);
-    destroy::unmake_rest(&room, spec, thin, opener, destroy::Disks::real())
+/// Completes the interrupted removal of a thin pool that was created from disks.
+pub fn release_remains(
+    spec: &PoolSpec,
+    thin: &ThinSpec,
+    lvm: &Lvm,
+    opener: &OpenContext,
+) -> Result<(), ThinError> {
+    let store = thin.store(lvm);
+    destroy::release_remains(&store, spec, thin, opener, destroy::DiskOps::real())
 }
 
-/// What is in a thin pool, as last looked at.
+/// The contents of a thin pool as of the last refresh.
 #[derive(Debug, Default)]
 struct View {
     pool: Lv,
     replicas: BTreeMap<Key, Pair>,
-    /// What else is in the pool: snapshots, and what is not ours.
+    /// The other volumes in the pool: snapshots and foreign volumes.
     others: Vec<Lv>,
-    /// A volume that is in its group and not in it.
-    beside: Option<Lv>,
-    mapped: Mapped,
-    fill: Fill,
+    /// A volume that is in the same volume group but outside the thin pool.
+    outside: Option<Lv>,
+    mapped: DmStatus,
+    status: ThinPoolStatus,
 }
 
-/// A thin pool that was found good.
+/// An open, validated thin pool.
 #[derive(Debug)]
 pub struct ThinPool {
     name: String,
     path: PathBuf,
-    room: ThinRoom,
+    store: ThinStore,
     id: Uuid,
     view: View,
-    /// Why LVM has said nothing at the last look; the view is then what it said before.
-    silent: Option<Arc<CommandError>>,
+    /// The error of the last LVM query, if it failed. `view` then holds the previous report.
+    lvm_error: Option<Arc<CommandError>>,
     drives: Vec<Drive>,
 }
 
 impl ThinPool {
-    /// Checks the thin pool and takes it; makes it where that is asked for and was never done.
-    pub fn open(spec: &PoolSpec, thin: &Thin, lvm: &Lvm, opener: &Opener) -> Result<Self, PoolError> {
-        let room = thin.room(lvm);
-        create::make_if_asked(&room, thin, spec, opener, destroy::Disks::real())?;
-        let id = create::take(&room, thin, spec, opener)?;
+    /// Validates and claims the thin pool. Creates it first if that is requested and the pool has never
+    /// existed.
+    pub fn open(
+        spec: &PoolSpec,
+        thin: &ThinSpec,
+        lvm: &Lvm,
+        opener: &OpenContext,
+    ) -> Result<Self, PoolError> {
+        let store = thin.store(lvm);
+        create::create_if_requested(&store, thin, spec, opener, destroy::DiskOps::real())?;
+        let id = create::claim(&store, thin, spec, opener)?;
         let mut pool = Self {
             name: spec.name.clone(),
             path: spec.path.clone(),
-            room,
+            store,
             id,
             view: View::default(),
-            silent: None,
+            lvm_error: None,
             drives: Vec::new(),
         };
-        pool.room.forget();
-        pool.look()?;
+        pool.store.invalidate();
+        pool.refresh()?;
         pool.drives = pool.drives_now();
         Ok(pool)
     }
 
-    /// Looks anew.
-    fn look(&mut self) -> Result<(), ThinError> {
-        self.ask_lvm()?;
-        // After LVM's word: that may have taken its time.
-        (self.view.mapped, self.view.fill) = self.room.mapped()?;
+    /// Refreshes the view from LVM and the kernel.
+    fn refresh(&mut self) -> Result<(), ThinError> {
+        self.query_lvm()?;
+        // Query the kernel last, because LVM may have been slow.
+        (self.view.mapped, self.view.status) = self.store.mapped()?;
         Ok(())
     }
 
-    fn ask_lvm(&mut self) -> Result<(), ThinError> {
-        self.silent = None;
-        match self.room.volumes() {
+    fn query_lvm(&mut self) -> Result<(), ThinError> {
+        self.lvm_error = None;
+        match self.store.volumes() {
             Ok((all, before)) => {
-                self.room.mend(&all, &before)?;
-                self.sort(all);
+                self.store.recover(&all, &before)?;
+                self.apply_report(all);
             }
-            // With what it said before, the kernel's word is enough to see the pool fill up.
+            // The previous report and the kernel's status are enough to track the pool's space usage.
             Err(ThinError::Command(error)) if !self.view.pool.name.is_empty() => {
-                self.silent = Some(Arc::new(error));
+                self.lvm_error = Some(Arc::new(error));
             }
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Takes in what LVM says of the group.
-    fn sort(&mut self, all: Vec<Lv>) {
+    /// Updates the view from LVM's report of the volume group.
+    fn apply_report(&mut self, all: Vec<Lv>) {
         self.view.replicas.clear();
         self.view.others.clear();
-        self.view.beside = None;
+        self.view.outside = None;
         for lv in all {
-            if lv.name == self.room.pool {
+            if lv.name == self.store.pool {
                 self.view.pool = lv;
-            } else if lv.pool != self.room.pool {
+            } else if lv.pool != self.store.pool {
                 if !create::is_hidden(&lv.name) {
-                    self.view.beside = Some(lv);
+                    self.view.outside = Some(lv);
                 }
-            } else if let Some((volume, replica, part)) = owner(&lv.name) {
+            } else if let Some((volume, replica, part)) = parse_replica_name(&lv.name) {
                 let pair = self.view.replicas.entry((volume, replica)).or_default();
                 match part {
                     Part::Data => pair.data = Some(lv),
@@ -200,9 +211,9 @@ impl ThinPool {
         }
     }
 
-    /// The drives that the thin pool is on, below all that is mapped.
+    /// The drives at the bottom of the thin pool's device stack.
     fn drives_now(&self) -> Vec<Drive> {
-        self.device().map(diskseq::below).unwrap_or_default()
+        self.device().map(diskseq::drives_below).unwrap_or_default()
     }
 
     fn device(&self) -> Option<u64> {
@@ -210,14 +221,14 @@ impl ThinPool {
         Some(rustix::fs::makedev(major, minor))
     }
 
-    fn is_ours(&self) -> Result<(), PoolError> {
+    fn check_id(&self) -> Result<(), PoolError> {
         let found = self.view.pool.tagged("stor.id").unwrap_or_default();
         if found == self.id.to_string() {
             return Ok(());
         }
-        Err(ThinError::Exchanged {
-            group: self.room.group.clone(),
-            pool: self.room.pool.clone(),
+        Err(ThinError::IdMismatch {
+            group: self.store.group.clone(),
+            pool: self.store.pool.clone(),
             found: if found.is_empty() { "none" } else { found }.to_owned(),
             expected: self.id,
         }
@@ -234,22 +245,23 @@ impl Backing for ThinPool {
         self.id
     }
 
-    fn room(&self) -> Room {
-        Room::Thin(self.room.clone())
+    fn store(&self) -> ReplicaStore {
+        ReplicaStore::Thin(self.store.clone())
     }
 
-    fn snapshots(&self) -> Snapshots {
-        Snapshots::Thin
+    fn snapshots(&self) -> SnapshotMethod {
+        SnapshotMethod::Thin
     }
 
-    fn cache(&self, boot: &str, before: Option<&Cache>) -> (CacheId, Option<Cache>) {
-        // In this order: what joins the pool after the look has to be known to have been there before it.
+    fn write_cache(&self, boot: &str, before: Option<&WriteCache>) -> (CacheId, Option<WriteCache>) {
+        // Read the latest `diskseq` before the drives. A drive that joins the pool later must be known to
+        // have been present before this scan.
         let device = self.device();
         let paths = device.map(diskseq::paths_below).unwrap_or_default();
         let now = (diskseq::latest(), self.drives_now(), paths);
         let disks = device.map(diskseq::disks_below).unwrap_or_default();
-        let before = before.map(|before| before.in_drives(&now.1, &disks));
-        let cache = Cache::next(before.as_ref(), boot, self.id, now, Drive::is_there);
+        let before = before.map(|before| before.upgraded(&now.1, &disks));
+        let cache = WriteCache::next(before.as_ref(), boot, self.id, now, Drive::is_present);
         (cache.id, Some(cache))
     }
 
@@ -258,11 +270,11 @@ impl Backing for ThinPool {
     }
 
     fn usage(&mut self) -> Result<Usage, PoolError> {
-        self.look()?;
-        let (used, all) = self.view.fill.data;
+        self.refresh()?;
+        let (used, all) = self.view.status.data;
         let capacity = self.view.pool.size;
         let chunk = capacity.checked_div(all).unwrap_or(0);
-        let (meta_used, meta_all) = self.view.fill.metadata;
+        let (meta_used, meta_all) = self.view.status.metadata;
         let page = self.view.pool.metadata_size.checked_div(meta_all).unwrap_or(0);
         let (major, minor) = self.view.pool.device.unwrap_or_default();
         Ok(Usage {
@@ -274,32 +286,32 @@ impl Backing for ThinPool {
         })
     }
 
-    fn occupant(&self) -> Option<String> {
+    fn foreign_volume(&self) -> Option<String> {
         let pool = &self.view.pool;
-        let inside = self.view.others.iter().find(|lv| !lv.has(thin_volumes::OURS));
-        let other = inside.or(self.view.beside.as_ref())?;
-        destroy::is_made_for(&pool.group, pool).then(|| self.room.full(&other.name))
+        let inside = self.view.others.iter().find(|lv| !lv.has(thin_volumes::STOR_TAG));
+        let other = inside.or(self.view.outside.as_ref())?;
+        destroy::was_created_for(&pool.group, pool).then(|| self.store.qualified_name(&other.name))
     }
 
     fn obstacle(&self, usage: Usage) -> Option<PoolError> {
-        let (group, pool) = (self.room.group.clone(), self.room.pool.clone());
-        if let Err(error) = self.is_ours() {
+        let (group, pool) = (self.store.group.clone(), self.store.pool.clone());
+        if let Err(error) = self.check_id() {
             return Some(error);
         }
-        if let Some(error) = &self.silent {
+        if let Some(error) = &self.lvm_error {
             return Some(ThinError::Command(CommandError::Shared(Arc::clone(error))).into());
         }
-        let fill = &self.view.fill;
-        let error = if let Some(broken) = self.room.broken(fill) {
+        let fill = &self.view.status;
+        let error = if let Some(broken) = self.store.write_error(fill) {
             broken
-        } else if let Some(full) = self.room.metadata_full(fill) {
+        } else if let Some(full) = self.store.metadata_full(fill) {
             full
-        } else if usage.free < FULL_BELOW {
+        } else if usage.free < MIN_POOL_FREE_BYTES {
             let free = usage.free;
             ThinError::Full { group, pool, free }
         } else if self.view.pool.group.missing > 0 {
             let count = self.view.pool.group.missing;
-            ThinError::OthersMissing { group, pool, count }
+            ThinError::UnrelatedDisksMissing { group, pool, count }
         } else {
             return None;
         };
@@ -307,16 +319,16 @@ impl Backing for ThinPool {
     }
 
     fn finish_deletions(&mut self) -> Result<usize, PoolError> {
-        let begun: Vec<_> = self
+        let interrupted: Vec<_> = self
             .view
             .replicas
             .values()
             .filter(|pair| pair.is_deleted())
             .collect();
-        for pair in &begun {
-            self.room.remove(pair)?;
+        for pair in &interrupted {
+            self.store.remove(pair)?;
         }
-        let finished = begun.len();
+        let finished = interrupted.len();
         self.view.replicas.retain(|_, pair| !pair.is_deleted());
         Ok(finished)
     }
@@ -331,36 +343,36 @@ impl Backing for ThinPool {
                 .collect()
         };
         let before = parts(&self.view);
-        if self.room.activate(&before.iter().collect::<Vec<_>>())? {
-            self.look()?;
+        if self.store.activate(&before.iter().collect::<Vec<_>>())? {
+            self.refresh()?;
         }
         let mut now = parts(&self.view);
-        // A pool that has volumes has no node of its own.
-        now.retain(|lv| lv.name != self.room.pool);
-        self.room.make_nodes(&now.iter().collect::<Vec<_>>());
+        // A thin pool that contains volumes has no device node.
+        now.retain(|lv| lv.name != self.store.pool);
+        self.store.create_nodes(&now.iter().collect::<Vec<_>>());
         Ok(())
     }
 
-    fn is_made(&self, key: Key) -> bool {
+    fn has_replica(&self, key: Key) -> bool {
         self.view.replicas.get(&key).is_some_and(Pair::is_ready)
     }
 
     fn prepare(&mut self, key: Key) -> Result<u64, PoolError> {
         let Some(pair) = self.view.replicas.get(&key).filter(|pair| pair.is_ready()) else {
-            // The server makes it, or finds it missing.
+            // The replica server creates the replica or reports it as missing.
             return Ok(0);
         };
         for lv in pair.parts() {
-            self.room.check_node(lv)?;
+            self.store.check_node(lv)?;
         }
-        Ok(self.room.allocated(&self.view.mapped, pair))
+        Ok(self.store.allocated(&self.view.mapped, pair))
     }
 
     fn delete(&mut self, key: Key) -> Result<(), PoolError> {
-        // Whatever is there of it, also of what was cut short.
-        self.room.forget();
-        let pair = self.room.find(key.0, key.1)?;
-        self.room.remove(&pair)?;
+        // Remove all remaining volumes of the replica, including leftovers of an interrupted operation.
+        self.store.invalidate();
+        let pair = self.store.find(key.0, key.1)?;
+        self.store.remove(&pair)?;
         self.view.replicas.remove(&key);
         Ok(())
     }
@@ -371,40 +383,44 @@ impl Backing for ThinPool {
     }
 
     fn superblock(&self, (volume, replica): Key) -> Result<Superblock, String> {
-        let told = |error: ThinError| error.to_string();
-        let pair = self.room.find(volume, replica).map_err(told)?;
+        let to_message = |error: ThinError| error.to_string();
+        let pair = self.store.find(volume, replica).map_err(to_message)?;
         let metas: Vec<_> = pair.meta.iter().collect();
-        self.room.activate(&metas).map_err(told)?;
-        let path = self.room.device(volume, replica, Part::Meta);
-        let cannot = |error: std::io::Error| format!("cannot read {}: {error}", path.display());
-        let file = std::fs::File::open(&path).map_err(cannot)?;
+        self.store.activate(&metas).map_err(to_message)?;
+        let path = self.store.device(volume, replica, Part::Meta);
+        let read_error = |error: std::io::Error| format!("cannot read {}: {error}", path.display());
+        let file = std::fs::File::open(&path).map_err(read_error)?;
         let mut bytes = Vec::with_capacity(2 * PAGE);
         file.take(2 * PAGE as u64)
             .read_to_end(&mut bytes)
-            .map_err(cannot)?;
+            .map_err(read_error)?;
         let (first, second) = bytes.split_at_checked(PAGE).unwrap_or((&bytes, &[]));
         decode_superblock(first, second, volume, replica)
             .map(|(_, superblock)| superblock)
             .map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    fn retire(mut self: Box<Self>) -> Result<bool, PoolError> {
-        // Something may have been removed since the last look.
-        self.room.forget();
-        self.ask_lvm()?;
-        let others = self.view.others.iter().filter(|lv| lv.has(thin_volumes::OURS));
-        let mut left = self.view.replicas.values().flat_map(Pair::parts).chain(others);
-        if let Some(first) = left.next() {
+    fn release(mut self: Box<Self>) -> Result<bool, PoolError> {
+        // A volume may have been removed since the last refresh.
+        self.store.invalidate();
+        self.query_lvm()?;
+        let others = self
+            .view
+            .others
+            .iter()
+            .filter(|lv| lv.has(thin_volumes::STOR_TAG));
+        let mut remaining = self.view.replicas.values().flat_map(Pair::parts).chain(others);
+        if let Some(first) = remaining.next() {
             return Err(ThinError::NotEmpty {
-                group: self.room.group.clone(),
-                pool: self.room.pool.clone(),
+                group: self.store.group.clone(),
+                pool: self.store.pool.clone(),
                 volume: first.name.clone(),
-                more: left.count(),
+                more: remaining.count(),
             }
             .into());
         }
-        tracing::debug!(pool = self.name, "the thin pool is given up");
-        destroy::unmake(&self.room, &destroy::wipe_ends)?;
+        tracing::debug!(pool = self.name, "releasing the thin pool");
+        destroy::release_pool(&self.store, &destroy::wipe_ends)?;
         Ok(true)
     }
 }

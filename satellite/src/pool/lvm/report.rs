@@ -1,11 +1,11 @@
-//! What LVM reports of logical volumes.
+//! Parsing of LVM reports on logical volumes, volume groups and physical volumes.
 
 use serde_json::Value;
 
 use super::command::Lvm;
 use crate::pool::subprocess::CommandError;
 
-/// What is asked for.
+/// The report fields requested for logical volumes.
 const FIELDS: &str = "vg_name,vg_uuid,vg_tags,vg_missing_pv_count,lv_name,lv_uuid,lv_tags,lv_size,segtype,pool_lv,\
     lv_active,lv_kernel_major,lv_kernel_minor,lv_metadata_size,chunk_size,zero,lv_when_full,\
     lv_health_status,thin_id,transaction_id";
@@ -13,70 +13,71 @@ const FIELDS: &str = "vg_name,vg_uuid,vg_tags,vg_missing_pv_count,lv_name,lv_uui
 /// A logical volume.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Lv {
-    /// Of its volume group.
+    /// The volume group that contains the volume.
     pub group: Group,
-    /// Name, of a hidden one without its brackets.
+    /// The name. For a hidden volume, without the brackets.
     pub name: String,
-    /// LVM's own identity of it.
+    /// The UUID assigned by LVM.
     pub uuid: String,
-    /// Tags.
+    /// LVM tags.
     pub tags: Vec<String>,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// `thin`, `thin-pool`, `linear` …
+    /// Segment type, such as `thin`, `thin-pool` or `linear`.
     pub segment: String,
-    /// The thin pool it is in.
+    /// The thin pool that contains the volume.
     pub pool: String,
-    /// It can be used.
+    /// Whether the volume is active.
     pub active: bool,
-    /// The kernel's number of it, while it is active.
+    /// The major and minor device number, while the volume is active.
     pub device: Option<(u32, u32)>,
-    /// Of a thin pool: bytes of its metadata.
+    /// Thin pools only: metadata size in bytes.
     pub metadata_size: u64,
-    /// Of a thin pool: a chunk is zeroed before it is used.
+    /// Thin pools only: whether a chunk is zeroed before first use.
     pub zeroes: bool,
-    /// Of a thin pool: `error` or `queue`.
+    /// Thin pools only: behaviour when full, `error` or `queue`.
     pub when_full: String,
-    /// LVM's word for what is wrong.
+    /// LVM's health status.
     pub health: String,
-    /// Of a thin volume: its number in the pool.
-    pub number: Option<u32>,
-    /// Of a thin pool: how many changes of its volumes LVM has begun. Of a thin volume: how many there were before it.
+    /// Thin volumes only: the thin device id within the pool.
+    pub thin_id: Option<u32>,
+    /// The transaction id. For a thin pool, the number of volume changes that LVM has started. For a thin
+    /// volume, the number of changes before its creation.
     pub transaction: Option<u64>,
 }
 
 /// A volume group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Group {
-    /// Name.
+    /// The group's name.
     pub name: String,
-    /// LVM's own identity of it.
+    /// The UUID assigned by LVM.
     pub uuid: String,
-    /// Tags.
+    /// LVM tags.
     pub tags: Vec<String>,
-    /// Disks of it that are away.
+    /// The number of missing disks.
     pub missing: u64,
 }
 
 impl Lv {
-    /// It carries the tag.
+    /// Whether the volume has the tag.
     pub fn has(&self, tag: &str) -> bool {
         self.tags.iter().any(|own| own == tag)
     }
 
-    /// What stands behind `key=` in one of its tags.
+    /// The value of the volume's `key=value` tag.
     pub fn tagged(&self, key: &str) -> Option<&str> {
         tagged(&self.tags, key)
     }
 }
 
 impl Group {
-    /// It carries the tag.
+    /// Whether the group has the tag.
     pub fn has(&self, tag: &str) -> bool {
         self.tags.iter().any(|own| own == tag)
     }
 
-    /// What stands behind `key=` in one of its tags.
+    /// The value of the group's `key=value` tag.
     pub fn tagged(&self, key: &str) -> Option<&str> {
         tagged(&self.tags, key)
     }
@@ -87,22 +88,24 @@ fn tagged<'a>(tags: &'a [String], key: &str) -> Option<&'a str> {
         .find_map(|tag| tag.strip_prefix(key)?.strip_prefix('='))
 }
 
-/// All logical volumes of a volume group, hidden ones too; none when there is no such group, or nothing in it.
+/// All logical volumes of a volume group, including hidden ones. Empty if the group does not exist or has no
+/// volumes.
 pub fn volumes(lvm: &Lvm, group: &str) -> Result<Vec<Lv>, CommandError> {
-    // By its name, not by a selection: LVM would wait for commands that hold other groups.
+    // Query by name. With `--select`, LVM would wait for commands that have locked other groups.
     match lvm.report_of(group, "lvs", &["--all", "-o", FIELDS]) {
-        // Also when there is no such group.
+        // The command also fails if the group does not exist.
         Err(CommandError::Failed { .. }) if self::group(lvm, group)?.is_none() => Ok(Vec::new()),
         report => Ok(rows(&report?, "lv").map(volume).collect()),
     }
 }
 
-/// A volume group, if there is one of this name; refuses to choose between several.
+/// The volume group with this name, if it exists. Fails if several groups have the name.
 pub fn group(lvm: &Lvm, name: &str) -> Result<Option<Group>, CommandError> {
     const FIELDS: [&str; 2] = ["-o", "vg_name,vg_uuid,vg_tags,vg_missing_pv_count"];
-    // As in `volumes`.
+    // Query by name, for the same reason as in `volumes`.
     let report = match lvm.report_of(name, "vgs", &FIELDS) {
-        // There is none, or several, of which LVM shows none: this looks at all groups, and waits for nobody.
+        // The command fails if no group or several groups have the name. The read-only query scans all groups
+        // without waiting for locks.
         Err(CommandError::Failed { .. }) => {
             let select = format!("vg_name={name}");
             lvm.report(
@@ -114,16 +117,17 @@ pub fn group(lvm: &Lvm, name: &str) -> Result<Option<Group>, CommandError> {
     }?;
     let mut found: Vec<_> = rows(&report, "vg").map(in_group).collect();
     if found.len() > 1 {
-        return Err(CommandError::SameName {
+        return Err(CommandError::DuplicateGroup {
             name: name.to_owned(),
-            remedy: rename(&found, lvm.node()),
+            remedy: rename_hint(&found, lvm.node()),
         });
     }
     Ok(found.pop())
 }
 
-/// How to tell groups of one name apart again. Those that are known to be another node's have come here with its disks.
-fn rename(groups: &[Group], node: &str) -> String {
+/// The `vgrename` commands that resolve a duplicate group name. Prefers groups tagged for another node,
+/// because those arrived with that node's disks.
+fn rename_hint(groups: &[Group], node: &str) -> String {
     let owner = |group: &Group| group.tagged("stor.node").map(str::to_owned);
     let others = groups
         .iter()
@@ -133,15 +137,15 @@ fn rename(groups: &[Group], node: &str) -> String {
         others = groups.iter().collect();
     }
     let command = |group: &Group| {
-        let whose = owner(group).map_or_else(String::new, |owner| format!(" (of node {owner})"));
-        format!("`vgrename {} NEWNAME`{whose}", group.uuid)
+        let suffix = owner(group).map_or_else(String::new, |owner| format!(" (of node {owner})"));
+        format!("`vgrename {} NEWNAME`{suffix}", group.uuid)
     };
     others.into_iter().map(command).collect::<Vec<_>>().join(" or ")
 }
 
-/// The disks of volume groups: path, and the group's name, which is empty for a disk in none.
+/// All physical volumes as pairs of path and group name. The name is empty for a disk that is in no group.
 pub fn disks(lvm: &Lvm) -> Result<Vec<(String, String)>, CommandError> {
-    // All groups are looked at, and none is waited for.
+    // The read-only query scans all groups without waiting for locks.
     let report = lvm.report("pvs", &["--readonly", "-o", "pv_name,vg_name"])?;
     Ok(rows(&report, "pv")
         .map(|row| (text(row, "pv_name"), text(row, "vg_name")))
@@ -183,12 +187,12 @@ fn volume(row: &Value) -> Lv {
         zeroes: text(row, "zero") == "zero",
         when_full: text(row, "lv_when_full"),
         health: text(row, "lv_health_status"),
-        number: part("thin_id"),
+        thin_id: part("thin_id"),
         transaction: number(row, "transaction_id"),
     }
 }
 
-/// Numbers are texts in LVM's older JSON and numbers in its newer.
+/// Reads a field as text. LVM's older JSON format writes numbers as strings, and the newer one as numbers.
 fn text(row: &Value, key: &str) -> String {
     match row.get(key) {
         Some(Value::String(text)) => text.trim().to_owned(),
@@ -220,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_groups_of_one_name_the_one_that_came_from_elsewhere_is_to_be_renamed() {
+    fn duplicate_name_hint_prefers_group_of_other_node() {
         let group = |uuid: &str, tags: &[&str]| Group {
             uuid: uuid.to_owned(),
             tags: tags.iter().map(|tag| (*tag).to_owned()).collect(),
@@ -228,15 +232,15 @@ mod tests {
         };
         let (ours, theirs) = (group("a", &["stor.node=s1"]), group("b", &["stor.node=s2"]));
         let wanted = "`vgrename b NEWNAME` (of node s2)";
-        assert_eq!(rename(&[ours, theirs.clone()], "s1"), wanted);
+        assert_eq!(rename_hint(&[ours, theirs.clone()], "s1"), wanted);
         let adopted = group("c", &[]);
-        assert_eq!(rename(&[adopted.clone(), theirs], "s1"), wanted);
+        assert_eq!(rename_hint(&[adopted.clone(), theirs], "s1"), wanted);
         let both = "`vgrename c NEWNAME` or `vgrename c NEWNAME`";
-        assert_eq!(rename(&[adopted.clone(), adopted], "s1"), both);
+        assert_eq!(rename_hint(&[adopted.clone(), adopted], "s1"), both);
     }
 
     #[test]
-    fn both_of_lvms_ways_to_write_json_are_read() {
+    fn parses_old_and_new_json_formats() {
         let old = serde_json::json!({"report": [{"lv": [{"vg_name": "vg0", "vg_tags": "stor,stor.made", "vg_missing_pv_count": "1",
             "lv_name": "[thin_tmeta]", "lv_size": "16777216", "lv_kernel_major": "253", "lv_kernel_minor": "-1",
             "lv_active": "active", "zero": "unknown"}]}]});

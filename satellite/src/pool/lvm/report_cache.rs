@@ -1,10 +1,12 @@
-//! What LVM said last of the volumes of each group. Each question to it starts a program that looks at every disk, so that all who
-//! ask about a group ask together, and only when something may have changed: after each change that Stor makes in it, when the
-//! kernel shows other devices in it than then, and otherwise once a minute. What nobody sees in between are changes by others that
-//! touch no device, such as tags.
+//! Cache of the last LVM report for each volume group.
 //!
-//! No answer is one too: it counts for as long as it took to come. Whoever waited for it does not begin to wait by himself, and a look
-//! at a pool that asks several times waits once.
+//! Each query starts a process that scans every disk. All callers for a group therefore share one query, and
+//! it runs only when something may have changed: after Stor changes the group, when the kernel shows
+//! different devices for it, and otherwise once per minute. External changes that affect no device, such as
+//! tags, are not noticed in between.
+//!
+//! A failure is also cached, for as long as the failed query took. Callers that waited for that query do not
+//! start another wait, and a pool scan with several queries waits only once.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,38 +14,39 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::ThinError;
-use super::crash_recovery::Mended;
-use super::dm_status::Mapped;
+use super::crash_recovery::Repair;
+use super::dm_status::DmStatus;
 use super::report::Lv;
-use crate::pool::serial_executor::Turns;
+use crate::pool::serial_executor::SerialExecutor;
 use crate::pool::subprocess::CommandError;
 
-/// For so long it counts though nothing speaks against it.
-const COUNTS: Duration = Duration::from_mins(1);
+/// Maximum age of a cached report.
+const CACHE_TTL: Duration = Duration::from_mins(1);
 
-/// See the head of this file. Shared by all who ask LVM; by the groups' names.
+/// Cached LVM state by volume group name, shared by all callers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Said(Arc<Mutex<BTreeMap<String, Arc<OfGroup>>>>);
+pub(super) struct ReportCache(Arc<Mutex<BTreeMap<String, Arc<GroupState>>>>);
 
 #[derive(Debug, Default)]
-struct OfGroup {
-    /// What is asked of the kernel about it.
-    kernel: Turns,
-    /// Changes begun and ended; what was asked for before one counts no more.
+struct GroupState {
+    /// Serializes the device-mapper queries for the group.
+    kernel: SerialExecutor,
+    /// Incremented at the start and end of each change. A report that was requested before an increment is
+    /// stale.
     changes: AtomicU64,
-    last: Mutex<Last>,
-    mended: Mutex<Option<Mended>>,
-    starts: Mutex<Option<String>>,
+    last: Mutex<LastResult>,
+    last_repair: Mutex<Option<Repair>>,
+    activating_pool: Mutex<Option<String>>,
 }
 
 #[derive(Debug, Default)]
-enum Last {
+enum LastResult {
     #[default]
     Nothing,
-    Answer {
+    Report {
         at: Instant,
         changes: u64,
-        mapped: Mapped,
+        mapped: DmStatus,
         all: Vec<Lv>,
     },
     Failure {
@@ -52,93 +55,95 @@ enum Last {
     },
 }
 
-/// Two ways to ask LVM are the same whatever was said.
-impl PartialEq for Said {
+/// Cached state does not affect the equality of two `Lvm` values.
+impl PartialEq for ReportCache {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Said {}
+impl Eq for ReportCache {}
 
-impl Said {
-    fn of(&self, group: &str) -> Arc<OfGroup> {
+impl ReportCache {
+    fn of(&self, group: &str) -> Arc<GroupState> {
         let mut groups = lock(&self.0);
         Arc::clone(groups.entry(group.to_owned()).or_default())
     }
 
-    /// For questions to the kernel about a group.
-    pub(super) fn kernel(&self, group: &str) -> Turns {
+    /// The executor for the device-mapper queries of a group.
+    pub(super) fn kernel(&self, group: &str) -> SerialExecutor {
         self.of(group).kernel.clone()
     }
 
-    /// See [`Lvm::note`](super::command::Lvm::note).
-    pub(super) fn note(&self, group: &str, mended: Mended) {
-        *lock(&self.of(group).mended) = Some(mended);
+    /// See [`Lvm::record_repair`](super::command::Lvm::record_repair).
+    pub(super) fn record_repair(&self, group: &str, repair: Repair) {
+        *lock(&self.of(group).last_repair) = Some(repair);
     }
 
-    /// See [`Lvm::mended`](super::command::Lvm::mended).
-    pub(super) fn mended(&self, group: &str) -> Option<Mended> {
-        lock(&self.of(group).mended).clone()
+    /// See [`Lvm::last_repair`](super::command::Lvm::last_repair).
+    pub(super) fn last_repair(&self, group: &str) -> Option<Repair> {
+        lock(&self.of(group).last_repair).clone()
     }
 
-    /// See [`Lvm::starts`](super::command::Lvm::starts).
-    pub(super) fn starts(&self, group: &str, pool: Option<&str>) {
-        *lock(&self.of(group).starts) = pool.map(str::to_owned);
+    /// Sets the result of [`Lvm::activating_pool`](super::command::Lvm::activating_pool).
+    pub(super) fn set_activating_pool(&self, group: &str, pool: Option<&str>) {
+        *lock(&self.of(group).activating_pool) = pool.map(str::to_owned);
     }
 
-    /// See [`Lvm::starts`](super::command::Lvm::starts).
-    pub(super) fn started(&self, group: &str) -> Option<String> {
-        lock(&self.of(group).starts).clone()
+    /// See [`Lvm::activating_pool`](super::command::Lvm::activating_pool).
+    pub(super) fn activating_pool(&self, group: &str) -> Option<String> {
+        lock(&self.of(group).activating_pool).clone()
     }
 
-    /// Something is about to change in a group, or has.
-    pub(super) fn forget(&self, group: &str) {
+    /// Invalidates the group's cached report. Called before and after a change.
+    pub(super) fn invalidate(&self, group: &str) {
         self.of(group).changes.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// The volumes of a group. `mapped`: what the kernel shows now; `check`: refuses an answer that nothing may be concluded
-    /// from, which is then not kept either; `ask`: asks LVM.
+    /// The volumes of a group, from the cache or from `query`. `mapped` is the current device-mapper status.
+    /// `check` rejects a report that is not reliable, and a rejected report is not cached.
     pub(super) fn volumes(
         &self,
         group: &str,
-        mapped: &Mapped,
+        mapped: &DmStatus,
         check: impl Fn(&[Lv]) -> Result<(), ThinError>,
-        ask: impl FnOnce() -> Result<Vec<Lv>, CommandError>,
+        query: impl FnOnce() -> Result<Vec<Lv>, CommandError>,
     ) -> Result<Vec<Lv>, ThinError> {
-        // Held while LVM is asked: others wait for the same answer.
-        let of = self.of(group);
-        let mut last = lock(&of.last);
-        let now = of.changes.load(Ordering::Acquire);
+        // Hold the lock during the query, so that other callers wait for the same result.
+        let state = self.of(group);
+        let mut last = lock(&state.last);
+        let now = state.changes.load(Ordering::Acquire);
         match &*last {
-            Last::Answer {
+            LastResult::Report {
                 at,
                 changes,
                 mapped: then,
                 all,
             } if *changes == now
-                && at.elapsed() < COUNTS
-                && then.is_like(mapped, group)
+                && at.elapsed() < CACHE_TTL
+                && then.has_same_layout(mapped, group)
                 && check(all).is_ok() =>
             {
                 return Ok(all.clone());
             }
-            Last::Failure { until, error } if Instant::now() < *until => {
+            LastResult::Failure { until, error } if Instant::now() < *until => {
                 return Err(CommandError::Shared(Arc::clone(error)).into());
             }
-            Last::Nothing | Last::Answer { .. } | Last::Failure { .. } => *last = Last::Nothing,
+            LastResult::Nothing | LastResult::Report { .. } | LastResult::Failure { .. } => {
+                *last = LastResult::Nothing
+            }
         }
         let at = Instant::now();
-        let all = ask().map_err(|error| {
+        let all = query().map_err(|error| {
             let error = Arc::new(error);
-            *last = Last::Failure {
+            *last = LastResult::Failure {
                 until: Instant::now() + at.elapsed(),
                 error: Arc::clone(&error),
             };
             CommandError::Shared(error)
         })?;
         check(&all)?;
-        *last = Last::Answer {
+        *last = LastResult::Report {
             at,
             changes: now,
             mapped: mapped.clone(),
@@ -166,104 +171,111 @@ mod tests {
         }
     }
 
-    fn silence() -> CommandError {
-        CommandError::Deadline {
+    fn timeout_error() -> CommandError {
+        CommandError::Timeout {
             command: "lvs".to_owned(),
             seconds: 1,
         }
     }
 
-    fn gone() -> ThinError {
-        ThinError::Gone {
+    fn group_missing() -> ThinError {
+        ThinError::GroupMissing {
             group: "a".to_owned(),
             pool: "thin".to_owned(),
         }
     }
 
     #[test]
-    fn lvm_is_asked_again_only_when_something_may_have_changed() {
-        let (said, asked) = (Said::default(), Cell::new(0));
-        let ask = |group: &str, devices: &str| {
-            let found = said.volumes(
+    fn lvm_is_queried_only_after_possible_change() {
+        let (cache, queries) = (ReportCache::default(), Cell::new(0));
+        let query = |group: &str, devices: &str| {
+            let found = cache.volumes(
                 group,
                 &mapped(devices),
                 |_| Ok(()),
                 || {
-                    asked.set(asked.get() + 1);
+                    queries.set(queries.get() + 1);
                     Ok(vec![lv()])
                 },
             );
             assert_eq!(found.unwrap(), [lv()]);
-            asked.get()
+            queries.get()
         };
         let before = "a-x: 0 8 thin 1 7\na-y: 0 8 thin 1 7";
-        assert_eq!(ask("a", before), 1);
-        assert_eq!(ask("b", ""), 2);
+        assert_eq!(query("a", before), 1);
+        assert_eq!(query("b", ""), 2);
         let fuller = "a-x: 0 8 thin 9 9\na-y: 0 8 thin 1 7";
-        assert_eq!(ask("a", fuller), 2, "only what it holds has changed");
-        assert_eq!(ask("a", "a-x: 0 8 thin 1 7"), 3, "a device is gone");
-        said.clone().forget("b");
-        assert_eq!(ask("a", "a-x: 0 8 thin 1 7"), 3, "another group has changed");
-        assert_eq!(ask("b", ""), 4, "Stor has changed something");
-        // A change that began while LVM was being asked.
-        said.forget("b");
-        let raced = said.volumes(
+        assert_eq!(query("a", fuller), 2, "only the space usage changed");
+        assert_eq!(query("a", "a-x: 0 8 thin 1 7"), 3, "a device was removed");
+        cache.clone().invalidate("b");
+        assert_eq!(query("a", "a-x: 0 8 thin 1 7"), 3, "another group has changed");
+        assert_eq!(query("b", ""), 4, "Stor has changed something");
+        // A change starts while the query is running.
+        cache.invalidate("b");
+        let raced = cache.volumes(
             "b",
             &mapped(""),
             |_| Ok(()),
             || {
-                said.forget("b");
+                cache.invalidate("b");
                 Ok(Vec::new())
             },
         );
         assert_eq!(raced.unwrap(), []);
-        assert_eq!(ask("b", ""), 5);
+        assert_eq!(query("b", ""), 5);
     }
 
     #[test]
-    fn an_answer_that_says_nothing_is_not_kept() {
-        let said = Said::default();
-        let ask = |all: Vec<Lv>| {
-            let check = |all: &[Lv]| if all.is_empty() { Err(gone()) } else { Ok(()) };
-            said.volumes("a", &mapped(""), check, || Ok(all))
+    fn rejected_report_is_not_cached() {
+        let cache = ReportCache::default();
+        let query = |all: Vec<Lv>| {
+            let check = |all: &[Lv]| {
+                if all.is_empty() {
+                    Err(group_missing())
+                } else {
+                    Ok(())
+                }
+            };
+            cache.volumes("a", &mapped(""), check, || Ok(all))
         };
-        ask(Vec::new()).unwrap_err();
-        assert_eq!(ask(vec![lv()]).unwrap(), [lv()]);
-        assert_eq!(ask(Vec::new()).unwrap(), [lv()], "this one is");
-        // Good for another pool of the group.
-        let other = said.volumes("a", &mapped(""), |_| Err(gone()), || Ok(Vec::new()));
-        assert!(matches!(other, Err(ThinError::Gone { .. })));
+        query(Vec::new()).unwrap_err();
+        assert_eq!(query(vec![lv()]).unwrap(), [lv()]);
+        assert_eq!(query(Vec::new()).unwrap(), [lv()], "an accepted report is cached");
+        // The cached report is valid only for the other pool of the group.
+        let other = cache.volumes("a", &mapped(""), |_| Err(group_missing()), || Ok(Vec::new()));
+        assert!(matches!(other, Err(ThinError::GroupMissing { .. })));
     }
 
     #[test]
-    fn who_waited_for_an_answer_that_did_not_come_does_not_wait_again() {
-        let said = Said::default();
+    fn failed_query_is_cached_for_its_duration() {
+        let cache = ReportCache::default();
         let none = |_: &[Lv]| Ok(());
-        said.volumes("a", &mapped(""), none, || Err(silence()))
+        cache
+            .volumes("a", &mapped(""), none, || Err(timeout_error()))
             .unwrap_err();
-        // As if it had taken long.
+        // Simulate a slow query.
         let later = Instant::now() + Duration::from_hours(1);
-        match &mut *lock(&said.of("a").last) {
-            Last::Failure { until, .. } => *until = later,
+        match &mut *lock(&cache.of("a").last) {
+            LastResult::Failure { until, .. } => *until = later,
             other => panic!("{other:?}"),
         }
-        said.forget("a");
-        let asked = Cell::new(false);
-        let ask = || {
-            asked.set(true);
+        cache.invalidate("a");
+        let queried = Cell::new(false);
+        let query = || {
+            queried.set(true);
             Ok(vec![lv()])
         };
-        let error = said.volumes("a", &mapped(""), none, ask).unwrap_err();
+        let error = cache.volumes("a", &mapped(""), none, query).unwrap_err();
         assert!(
-            !asked.get() && error.to_string().contains("gave no answer"),
+            !queried.get() && error.to_string().contains("timed out"),
             "{error}"
         );
-        match &mut *lock(&said.of("a").last) {
-            Last::Failure { until, .. } => *until = Instant::now(),
+        match &mut *lock(&cache.of("a").last) {
+            LastResult::Failure { until, .. } => *until = Instant::now(),
             other => panic!("{other:?}"),
         }
         assert_eq!(
-            said.volumes("a", &mapped(""), none, || Ok(vec![lv()])).unwrap(),
+            cache.volumes("a", &mapped(""), none, || Ok(vec![lv()])).unwrap(),
             [lv()]
         );
     }

@@ -1,5 +1,5 @@
-//! Making and unmaking pools and replicas with an `lvm` that dies or hangs at each of its commands: what is done again
-//! comes to the same end. What LVM itself does is tested with the real one, in a virtual machine.
+//! Tests that create and destroy pools and replicas with a fake `lvm` that crashes or hangs at each command.
+//! A retry must reach the same final state. The real LVM is tested in a virtual machine.
 
 #![allow(
     clippy::unwrap_used,
@@ -18,9 +18,9 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::pool::Kind;
-use crate::pool::disk::fingerprint::Content;
+use crate::pool::disk::fingerprint::Fingerprint;
 use crate::pool::disk::identity::Identity;
-use crate::pool::disk::lsblk::{Disk, Left};
+use crate::pool::disk::lsblk::{Disk, Leftover};
 
 /// A machine with the fake `lvm`.
 pub(crate) struct Machine {
@@ -28,27 +28,31 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// With a pool and a replica in it.
-    pub(crate) fn with_replica() -> (Self, ThinRoom) {
+    /// Creates a machine with a pool that contains one replica.
+    pub(crate) fn with_replica() -> (Self, ThinStore) {
         let machine = Self::new();
-        let room = machine.room(LIMIT);
-        make(&room, &thin(), &disk(None, None)).unwrap();
-        make_replica(&room).unwrap();
-        (machine, room)
+        let store = machine.store(TIMEOUT);
+        create_and_claim(&store, &thin(), &disk(None, None)).unwrap();
+        create_replica(&store).unwrap();
+        (machine, store)
     }
 
-    /// LVM shows the volume group no more, or again.
-    pub(crate) fn shows_group(&self, shows: bool) {
-        let (there, away) = (
+    /// Hides the volume group from LVM, or shows it again.
+    pub(crate) fn set_group_visible(&self, visible: bool) {
+        let (present, hidden) = (
             self.directory.path().join("vg"),
             self.directory.path().join("away"),
         );
-        let (from, to) = if shows { (away, there) } else { (there, away) };
+        let (from, to) = if visible {
+            (hidden, present)
+        } else {
+            (present, hidden)
+        };
         fs::rename(from, to).unwrap();
     }
 
-    /// Nothing can be asked of LVM any more.
-    pub(crate) fn is_silent(&self) {
+    /// Makes every LVM command fail.
+    pub(crate) fn break_lvm(&self) {
         fs::set_permissions(
             self.directory.path().join("lvm"),
             fs::Permissions::from_mode(0o644),
@@ -56,26 +60,26 @@ impl Machine {
         .unwrap();
     }
 
-    /// It is not installed.
-    pub(crate) fn has_no_lvm(&self) {
+    /// Simulates a host without LVM.
+    pub(crate) fn uninstall_lvm(&self) {
         fs::remove_file(self.directory.path().join("lvm")).unwrap();
     }
 
-    /// So many disks of the volume group are away.
-    pub(crate) fn lacks(&self, disks: u64) {
+    /// Sets the number of missing disks in the volume group.
+    pub(crate) fn set_missing_disks(&self, disks: u64) {
         let group = self.directory.path().join("vg/stor-sp01");
         fs::write(group.join("missing"), disks.to_string()).unwrap();
     }
 
-    /// The thin pool is on others than those that are away.
-    pub(crate) fn lacks_only_others(&self) {
+    /// Marks the thin pool as not being on the missing disks.
+    pub(crate) fn keep_pool_off_missing_disks(&self) {
         fs::write(self.directory.path().join("vg/stor-sp01/beside"), "").unwrap();
     }
 
-    /// Another disk brings a volume group of the same name, or goes again.
-    pub(crate) fn has_group_twice(&self, twice: bool) {
+    /// Adds or removes a second volume group with the same name.
+    pub(crate) fn set_duplicate_group(&self, duplicate: bool) {
         let mark = self.directory.path().join("vg/stor-sp01/twice");
-        if twice {
+        if duplicate {
             fs::write(mark, "").unwrap();
         } else {
             fs::remove_file(mark).unwrap();
@@ -85,37 +89,37 @@ impl Machine {
     pub(crate) fn new() -> Self {
         let directory = TempDir::new().unwrap();
         let machine = Self { directory };
-        machine.answers();
+        machine.install_lvm();
         machine
     }
 
-    /// LVM can be asked.
-    pub(crate) fn answers(&self) {
+    /// Installs a working fake `lvm`.
+    pub(crate) fn install_lvm(&self) {
         let program = self.directory.path().join("lvm");
         fs::write(&program, include_str!("fake-lvm.sh")).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// The commands that LVM was given, without what they are about.
+    /// The names of the LVM commands that were run, without arguments.
     pub(crate) fn commands(&self) -> Vec<String> {
         let log = fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
         let command = |line: &str| line.split_whitespace().next().map(str::to_owned);
         log.lines().filter_map(command).collect()
     }
 
-    /// The pool, for a process of its own.
-    pub(crate) fn room(&self, limit: Duration) -> ThinRoom {
-        ThinRoom {
+    /// A handle on the pool with its own cache, as a separate process would have.
+    pub(crate) fn store(&self, limit: Duration) -> ThinStore {
+        ThinStore {
             lvm: Lvm::with(self.directory.path().join("lvm"), limit),
             group: "stor-sp01".to_owned(),
             pool: "thin".to_owned(),
         }
     }
 
-    /// The change at which something happens, and what.
-    pub(super) fn trouble(&self, nth: usize, what: &str) {
+    /// Injects a fault of the given kind at the `nth` change.
+    pub(super) fn inject_fault(&self, nth: usize, kind: &str) {
         fs::write(self.directory.path().join("changes"), "0").unwrap();
-        fs::write(self.directory.path().join("trouble"), format!("{nth} {what}\n")).unwrap();
+        fs::write(self.directory.path().join("trouble"), format!("{nth} {kind}\n")).unwrap();
     }
 
     fn changes(&self) -> usize {
@@ -123,7 +127,7 @@ impl Machine {
         text.trim().parse().unwrap_or(0)
     }
 
-    /// Everything there is, but for the id that is drawn.
+    /// The complete LVM state, without the random pool id.
     pub(crate) fn state(&self) -> Vec<String> {
         let mut all = Vec::new();
         for part in ["vg", "pv"] {
@@ -170,26 +174,26 @@ pub(super) fn device() -> Device {
         model: "M".to_owned(),
         serial: "S1".to_owned(),
         identity: None,
-        consent: None,
+        wipe_confirmation: None,
     }
 }
 
-/// The disk, with consent to lose what [`disk`] has when something is on it.
-pub(super) fn agreed() -> Device {
+/// The test device, with confirmation to wipe the contents that [`disk`] reports.
+pub(super) fn confirmed_device() -> Device {
     Device {
-        consent: Some(Consent {
-            shown: "has a signature (ext4)".to_owned(),
-            content: held(),
+        wipe_confirmation: Some(WipeConfirmation {
+            description: "has a signature (ext4)".to_owned(),
+            fingerprint: test_fingerprint(),
         }),
         ..device()
     }
 }
 
-fn held() -> Content {
-    Content::told("a-b".to_owned())
+fn test_fingerprint() -> Fingerprint {
+    Fingerprint::from_text("a-b".to_owned())
 }
 
-pub(super) fn disk(in_use: Option<&str>, left: Option<Left>) -> Disk {
+pub(super) fn disk(in_use: Option<&str>, leftover: Option<Leftover>) -> Disk {
     Disk {
         path: "/dev/sdb".to_owned(),
         size: 1 << 40,
@@ -198,22 +202,22 @@ pub(super) fn disk(in_use: Option<&str>, left: Option<Left>) -> Disk {
         identity: Identity::default(),
         rotational: false,
         in_use: in_use.map(str::to_owned),
-        left,
-        content: Some(held()),
+        leftover,
+        fingerprint: Some(test_fingerprint()),
     }
 }
 
-pub(crate) fn thin() -> Thin {
-    Thin {
+pub(crate) fn thin() -> ThinSpec {
+    ThinSpec {
         group: "stor-sp01".to_owned(),
         pool: "thin".to_owned(),
         devices: vec![device()],
-        make: true,
-        ..Thin::default()
+        create: true,
+        ..ThinSpec::default()
     }
 }
 
-pub(crate) fn spec(thin: &Thin) -> PoolSpec {
+pub(crate) fn spec(thin: &ThinSpec) -> PoolSpec {
     PoolSpec {
         name: "sp01".to_owned(),
         path: "/dev/stor-sp01/thin".into(),
@@ -221,84 +225,82 @@ pub(crate) fn spec(thin: &Thin) -> PoolSpec {
     }
 }
 
-pub(crate) fn opener() -> Opener {
-    Opener {
+pub(crate) fn opener() -> OpenContext {
+    OpenContext {
         node: "s1".to_owned(),
         cluster: "c".to_owned(),
-        ..Opener::default()
+        ..OpenContext::default()
     }
 }
 
-/// Nothing may be done with disks.
-pub(super) fn none() -> destroy::Disks<'static> {
-    destroy::Disks {
-        look: &|_| panic!("disks are looked at without need"),
-        tells_of: &|_, _| false,
-        wipe: &|path| panic!("{} is wiped without need", path.display()),
-        overwrite: &|disk| panic!("{} is overwritten without need", disk.path),
+/// Disk operations that panic if a disk is scanned or wiped.
+pub(super) fn no_disk_ops() -> destroy::DiskOps<'static> {
+    destroy::DiskOps {
+        scan: &|_| panic!("unexpected disk scan"),
+        has_pool_metadata: &|_, _| false,
+        wipe: &|path| panic!("unexpected wipe of {}", path.display()),
+        overwrite: &|disk| panic!("unexpected overwrite of {}", disk.path),
     }
 }
 
-pub(super) fn make(room: &ThinRoom, thin: &Thin, found: &Disk) -> Result<Uuid, ThinError> {
-    make_wiping(room, thin, found, &|_| {
-        panic!("a disk is overwritten without need")
-    })
+pub(super) fn create_and_claim(store: &ThinStore, thin: &ThinSpec, found: &Disk) -> Result<Uuid, ThinError> {
+    create_with_wipe(store, thin, found, &|_| panic!("unexpected overwrite of a disk"))
 }
 
-fn make_wiping(
-    room: &ThinRoom,
-    thin: &Thin,
+fn create_with_wipe(
+    store: &ThinStore,
+    thin: &ThinSpec,
     found: &Disk,
     overwrite: &dyn Fn(&Disk) -> std::io::Result<bool>,
 ) -> Result<Uuid, ThinError> {
-    // What LVM has in its hands is seen as such.
-    let look = |_: &[&str]| {
+    // A physical volume is reported with the LVM signature.
+    let scan = |_: &[&str]| {
         let mut found = found.clone();
-        if report::disks(&room.lvm).is_ok_and(|all| !all.is_empty()) {
+        if report::disks(&store.lvm).is_ok_and(|all| !all.is_empty()) {
             found.in_use = Some("has a signature (LVM2_member)".to_owned());
-            found.left = Some(Left::Signature("LVM2_member".to_owned()));
+            found.leftover = Some(Leftover::Signature("LVM2_member".to_owned()));
         }
         Ok(vec![found])
     };
-    let disks = destroy::Disks {
-        look: &look,
+    let disks = destroy::DiskOps {
+        scan: &scan,
         overwrite,
-        ..none()
+        ..no_disk_ops()
     };
     let spec = spec(thin);
-    create::make_if_asked(room, thin, &spec, &opener(), disks)?;
-    create::take(room, thin, &spec, &opener())
+    create::create_if_requested(store, thin, &spec, &opener(), disks)?;
+    create::claim(store, thin, &spec, &opener())
 }
 
-pub(crate) const LIMIT: Duration = Duration::from_mins(1);
-const SHORT: Duration = Duration::from_millis(1500);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Runs `work` with trouble at each of its changes, then again without: it must come to the end that it comes to
-/// undisturbed. `before` is done first, undisturbed. Returns how many changes there are.
+/// Runs `work` with a fault at each of its changes, and retries it without the fault. The final state must
+/// equal that of a run without faults. `before` runs first, without faults. Returns the number of changes.
 pub(crate) fn at_each_step(
     kinds: &[&str],
-    before: impl Fn(&ThinRoom),
-    work: impl Fn(&ThinRoom) -> Result<(), ThinError>,
+    before: impl Fn(&ThinStore),
+    work: impl Fn(&ThinStore) -> Result<(), ThinError>,
 ) -> usize {
     let undisturbed = Machine::new();
-    before(&undisturbed.room(LIMIT));
-    undisturbed.trouble(0, "none");
-    work(&undisturbed.room(LIMIT)).unwrap();
+    before(&undisturbed.store(TIMEOUT));
+    undisturbed.inject_fault(0, "none");
+    work(&undisturbed.store(TIMEOUT)).unwrap();
     let steps = undisturbed.changes();
     let expected = undisturbed.state();
     for kind in kinds {
         for nth in 1..=steps {
             let machine = Machine::new();
-            before(&machine.room(LIMIT));
-            machine.trouble(nth, kind);
-            let limit = if *kind == "hang" { SHORT } else { LIMIT };
-            let first = work(&machine.room(limit));
+            before(&machine.store(TIMEOUT));
+            machine.inject_fault(nth, kind);
+            let limit = if *kind == "hang" { SHORT_TIMEOUT } else { TIMEOUT };
+            let first = work(&machine.store(limit));
             assert!(
                 first.is_err() || *kind == "half" || machine.state() == expected,
-                "{kind} at change {nth} was not noticed"
+                "the fault {kind} at change {nth} was not detected"
             );
-            machine.trouble(0, "none");
-            work(&machine.room(LIMIT)).unwrap_or_else(|error| panic!("{kind} at change {nth}: {error}"));
+            machine.inject_fault(0, "none");
+            work(&machine.store(TIMEOUT)).unwrap_or_else(|error| panic!("{kind} at change {nth}: {error}"));
             assert_eq!(machine.state(), expected, "{kind} at change {nth}");
         }
     }
@@ -306,20 +308,20 @@ pub(crate) fn at_each_step(
 }
 
 #[test]
-fn a_pool_whose_making_was_cut_short_anywhere_is_made_by_doing_it_again() {
-    let work = |room: &ThinRoom| make(room, &thin(), &disk(None, None)).map(drop);
+fn interrupted_pool_creation_completes_on_retry() {
+    let work = |store: &ThinStore| create_and_claim(store, &thin(), &disk(None, None)).map(drop);
     let steps = at_each_step(&["before", "after", "half"], |_| {}, work);
-    assert_eq!(steps, 5, "group, pool, errorwhenfull, whose it is, complete");
+    assert_eq!(steps, 5, "group, pool, errorwhenfull, owner tags, completion");
 }
 
 #[test]
-fn a_new_group_is_not_activated_at_boot_where_lvm_has_the_option() {
+fn new_group_disables_autoactivation_if_supported() {
     for (is_old, expected) in [(false, &[true][..]), (true, &[true, false])] {
         let machine = Machine::new();
         if is_old {
             fs::write(machine.directory.path().join("old"), "").unwrap();
         }
-        make(&machine.room(LIMIT), &thin(), &disk(None, None)).unwrap();
+        create_and_claim(&machine.store(TIMEOUT), &thin(), &disk(None, None)).unwrap();
         let log = fs::read_to_string(machine.directory.path().join("log")).unwrap();
         let attempts = log.lines().filter(|line| line.starts_with("vgcreate"));
         let has_option: Vec<_> = attempts
@@ -330,54 +332,57 @@ fn a_new_group_is_not_activated_at_boot_where_lvm_has_the_option() {
 }
 
 #[test]
-fn a_pool_whose_making_hangs_is_made_by_doing_it_again() {
-    let work = |room: &ThinRoom| make(room, &thin(), &disk(None, None)).map(drop);
+fn hung_pool_creation_completes_on_retry() {
+    let work = |store: &ThinStore| create_and_claim(store, &thin(), &disk(None, None)).map(drop);
     at_each_step(&["hang"], |_| {}, work);
 }
 
 #[test]
-fn a_pool_whose_end_was_cut_short_anywhere_leaves_nothing() {
-    let steps = at_each_step(&["before", "after"], make_pool, |room| {
-        destroy::unmake(room, &|_| Ok(()))?;
-        // The label of a disk in no group counts as an unused disk; it is the only thing that may be left.
-        let idle = report::disks(&room.lvm)?;
-        for (path, _) in idle {
-            room.change("pvremove", &[&path])?;
+fn interrupted_pool_removal_leaves_nothing_after_retry() {
+    let steps = at_each_step(&["before", "after"], create_pool, |store| {
+        destroy::release_pool(store, &|_| Ok(()))?;
+        // Only a physical volume without a group may remain. It counts as an unused disk.
+        let unassigned = report::disks(&store.lvm)?;
+        for (path, _) in unassigned {
+            store.change("pvremove", &[&path])?;
         }
         Ok(())
     });
     assert_eq!(steps, 4);
 }
 
-/// The next process opens what can be opened, and otherwise gives up what is left.
+/// The next process opens the pool if it can, and otherwise cleans up the remains.
 #[test]
-fn a_pool_whose_end_was_cut_short_is_given_up_by_the_next_process() {
+fn interrupted_pool_removal_is_completed_by_next_process() {
     let id = std::cell::Cell::new(Uuid::nil());
-    let before = |room: &ThinRoom| id.set(make(room, &thin(), &disk(None, None)).unwrap());
-    let steps = at_each_step(&["before", "after", "half"], before, |room| {
+    let before = |store: &ThinStore| id.set(create_and_claim(store, &thin(), &disk(None, None)).unwrap());
+    let steps = at_each_step(&["before", "after", "half"], before, |store| {
         let (thin, known) = (thin(), Some(id.get()));
-        let opener = Opener { known, ..opener() };
-        match create::take(
-            room,
-            &Thin {
-                make: false,
+        let opener = OpenContext {
+            known_id: known,
+            ..opener()
+        };
+        match create::claim(
+            store,
+            &ThinSpec {
+                create: false,
                 ..thin.clone()
             },
             &spec(&thin),
             &opener,
         ) {
-            Ok(_) => destroy::unmake(room, &|_| Ok(())),
+            Ok(_) => destroy::release_pool(store, &|_| Ok(())),
             Err(ThinError::Command(error)) => Err(error.into()),
-            Err(_) => destroy::unmake_rest(
-                room,
+            Err(_) => destroy::release_remains(
+                store,
                 &spec(&thin),
                 &thin,
                 &opener,
-                destroy::Disks {
-                    look: &|_| Ok(vec![disk(Some("holds data"), Some(Left::Data))]),
-                    tells_of: &|_, _| true,
+                destroy::DiskOps {
+                    scan: &|_| Ok(vec![disk(Some("holds data"), Some(Leftover::Data))]),
+                    has_pool_metadata: &|_, _| true,
                     wipe: &|_| Ok(()),
-                    ..none()
+                    ..no_disk_ops()
                 },
             ),
         }
@@ -385,107 +390,119 @@ fn a_pool_whose_end_was_cut_short_is_given_up_by_the_next_process() {
     assert_eq!(steps, 4);
 }
 
-/// Goes on with giving up a pool of which only its disk is left, where LVM's old text still names it. Returns whether
-/// the disk was wiped.
-fn wiped(room: &ThinRoom, id: Uuid, found: &Disk) -> bool {
+/// Continues the removal of a pool of which only a disk with old LVM metadata remains. Returns whether the
+/// disk was wiped.
+fn wiped(store: &ThinStore, id: Uuid, found: &Disk) -> bool {
     let wiped = std::cell::Cell::new(false);
-    let disks = destroy::Disks {
-        look: &|_| Ok(vec![found.clone()]),
-        tells_of: &|_, _| true,
+    let disks = destroy::DiskOps {
+        scan: &|_| Ok(vec![found.clone()]),
+        has_pool_metadata: &|_, _| true,
         wipe: &|_| {
             wiped.set(true);
             Ok(())
         },
-        ..none()
+        ..no_disk_ops()
     };
-    let opener = Opener {
-        known: Some(id),
+    let opener = OpenContext {
+        known_id: Some(id),
         ..opener()
     };
-    destroy::unmake_rest(room, &spec(&thin()), &thin(), &opener, disks).unwrap();
+    destroy::release_remains(store, &spec(&thin()), &thin(), &opener, disks).unwrap();
     wiped.get()
 }
 
 #[test]
-fn a_disk_that_is_anothers_by_now_is_left_alone() {
+fn reused_disk_is_not_wiped() {
     let machine = Machine::new();
-    let room = machine.room(LIMIT);
-    let id = make(&room, &thin(), &disk(None, None)).unwrap();
-    destroy::unmake(&room, &|_| Ok(())).unwrap();
-    let signature = |name: &str| Some(Left::Signature(name.to_owned()));
-    for (why, left, expected) in [
+    let store = machine.store(TIMEOUT);
+    let id = create_and_claim(&store, &thin(), &disk(None, None)).unwrap();
+    destroy::release_pool(&store, &|_| Ok(())).unwrap();
+    let signature = |name: &str| Some(Leftover::Signature(name.to_owned()));
+    for (reason, leftover, expected) in [
         ("is mounted on /data", None, false),
-        ("has 1 partition", Some(Left::Partitions), false),
+        ("has 1 partition", Some(Leftover::Partitions), false),
         ("has a signature (ext4)", signature("ext4"), false),
         ("has a signature (LVM2_member)", signature("LVM2_member"), true),
-        ("holds data in its first 128 KiB", Some(Left::Data), true),
+        ("holds data in its first 128 KiB", Some(Leftover::Data), true),
     ] {
-        assert_eq!(wiped(&room, id, &disk(Some(why), left)), expected, "it {why}");
+        assert_eq!(
+            wiped(&store, id, &disk(Some(reason), leftover)),
+            expected,
+            "it {reason}"
+        );
     }
     let elsewhere = Disk {
         path: "/dev/sdz".to_owned(),
         ..disk(None, None)
     };
-    assert!(!wiped(&room, id, &elsewhere), "nothing is known of it");
-    // In a group, be it of the same name or not; nothing in it is active, so that nobody holds the disk.
+    assert!(
+        !wiped(&store, id, &elsewhere),
+        "the disk is not in the scan result"
+    );
+    // The disk is in a volume group, with the same name or another. No volume is active, so the disk is not
+    // held open.
     let in_lvm = disk(Some("has a signature (LVM2_member)"), signature("LVM2_member"));
     for group in ["theirs", "stor-sp01"] {
-        room.change("vgcreate", &["--addtag", "theirs", group, "/dev/sdb"])
+        store
+            .change("vgcreate", &["--addtag", "theirs", group, "/dev/sdb"])
             .unwrap();
         let before = machine.state();
-        assert!(!wiped(&room, id, &in_lvm), "a disk of group {group}");
+        assert!(!wiped(&store, id, &in_lvm), "a disk of group {group}");
         assert_eq!(machine.state(), before);
-        room.change("vgremove", &[group]).unwrap();
+        store.change("vgremove", &[group]).unwrap();
     }
-    // In none, it is what a removal that was cut short has left.
-    assert!(wiped(&room, id, &in_lvm));
-    assert!(report::disks(&room.lvm).unwrap().is_empty());
+    // A physical volume without a group is the leftover of an interrupted removal.
+    assert!(wiped(&store, id, &in_lvm));
+    assert!(report::disks(&store.lvm).unwrap().is_empty());
 }
 
-pub(crate) fn make_pool(room: &ThinRoom) {
-    assert_ne!(make(room, &thin(), &disk(None, None)).unwrap(), Uuid::nil());
+pub(crate) fn create_pool(store: &ThinStore) {
+    assert_ne!(
+        create_and_claim(store, &thin(), &disk(None, None)).unwrap(),
+        Uuid::nil()
+    );
 }
 
 pub(crate) fn replica() -> (VolumeId, ReplicaId) {
     (VolumeId(Uuid::from_u128(7)), ReplicaId(2))
 }
 
-/// As the replica server does it, without what it writes.
-pub(crate) fn make_replica(room: &ThinRoom) -> Result<(), ThinError> {
+/// Creates a replica's volumes as the replica server does, but writes no metadata.
+pub(crate) fn create_replica(store: &ThinStore) -> Result<(), ThinError> {
     let (volume, replica) = replica();
-    let found = room.find(volume, replica)?;
+    let found = store.find(volume, replica)?;
     if found.is_ready() {
         return Ok(());
     }
-    room.remove(&found)?;
+    store.remove(&found)?;
     for part in [Part::Data, Part::Meta] {
-        room.carve(&ThinRoom::name(volume, replica, part), 1 << 20)?;
+        store.create_volume(&ThinStore::name(volume, replica, part), 1 << 20)?;
     }
-    room.finish(volume, replica)
+    store.finish(volume, replica)
 }
 
 #[test]
-fn a_replica_whose_making_or_removal_was_cut_short_comes_to_the_same_end() {
-    assert_eq!(at_each_step(&["before", "after"], make_pool, make_replica), 3);
-    let with_replica = |room: &ThinRoom| {
-        make_pool(room);
-        make_replica(room).unwrap();
+fn interrupted_replica_creation_or_removal_completes_on_retry() {
+    assert_eq!(at_each_step(&["before", "after"], create_pool, create_replica), 3);
+    let with_replica = |store: &ThinStore| {
+        create_pool(store);
+        create_replica(store).unwrap();
     };
-    let removed = at_each_step(&["before", "after"], with_replica, |room| {
-        let found = room.find(replica().0, replica().1)?;
-        room.remove(&found)
+    let removed = at_each_step(&["before", "after"], with_replica, |store| {
+        let found = store.find(replica().0, replica().1)?;
+        store.remove(&found)
     });
     assert_eq!(removed, 3);
 }
 
 #[test]
-fn what_is_not_ours_is_left_alone() {
+fn foreign_disks_and_groups_are_not_modified() {
     let machine = Machine::new();
-    let room = machine.room(LIMIT);
+    let store = machine.store(TIMEOUT);
     for (found, wanted) in [
         (disk(Some("is mounted on /data"), None), "is mounted on /data"),
         (
-            disk(Some("has 2 partitions"), Some(Left::Partitions)),
+            disk(Some("has 2 partitions"), Some(Leftover::Partitions)),
             "has 2 partitions",
         ),
         (
@@ -493,62 +510,63 @@ fn what_is_not_ours_is_left_alone() {
                 serial: "S2".to_owned(),
                 ..disk(None, None)
             },
-            "not the disk that was chosen",
+            "is not the selected disk",
         ),
         (
             Disk {
                 path: "/dev/sdc".to_owned(),
                 ..disk(None, None)
             },
-            "is not there",
+            "was not found",
         ),
     ] {
-        let error = make(&room, &thin(), &found).unwrap_err().to_string();
+        let error = create_and_claim(&store, &thin(), &found).unwrap_err().to_string();
         assert!(error.contains(wanted), "{error}");
     }
-    // Consent to wiping is none to take what is used.
-    let wipe = Thin {
-        devices: vec![agreed()],
+    // A wipe confirmation does not allow claiming a disk that is in use.
+    let wipe = ThinSpec {
+        devices: vec![confirmed_device()],
         ..thin()
     };
-    let error = make(&room, &wipe, &disk(Some("is mounted on /data"), None)).unwrap_err();
+    let error = create_and_claim(&store, &wipe, &disk(Some("is mounted on /data"), None)).unwrap_err();
     assert!(matches!(error, ThinError::Disk { .. }), "{error}");
     assert!(machine.state().is_empty());
-    // A group of the same name that somebody else made.
-    room.change("vgcreate", &["stor-sp01", "/dev/sdz"]).unwrap();
-    let error = make(&room, &thin(), &disk(None, None)).unwrap_err();
-    assert!(matches!(error, ThinError::Taken { .. }), "{error}");
-    room.change(
-        "lvcreate",
-        &["--type", "thin-pool", "--name", "thin", "stor-sp01"],
-    )
-    .unwrap();
-    let there = Thin {
+    // A foreign volume group with the same name.
+    store.change("vgcreate", &["stor-sp01", "/dev/sdz"]).unwrap();
+    let error = create_and_claim(&store, &thin(), &disk(None, None)).unwrap_err();
+    assert!(matches!(error, ThinError::GroupExists { .. }), "{error}");
+    store
+        .change(
+            "lvcreate",
+            &["--type", "thin-pool", "--name", "thin", "stor-sp01"],
+        )
+        .unwrap();
+    let existing = ThinSpec {
         devices: Vec::new(),
         ..thin()
     };
-    let error = make(&room, &there, &disk(None, None)).unwrap_err();
+    let error = create_and_claim(&store, &existing, &disk(None, None)).unwrap_err();
     assert!(matches!(error, ThinError::Foreign { .. }), "{error}");
-    let consented = Thin {
+    let adopting = ThinSpec {
         adopt: true,
-        ..there.clone()
+        ..existing.clone()
     };
     let before = machine.state();
-    let id = make(&room, &consented, &disk(None, None)).unwrap();
+    let id = create_and_claim(&store, &adopting, &disk(None, None)).unwrap();
     assert_eq!(
-        make(&room, &there, &disk(None, None)).unwrap(),
+        create_and_claim(&store, &existing, &disk(None, None)).unwrap(),
         id,
-        "it is ours from then on"
+        "an adopted pool must open without the adopt flag"
     );
-    // Given back, the group stays, with a pool that says nothing of us.
-    destroy::unmake(&room, &|_| Ok(())).unwrap();
-    let mut left = machine.state();
-    left.retain(|line| !line.ends_with("full: error"));
-    assert_eq!(left, before);
+    // After the release, the group and the thin pool remain, without Stor's tags.
+    destroy::release_pool(&store, &|_| Ok(())).unwrap();
+    let mut leftover = machine.state();
+    leftover.retain(|line| !line.ends_with("full: error"));
+    assert_eq!(leftover, before);
 }
 
 #[test]
-fn of_disks_that_look_the_same_only_the_one_that_was_chosen_is_wiped() {
+fn only_selected_disk_is_wiped_among_identical_disks() {
     let identity = |wwid: &str, boot: &str, number| Identity {
         wwid: wwid.to_owned(),
         boot: boot.to_owned(),
@@ -556,27 +574,27 @@ fn of_disks_that_look_the_same_only_the_one_that_was_chosen_is_wiped() {
     };
     let ext4 = disk(
         Some("has a signature (ext4)"),
-        Some(Left::Signature("ext4".to_owned())),
+        Some(Leftover::Signature("ext4".to_owned())),
     );
-    for (serial, chosen, now, refused) in [
+    for (serial, chosen, now, rejection) in [
         ("", Some(identity("", "a", 7)), identity("", "a", 7), None),
         (
             "",
             Some(identity("", "a", 7)),
             identity("", "a", 8),
-            Some("number 8 of boot a now, and was"),
+            Some("number 8 of boot a; expected"),
         ),
         (
             "S1",
             Some(identity("", "a", 7)),
             identity("", "a", 8),
-            Some("not the disk that was chosen"),
+            Some("is not the selected disk"),
         ),
         (
             "",
             Some(identity("", "a", 7)),
             identity("", "b", 7),
-            Some("can't be known"),
+            Some("cannot be verified"),
         ),
         ("S1", Some(identity("", "a", 7)), identity("", "b", 9), None),
         ("", Some(identity("w", "a", 7)), identity("w", "b", 9), None),
@@ -594,9 +612,9 @@ fn of_disks_that_look_the_same_only_the_one_that_was_chosen_is_wiped() {
         let device = Device {
             serial: serial.to_owned(),
             identity: chosen,
-            ..agreed()
+            ..confirmed_device()
         };
-        let wish = Thin {
+        let requested = ThinSpec {
             devices: vec![device],
             ..thin()
         };
@@ -606,12 +624,12 @@ fn of_disks_that_look_the_same_only_the_one_that_was_chosen_is_wiped() {
             ..ext4.clone()
         };
         let wiped = std::cell::Cell::new(false);
-        let made = make_wiping(&machine.room(LIMIT), &wish, &found, &|_| {
+        let result = create_with_wipe(&machine.store(TIMEOUT), &requested, &found, &|_| {
             wiped.set(true);
             Ok(true)
         });
-        assert_eq!(wiped.get(), refused.is_none(), "{case}");
-        match (made, refused) {
+        assert_eq!(wiped.get(), rejection.is_none(), "{case}");
+        match (result, rejection) {
             (Ok(_), None) => {}
             (Err(error), Some(wanted)) => assert!(error.to_string().contains(wanted), "{case}: {error}"),
             other => panic!("{case}: {other:?}"),
@@ -619,92 +637,92 @@ fn of_disks_that_look_the_same_only_the_one_that_was_chosen_is_wiped() {
     }
 }
 
-/// After a restart, nothing is lost with a disk that holds nothing.
+/// After a reboot, using an unverifiable disk is safe if the disk is empty.
 #[test]
-fn an_empty_disk_needs_no_name_that_lasts() {
+fn empty_disk_needs_no_persistent_identity() {
     let identity = |boot: &str| Identity {
         boot: boot.to_owned(),
         number: 7,
         ..Identity::default()
     };
-    let mut wish = thin();
-    wish.devices[0].serial.clear();
-    wish.devices[0].identity = Some(identity("a"));
+    let mut requested = thin();
+    requested.devices[0].serial.clear();
+    requested.devices[0].identity = Some(identity("a"));
     let found = Disk {
         serial: String::new(),
         identity: identity("b"),
         ..disk(None, None)
     };
-    make(&Machine::new().room(LIMIT), &wish, &found).unwrap();
+    create_and_claim(&Machine::new().store(TIMEOUT), &requested, &found).unwrap();
 }
 
 #[test]
-fn a_pool_of_a_lost_cluster_is_taken_over_with_consent_under_the_same_names() {
+fn pool_of_lost_cluster_can_be_adopted_under_same_names() {
     let machine = Machine::new();
-    let room = machine.room(LIMIT);
-    let id = make(&room, &thin(), &disk(None, None)).unwrap();
-    let take = |adopt, node: &str, cluster: &str, known| {
-        let there = Thin {
+    let store = machine.store(TIMEOUT);
+    let id = create_and_claim(&store, &thin(), &disk(None, None)).unwrap();
+    let claim = |adopt, node: &str, cluster: &str, known| {
+        let existing = ThinSpec {
             devices: Vec::new(),
             adopt,
             ..thin()
         };
-        let opener = Opener {
+        let opener = OpenContext {
             node: node.to_owned(),
             cluster: cluster.to_owned(),
-            known,
+            known_id: known,
             ..opener()
         };
-        create::take(&room, &there, &spec(&there), &opener)
+        create::claim(&store, &existing, &spec(&existing), &opener)
     };
-    let is_refused = |taken: Result<Uuid, ThinError>| matches!(taken, Err(ThinError::Used { .. }));
-    assert!(is_refused(take(false, "s1", "d", None)));
-    assert!(is_refused(take(true, "s2", "d", None)));
-    assert_eq!(take(true, "s1", "d", None).unwrap(), id);
-    assert_eq!(take(false, "s1", "d", Some(id)).unwrap(), id);
-    let group = report::group(&room.lvm, &room.group).unwrap().unwrap();
+    let is_rejected = |result: Result<Uuid, ThinError>| matches!(result, Err(ThinError::Used { .. }));
+    assert!(is_rejected(claim(false, "s1", "d", None)));
+    assert!(is_rejected(claim(true, "s2", "d", None)));
+    assert_eq!(claim(true, "s1", "d", None).unwrap(), id);
+    assert_eq!(claim(false, "s1", "d", Some(id)).unwrap(), id);
+    let group = report::group(&store.lvm, &store.group).unwrap().unwrap();
     assert_eq!(group.tagged("stor.cluster"), Some("d"));
-    // The former cluster's own consent does not take it back.
-    assert!(is_refused(take(true, "s1", "c", Some(id))));
+    // The previous cluster cannot reclaim the pool, even with its own `adopt` flag.
+    assert!(is_rejected(claim(true, "s1", "c", Some(id))));
 }
 
 #[test]
-fn a_pool_of_another_node_or_cluster_is_refused_and_one_that_is_away_is_not_made_anew() {
+fn foreign_pool_is_rejected_and_missing_pool_not_recreated() {
     let machine = Machine::new();
-    let room = machine.room(LIMIT);
-    let id = make(&room, &thin(), &disk(None, None)).unwrap();
-    let there = Thin {
+    let store = machine.store(TIMEOUT);
+    let id = create_and_claim(&store, &thin(), &disk(None, None)).unwrap();
+    let existing = ThinSpec {
         devices: Vec::new(),
         ..thin()
     };
-    let take = |opener: Opener| create::take(&room, &there, &spec(&there), &opener);
+    let claim = |opener: OpenContext| create::claim(&store, &existing, &spec(&existing), &opener);
     for other in [
-        Opener {
+        OpenContext {
             node: "s2".to_owned(),
             ..opener()
         },
-        Opener {
+        OpenContext {
             cluster: "d".to_owned(),
             ..opener()
         },
     ] {
-        assert!(matches!(take(other), Err(ThinError::Used { .. })));
+        assert!(matches!(claim(other), Err(ThinError::Used { .. })));
     }
-    let known = |id| Opener {
-        known: Some(id),
+    let known = |id| OpenContext {
+        known_id: Some(id),
         ..opener()
     };
-    assert_eq!(take(known(id)).unwrap(), id);
+    assert_eq!(claim(known(id)).unwrap(), id);
     assert!(matches!(
-        take(known(Uuid::nil())),
-        Err(ThinError::Exchanged { .. })
+        claim(known(Uuid::nil())),
+        Err(ThinError::IdMismatch { .. })
     ));
-    machine.shows_group(false);
-    let disks = destroy::Disks {
-        look: &|_| Ok(vec![disk(None, None)]),
-        ..none()
+    machine.set_group_visible(false);
+    let disks = destroy::DiskOps {
+        scan: &|_| Ok(vec![disk(None, None)]),
+        ..no_disk_ops()
     };
-    create::make_if_asked(&room, &thin(), &spec(&thin()), &known(id), disks).unwrap();
-    assert!(matches!(take(known(id)), Err(ThinError::Gone { .. })));
-    assert!(machine.state().is_empty(), "nothing was made in its place");
+    create::create_if_requested(&store, &thin(), &spec(&thin()), &known(id), disks).unwrap();
+    assert!(matches!(claim(known(id)), Err(ThinError::GroupMissing { .. })));
+    assert!(machine.state().is_empty(), "no replacement pool may be created");
 }

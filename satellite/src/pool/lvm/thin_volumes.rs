@@ -1,14 +1,14 @@
-//! The thin volumes of replicas: their names, how one is made, found again and removed.
+//! Naming, creation, lookup and removal of the thin volumes of replicas.
 //!
 //! ```text
-//! VG/stor.<volume id>.r<replica>.data   the volume's bytes
+//! VG/stor.<volume id>.r<replica>.data   volume data
 //! VG/stor.<volume id>.r<replica>.meta   superblock, dirty map, out-of-sync maps
-//!     tags of the latter: stor.ready    both are whole; without it they are leftovers of a making
-//!                         stor.deleted  a removal has begun
+//!     tags on .meta: stor.ready     both volumes are complete; without it they are leftovers
+//!                    stor.deleted   deletion has started
 //! ```
 //!
-//! A replica exists while its `.meta` is tagged `stor.ready` and not `stor.deleted`: each a single change of LVM's
-//! metadata, so that a crash in the middle never leaves half a replica that looks whole.
+//! A replica exists while its `.meta` volume is tagged `stor.ready` and not `stor.deleted`. Each tag is set
+//! by a single change of LVM's metadata, so a crash never leaves a partial replica that appears complete.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -21,39 +21,39 @@ use uuid::Uuid;
 use super::ThinError;
 use super::command::Lvm;
 use super::create::is_pool;
-use super::dm_status::{Fill, Mapped};
-use super::health::is_whole;
+use super::dm_status::{DmStatus, ThinPoolStatus};
+use super::health::check_pool_disks;
 use super::report::Lv;
 use crate::pool::subprocess::CommandError;
 
-/// On everything that is ours.
-pub const OURS: &str = "stor";
+/// Tag of every LVM object that belongs to Stor.
+pub const STOR_TAG: &str = "stor";
 const READY: &str = "stor.ready";
 const DELETED: &str = "stor.deleted";
-/// End of the name of what is being made.
+/// Name suffix of a volume that is still being created.
 const UNFINISHED: &str = "unfinished";
 
-/// Which of a replica's two.
+/// One of the two thin volumes of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Part {
-    /// The volume's bytes.
+    /// The volume's data.
     Data,
     /// Superblock and maps.
     Meta,
 }
 
-/// A thin pool as the place of replicas.
+/// An LVM thin pool that stores replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ThinRoom {
-    /// How LVM is asked.
+pub struct ThinStore {
+    /// Runs the LVM commands.
     pub lvm: Lvm,
     /// Volume group.
     pub group: String,
-    /// Thin pool in it.
+    /// Thin pool in the volume group.
     pub pool: String,
 }
 
-/// A replica's volumes, as far as they are there.
+/// The thin volumes of a replica. Either may be missing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Pair {
     /// See [`Part::Data`].
@@ -63,26 +63,26 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// The replica exists.
+    /// Whether the replica is complete and not being deleted.
     pub fn is_ready(&self) -> bool {
         self.meta
             .as_ref()
             .is_some_and(|meta| meta.has(READY) && !meta.has(DELETED))
     }
 
-    /// Its removal has begun.
+    /// Whether the deletion of the replica has started.
     pub fn is_deleted(&self) -> bool {
         self.meta.as_ref().is_some_and(|meta| meta.has(DELETED))
     }
 
-    /// What is there of it.
+    /// The volumes that exist.
     pub fn parts(&self) -> impl Iterator<Item = &Lv> {
         self.data.iter().chain(&self.meta)
     }
 }
 
-impl ThinRoom {
-    /// The pool's own place: what names it in `pool list`, and no two pools of a node share.
+impl ThinStore {
+    /// The path that identifies the pool in `pool list`. It is unique among the pools of a node.
     pub fn path(&self) -> PathBuf {
         Path::new("/dev").join(&self.group).join(&self.pool)
     }
@@ -101,19 +101,19 @@ impl ThinRoom {
         self.node(&Self::name(volume, replica, part))
     }
 
-    /// The device of a snapshot of a replica's data.
-    pub fn copy(&self, volume: VolumeId, snapshot: SnapshotId, replica: ReplicaId) -> PathBuf {
-        self.node(&Self::copy_name(volume, snapshot, replica))
+    /// The device of a snapshot replica.
+    pub fn snapshot_device(&self, volume: VolumeId, snapshot: SnapshotId, replica: ReplicaId) -> PathBuf {
+        self.node(&Self::snapshot_name(volume, snapshot, replica))
     }
 
-    /// Name of a snapshot of a replica's data.
-    pub fn copy_name(volume: VolumeId, snapshot: SnapshotId, replica: ReplicaId) -> String {
+    /// The volume name of a snapshot replica.
+    pub fn snapshot_name(volume: VolumeId, snapshot: SnapshotId, replica: ReplicaId) -> String {
         format!("stor.{}.s{}.r{replica}", volume.0.simple(), snapshot.0.simple())
     }
 
-    /// Name of a copy for a snapshot that is being made anew of another one.
-    pub fn unfinished(copy: &str) -> String {
-        format!("{copy}.{UNFINISHED}")
+    /// The temporary name of a snapshot replica while it is rebuilt from another one.
+    pub fn unfinished(name: &str) -> String {
+        format!("{name}.{UNFINISHED}")
     }
 
     /// The device of a volume.
@@ -121,23 +121,26 @@ impl ThinRoom {
         Path::new("/dev").join(&self.group).join(name)
     }
 
-    pub(super) fn full(&self, name: &str) -> String {
+    pub(super) fn qualified_name(&self, name: &str) -> String {
         format!("{}/{name}", self.group)
     }
 
-    /// Changes something in the pool's group.
+    /// Runs an LVM command that changes the pool's volume group.
     pub(super) fn change(&self, command: &str, arguments: &[&str]) -> Result<(), CommandError> {
         self.lvm.change(&self.group, command, arguments)
     }
 
-    /// What LVM said of the group counts no more: it is asked anew before anything is given up for not being there.
-    pub fn forget(&self) {
-        self.lvm.forget(&self.group);
+    /// Invalidates the group's cached report. Call this before concluding that a volume does not exist.
+    pub fn invalidate(&self) {
+        self.lvm.invalidate(&self.group);
     }
 
-    /// What LVM says of the volumes in the pool's group, and the kernel. Cheap where nothing has changed: see [`super::report_cache`].
-    /// An error where the pool itself is not shown, or disks of it are away: what else is not shown then may be there all the same.
-    pub fn volumes(&self) -> Result<(Vec<Lv>, Mapped), ThinError> {
+    /// LVM's report and the device-mapper status for the pool's volume group. Cheap if nothing has changed:
+    /// see [`super::report_cache`].
+    ///
+    /// Fails if the pool is not in the report or has missing disks, because the report may then omit volumes
+    /// that exist.
+    pub fn volumes(&self) -> Result<(Vec<Lv>, DmStatus), ThinError> {
         let mapped = self.lvm.mapped(&self.group)?;
         let all = self.lvm.volumes(&self.group, &mapped, |all| self.check(all))?;
         Ok((all, mapped))
@@ -145,15 +148,15 @@ impl ThinRoom {
 
     fn check(&self, all: &[Lv]) -> Result<(), ThinError> {
         match all.iter().find(|lv| is_pool(lv, self)) {
-            Some(pool) => is_whole(pool, all),
-            None => Err(ThinError::Gone {
+            Some(pool) => check_pool_disks(pool, all),
+            None => Err(ThinError::GroupMissing {
                 group: self.group.clone(),
                 pool: self.pool.clone(),
             }),
         }
     }
 
-    /// Looks for a replica's volumes.
+    /// Looks up a replica's volumes.
     pub fn find(&self, volume: VolumeId, replica: ReplicaId) -> Result<Pair, ThinError> {
         let (all, _) = self.volumes()?;
         let find = |part| {
@@ -164,18 +167,18 @@ impl ThinRoom {
             data: find(Part::Data),
             meta: find(Part::Meta),
         };
-        // The same name in another pool of the group: not ours to touch.
+        // Never modify a volume with the same name in another pool of the group.
         if let Some(lv) = pair.parts().find(|lv| lv.pool != self.pool) {
-            return Err(ThinError::Elsewhere {
-                volume: self.full(&lv.name),
-                pool: self.full(&lv.pool),
+            return Err(ThinError::WrongPool {
+                volume: self.qualified_name(&lv.name),
+                pool: self.qualified_name(&lv.pool),
             });
         }
         Ok(pair)
     }
 
-    /// Makes an empty thin volume, ready to be written to.
-    pub fn carve(&self, name: &str, size: u64) -> Result<(), ThinError> {
+    /// Creates an empty, writable thin volume.
+    pub fn create_volume(&self, name: &str, size: u64) -> Result<(), ThinError> {
         let size = format!("{size}b");
         let arguments = [
             "--wipesignatures",
@@ -189,15 +192,16 @@ impl ThinRoom {
             "--name",
             name,
             "--addtag",
-            OURS,
+            STOR_TAG,
             &self.group,
         ];
         Ok(self.change("lvcreate", &arguments)?)
     }
 
-    /// Makes a volume that shares all chunks with another; both are their own from then on.
-    pub fn share(&self, from: &str, name: &str) -> Result<(), ThinError> {
-        let from = self.full(from);
+    /// Creates a thin snapshot that shares all chunks with `from`. The two volumes are independent
+    /// afterwards.
+    pub fn clone_volume(&self, from: &str, name: &str) -> Result<(), ThinError> {
+        let from = self.qualified_name(from);
         let arguments = [
             "--snapshot",
             "--setactivationskip",
@@ -205,52 +209,52 @@ impl ThinRoom {
             "--name",
             name,
             "--addtag",
-            OURS,
+            STOR_TAG,
             &from,
         ];
         Ok(self.change("lvcreate", &arguments)?)
     }
 
-    /// Makes a volume larger; of one that is large enough nothing is done.
+    /// Extends a volume to `size` bytes. Does nothing if it is already large enough.
     pub fn extend(&self, lv: &Lv, size: u64) -> Result<(), ThinError> {
         if lv.size >= size {
             return Ok(());
         }
         let size = format!("{size}b");
-        Ok(self.change("lvextend", &["--size", &size, &self.full(&lv.name)])?)
+        Ok(self.change("lvextend", &["--size", &size, &self.qualified_name(&lv.name)])?)
     }
 
-    /// Gives a volume another name.
+    /// Renames a volume.
     pub fn rename(&self, from: &str, to: &str) -> Result<(), ThinError> {
         Ok(self.change("lvrename", &[&self.group, from, to])?)
     }
 
-    /// Removes a volume that is there.
-    pub fn discard(&self, name: &str) -> Result<(), ThinError> {
-        Ok(self.change("lvremove", &[&self.full(name)])?)
+    /// Removes an existing volume.
+    pub fn remove_volume(&self, name: &str) -> Result<(), ThinError> {
+        Ok(self.change("lvremove", &[&self.qualified_name(name)])?)
     }
 
-    /// The volume of this name in the pool.
+    /// Looks up a volume in the pool by name.
     pub fn named(&self, name: &str) -> Result<Option<Lv>, ThinError> {
         let (all, _) = self.volumes()?;
         Ok(all.into_iter().find(|lv| lv.name == name && lv.pool == self.pool))
     }
 
-    /// How full the pool is.
-    pub fn fill(&self) -> Result<Fill, ThinError> {
+    /// The space usage and health of the pool.
+    pub fn status(&self) -> Result<ThinPoolStatus, ThinError> {
         Ok(self.mapped()?.1)
     }
 
-    /// What the kernel says of the group's volumes, and of the pool. While another command changes something in the pool it
-    /// is without a table for a moment: one that is not there is looked for again.
-    pub fn mapped(&self) -> Result<(Mapped, Fill), ThinError> {
-        for again in (0..LOOKS).rev() {
+    /// The device-mapper status of the group's volumes and of the pool. Retries if the pool is not found,
+    /// because it briefly has no table while another command changes it.
+    pub fn mapped(&self) -> Result<(DmStatus, ThinPoolStatus), ThinError> {
+        for retries_left in (0..STATUS_ATTEMPTS).rev() {
             let mapped = self.lvm.mapped(&self.group)?;
-            if let Some(fill) = mapped.pool(&self.group, &self.pool) {
-                return Ok((mapped, fill));
+            if let Some(status) = mapped.pool(&self.group, &self.pool) {
+                return Ok((mapped, status));
             }
-            if again > 0 {
-                std::thread::sleep(LOOK_AGAIN);
+            if retries_left > 0 {
+                std::thread::sleep(STATUS_RETRY_INTERVAL);
             }
         }
         Err(ThinError::Inactive {
@@ -259,53 +263,57 @@ impl ThinRoom {
         })
     }
 
-    /// Both volumes of a replica are whole: from now on it exists.
+    /// Marks both volumes of a replica as complete. The replica exists from this point.
     pub fn finish(&self, volume: VolumeId, replica: ReplicaId) -> Result<(), ThinError> {
-        let name = self.full(&Self::name(volume, replica, Part::Meta));
+        let name = self.qualified_name(&Self::name(volume, replica, Part::Meta));
         Ok(self.change("lvchange", &["--addtag", READY, &name])?)
     }
 
-    /// Removes what is there of a replica. Nothing may have it open. Doing it again, or after a crash in the middle,
-    /// is the same as doing it once.
+    /// Removes the existing volumes of a replica. The replica must not be open. Idempotent, including after a
+    /// crash partway through.
     pub fn remove(&self, pair: &Pair) -> Result<(), ThinError> {
         if let Some(meta) = pair.meta.as_ref().filter(|_| pair.is_ready()) {
-            self.change("lvchange", &["--addtag", DELETED, &self.full(&meta.name)])?;
+            self.change(
+                "lvchange",
+                &["--addtag", DELETED, &self.qualified_name(&meta.name)],
+            )?;
         }
         for lv in pair.parts() {
-            self.change("lvremove", &[&self.full(&lv.name)])?;
+            self.change("lvremove", &[&self.qualified_name(&lv.name)])?;
         }
         Ok(())
     }
 
-    /// Activates what is not active. Returns whether anything was done.
+    /// Activates the inactive volumes among `volumes`. Returns whether any were activated.
     pub fn activate(&self, volumes: &[&Lv]) -> Result<bool, ThinError> {
         let (pool, volumes): (Vec<&Lv>, Vec<_>) = volumes.iter().partition(|lv| is_pool(lv, self));
         let is_down = pool.iter().any(|pool| !pool.active);
         if is_down {
-            self.lvm.start(&self.group, &self.full(&self.pool))?;
+            self.lvm
+                .activate_pool(&self.group, &self.qualified_name(&self.pool))?;
         }
-        let due = volumes.iter().filter(|lv| !lv.active);
-        let due: Vec<_> = due.map(|lv| self.full(&lv.name)).collect();
-        for some in due.chunks(MOST_AT_ONCE) {
-            let names = some.iter().map(String::as_str);
+        let inactive = volumes.iter().filter(|lv| !lv.active);
+        let inactive: Vec<_> = inactive.map(|lv| self.qualified_name(&lv.name)).collect();
+        for batch in inactive.chunks(MAX_VOLUMES_PER_COMMAND) {
+            let names = batch.iter().map(String::as_str);
             let all: Vec<_> = ["--activate", "y"].into_iter().chain(names).collect();
             self.change("lvchange", &all)?;
         }
-        Ok(is_down || !due.is_empty())
+        Ok(is_down || !inactive.is_empty())
     }
 
-    /// Makes the nodes in /dev that are missing or wrong.
-    pub fn make_nodes(&self, volumes: &[&Lv]) {
+    /// Creates or corrects the nodes in /dev.
+    pub fn create_nodes(&self, volumes: &[&Lv]) {
         if volumes.iter().all(|lv| self.has_node(lv)) {
             return;
         }
-        // It may say it failed for what is not ours to look at; the nodes are looked at before they are used.
+        // The command may fail because of unrelated devices. Each node is verified before use.
         if let Err(error) = self.change("vgmknodes", &[&self.group]) {
-            tracing::debug!(%error, "nodes in /dev");
+            tracing::debug!(%error, "cannot create the device nodes in /dev");
         }
     }
 
-    /// Whether the node in /dev is the one of this volume, by the kernel's number.
+    /// Whether the node in /dev has this volume's device number.
     fn has_node(&self, lv: &Lv) -> bool {
         let Some((major, minor)) = lv.device else {
             return false;
@@ -315,34 +323,34 @@ impl ThinRoom {
         })
     }
 
-    /// Refuses a volume whose node in /dev is missing or that of something else.
+    /// Fails if the volume's node in /dev is missing or refers to a different device.
     pub fn check_node(&self, lv: &Lv) -> Result<(), ThinError> {
         if lv.active && self.has_node(lv) {
             return Ok(());
         }
         Err(ThinError::Node {
             path: self.node(&lv.name),
-            volume: self.full(&lv.name),
+            volume: self.qualified_name(&lv.name),
         })
     }
 
-    /// Bytes of the pool that a replica has.
-    pub fn allocated(&self, mapped: &Mapped, pair: &Pair) -> u64 {
+    /// The bytes allocated to a replica in the pool.
+    pub fn allocated(&self, mapped: &DmStatus, pair: &Pair) -> u64 {
         pair.parts()
             .filter_map(|lv| mapped.allocated(&self.group, &lv.name))
             .sum()
     }
 }
 
-/// How often a pool is looked for that the kernel does not show, and the time between.
-const LOOKS: u32 = 6;
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+/// The number of attempts to find a pool in the device-mapper status.
+const STATUS_ATTEMPTS: u32 = 6;
+const STATUS_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Volumes named in one command: far below the longest command line.
-pub(super) const MOST_AT_ONCE: usize = 256;
+/// Maximum number of volumes in one command, chosen to stay far below the command line limit.
+pub(super) const MAX_VOLUMES_PER_COMMAND: usize = 256;
 
-/// Whose a volume is, by its name.
-pub fn owner(name: &str) -> Option<(VolumeId, ReplicaId, Part)> {
+/// Parses the name of a replica's thin volume.
+pub fn parse_replica_name(name: &str) -> Option<(VolumeId, ReplicaId, Part)> {
     let mut words = name.strip_prefix("stor.")?.split('.');
     let volume = VolumeId(Uuid::try_parse(words.next()?).ok()?);
     let replica = ReplicaId(words.next()?.strip_prefix('r')?.parse().ok()?);
@@ -354,8 +362,8 @@ pub fn owner(name: &str) -> Option<(VolumeId, ReplicaId, Part)> {
     words.next().is_none().then_some((volume, replica, part))
 }
 
-/// Whose copy for which snapshot a volume is, or will be, by its name.
-pub fn owner_of_copy(name: &str) -> Option<(VolumeId, SnapshotId, ReplicaId)> {
+/// Parses the name of a snapshot replica's thin volume, complete or unfinished.
+pub fn parse_snapshot_name(name: &str) -> Option<(VolumeId, SnapshotId, ReplicaId)> {
     let name = name
         .strip_suffix(UNFINISHED)
         .map_or(name, |rest| rest.strip_suffix('.').unwrap_or(name));
@@ -371,21 +379,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_says_whose_it_is() {
+    fn volume_names_round_trip() {
         let (volume, replica) = (VolumeId(Uuid::from_u128(0x0c49)), ReplicaId(12));
         for part in [Part::Data, Part::Meta] {
-            let name = ThinRoom::name(volume, replica, part);
-            assert_eq!(owner(&name), Some((volume, replica, part)), "{name}");
+            let name = ThinStore::name(volume, replica, part);
+            assert_eq!(parse_replica_name(&name), Some((volume, replica, part)), "{name}");
             assert!(name.len() <= 54, "{name}");
         }
         let snapshot = SnapshotId(Uuid::from_u128(3));
-        let copy = ThinRoom::copy_name(volume, snapshot, replica);
+        let snapshot_name = ThinStore::snapshot_name(volume, snapshot, replica);
         assert_eq!(
-            (owner(&copy), owner_of_copy(&copy)),
+            (
+                parse_replica_name(&snapshot_name),
+                parse_snapshot_name(&snapshot_name)
+            ),
             (None, Some((volume, snapshot, replica)))
         );
-        let unfinished = ThinRoom::unfinished(&copy);
-        assert_eq!(owner_of_copy(&unfinished), Some((volume, snapshot, replica)));
+        let unfinished = ThinStore::unfinished(&snapshot_name);
+        assert_eq!(
+            parse_snapshot_name(&unfinished),
+            Some((volume, snapshot, replica))
+        );
         assert!(unfinished.len() <= 100, "{unfinished}");
         for other in [
             "thin",
@@ -393,12 +407,12 @@ mod tests {
             "stor.00000000000000000000000000000c49.r1.data.more",
             "stor.1.r1.data",
         ] {
-            assert_eq!(owner(other), None, "{other}");
+            assert_eq!(parse_replica_name(other), None, "{other}");
         }
     }
 
     #[test]
-    fn a_replica_is_there_from_the_one_tag_to_the_other() {
+    fn replica_exists_between_ready_and_deleted_tags() {
         let meta = |tags: &[&str]| Pair {
             data: None,
             meta: Some(Lv {
@@ -406,10 +420,10 @@ mod tests {
                 ..Lv::default()
             }),
         };
-        assert!(!meta(&[OURS]).is_ready());
-        assert!(meta(&[OURS, READY]).is_ready());
-        assert!(!meta(&[OURS, READY, DELETED]).is_ready());
-        assert!(meta(&[OURS, READY, DELETED]).is_deleted());
+        assert!(!meta(&[STOR_TAG]).is_ready());
+        assert!(meta(&[STOR_TAG, READY]).is_ready());
+        assert!(!meta(&[STOR_TAG, READY, DELETED]).is_ready());
+        assert!(meta(&[STOR_TAG, READY, DELETED]).is_deleted());
         assert!(!Pair::default().is_ready());
     }
 }

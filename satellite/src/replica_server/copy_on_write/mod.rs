@@ -1,23 +1,24 @@
-//! Runs copy-on-write snapshots ([`crate::snapshot::copy_on_write`]) on the server's loop: submits their reads,
-//! writes and blocking tasks, and hands the results back.
+//! Driver for copy-on-write snapshots ([`crate::snapshot::copy_on_write`]) on the server's loop. Submits
+//! their reads, writes and blocking tasks, and passes the results back.
 
 use std::io;
 
 use stor_device::{BufPool, Completion, Outcome, Reactor, Shared, Sync};
 use stor_replication::ids::SnapshotId;
 use stor_replication::range::ByteRange;
-use stor_replication::replica::{Copied, DiskAction, SnapshotError};
+use stor_replication::replica::{DiskAction, SnapshotError, SnapshotProgress};
 
-use super::blocking::Done;
+use super::blocking::TaskResult;
 use super::event_loop::{ForReplica, Key, Loop, Slot, now, pool_of};
 use super::replica::{Served, Tokens, Work};
 use crate::payload::Data;
-use crate::snapshot::copy_on_write::blocking::{empty, name, survey};
-use crate::snapshot::copy_on_write::{Begun, Errand, Filling, Surveyed, Waiting};
+use crate::snapshot::copy_on_write::blocking::{finalize, scan_holes, truncate};
+use crate::snapshot::copy_on_write::{CowSnapshot, CowTask, HoleScan, NewCowSnapshot, WaitingWrite};
 
 impl Served {
-    /// Has an action wait if it would change what a copy still lacks, and that copied at once.
-    pub(super) fn keep_old(
+    /// Queues an action that would overwrite data that a snapshot has not copied yet, and starts copying that
+    /// data. Returns the action if it can run now.
+    pub(super) fn copy_before_write(
         &mut self,
         op: u64,
         action: DiskAction<Data>,
@@ -25,44 +26,44 @@ impl Served {
         pool: &BufPool,
         tokens: &mut impl Tokens,
     ) -> Option<DiskAction<Data>> {
-        if !self.fillings.may_hold() {
+        if !self.cow.may_hold() {
             return Some(action);
         }
         let since = now();
-        self.hold(Waiting { op, action, since }, reactor, pool, tokens)
+        self.hold(WaitingWrite { op, action, since }, reactor, pool, tokens)
     }
 
     fn hold(
         &mut self,
-        write: Waiting,
+        write: WaitingWrite,
         reactor: &mut Reactor,
         pool: &BufPool,
         tokens: &mut impl Tokens,
     ) -> Option<DiskAction<Data>> {
-        let (runs, free) = self.fillings.hold(write);
+        let (runs, ready) = self.cow.hold(write);
         for (number, run) in runs {
             self.read_old(number, run, reactor, pool, tokens);
         }
-        free
+        ready
     }
 
     fn read_old(
         &mut self,
-        filling: u64,
+        cow: u64,
         range: ByteRange,
         reactor: &mut Reactor,
         pool: &BufPool,
         tokens: &mut impl Tokens,
     ) {
-        // At most a MiB.
+        // The length is at most 1 MiB.
         let len = usize::try_from(range.len).unwrap_or(usize::MAX);
-        let token = tokens.token(Work::Old { filling, range });
+        let token = tokens.token(Work::CowRead { cow, range });
         self.pending += 1;
         reactor.read_at(self.data, pool.take(len), range.offset, len, token);
     }
 
-    /// Something old was read, or is in the copy.
-    pub(super) fn old_moved(
+    /// Handles the completion of a read of old data, or of its write to the snapshot file.
+    pub(super) fn cow_io_completed(
         &mut self,
         work: Work,
         completion: Completion,
@@ -70,18 +71,18 @@ impl Served {
         pool: &BufPool,
         tokens: &mut impl Tokens,
     ) {
-        let (Work::Old { filling, range } | Work::Kept { filling, range }) = work else {
+        let (Work::CowRead { cow, range } | Work::CowWrite { cow, range }) = work else {
             return;
         };
-        let Some(of) = self.fillings.find(filling) else {
+        let Some(state) = self.cow.find(cow) else {
             return;
         };
-        let (to, snapshot) = (of.to, of.snapshot);
+        let (to, snapshot) = (state.to, state.snapshot);
         let len = usize::try_from(range.len).unwrap_or(usize::MAX);
         let moved = match (completion.result, completion.buf) {
             (Err(error), _) => Err(error),
             (Ok(Outcome::Count(count)), _) if count < len => Err(io::ErrorKind::UnexpectedEof.into()),
-            (Ok(_), Some(mut buf)) if matches!(work, Work::Old { .. }) => {
+            (Ok(_), Some(mut buf)) if matches!(work, Work::CowRead { .. }) => {
                 buf.set_len(len);
                 Ok(Some(buf))
             }
@@ -89,27 +90,27 @@ impl Served {
         };
         match moved {
             Ok(Some(buf)) if buf.iter().any(|byte| *byte != 0) => {
-                let token = tokens.token(Work::Kept { filling, range });
+                let token = tokens.token(Work::CowWrite { cow, range });
                 self.pending += 1;
                 reactor.write_at(to, Shared::from(buf), 0..len, range.offset, Sync::No, token);
                 return;
             }
-            // Zeroes are what the new file has there.
-            Ok(_) => of.copied(range, matches!(work, Work::Kept { .. })),
+            // Zeroes need no write, because the new file already reads as zeroes.
+            Ok(_) => state.copied(range, matches!(work, Work::CowWrite { .. })),
             Err(error) => {
                 tracing::warn!(
                     volume = %self.spec.volume, replica = %self.spec.replica, %snapshot, %error,
-                    "the copy for a snapshot is given up"
+                    "copy-on-write snapshot aborted after an I/O error"
                 );
-                self.fillings.give_up(reactor, |one| one.number == filling);
+                self.cow.abort(reactor, |one| one.number == cow);
             }
         }
         self.release(reactor, pool, tokens);
     }
 
-    /// Begins the writes that need not wait any more.
+    /// Starts the queued writes that no longer have to wait.
     fn release(&mut self, reactor: &mut Reactor, pool: &BufPool, tokens: &mut impl Tokens) {
-        for write in self.fillings.take_waiting() {
+        for write in self.cow.take_waiting() {
             let op = write.op;
             if let Some(action) = self.hold(write, reactor, pool, tokens) {
                 self.begin(op, action, reactor, pool, tokens);
@@ -117,30 +118,31 @@ impl Served {
         }
     }
 
-    /// What to do next for copies nobody waits for: at most one thing for each. A read is begun here.
-    fn go_on_filling(
+    /// Advances background copying by at most one step per snapshot. Submits the reads and returns the
+    /// blocking tasks.
+    fn continue_background_copy(
         &mut self,
         reactor: &mut Reactor,
         pool: &BufPool,
         tokens: &mut impl Tokens,
-    ) -> Vec<Errand> {
-        let (errands, reads) = self.fillings.next_work(self.data);
+    ) -> Vec<CowTask> {
+        let (tasks, reads) = self.cow.next_work(self.data);
         for (number, run) in reads {
             self.read_old(number, run, reactor, pool, tokens);
         }
-        self.pending += errands.len();
-        errands
+        self.pending += tasks.len();
+        tasks
     }
 }
 
 impl Loop<'_> {
-    /// A copy is begun: nothing that is written from here on gets into it.
-    pub(super) fn begin_filling(
+    /// Starts a copy-on-write snapshot. Writes from this point on are not included in it.
+    pub(super) fn begin_cow(
         &mut self,
         key: Key,
         snapshot: SnapshotId,
-        new: Begun,
-    ) -> Result<Copied, SnapshotError> {
+        new: NewCowSnapshot,
+    ) -> Result<SnapshotProgress, SnapshotError> {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return Err(SnapshotError::Failed);
         };
@@ -148,161 +150,173 @@ impl Loop<'_> {
             return Err(SnapshotError::Failed);
         }
         let file = new.file.try_clone().map_err(|_| SnapshotError::Failed)?;
-        match self.reactor.register_in_pool(file, &served.spec.room.place()) {
-            Ok(to) => served.fillings.begin(snapshot, new, to),
+        match self.reactor.register_in_pool(file, &served.spec.store.location()) {
+            Ok(to) => served.cow.begin(snapshot, new, to),
             Err(error) => {
-                tracing::warn!(path = %new.copy.display(), %error, "no copy for a snapshot");
+                tracing::warn!(path = %new.path.display(), %error, "cannot start a copy-on-write snapshot");
                 return Err(SnapshotError::Failed);
             }
         }
-        Ok(Copied::Begun)
+        Ok(SnapshotProgress::Started)
     }
 
-    /// Goes on with what a replica's copies lack.
-    pub(super) fn fill(&mut self, key: Key) {
+    /// Advances the background copying for a replica's snapshots.
+    pub(super) fn advance_cow(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
         let mut tokens = ForReplica(&mut self.pending, key);
-        let errands = served.go_on_filling(&mut self.reactor, &self.pool, &mut tokens);
-        self.changed |= served.fillings.is_news();
-        for errand in errands {
-            self.do_for_filling(key, errand);
+        let tasks = served.continue_background_copy(&mut self.reactor, &self.pool, &mut tokens);
+        self.changed |= served.cow.progress_changed();
+        for task in tasks {
+            self.spawn_cow_task(key, task);
         }
     }
 
-    fn do_for_filling(&mut self, key: Key, errand: Errand) {
+    fn spawn_cow_task(&mut self, key: Key, task: CowTask) {
         let open = |reactor: &mut Reactor, fd| {
             let file = reactor.descriptor(fd).map(|file| file.try_clone_to_owned());
             file.unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))
         };
-        match errand {
-            Errand::Empty(file) => self.send_out(
+        match task {
+            CowTask::Truncate(file) => self.spawn_task(
                 key,
                 move || {
-                    empty(file);
-                    Done::Emptied
+                    truncate(file);
+                    TaskResult::Truncated
                 },
-                |_| Done::Emptied,
+                |_| TaskResult::Truncated,
             ),
-            Errand::Survey {
+            CowTask::ScanHoles {
                 number,
                 from,
                 data,
-                beside,
+                path: beside,
             } => {
                 let data = open(&mut self.reactor, data);
-                self.send_out(
+                self.spawn_task(
                     key,
-                    move || Done::Surveyed(number, data.and_then(|data| survey(&data, from, &beside))),
-                    move |error| Done::Surveyed(number, Err(error)),
+                    move || {
+                        TaskResult::HolesScanned(
+                            number,
+                            data.and_then(|data| scan_holes(&data, from, &beside)),
+                        )
+                    },
+                    move |error| TaskResult::HolesScanned(number, Err(error)),
                 );
             }
-            Errand::Name { number, to, copy } => {
+            CowTask::Finalize {
+                number,
+                to,
+                path: copy,
+            } => {
                 let file = open(&mut self.reactor, to);
-                self.send_out(
+                self.spawn_task(
                     key,
-                    move || Done::Named(number, file.and_then(|file| name(file, &copy))),
-                    move |error| Done::Named(number, Err(error)),
+                    move || TaskResult::Finalized(number, file.and_then(|file| finalize(file, &copy))),
+                    move |error| TaskResult::Finalized(number, Err(error)),
                 );
             }
         }
     }
 
-    /// A part of what a replica holds was looked at.
-    pub(super) fn surveyed(&mut self, key: Key, number: u64, found: io::Result<Surveyed>) {
+    /// Handles the result of a hole scan.
+    pub(super) fn holes_scanned(&mut self, key: Key, number: u64, found: io::Result<HoleScan>) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
         served.pending -= 1;
-        let Some(filling) = served.fillings.find(number) else {
+        let Some(cow) = served.cow.find(number) else {
             return;
         };
-        if let Err(why) = filling.take_survey(found) {
-            self.give_up_filling(key, &why, |one| one.number == number);
+        if let Err(reason) = cow.apply_hole_scan(found) {
+            self.abort_cow_where(key, &reason, |one| one.number == number);
         }
     }
 
-    /// A copy was flushed and has its name, or not.
-    pub(super) fn named(&mut self, key: Key, number: u64, outcome: io::Result<()>) {
+    /// Handles the result of flushing and renaming a snapshot file.
+    pub(super) fn cow_finalized(&mut self, key: Key, number: u64, outcome: io::Result<()>) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
         served.pending -= 1;
-        let Some(snapshot) = served.fillings.finish(number, &mut self.reactor) else {
+        let Some(snapshot) = served.cow.finish(number, &mut self.reactor) else {
             return;
         };
         match outcome {
             Ok(()) => {
-                tracing::info!(volume = %key.0, replica = %key.1, %snapshot, "the copy for a snapshot is whole");
+                tracing::info!(volume = %key.0, replica = %key.1, %snapshot, "copy-on-write snapshot is complete");
             }
             Err(error) => {
                 tracing::warn!(
-                    volume = %key.0, replica = %key.1, %snapshot, %error, "the copy for a snapshot can't be made durable"
+                    volume = %key.0, replica = %key.1, %snapshot, %error, "cannot make the copy-on-write snapshot durable"
                 );
             }
         }
         self.changed = true;
-        // Another attempt may have waited for that.
-        self.copy(key);
+        // Another snapshot attempt may have been waiting for this step.
+        self.start_snapshot_task(key);
     }
 
-    /// Gives up copies of a replica that are not whole, and lets the writes go that wait for them.
-    pub(super) fn give_up_fillings(&mut self, key: Key, why: &str, of: Option<SnapshotId>) {
-        self.give_up_filling(key, why, |one| of.is_none_or(|snapshot| one.snapshot == snapshot));
+    /// Aborts a replica's incomplete snapshots (all of them, or only the given one) and releases the writes
+    /// that wait for them.
+    pub(super) fn abort_cow(&mut self, key: Key, reason: &str, only: Option<SnapshotId>) {
+        self.abort_cow_where(key, reason, |one| {
+            only.is_none_or(|snapshot| one.snapshot == snapshot)
+        });
     }
 
-    fn give_up_filling(&mut self, key: Key, why: &str, which: impl Fn(&Filling) -> bool) {
+    fn abort_cow_where(&mut self, key: Key, reason: &str, predicate: impl Fn(&CowSnapshot) -> bool) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
-        let count = served.fillings.give_up(&mut self.reactor, which);
+        let count = served.cow.abort(&mut self.reactor, predicate);
         if count == 0 {
             return;
         }
-        tracing::warn!(volume = %key.0, replica = %key.1, count, why, "copies for snapshots are given up");
+        tracing::warn!(volume = %key.0, replica = %key.1, count, reason, "aborting copy-on-write snapshots");
         self.changed = true;
         let mut tokens = ForReplica(&mut self.pending, key);
         served.release(&mut self.reactor, &self.pool, &mut tokens);
-        self.fill(key);
+        self.advance_cow(key);
     }
 
-    /// Gives up copies for which a write has waited too long.
-    pub(super) fn end_patience(&mut self, key: Key) {
+    /// Aborts snapshots that have blocked a write for too long.
+    pub(super) fn abort_slow_cow(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get(&key) else {
             return;
         };
-        let slow = served.fillings.too_slow(now());
+        let slow = served.cow.too_slow(now());
         if !slow.is_empty() {
-            self.give_up_filling(key, "a write has waited too long for it", |one| {
+            self.abort_cow_where(key, "a write waited too long for the snapshot", |one| {
                 slow.contains(&one.number)
             });
         }
     }
 
-    /// Copies for snapshots take room in the pool of a replica that is about to be free, or can be.
-    pub(super) fn can_make_room(&self, key: Key) -> bool {
+    /// Whether copy-on-write snapshots in the replica's pool hold space that is being freed or can be freed.
+    pub(super) fn can_reclaim_space(&self, key: Key) -> bool {
         let Some(Slot::Served(served)) = self.slots.get(&key) else {
             return false;
         };
         let pool = pool_of(&served.spec);
         self.slots.values().any(|slot| match slot {
-            Slot::Served(other) => other.fillings.can_make_room() && pool_of(&other.spec) == pool,
+            Slot::Served(other) => other.cow.can_reclaim_space() && pool_of(&other.spec) == pool,
             _ => false,
         })
     }
 
-    /// Bytes that copies in the pool of a replica may still take.
-    pub(super) fn promised_beside(&self, key: Key) -> u64 {
+    /// The bytes that in-progress snapshots in the replica's pool may still allocate.
+    pub(super) fn reserved_in_pool(&self, key: Key) -> u64 {
         let Some(Slot::Served(served)) = self.slots.get(&key) else {
             return 0;
         };
         let pool = pool_of(&served.spec);
-        let left = |slot: &Slot| match slot {
-            Slot::Served(other) if pool_of(&other.spec) == pool => other.fillings.promised(),
+        let reserved = |slot: &Slot| match slot {
+            Slot::Served(other) if pool_of(&other.spec) == pool => other.cow.reserved(),
             _ => 0,
         };
-        self.slots.values().map(left).sum()
+        self.slots.values().map(reserved).sum()
     }
 }
 

@@ -1,4 +1,5 @@
-//! A server's loop, turned by hand, with a replica whose copies are begun here: whatever the file system can.
+//! Tests that step the server's loop manually. They start copy-on-write snapshots directly, so they do not
+//! depend on reflink support.
 
 #![allow(clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
@@ -8,7 +9,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use stor_device::Choice;
+use stor_device::BackendChoice;
 use stor_replication::ids::{CacheId, Lineage, ReplicaId, VolumeId};
 use stor_replication::range::BLOCK;
 use stor_replication::time::Time;
@@ -17,10 +18,10 @@ use uuid::Uuid;
 
 use super::*;
 use crate::peer_tls::Peers;
-use crate::pool::backing::Room;
+use crate::pool::backing::ReplicaStore;
 use crate::pool::file::replica_files;
 use crate::replica_server::{ReplicaSpec, Shared as ServerShared};
-use crate::snapshot::copy_on_write::MOVING;
+use crate::snapshot::copy_on_write::MAX_IN_FLIGHT_BYTES;
 use crate::snapshot::create;
 
 const MIB: u64 = 1 << 20;
@@ -36,7 +37,7 @@ fn spec(pool: &Path) -> ReplicaSpec {
     ReplicaSpec {
         volume,
         replica,
-        room: Room::Directory(pool.to_owned()),
+        store: ReplicaStore::Directory(pool.to_owned()),
         data: pool.join("r1.data"),
         meta: pool.join("r1.meta"),
         size: SIZE,
@@ -48,20 +49,20 @@ fn spec(pool: &Path) -> ReplicaSpec {
     }
 }
 
-/// The first and the last MiB of the replica: not zero.
+/// Non-zero contents for the first and the last MiB of the replica.
 fn content(from: u64) -> Vec<u8> {
     vec![if from == 0 { 1 } else { 2 }; usize::try_from(MIB).unwrap()]
 }
 
-struct Bench<'a> {
+struct Fixture<'a> {
     server: Loop<'a>,
-    copy: PathBuf,
+    snapshot_path: PathBuf,
 }
 
-impl<'a> Bench<'a> {
-    /// A replica that has some data, and of which a copy is begun.
+impl<'a> Fixture<'a> {
+    /// Creates a replica with some data and starts a snapshot of it.
     fn new(pool: &TempDir, shared: &'a Mutex<ServerShared>) -> Self {
-        let mut reactor = Reactor::new(Choice::Auto).unwrap();
+        let mut reactor = Reactor::new(BackendChoice::Auto).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let listener = reactor.register(listener.into()).unwrap();
         let spec = spec(pool.path());
@@ -69,7 +70,7 @@ impl<'a> Bench<'a> {
         let copy = replica_files::snapshot_path(&spec.data, SNAPSHOT, spec.replica);
         let mut bench = Self {
             server: Loop::new(reactor, listener, shared, Peers::default()),
-            copy: copy.clone(),
+            snapshot_path: copy.clone(),
         };
         bench.server.reactor.waker().wake();
         bench.until(|server| matches!(server.slots.get(&key()), Some(Slot::Served(_))));
@@ -79,29 +80,29 @@ impl<'a> Bench<'a> {
             data.sync_all().unwrap();
         }
         let begun = create::begin(&copy, SIZE, 2 * MIB).unwrap();
-        let begun = bench.server.begin_filling(key(), SNAPSHOT, begun);
-        assert_eq!(begun, Ok(Copied::Begun));
+        let begun = bench.server.begin_cow(key(), SNAPSHOT, begun);
+        assert_eq!(begun, Ok(SnapshotProgress::Started));
         bench
     }
 
-    fn until(&mut self, is_so: impl Fn(&Loop<'_>) -> bool) {
+    fn until(&mut self, condition: impl Fn(&Loop<'_>) -> bool) {
         let mut completions = Vec::new();
-        while !is_so(&self.server) {
-            self.server.turn(&mut completions);
+        while !condition(&self.server) {
+            self.server.run_once(&mut completions);
         }
     }
 
     fn served(&mut self) -> &mut Served {
         match self.server.slots.get_mut(&key()) {
             Some(Slot::Served(served)) => served,
-            _ => panic!("it is not served"),
+            _ => panic!("the replica is not being served"),
         }
     }
 
-    /// As the state machine has it done.
+    /// Submits a discard as the state machine would.
     fn discard(&mut self, op: u64, range: ByteRange) {
         let Some(Slot::Served(served)) = self.server.slots.get_mut(&key()) else {
-            panic!("it is not served");
+            panic!("the replica is not being served");
         };
         let (reactor, pool) = (&mut self.server.reactor, &self.server.pool);
         let mut tokens = ForReplica(&mut self.server.pending, key());
@@ -111,83 +112,83 @@ impl<'a> Bench<'a> {
             fua: false,
         };
         served.pending += 1;
-        if let Some(action) = served.keep_old(op, action, reactor, pool, &mut tokens) {
+        if let Some(action) = served.copy_before_write(op, action, reactor, pool, &mut tokens) {
             served.begin(op, action, reactor, pool, &mut tokens);
         }
     }
 
-    fn assert_whole(&self) {
-        let copy = fs::read(&self.copy).unwrap();
+    fn assert_complete(&self) {
+        let copy = fs::read(&self.snapshot_path).unwrap();
         let (mib, last) = (
             usize::try_from(MIB).unwrap(),
             usize::try_from(SIZE - MIB).unwrap(),
         );
         assert_eq!(copy.len() as u64, SIZE);
         assert!(copy[..mib] == content(0) && copy[last..] == content(last as u64));
-        assert!(!replica_files::unfinished(&self.copy).exists());
+        assert!(!replica_files::unfinished(&self.snapshot_path).exists());
     }
 }
 
 fn is_idle(server: &Loop<'_>) -> bool {
-    matches!(server.slots.get(&key()), Some(Slot::Served(served)) if served.is_idle() && served.fillings.is_over())
+    matches!(server.slots.get(&key()), Some(Slot::Served(served)) if served.is_idle() && served.cow.is_idle())
 }
 
 #[test]
-fn a_volume_that_is_discarded_takes_little_memory_and_its_copy_is_whole() {
+fn large_discard_uses_bounded_memory_and_snapshot_is_complete() {
     let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
-    let mut bench = Bench::new(&pool, &shared);
+    let mut bench = Fixture::new(&pool, &shared);
     for part in 0..3 {
         bench.discard(part, ByteRange::new(part * 32 * MIB, 32 * MIB));
     }
-    let moving = |served: &Served| served.fillings.moving();
-    assert_eq!(moving(bench.served()), MOVING);
+    let in_flight = |served: &Served| served.cow.in_flight();
+    assert_eq!(in_flight(bench.served()), MAX_IN_FLIGHT_BYTES);
     bench.discard(3, ByteRange::new(SIZE - 4096, 4096));
     assert_eq!(
-        moving(bench.served()),
-        MOVING + BLOCK,
-        "a small one does not stand in line"
+        in_flight(bench.served()),
+        MAX_IN_FLIGHT_BYTES + BLOCK,
+        "a small write must not queue behind a large discard"
     );
-    assert_eq!(bench.served().fillings.waiting().len(), 4);
+    assert_eq!(bench.served().cow.waiting().len(), 4);
     bench.until(is_idle);
-    bench.assert_whole();
+    bench.assert_complete();
     let data = fs::read(pool.path().join("r1.data")).unwrap();
-    assert_eq!(data[0], 0, "it was not discarded");
+    assert_eq!(data[0], 0, "the range was not discarded");
 }
 
 #[test]
-fn a_write_that_waits_for_long_costs_the_snapshot_and_not_the_volume() {
+fn blocked_write_aborts_snapshot_instead_of_failing_volume() {
     let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
-    let mut bench = Bench::new(&pool, &shared);
+    let mut bench = Fixture::new(&pool, &shared);
     bench.discard(0, ByteRange::new(0, 4096));
-    bench.server.end_patience(key());
-    let fillings = &mut bench.served().fillings;
-    assert!(fillings.patience_ends().is_some() && fillings.progress().len() == 1);
-    fillings.waiting()[0].since = Time::default();
-    bench.server.end_patience(key());
-    let fillings = &mut bench.served().fillings;
-    assert!(fillings.progress().is_empty() && fillings.waiting().is_empty());
+    bench.server.abort_slow_cow(key());
+    let cow = &mut bench.served().cow;
+    assert!(cow.write_deadline().is_some() && cow.progress().len() == 1);
+    cow.waiting()[0].since = Time::default();
+    bench.server.abort_slow_cow(key());
+    let cow = &mut bench.served().cow;
+    assert!(cow.progress().is_empty() && cow.waiting().is_empty());
     bench.until(is_idle);
-    assert!(!bench.copy.exists());
-    let left = fs::metadata(replica_files::unfinished(&bench.copy))
+    assert!(!bench.snapshot_path.exists());
+    let size = fs::metadata(replica_files::unfinished(&bench.snapshot_path))
         .unwrap()
         .len();
-    assert_eq!(left, 0, "it keeps its space");
+    assert_eq!(size, 0, "the aborted snapshot still occupies space");
 }
 
 #[test]
-fn a_replica_is_closed_when_its_copies_are_whole() {
+fn replica_closes_after_its_snapshots_complete() {
     let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
-    let mut bench = Bench::new(&pool, &shared);
+    let mut bench = Fixture::new(&pool, &shared);
     shared.lock().unwrap().wanted = Some(Vec::new());
     bench.server.reactor.waker().wake();
     bench.until(|server| server.slots.is_empty());
-    bench.assert_whole();
+    bench.assert_complete();
 }
 
 #[test]
-fn one_that_is_closed_does_not_wait_for_a_copy_that_is_not_wanted() {
+fn closing_replica_does_not_wait_for_deleted_snapshot() {
     let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
-    let mut bench = Bench::new(&pool, &shared);
+    let mut bench = Fixture::new(&pool, &shared);
     {
         let mut shared = shared.lock().unwrap();
         shared.wanted = Some(Vec::new());
@@ -195,28 +196,31 @@ fn one_that_is_closed_does_not_wait_for_a_copy_that_is_not_wanted() {
     }
     bench.server.reactor.waker().wake();
     bench.until(|server| server.slots.is_empty());
-    assert!(!bench.copy.exists());
+    assert!(!bench.snapshot_path.exists());
 }
 
 #[test]
-fn a_full_pool_has_room_as_long_as_copies_can_go() {
+fn full_pool_reclaims_space_by_aborting_snapshots() {
     let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
-    let mut bench = Bench::new(&pool, &shared);
-    assert!(bench.server.can_make_room(key()));
-    bench.server.make_room(key());
-    assert!(bench.served().fillings.progress().is_empty());
-    assert!(bench.server.can_make_room(key()), "it is being emptied");
+    let mut bench = Fixture::new(&pool, &shared);
+    assert!(bench.server.can_reclaim_space(key()));
+    bench.server.reclaim_space(key());
+    assert!(bench.served().cow.progress().is_empty());
+    assert!(
+        bench.server.can_reclaim_space(key()),
+        "the file is still being truncated"
+    );
     bench.until(is_idle);
-    assert!(!bench.server.can_make_room(key()));
+    assert!(!bench.server.can_reclaim_space(key()));
 }
 
 #[test]
-fn no_more_room_is_promised_than_the_replica_takes() {
+fn reserved_space_is_bounded_by_replica_allocation() {
     let (pool, shared) = (TempDir::new().unwrap(), Mutex::default());
-    let mut bench = Bench::new(&pool, &shared);
-    assert_eq!(bench.server.promised_beside(key()), 2 * MIB);
+    let mut bench = Fixture::new(&pool, &shared);
+    assert_eq!(bench.server.reserved_in_pool(key()), 2 * MIB);
     bench.discard(0, ByteRange::new(0, MIB));
-    bench.until(|server| server.promised_beside(key()) <= MIB);
+    bench.until(|server| server.reserved_in_pool(key()) <= MIB);
     bench.until(is_idle);
-    assert_eq!(bench.server.promised_beside(key()), 0);
+    assert_eq!(bench.server.reserved_in_pool(key()), 0);
 }

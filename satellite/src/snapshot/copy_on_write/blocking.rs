@@ -1,4 +1,5 @@
-//! What a copy needs that may wait for a disk: done beside the loop, and taken in when it is done.
+//! Blocking operations of copy-on-write snapshots. They run outside the event loop, which processes their
+//! results.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,32 +11,32 @@ use stor_replication::extents::MAX_EXTENTS;
 use stor_replication::range::ByteRange;
 
 use super::pending_blocks::UNIT;
-use super::{SURVEY, Surveyed};
+use super::{HOLE_SCAN_BYTES, HoleScan};
 use crate::failpoint;
 use crate::pool::extents;
 use crate::pool::file::replica_files;
-use crate::snapshot::create::{self, RESERVE};
+use crate::snapshot::create::{self, RESERVE_DIVISOR};
 
-/// Truncates the file of an abandoned copy.
-pub(crate) fn empty(file: OwnedFd) {
-    // Space that is wanted for better things, which ext4 gives back when that is durable. The name goes with
-    // the snapshot's row.
+/// Truncates the file of an aborted snapshot.
+pub(crate) fn truncate(file: OwnedFd) {
+    // Sync after truncating, because ext4 frees the space only once the change is durable. The file itself is
+    // removed together with the snapshot's catalogue row.
     let file = File::from(file);
     if let Err(error) = file.set_len(0).and_then(|()| file.sync_all()) {
-        tracing::warn!(%error, "half a copy for a snapshot keeps its space for now");
+        tracing::warn!(%error, "cannot truncate the file of an aborted snapshot; its space is not freed yet");
     }
 }
 
-/// Looks where the next part has holes.
-pub(crate) fn survey(data: &OwnedFd, from: u64, beside: &Path) -> io::Result<Surveyed> {
-    let space = file::space(beside.parent().unwrap_or(Path::new("/")))?;
+/// Scans the next part of the data file for holes, and checks the pool's free space.
+pub(crate) fn scan_holes(data: &OwnedFd, from: u64, snapshot_path: &Path) -> io::Result<HoleScan> {
+    let space = file::space(snapshot_path.parent().unwrap_or(Path::new("/")))?;
     let size = rustix::fs::fstat(data)?.st_size;
-    let end = (from + SURVEY).min(u64::try_from(size).unwrap_or(0));
+    let end = (from + HOLE_SCAN_BYTES).min(u64::try_from(size).unwrap_or(0));
     let mut at = from;
     let mut holes = Vec::new();
     let found = extents::find(data, ByteRange::new(from, end.saturating_sub(from)));
-    // More pieces than are told at once: the next look goes on there, at the beginning of a unit.
-    let is_cut = found.len() >= MAX_EXTENTS;
+    // If the extent limit was reached, the next scan continues from there, aligned to a unit.
+    let is_truncated = found.len() >= MAX_EXTENTS;
     for extent in found {
         let range = ByteRange::new(at, u64::from(extent.length));
         at = range.end();
@@ -43,43 +44,43 @@ pub(crate) fn survey(data: &OwnedFd, from: u64, beside: &Path) -> io::Result<Sur
             holes.push(range);
         }
     }
-    // What is not told otherwise is data.
-    let told = if is_cut && at < end {
+    // Any range that is not reported as a hole counts as data.
+    let scanned_to = if is_truncated && at < end {
         (at / UNIT * UNIT).max(from + UNIT)
     } else {
         end
     };
-    Ok(Surveyed {
+    Ok(HoleScan {
         holes,
-        end: told,
-        // A volume that has to wait for space is worse than a snapshot that fails.
-        room: space.available >= space.total / RESERVE / 2,
+        end: scanned_to,
+        // A failed snapshot is better than a volume that has to wait for space.
+        has_space: space.available >= space.total / RESERVE_DIVISOR / 2,
     })
 }
 
-/// Makes a copy that is whole durable, and gives it its name. If that fails nothing is left of it: whoever finds the name takes
-/// the copy for whole.
+/// Flushes a complete snapshot file and renames it to its final name. On failure the file is removed, because
+/// a file with the final name is assumed to be complete.
 //= docs/replication.md#S2
-pub(crate) fn name(file: OwnedFd, copy: &Path) -> io::Result<()> {
-    let unfinished = replica_files::unfinished(copy);
-    let named = flush_and_rename(file, &unfinished, copy);
-    if named.is_err() {
-        for left in [copy, &unfinished] {
-            if let Err(error) = create::remove(left) {
-                tracing::warn!(path = %left.display(), %error, "a copy for a snapshot that is void stays");
+pub(crate) fn finalize(file: OwnedFd, path: &Path) -> io::Result<()> {
+    let unfinished = replica_files::unfinished(path);
+    let result = flush_and_rename(file, &unfinished, path);
+    if result.is_err() {
+        for leftover in [path, &unfinished] {
+            if let Err(error) = create::remove(leftover) {
+                tracing::warn!(path = %leftover.display(), %error, "cannot remove the file of a failed snapshot");
             }
         }
     }
-    named
+    result
 }
 
-fn flush_and_rename(file: OwnedFd, unfinished: &Path, copy: &Path) -> io::Result<()> {
+fn flush_and_rename(file: OwnedFd, unfinished: &Path, path: &Path) -> io::Result<()> {
     failpoint::point("copy-filled");
     File::from(file).sync_all()?;
     failpoint::point("copy-flushed");
-    // Opened before there is anything to take back.
-    let directory = File::open(copy.parent().unwrap_or(Path::new("/")))?;
-    fs::rename(unfinished, copy)?;
+    // Open the directory before the rename, so that a failure here leaves nothing to undo.
+    let directory = File::open(path.parent().unwrap_or(Path::new("/")))?;
+    fs::rename(unfinished, path)?;
     failpoint::point("copy-named");
     directory.sync_all()?;
     failpoint::point("copy-made");
@@ -93,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_copy_that_can_not_be_named_nothing_is_left_and_nothing_is_cut_short() {
+    fn failed_finalize_removes_file_without_truncating_it() {
         let pool = TempDir::new().unwrap();
         let (copy, other) = (pool.path().join("s1.r1.data"), pool.path().join("other"));
         let unfinished = replica_files::unfinished(&copy);
@@ -101,13 +102,13 @@ mod tests {
         fs::hard_link(&unfinished, &other).unwrap();
         fs::create_dir(&copy).unwrap();
         let open = || OwnedFd::from(File::open(&other).unwrap());
-        name(open(), &copy).unwrap_err();
+        finalize(open(), &copy).unwrap_err();
         assert!(!unfinished.exists());
         assert_eq!(fs::read(&other).unwrap().len(), 4096);
         fs::remove_dir(&copy).unwrap();
         fs::rename(&other, &unfinished).unwrap();
         let file = File::open(&unfinished).unwrap();
-        name(file.into(), &copy).unwrap();
+        finalize(file.into(), &copy).unwrap();
         assert_eq!(fs::read(&copy).unwrap().len(), 4096);
     }
 }

@@ -1,16 +1,18 @@
-//! Copies for snapshots in pools that can't share blocks between files: begun while writes are held, filled behind them.
+//! Copy-on-write snapshots for pools without reflink. A snapshot starts while writes are quiesced, and its
+//! data is copied afterwards.
 //!
 //! ```text
-//!   begun ---> surveyed, copied in parts ---> whole ---> flushed and named
-//!     |                  |                                     |
-//!     +------------------+------- void: no room, an error, the replica is closed, another attempt, not wanted any more
+//!   started ---> scanned, copied in parts ---> complete ---> flushed and renamed
+//!      |                   |                                         |
+//!      +-------------------+---> aborted: no space, error, replica closed, new attempt, no longer needed
 //! ```
 //!
-//! From the moment a copy is begun, a write to the replica waits until what it would overwrite is copied
-//! ([`pending_blocks`]); an idle disk copies the rest. Nothing of this is remembered on disk: what a process leaves half
-//! done is void, and has a name that says so.
+//! Once a snapshot has started, a write to the replica waits until the data that it would overwrite is copied
+//! ([`pending_blocks`]). The rest is copied while the disk is idle. Progress is not persisted: a snapshot
+//! that a process leaves incomplete is invalid, and its file name marks it as unfinished.
 //!
-//! The volume comes first: a copy that keeps a write waiting for long, or takes the room that one needs, is given up.
+//! The volume has priority. A snapshot is aborted if it blocks a write for too long or uses space that a
+//! write needs.
 
 pub(crate) mod blocking;
 pub(super) mod pending_blocks;
@@ -28,150 +30,155 @@ use stor_replication::replica::DiskAction;
 use stor_replication::time::Time;
 
 use crate::payload::Data;
-use pending_blocks::{Lacking, UNIT};
+use pending_blocks::{PendingBlocks, UNIT};
 
-/// Looked through for holes at once.
-const SURVEY: u64 = 256 << 20;
-/// Bytes of a replica that are copied at once for writes that wait, about. Each byte is one of memory, and a discard of a whole
-/// volume waits for all that it holds.
-pub(crate) const MOVING: u64 = 32 << 20;
-/// How long a write may wait for a copy. Its engine takes a member that does not answer for ten seconds for dead.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Bytes covered by one hole scan.
+const HOLE_SCAN_BYTES: u64 = 256 << 20;
+/// Approximate limit on the bytes of a replica that are copied concurrently for waiting writes. These bytes
+/// are held in memory, and a discard of a whole volume waits for all of its data.
+pub(crate) const MAX_IN_FLIGHT_BYTES: u64 = 32 << 20;
+/// Maximum time that a write may wait for a snapshot. The engine removes a replica that does not respond for
+/// ten seconds.
+const WRITE_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A copy that was begun: its file is there, empty, and as large as the replica.
+/// A newly started snapshot. Its file exists, is empty, and has the size of the replica.
 #[derive(Debug)]
-pub(crate) struct Begun {
-    /// To be written to.
+pub(crate) struct NewCowSnapshot {
+    /// The snapshot file, open for writing.
     pub(crate) file: OwnedFd,
-    /// The name it gets when it is whole.
-    pub(crate) copy: PathBuf,
-    /// All that the replica has. Made beforehand: of a large volume that takes a while, and writes are held.
-    pub(super) lacking: Lacking,
-    /// Bytes that the replica's data take in the pool.
+    /// The final path of the complete snapshot.
+    pub(crate) path: PathBuf,
+    /// Initially all blocks of the replica. Allocated in advance, because that is slow for a large volume and
+    /// writes are quiesced.
+    pub(super) pending: PendingBlocks,
+    /// The bytes allocated to the replica's data in the pool.
     pub(super) allocated: u64,
 }
 
-/// One copy in progress.
+/// A copy-on-write snapshot in progress.
 #[derive(Debug)]
-pub(crate) struct Filling {
+pub(crate) struct CowSnapshot {
     pub(crate) snapshot: SnapshotId,
-    /// Tells its operations from those of one that was given up.
+    /// Distinguishes this attempt's operations from those of an aborted attempt.
     pub(crate) number: u64,
     pub(crate) to: Fd,
-    copy: PathBuf,
-    lacking: Lacking,
-    /// Bytes that the replica took when it was begun, and that were written to the copy since.
+    path: PathBuf,
+    pending: PendingBlocks,
+    /// The bytes allocated to the replica when the snapshot started. `written` counts the bytes written to
+    /// the snapshot since then.
     allocated: u64,
     written: u64,
-    /// Up to here it is known what is a hole.
-    surveyed: u64,
-    ahead: Ahead,
-    /// Percent that were told last.
-    told: u64,
+    /// The offset up to which the data file has been scanned for holes.
+    scanned_to: u64,
+    background: Background,
+    /// The last reported progress in percent.
+    reported_percent: u64,
 }
 
-/// What is done for one while nobody waits for it.
+/// The background work that is running for a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Ahead {
-    Nothing,
-    Surveying,
+enum Background {
+    Idle,
+    Scanning,
     Copying(ByteRange),
-    Naming,
+    Finalizing,
 }
 
-/// Those of one replica, and the writes that wait for them.
+/// The copy-on-write snapshots of one replica, and the writes that wait for them.
 #[derive(Debug, Default)]
-pub(crate) struct Fillings {
-    all: Vec<Filling>,
-    /// The first has waited longest.
-    waiting: VecDeque<Waiting>,
-    /// Files of those that were given up: they give their space back.
-    void: Vec<OwnedFd>,
-    /// Such files that are being emptied.
-    emptying: usize,
+pub(crate) struct CowSnapshots {
+    all: Vec<CowSnapshot>,
+    /// Waiting writes, oldest first.
+    waiting: VecDeque<WaitingWrite>,
+    /// Files of aborted snapshots that must be truncated to free their space.
+    aborted: Vec<OwnedFd>,
+    /// The number of files that are being truncated.
+    truncating: usize,
     last: u64,
 }
 
-/// Ranges of the replica to read, each with the number of the copy that needs it.
+/// Ranges of the replica to read, each with the number of the snapshot that needs it.
 pub(crate) type Reads = Vec<(u64, ByteRange)>;
 
-/// A write that would change what a copy still lacks.
+/// A write that would overwrite data that a snapshot has not copied yet.
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct WaitingWrite {
     pub(crate) op: u64,
     pub(crate) action: DiskAction<Data>,
     pub(crate) since: Time,
 }
 
-/// What a look found: holes, up to where it looked, and whether the pool has room to go on.
+/// The result of a hole scan: the holes, the end offset, and whether the pool has enough free space to
+/// continue.
 #[derive(Debug)]
-pub(crate) struct Surveyed {
+pub(crate) struct HoleScan {
     holes: Vec<ByteRange>,
     end: u64,
-    room: bool,
+    has_space: bool,
 }
 
-/// Something that is not for the data thread.
-pub(crate) enum Errand {
-    Survey {
+/// A blocking task that must not run on the data thread.
+pub(crate) enum CowTask {
+    ScanHoles {
         number: u64,
         from: u64,
         data: Fd,
-        beside: PathBuf,
+        path: PathBuf,
     },
-    Name {
+    Finalize {
         number: u64,
         to: Fd,
-        copy: PathBuf,
+        path: PathBuf,
     },
-    Empty(OwnedFd),
+    Truncate(OwnedFd),
 }
 
-impl Fillings {
-    /// Which there are: bytes that are copied, and all.
+impl CowSnapshots {
+    /// The copied bytes and total bytes of each snapshot in progress.
     pub(crate) fn progress(&self) -> BTreeMap<SnapshotId, (u64, u64)> {
-        let one = |filling: &Filling| {
-            let size = filling.lacking.size();
-            (filling.snapshot, (size - filling.lacking.left(), size))
+        let one = |cow: &CowSnapshot| {
+            let size = cow.pending.size();
+            (cow.snapshot, (size - cow.pending.remaining(), size))
         };
         self.all.iter().map(one).collect()
     }
 
-    /// Bytes they may still take.
-    pub(crate) fn promised(&self) -> u64 {
-        self.all.iter().map(Filling::promised).sum()
+    /// The bytes that the snapshots may still allocate.
+    pub(crate) fn reserved(&self) -> u64 {
+        self.all.iter().map(CowSnapshot::reserved).sum()
     }
 
-    /// There are none, and nothing is left to do for any.
-    pub(crate) fn is_over(&self) -> bool {
-        self.all.is_empty() && self.void.is_empty()
+    /// Whether no snapshot is in progress and no aborted file is waiting for truncation.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.all.is_empty() && self.aborted.is_empty()
     }
 
-    /// Room that they take is the pool's soon, or can be.
-    pub(crate) fn can_make_room(&self) -> bool {
-        let can = |filling: &Filling| filling.ahead != Ahead::Naming;
-        self.emptying > 0 || !self.void.is_empty() || self.all.iter().any(can)
+    /// Whether the snapshots hold space that is being freed or can be freed.
+    pub(crate) fn can_reclaim_space(&self) -> bool {
+        let can_abort = |cow: &CowSnapshot| cow.background != Background::Finalizing;
+        self.truncating > 0 || !self.aborted.is_empty() || self.all.iter().any(can_abort)
     }
 
-    /// The file of one that was given up takes no space any more.
-    pub(crate) fn emptied(&mut self) {
-        self.emptying = self.emptying.saturating_sub(1);
+    /// Records that the file of an aborted snapshot was truncated.
+    pub(crate) fn truncate_finished(&mut self) {
+        self.truncating = self.truncating.saturating_sub(1);
     }
 
-    /// Whether a write may have to wait. If not, it need not go through [`Fillings::hold`].
+    /// Whether a write may have to wait. If not, it need not go through [`CowSnapshots::hold`].
     pub(crate) fn may_hold(&self) -> bool {
         !self.all.is_empty() || !self.waiting.is_empty()
     }
 
     /// Queues a write if it would change data that is not copied yet. Returns the ranges to read for it now, and
     /// its action if it need not wait.
-    pub(crate) fn hold(&mut self, write: Waiting) -> (Reads, Option<DiskAction<Data>>) {
-        let Some(range) = changed(&write.action) else {
+    pub(crate) fn hold(&mut self, write: WaitingWrite) -> (Reads, Option<DiskAction<Data>>) {
+        let Some(range) = modified_range(&write.action) else {
             return (Vec::new(), Some(write.action));
         };
         let (runs, holds) = self.claim(range);
-        // In the order in which they came, where they overlap.
-        let earlier = |other: &Waiting| changed(&other.action).is_some_and(|other| other.overlaps(range));
+        // Overlapping writes keep their arrival order.
+        let earlier =
+            |other: &WaitingWrite| modified_range(&other.action).is_some_and(|other| other.overlaps(range));
         if holds || self.waiting.iter().any(earlier) {
             self.waiting.push_back(write);
             return (runs, None);
@@ -179,195 +186,201 @@ impl Fillings {
         (runs, Some(write.action))
     }
 
-    /// Empties the queue of writes. The caller passes each to [`Fillings::hold`] again, in order.
-    pub(crate) fn take_waiting(&mut self) -> VecDeque<Waiting> {
+    /// Empties the queue of writes. The caller passes each to [`CowSnapshots::hold`] again, in order.
+    pub(crate) fn take_waiting(&mut self) -> VecDeque<WaitingWrite> {
         std::mem::take(&mut self.waiting)
     }
 
     #[cfg(test)]
-    pub(crate) fn waiting(&mut self) -> &mut VecDeque<Waiting> {
+    pub(crate) fn waiting(&mut self) -> &mut VecDeque<WaitingWrite> {
         &mut self.waiting
     }
 
-    /// Bytes that are being copied.
-    pub(crate) fn moving(&self) -> u64 {
-        self.all.iter().map(|filling| filling.lacking.moving()).sum()
+    /// The bytes that are currently being copied.
+    pub(crate) fn in_flight(&self) -> u64 {
+        self.all.iter().map(|cow| cow.pending.in_flight()).sum()
     }
 
-    /// The next background work, at most one task or read for each copy. `data` is the replica's data file.
-    pub(crate) fn next_work(&mut self, data: Fd) -> (Vec<Errand>, Reads) {
-        let mut errands: Vec<Errand> = self.void.drain(..).map(Errand::Empty).collect();
-        self.emptying += errands.len();
+    /// The next background work, at most one task or read for each snapshot. `data` is the replica's data
+    /// file.
+    pub(crate) fn next_work(&mut self, data: Fd) -> (Vec<CowTask>, Reads) {
+        let mut tasks: Vec<CowTask> = self.aborted.drain(..).map(CowTask::Truncate).collect();
+        self.truncating += tasks.len();
         let mut reads = Vec::new();
-        // Clients first.
+        // Client writes have priority over background copying.
         let idle = self.waiting.is_empty();
-        for filling in self.all.iter_mut().filter(|one| one.ahead == Ahead::Nothing) {
-            let number = filling.number;
-            if filling.lacking.is_whole() {
-                filling.ahead = Ahead::Naming;
-                let copy = filling.copy.clone();
-                errands.push(Errand::Name {
+        for cow in self
+            .all
+            .iter_mut()
+            .filter(|one| one.background == Background::Idle)
+        {
+            let number = cow.number;
+            if cow.pending.is_complete() {
+                cow.background = Background::Finalizing;
+                let path = cow.path.clone();
+                tasks.push(CowTask::Finalize {
                     number,
-                    to: filling.to,
-                    copy,
+                    to: cow.to,
+                    path,
                 });
             } else if !idle {
-            } else if let Some(run) = filling.lacking.next(filling.surveyed) {
-                filling.ahead = Ahead::Copying(run);
+            } else if let Some(run) = cow.pending.next(cow.scanned_to) {
+                cow.background = Background::Copying(run);
                 reads.push((number, run));
-            } else if filling.surveyed < filling.lacking.size() {
-                filling.ahead = Ahead::Surveying;
-                errands.push(Errand::Survey {
+            } else if cow.scanned_to < cow.pending.size() {
+                cow.background = Background::Scanning;
+                tasks.push(CowTask::ScanHoles {
                     number,
-                    from: filling.surveyed,
+                    from: cow.scanned_to,
                     data,
-                    beside: filling.copy.clone(),
+                    path: cow.path.clone(),
                 });
             }
         }
-        (errands, reads)
+        (tasks, reads)
     }
 
-    /// Forgets a copy whose naming has ended, and returns its snapshot.
+    /// Removes a snapshot whose finalization has ended, and returns its id.
     pub(crate) fn finish(&mut self, number: u64, reactor: &mut Reactor) -> Option<SnapshotId> {
-        let filling = self.find(number)?;
-        // Whatever came of it, it is over. Nobody empties the file: it may have its name.
-        let (snapshot, to) = (filling.snapshot, filling.to);
+        let cow = self.find(number)?;
+        // The attempt is over, whatever its result. Do not truncate the file, because it may already have its
+        // final name.
+        let (snapshot, to) = (cow.snapshot, cow.to);
         self.all.retain(|one| one.number != number);
         reactor.close(to);
         Some(snapshot)
     }
 
-    /// What has to be copied now for a write to this range, and whether that has to wait.
+    /// The ranges to copy now for a write to `range`, and whether the write must wait.
     fn claim(&mut self, range: ByteRange) -> (Reads, bool) {
-        // A small write does not stand in line behind the discard of a whole volume.
-        let least = if range.len <= UNIT { 2 * UNIT } else { 0 };
-        let mut moving = self.moving();
+        // A small write must not queue behind the discard of a whole volume.
+        let min_bytes = if range.len <= UNIT { 2 * UNIT } else { 0 };
+        let mut in_flight = self.in_flight();
         let (mut runs, mut holds) = (Vec::new(), false);
-        for filling in &mut self.all {
-            let most = MOVING.saturating_sub(moving).max(least);
-            for run in filling.lacking.claim(range, most) {
-                moving += run.len;
-                runs.push((filling.number, run));
+        for cow in &mut self.all {
+            let max_bytes = MAX_IN_FLIGHT_BYTES.saturating_sub(in_flight).max(min_bytes);
+            for run in cow.pending.claim(range, max_bytes) {
+                in_flight += run.len;
+                runs.push((cow.number, run));
             }
-            holds |= filling.lacking.holds(range);
+            holds |= cow.pending.holds(range);
         }
         (runs, holds)
     }
 
-    /// When a write will have waited too long.
-    pub(crate) fn patience_ends(&self) -> Option<Time> {
+    /// The time at which the oldest waiting write reaches [`WRITE_WAIT_TIMEOUT`].
+    pub(crate) fn write_deadline(&self) -> Option<Time> {
         let first = self.waiting.front().filter(|_| !self.all.is_empty())?;
-        Some(first.since + PATIENCE)
+        Some(first.since + WRITE_WAIT_TIMEOUT)
     }
 
-    /// Those for which a write has waited too long.
+    /// The numbers of the snapshots that have blocked a write for too long.
     pub(crate) fn too_slow(&self, now: Time) -> Vec<u64> {
-        let late = self
+        let overdue = self
             .waiting
             .iter()
-            .take_while(|write| now.since(write.since) >= PATIENCE);
-        let late: Vec<ByteRange> = late.filter_map(|write| changed(&write.action)).collect();
-        let holds = |filling: &&Filling| late.iter().any(|range| filling.lacking.holds(*range));
+            .take_while(|write| now.since(write.since) >= WRITE_WAIT_TIMEOUT);
+        let overdue: Vec<ByteRange> = overdue
+            .filter_map(|write| modified_range(&write.action))
+            .collect();
+        let holds = |cow: &&CowSnapshot| overdue.iter().any(|range| cow.pending.holds(*range));
+        self.all.iter().filter(holds).map(|cow| cow.number).collect()
+    }
+
+    /// Whether a snapshot file is being flushed and renamed. No other attempt may start in the meantime.
+    pub(crate) fn is_finalizing(&self) -> bool {
         self.all
             .iter()
-            .filter(holds)
-            .map(|filling| filling.number)
-            .collect()
+            .any(|cow| cow.background == Background::Finalizing)
     }
 
-    /// The file of one is about to get its name: no other attempt may begin.
-    pub(crate) fn is_naming(&self) -> bool {
-        self.all.iter().any(|filling| filling.ahead == Ahead::Naming)
+    pub(crate) fn find(&mut self, number: u64) -> Option<&mut CowSnapshot> {
+        self.all.iter_mut().find(|cow| cow.number == number)
     }
 
-    pub(crate) fn find(&mut self, number: u64) -> Option<&mut Filling> {
-        self.all.iter_mut().find(|filling| filling.number == number)
-    }
-
-    pub(crate) fn begin(&mut self, snapshot: SnapshotId, new: Begun, to: Fd) {
+    pub(crate) fn begin(&mut self, snapshot: SnapshotId, new: NewCowSnapshot, to: Fd) {
         self.last += 1;
-        self.all.push(Filling {
+        self.all.push(CowSnapshot {
             snapshot,
             number: self.last,
             to,
-            copy: new.copy,
-            lacking: new.lacking,
+            path: new.path,
+            pending: new.pending,
             allocated: new.allocated,
             written: 0,
-            surveyed: 0,
-            ahead: Ahead::Nothing,
-            told: 0,
+            scanned_to: 0,
+            background: Background::Idle,
+            reported_percent: 0,
         });
     }
 
-    /// Gives up what `which` says. Its files keep their unfinished names: whoever may remove them does.
-    pub(crate) fn give_up(&mut self, reactor: &mut Reactor, which: impl Fn(&Filling) -> bool) -> usize {
+    /// Aborts the snapshots that match `predicate`, and returns their number. Their files keep the unfinished
+    /// names and are removed later.
+    pub(crate) fn abort(&mut self, reactor: &mut Reactor, predicate: impl Fn(&CowSnapshot) -> bool) -> usize {
         let before = self.all.len();
-        let void = &mut self.void;
-        self.all.retain(|filling| {
-            // The errand that names it is not called back, and what it names is whole.
-            if !which(filling) || filling.ahead == Ahead::Naming {
+        let aborted = &mut self.aborted;
+        self.all.retain(|cow| {
+            // Finalization cannot be cancelled, and the snapshot is already complete.
+            if !predicate(cow) || cow.background == Background::Finalizing {
                 return true;
             }
-            let file = reactor
-                .descriptor(filling.to)
-                .map(|file| file.try_clone_to_owned());
-            void.extend(file.and_then(Result::ok));
-            reactor.close(filling.to);
+            let file = reactor.descriptor(cow.to).map(|file| file.try_clone_to_owned());
+            aborted.extend(file.and_then(Result::ok));
+            reactor.close(cow.to);
             false
         });
         before - self.all.len()
     }
 
-    /// Percent have changed since they were told last.
-    pub(crate) fn is_news(&mut self) -> bool {
-        let mut news = false;
-        for filling in &mut self.all {
-            let size = filling.lacking.size();
-            let percent = (size - filling.lacking.left()) * 100 / size.max(1);
-            news |= std::mem::replace(&mut filling.told, percent) != percent;
+    /// Whether any progress percentage has changed since the last call.
+    pub(crate) fn progress_changed(&mut self) -> bool {
+        let mut any_changed = false;
+        for cow in &mut self.all {
+            let size = cow.pending.size();
+            let percent = (size - cow.pending.remaining()) * 100 / size.max(1);
+            any_changed |= std::mem::replace(&mut cow.reported_percent, percent) != percent;
         }
-        news
+        any_changed
     }
 }
 
-impl Filling {
-    /// Records that a range is in the copy. `written` is false for zeroes, which take no space.
+impl CowSnapshot {
+    /// Records that a range is in the snapshot. `written` is false for zeroes, which take no space.
     pub(crate) fn copied(&mut self, range: ByteRange, written: bool) {
-        self.lacking.copied(range);
+        self.pending.copied(range);
         if written {
             self.written += range.len;
         }
-        if self.ahead == Ahead::Copying(range) {
-            self.ahead = Ahead::Nothing;
+        if self.background == Background::Copying(range) {
+            self.background = Background::Idle;
         }
     }
 
-    /// Records the holes that a survey found. An error is the reason to abandon the copy.
-    pub(crate) fn take_survey(&mut self, found: io::Result<Surveyed>) -> Result<(), String> {
+    /// Records the holes that a scan found. An error is the reason to abort the snapshot.
+    pub(crate) fn apply_hole_scan(&mut self, found: io::Result<HoleScan>) -> Result<(), String> {
         let found = found.map_err(|error| error.to_string())?;
-        if !found.room {
-            return Err("the pool has not enough room for it any more".to_owned());
+        if !found.has_space {
+            return Err("the pool no longer has enough free space for the snapshot".to_owned());
         }
         for hole in found.holes {
-            self.lacking.hole(hole);
+            self.pending.hole(hole);
         }
-        self.surveyed = found.end.min(self.lacking.size());
-        self.ahead = Ahead::Nothing;
+        self.scanned_to = found.end.min(self.pending.size());
+        self.background = Background::Idle;
         Ok(())
     }
 
-    /// Bytes it may still take: holes are not copied, and what is none yet is known only when it was looked at.
-    fn promised(&self) -> u64 {
-        self.lacking
-            .left()
+    /// The bytes that the snapshot may still allocate. Holes are not copied but are known only after the
+    /// scan, so the replica's allocation bounds the estimate.
+    fn reserved(&self) -> u64 {
+        self.pending
+            .remaining()
             .min(self.allocated.saturating_sub(self.written))
     }
 }
 
-/// Where an action changes what the replica holds.
-fn changed(action: &DiskAction<Data>) -> Option<ByteRange> {
+/// The range that an action modifies, if any.
+fn modified_range(action: &DiskAction<Data>) -> Option<ByteRange> {
     match action {
         DiskAction::Write { range, .. } | DiskAction::Zero { range, .. } => Some(*range),
         DiskAction::Read { .. }

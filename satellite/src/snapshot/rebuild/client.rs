@@ -1,4 +1,5 @@
-//! Reads a copy of a snapshot on another node: one connection, one question at a time, each with a deadline. Blocks.
+//! Blocking client that reads a snapshot replica from another node. It uses one connection and sends one
+//! request at a time, each with a timeout.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -10,55 +11,61 @@ use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, Source};
 use stor_replication::wire::{Framed, HEADER, Header, Kind, Status, crc32c};
 
-use crate::desired::snapshots::{CopyKey, Holder};
+use crate::desired::snapshots::{RebuildSource, SnapshotReplicaKey};
 use crate::peer_tls::Peers;
 use crate::snapshot::rebuild::server::decode;
 
-/// A node that is there takes milliseconds.
-const CONNECT: Duration = Duration::from_secs(5);
-/// For an answer: a disk may be busy with others.
-const ANSWER: Duration = Duration::from_secs(30);
+/// Timeout for connecting. A node that is online accepts within milliseconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for sending a request and for receiving its response. The source's disk may be busy with other
+/// I/O.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// A connection to one snapshot replica on a source node.
 #[derive(Debug)]
-pub(super) struct CopyClient {
+pub(super) struct SourceClient {
     stream: DataStream,
-    key: CopyKey,
-    next: u64,
+    key: SnapshotReplicaKey,
+    next_op: u64,
     size: u64,
 }
 
-impl CopyClient {
-    /// Connects and opens the copy that `holder` has of the snapshot of `key`.
-    pub(super) fn open(peers: &Peers, holder: &Holder, key: CopyKey, right: &[u8]) -> Result<Self, String> {
-        let stream = connect(&holder.address).map_err(|error| format!("cannot connect: {error}"))?;
+impl SourceClient {
+    /// Connects to `source` and opens its replica of the snapshot that `key` names.
+    pub(super) fn open(
+        peers: &Peers,
+        source: &RebuildSource,
+        key: SnapshotReplicaKey,
+        token: &[u8],
+    ) -> Result<Self, String> {
+        let stream = connect(&source.address).map_err(|error| format!("cannot connect: {error}"))?;
         let stream = peers
-            .stream(&holder.node, stream)
-            .map_err(|error| format!("no connection to node {}: {error}", holder.node))?;
-        let key = (key.0, key.1, holder.replica);
+            .stream(&source.node, stream)
+            .map_err(|error| format!("cannot connect to node {}: {error}", source.node))?;
+        let key = (key.0, key.1, source.replica);
         let mut client = Self {
             stream,
             key,
-            next: 1,
+            next_op: 1,
             size: 0,
         };
         let mut payload = key.1.0.as_bytes().to_vec();
-        payload.extend(right);
-        let (answer, _) = client.ask(Kind::OpenCopy, ByteRange::default(), &payload)?;
-        client.size = answer.offset;
+        payload.extend(token);
+        let (response, _) = client.request(Kind::OpenCopy, ByteRange::default(), &payload)?;
+        client.size = response.offset;
         Ok(client)
     }
 
-    /// Bytes of the copy.
+    /// Returns the size of the source's snapshot replica in bytes.
     pub(super) fn size(&self) -> u64 {
         self.size
     }
 
-    fn ask(&mut self, kind: Kind, range: ByteRange, payload: &[u8]) -> Result<(Header, Vec<u8>), String> {
-        let op = OpId(self.next);
-        self.next += 1;
+    fn request(&mut self, kind: Kind, range: ByteRange, payload: &[u8]) -> Result<(Header, Vec<u8>), String> {
+        let op = OpId(self.next_op);
+        self.next_op += 1;
         let (volume, _, replica) = self.key;
-        let asked = Header {
+        let header = Header {
             kind,
             flags: 0,
             volume,
@@ -66,28 +73,28 @@ impl CopyClient {
             view: View::default(),
             op,
             offset: range.offset,
-            length: u32::try_from(range.len).map_err(|_| "too much at once".to_owned())?,
+            length: u32::try_from(range.len).map_err(|_| "the requested range is too large".to_owned())?,
             status: Status::Ok,
         };
-        let (answer, payload) = self
-            .exchange(&asked, payload)
-            .map_err(|error| format!("the connection: {error}"))?;
+        let (response, payload) = self
+            .exchange(&header, payload)
+            .map_err(|error| format!("connection error: {error}"))?;
         let expected = (kind, volume, replica, op, true);
         if (
-            answer.kind,
-            answer.volume,
-            answer.replica,
-            answer.op,
-            answer.is_reply(),
+            response.kind,
+            response.volume,
+            response.replica,
+            response.op,
+            response.is_reply(),
         ) != expected
         {
-            return Err("the answer is to another question".to_owned());
+            return Err("the response does not match the request".to_owned());
         }
-        match answer.status {
-            Status::Ok => Ok((answer, payload)),
-            Status::SnapshotUnknown => Err("it has no such copy".to_owned()),
-            Status::NotAuthorised => Err("it does not accept the right to read it".to_owned()),
-            other => Err(format!("refused: {other:?}")),
+        match response.status {
+            Status::Ok => Ok((response, payload)),
+            Status::SnapshotUnknown => Err("snapshot replica not found".to_owned()),
+            Status::NotAuthorised => Err("the source node rejected the attach token".to_owned()),
+            other => Err(format!("request rejected: {other:?}")),
         }
     }
 
@@ -96,9 +103,9 @@ impl CopyClient {
         let mut message = header.encode(length, crc32c(payload)).to_vec();
         message.extend(payload);
         self.stream.write_all(&message)?;
-        let mut head = [0; HEADER];
-        self.stream.read_exact(&mut head)?;
-        let framed = Framed::try_from(&head).map_err(io::Error::other)?;
+        let mut header_bytes = [0; HEADER];
+        self.stream.read_exact(&mut header_bytes)?;
+        let framed = Framed::try_from(&header_bytes).map_err(io::Error::other)?;
         let mut body = vec![0; framed.payload as usize];
         self.stream.read_exact(&mut body)?;
         framed.check(&body).map_err(io::Error::other)?;
@@ -107,32 +114,35 @@ impl CopyClient {
 }
 
 fn connect(address: &str) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::AddrNotAvailable, "it has no address");
-    for to in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&to, CONNECT) {
+    let mut last_error = io::Error::new(
+        io::ErrorKind::AddrNotAvailable,
+        "the host name resolved to no address",
+    );
+    for socket_address in address.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&socket_address, CONNECT_TIMEOUT) {
             Ok(stream) => {
-                stream.set_read_timeout(Some(ANSWER))?;
-                stream.set_write_timeout(Some(ANSWER))?;
+                stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+                stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
                 stream.set_nodelay(true)?;
                 return Ok(stream);
             }
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-impl Source for CopyClient {
+impl Source for SourceClient {
     type Data = Vec<u8>;
     type Error = String;
 
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, String> {
-        let (_, payload) = self.ask(Kind::CopyDigests, range, &[])?;
+        let (_, payload) = self.request(Kind::CopyDigests, range, &[])?;
         Ok(decode(&payload))
     }
 
     fn read(&mut self, range: ByteRange) -> Result<Vec<u8>, String> {
-        let (_, payload) = self.ask(Kind::CopyRead, range, &[])?;
+        let (_, payload) = self.request(Kind::CopyRead, range, &[])?;
         Ok(payload)
     }
 }

@@ -1,14 +1,14 @@
-//! Copies of snapshots made anew, of other nodes' copies (S6): which are wanted, one at a time in each pool, the
-//! oldest snapshot first, each on a thread of its own.
+//! Snapshot rebuild (S6): re-creates snapshot replicas from the replicas on other nodes. Each pool runs one
+//! rebuild at a time, on its own thread, and starts with the oldest snapshot.
 //!
 //! ```text
-//! wanted ---> running ---> done         its file has its name; the pool's look finds it
-//!    ^           |
-//!    +-- later --+ failed, with the reason told
+//!     desired ---> running ---> done        the file has its final name; the pool scan finds it
+//!        ^            |
+//!        +-- retry ---+ failed; the reason is reported
 //! ```
 //!
-//! Nothing is remembered on disk: what an attempt has left under the unfinished name is what the next begins with. Only
-//! one whose flush failed is removed before.
+//! No progress is stored on disk. An attempt starts from the data that the previous attempt left under the
+//! temporary name. That data is deleted first only if a flush failed.
 
 mod client;
 pub(crate) mod server;
@@ -20,31 +20,31 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use stor_replication::snapshot_rebuild::Recopy;
+use stor_replication::snapshot_rebuild::SnapshotRebuild;
 use tokio::time::Instant;
 
 use crate::desired::Desired;
-use crate::desired::snapshots::{CopyKey, CopyWish, Recopied};
+use crate::desired::snapshots::{RebuildSpec, SnapshotAction, SnapshotReplicaKey};
 use crate::peer_tls::Peers;
-use crate::pool::backing::Room;
-use crate::snapshot::rebuild::server::MOST_BYTES;
-use client::CopyClient;
-use target::{Base, NewCopy};
+use crate::pool::backing::ReplicaStore;
+use crate::snapshot::rebuild::server::MAX_REQUEST_BYTES;
+use client::SourceClient;
+use target::{Base, RebuildTarget};
 
-/// Pause before one that failed is tried again, the first time; it doubles, so that one that can't be made leaves the
-/// others their time.
-const AGAIN: Duration = Duration::from_secs(5);
-/// The longest such pause: what was in the way may be over.
-const LONGEST: Duration = Duration::from_mins(1);
+/// Delay before the first retry of a failed rebuild. It doubles with each failure, so that a rebuild that
+/// keeps failing does not starve the others.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Upper limit of the retry delay, because the cause of the failure may be temporary.
+const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
 
-/// What is told of one.
+/// The reported progress of one rebuild.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Stage {
-    /// Waits its turn, or was cut short: why.
+    /// Queued or waiting for a retry. Holds the reason for the last failure, or an empty string.
     Waiting(String),
-    /// Under way: bytes known to be equal.
+    /// In progress. Holds the number of bytes known to match the source.
     Running(u64),
-    /// Its file has its name.
+    /// Complete: the snapshot replica has its final name.
     Done,
 }
 
@@ -52,8 +52,8 @@ pub enum Stage {
 struct Shared {
     stop: AtomicBool,
     compared: AtomicU64,
-    /// What is left of it is not to be gone on with.
-    spoiled: AtomicBool,
+    /// A flush failed, so the next attempt must not reuse the partial data.
+    tainted: AtomicBool,
     outcome: Mutex<Option<Result<u64, String>>>,
 }
 
@@ -62,160 +62,179 @@ enum State {
     Running {
         pool: String,
         shared: Arc<Shared>,
-        /// What is waited for, should it fail.
-        pause: Duration,
+        /// The retry delay to apply if this attempt fails.
+        retry_delay: Duration,
     },
     Failed {
         reason: String,
-        again: Instant,
-        pause: Duration,
-        spoiled: bool,
+        retry_at: Instant,
+        retry_delay: Duration,
+        tainted: bool,
     },
     Done,
 }
 
 impl State {
-    fn failed(reason: String, pause: Duration, spoiled: bool) -> Self {
+    fn failed(reason: String, retry_delay: Duration, tainted: bool) -> Self {
         Self::Failed {
             reason,
-            again: Instant::now() + pause,
-            pause,
-            spoiled,
+            retry_at: Instant::now() + retry_delay,
+            retry_delay,
+            tainted,
         }
     }
 }
 
-/// See the module.
+/// Schedules and tracks the snapshot rebuilds of this node.
 #[derive(Debug, Default)]
-pub struct Recopies {
-    all: BTreeMap<CopyKey, State>,
+pub struct SnapshotRebuilder {
+    rebuilds: BTreeMap<SnapshotReplicaKey, State>,
     peers: Peers,
 }
 
-impl Recopies {
-    /// `peers`: by which other nodes know this one.
+impl SnapshotRebuilder {
+    /// Creates an idle rebuilder. `peers` holds the credentials with which this node authenticates to other
+    /// nodes.
     pub fn new(peers: Peers) -> Self {
-        let all = BTreeMap::new();
-        Self { all, peers }
+        let rebuilds = BTreeMap::new();
+        Self { rebuilds, peers }
     }
 
-    /// Takes in what ended, stops what is not wanted any more, starts what is. `rooms`: the pools that are open. Returns
-    /// whether there is something new to tell.
-    pub fn tend(&mut self, desired: &Desired, rooms: &BTreeMap<String, Room>) -> bool {
-        let mut news = self.take_ended();
-        let wanted = |key: &CopyKey| desired.copies.get(key).is_some_and(|copy| copy.recopy.is_some());
-        self.all.retain(|key, state| match state {
+    /// Collects finished rebuilds, stops those that are no longer desired and starts those that are due.
+    /// `stores` holds the open pools. Returns whether there is a change to report.
+    pub fn reconcile(&mut self, desired: &Desired, stores: &BTreeMap<String, ReplicaStore>) -> bool {
+        let mut changed = self.collect_finished();
+        let is_desired = |key: &SnapshotReplicaKey| {
+            desired
+                .snapshot_replicas
+                .get(key)
+                .is_some_and(|replica| replica.rebuild.is_some())
+        };
+        self.rebuilds.retain(|key, state| match state {
             State::Running { shared, .. } => {
-                if !wanted(key) {
+                if !is_desired(key) {
                     shared.stop.store(true, Ordering::Relaxed);
                 }
                 true
             }
-            State::Failed { .. } | State::Done => wanted(key),
+            State::Failed { .. } | State::Done => is_desired(key),
         });
-        for (pool, room) in rooms {
-            let busy = |state: &State| matches!(state, State::Running { pool: of, .. } if of == pool);
-            if self.all.values().any(busy) {
+        for (pool, store) in stores {
+            let busy = |state: &State| matches!(state, State::Running { pool: running_pool, .. } if running_pool == pool);
+            if self.rebuilds.values().any(busy) {
                 continue;
             }
             let now = Instant::now();
-            let due = |key: &CopyKey| match self.all.get(key) {
+            let due = |key: &SnapshotReplicaKey| match self.rebuilds.get(key) {
                 None => true,
-                Some(State::Failed { again, .. }) => *again <= now,
+                Some(State::Failed { retry_at: again, .. }) => *again <= now,
                 Some(State::Running { .. } | State::Done) => false,
             };
             let next = desired
-                .copies
+                .snapshot_replicas
                 .iter()
-                .filter(|(key, copy)| copy.pool == *pool && due(key))
-                .filter_map(|(key, copy)| Some((*key, copy.recopy.as_ref()?)))
-                // Their ids have the time in them.
-                .min_by_key(|(key, _)| (self.pause(key), key.1, key.0));
-            if let Some((key, recopied)) = next {
-                let spoiled = matches!(self.all.get(&key), Some(State::Failed { spoiled: true, .. }));
-                let new = NewCopy::new(room, key, recopied.size, bases(desired, pool, key), spoiled);
-                self.start(key, pool, new, recopied);
-                news = true;
+                .filter(|(key, replica)| replica.pool == *pool && due(key))
+                .filter_map(|(key, replica)| Some((*key, replica.rebuild.as_ref()?)))
+                // Snapshot IDs contain their creation time, so the oldest sorts first.
+                .min_by_key(|(key, _)| (self.next_retry_delay(key), key.1, key.0));
+            if let Some((key, spec)) = next {
+                let tainted = matches!(self.rebuilds.get(&key), Some(State::Failed { tainted: true, .. }));
+                let target = RebuildTarget::new(store, key, spec.size, bases(desired, pool, key), tainted);
+                self.start(key, pool, target, spec);
+                changed = true;
             }
         }
-        news
+        changed
     }
 
-    fn start(&mut self, key: CopyKey, pool: &str, mut new: NewCopy, of: &Recopied) {
+    fn start(&mut self, key: SnapshotReplicaKey, pool: &str, mut target: RebuildTarget, spec: &RebuildSpec) {
         let shared = Arc::new(Shared::default());
-        let (theirs, of, spoiled) = (Arc::clone(&shared), of.clone(), new.is_spoiled());
+        let (thread_shared, spec, tainted) = (Arc::clone(&shared), spec.clone(), target.is_tainted());
         let peers = self.peers.clone();
         let spawned = std::thread::Builder::new()
             .name("recopy".to_owned())
             .spawn(move || {
-                let outcome = run(&peers, key, &mut new, &of, &theirs);
-                theirs.spoiled.store(new.is_spoiled(), Ordering::Relaxed);
-                drop(new);
-                *theirs.outcome.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+                let outcome = run(&peers, key, &mut target, &spec, &thread_shared);
+                thread_shared
+                    .tainted
+                    .store(target.is_tainted(), Ordering::Relaxed);
+                drop(target);
+                *thread_shared
+                    .outcome
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner) = Some(outcome);
             });
-        let pause = self.pause(&key);
+        let retry_delay = self.next_retry_delay(&key);
         let state = match spawned {
             Ok(_) => State::Running {
                 pool: pool.to_owned(),
                 shared,
-                pause,
+                retry_delay,
             },
-            Err(error) => State::failed(format!("no thread to copy it on: {error}"), pause, spoiled),
+            Err(error) => State::failed(
+                format!("cannot start the rebuild thread: {error}"),
+                retry_delay,
+                tainted,
+            ),
         };
-        self.all.insert(key, state);
+        self.rebuilds.insert(key, state);
     }
 
-    fn take_ended(&mut self) -> bool {
-        let mut news = false;
-        for ((volume, snapshot, replica), state) in &mut self.all {
-            let State::Running { shared, pause, .. } = state else {
+    fn collect_finished(&mut self) -> bool {
+        let mut changed = false;
+        for ((volume, snapshot, replica), state) in &mut self.rebuilds {
+            let State::Running {
+                shared, retry_delay, ..
+            } = state
+            else {
                 continue;
             };
-            let ended = shared
+            let finished = shared
                 .outcome
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .take();
-            let Some(outcome) = ended else { continue };
-            news = true;
+            let Some(outcome) = finished else { continue };
+            changed = true;
             *state = match outcome {
                 Ok(bytes) => {
-                    tracing::info!(%volume, %snapshot, %replica, bytes, "a copy of a snapshot was made anew");
+                    tracing::info!(%volume, %snapshot, %replica, bytes, "snapshot replica rebuilt");
                     State::Done
                 }
                 Err(reason) => {
-                    tracing::warn!(%volume, %snapshot, %replica, reason, "no copy of a snapshot; trying again");
-                    State::failed(reason, *pause, shared.spoiled.load(Ordering::Relaxed))
+                    tracing::warn!(%volume, %snapshot, %replica, reason, "cannot rebuild snapshot replica; will retry");
+                    State::failed(reason, *retry_delay, shared.tainted.load(Ordering::Relaxed))
                 }
             };
         }
-        news
+        changed
     }
 
-    /// What is waited for when it fails now.
-    fn pause(&self, key: &CopyKey) -> Duration {
-        match self.all.get(key) {
-            Some(State::Failed { pause, .. }) => (*pause * 2).min(LONGEST),
-            Some(State::Running { pause, .. }) => *pause,
-            Some(State::Done) | None => AGAIN,
+    /// Returns the retry delay to apply if the next attempt fails.
+    fn next_retry_delay(&self, key: &SnapshotReplicaKey) -> Duration {
+        match self.rebuilds.get(key) {
+            Some(State::Failed { retry_delay, .. }) => (*retry_delay * 2).min(MAX_RETRY_DELAY),
+            Some(State::Running { retry_delay, .. }) => *retry_delay,
+            Some(State::Done) | None => INITIAL_RETRY_DELAY,
         }
     }
 
-    /// Whether its files are being written to: nobody else may touch them.
-    pub fn is_running(&self, key: &CopyKey) -> bool {
-        matches!(self.all.get(key), Some(State::Running { .. }))
+    /// Returns whether this snapshot replica is being rebuilt. No other code may touch its files during that
+    /// time.
+    pub fn is_running(&self, key: &SnapshotReplicaKey) -> bool {
+        matches!(self.rebuilds.get(key), Some(State::Running { .. }))
     }
 
-    /// Whether any is.
+    /// Returns whether any rebuild is running.
     pub fn any_running(&self) -> bool {
-        self.all
+        self.rebuilds
             .values()
             .any(|state| matches!(state, State::Running { .. }))
     }
 
-    /// How far one is.
-    pub fn stage(&self, key: &CopyKey) -> Stage {
-        match self.all.get(key) {
+    /// Returns the progress of one rebuild.
+    pub fn stage(&self, key: &SnapshotReplicaKey) -> Stage {
+        match self.rebuilds.get(key) {
             None => Stage::Waiting(String::new()),
             Some(State::Running { shared, .. }) => Stage::Running(shared.compared.load(Ordering::Relaxed)),
             Some(State::Failed { reason, .. }) => Stage::Waiting(reason.clone()),
@@ -224,80 +243,94 @@ impl Recopies {
     }
 }
 
-/// What a new copy has most of its content in common with: the snapshot before it, else the one after it, else what
-/// the volume holds now. Nothing of it is believed; it saves space and the way over the network.
-fn bases(desired: &Desired, pool: &str, (volume, snapshot, _): CopyKey) -> Vec<Base> {
-    let mut copies: Vec<CopyKey> = desired
-        .copies
+/// Lists the local data that probably shares most blocks with the snapshot to rebuild, best first: the
+/// previous snapshot (or, failing that, the next one), then the volume's current data.
+///
+/// A base only saves space and network traffic. All of its content is still compared with the source.
+fn bases(desired: &Desired, pool: &str, (volume, snapshot, _): SnapshotReplicaKey) -> Vec<Base> {
+    let mut snapshots: Vec<SnapshotReplicaKey> = desired
+        .snapshot_replicas
         .iter()
         .filter(|(key, copy)| key.0 == volume && copy.pool == pool && key.1 != snapshot)
-        .filter(|(_, copy)| copy.wish == CopyWish::Keep)
+        .filter(|(_, copy)| copy.action == SnapshotAction::Keep)
         .map(|(key, _)| *key)
         .collect();
-    // Those before it, the last first; then those after it, the first first.
-    copies.sort_by_key(|key| key.1);
-    let at = copies.partition_point(|key| key.1 < snapshot);
-    let (before, after) = copies.split_at(at);
+    // Prefer earlier snapshots, newest first, then later snapshots, oldest first.
+    snapshots.sort_by_key(|key| key.1);
+    let at = snapshots.partition_point(|key| key.1 < snapshot);
+    let (before, after) = snapshots.split_at(at);
     let replicas = desired.replicas.iter();
     let heads = replicas
         .filter(|(key, replica)| key.0 == volume && replica.pool == pool)
         .map(|(key, _)| Base::Replica(key.0, key.1));
     let nearest = before.iter().rev().chain(after).take(1);
-    nearest.map(|key| Base::Copy(*key)).chain(heads).collect()
+    nearest.map(|key| Base::Snapshot(*key)).chain(heads).collect()
 }
 
-/// The thread's whole work; the bytes that were not equal before.
+/// Runs one rebuild attempt, trying each source in turn. Returns the number of bytes that differed from the
+/// source.
 fn run(
     peers: &Peers,
-    key: CopyKey,
-    new: &mut NewCopy,
-    of: &Recopied,
+    key: SnapshotReplicaKey,
+    target: &mut RebuildTarget,
+    spec: &RebuildSpec,
     shared: &Shared,
 ) -> Result<u64, String> {
-    new.begin()?;
-    let mut failed = Vec::new();
-    for holder in &of.sources {
-        let source = CopyClient::open(peers, holder, key, of.right.bytes());
-        match source.and_then(|source| from(source, new, of, shared)) {
+    target.begin()?;
+    let mut errors = Vec::new();
+    for node in &spec.sources {
+        let source = SourceClient::open(peers, node, key, spec.token.bytes());
+        match source.and_then(|source| rebuild_from(source, target, spec, shared)) {
             Ok(bytes) => return Ok(bytes),
-            Err(error) => failed.push(format!("from {}: {error}", holder.address)),
+            Err(error) => errors.push(format!("source {}: {error}", node.address)),
         }
         if shared.stop.load(Ordering::Relaxed) {
-            return Err("it is not wanted any more".to_owned());
+            return Err("the rebuild was cancelled".to_owned());
         }
     }
-    if failed.is_empty() {
-        return Err("no node that holds it can be reached".to_owned());
+    if errors.is_empty() {
+        return Err("no node with a replica of the snapshot is reachable".to_owned());
     }
-    Err(failed.join("; "))
+    Err(errors.join("; "))
 }
 
-fn from(mut source: CopyClient, new: &mut NewCopy, of: &Recopied, shared: &Shared) -> Result<u64, String> {
-    if source.size() < of.size {
+fn rebuild_from(
+    mut source: SourceClient,
+    target: &mut RebuildTarget,
+    spec: &RebuildSpec,
+    shared: &Shared,
+) -> Result<u64, String> {
+    if source.size() < spec.size {
         return Err(format!(
-            "the copy there has {} bytes, the snapshot {}",
+            "the source replica has only {} bytes, but the snapshot has {}",
             source.size(),
-            of.size
+            spec.size
         ));
     }
-    let mut recopy = Recopy::new(of.size, MOST_BYTES);
-    while !recopy.is_done() {
+    let mut rebuild = SnapshotRebuild::new(spec.size, MAX_REQUEST_BYTES);
+    while !rebuild.is_done() {
         if shared.stop.load(Ordering::Relaxed) {
-            return Err("it is not wanted any more".to_owned());
+            return Err("the rebuild was cancelled".to_owned());
         }
-        recopy.step(&mut source, new).map_err(|error| error.to_string())?;
-        shared.compared.store(recopy.compared(), Ordering::Relaxed);
+        rebuild
+            .step(&mut source, target)
+            .map_err(|error| error.to_string())?;
+        shared.compared.store(rebuild.compared(), Ordering::Relaxed);
     }
-    Ok(recopy.copied())
+    Ok(rebuild.copied())
 }
 
-/// Where the copies are that others may read: what is to be kept.
-pub fn shown(desired: &Desired, rooms: &BTreeMap<String, Room>) -> BTreeMap<CopyKey, PathBuf> {
+/// Returns the paths of the snapshot replicas that other nodes may read, which are those that the node is to
+/// keep.
+pub fn readable_snapshots(
+    desired: &Desired,
+    stores: &BTreeMap<String, ReplicaStore>,
+) -> BTreeMap<SnapshotReplicaKey, PathBuf> {
     let kept = desired
-        .copies
+        .snapshot_replicas
         .iter()
-        .filter(|(_, copy)| copy.wish == CopyWish::Keep);
-    kept.filter_map(|(key, copy)| Some((*key, rooms.get(&copy.pool)?.copy(*key))))
+        .filter(|(_, copy)| copy.action == SnapshotAction::Keep);
+    kept.filter_map(|(key, copy)| Some((*key, stores.get(&copy.pool)?.snapshot_path(*key))))
         .collect()
 }
 

@@ -1,5 +1,6 @@
-//! A copy of a snapshot while it is made anew: a file or thin volume under an unfinished name, which begins by sharing
-//! what it can with other data of its volume. It gets its name when it is equal to another copy and durable.
+//! The target of a snapshot rebuild: a file or thin volume with a temporary name. Where possible, it starts
+//! as a clone of other data of the same volume. It gets its final name once it matches the source and is
+//! durable.
 
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -11,62 +12,71 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, Target};
 
-use crate::desired::snapshots::CopyKey;
+use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::failpoint;
-use crate::pool::backing::Room;
+use crate::pool::backing::ReplicaStore;
 use crate::pool::file::replica_files::{self, ReplicaFiles};
-use crate::pool::lvm::thin_volumes::{Part, ThinRoom};
+use crate::pool::lvm::thin_volumes::{Part, ThinStore};
 use crate::snapshot::create;
-use crate::snapshot::reader::Content;
+use crate::snapshot::reader::SnapshotFile;
 
-/// Below this part of a pool's space no copy is made anew: the rest is for the volumes in it.
-const RESERVE: u64 = 20;
+/// A rebuild does not start if less than `1 / RESERVE_DIVISOR` of the pool is free. That space is reserved
+/// for the pool's volumes.
+const RESERVE_DIVISOR: u64 = 20;
 
-/// What a copy may begin as.
+/// Local data that can be cloned as the starting point of a rebuild.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Base {
-    /// Another copy in the same pool.
-    Copy(CopyKey),
-    /// What a replica in the same pool holds now.
+    /// Another snapshot replica in the same pool.
+    Snapshot(SnapshotReplicaKey),
+    /// The current data of a replica in the same pool.
     Replica(VolumeId, ReplicaId),
 }
 
-/// See the module.
+/// A snapshot replica that is being rebuilt.
 #[derive(Debug)]
-pub(super) struct NewCopy {
-    room: Room,
-    key: CopyKey,
+pub(super) struct RebuildTarget {
+    store: ReplicaStore,
+    key: SnapshotReplicaKey,
     size: u64,
     bases: Vec<Base>,
-    content: Option<Content>,
-    /// A flush failed: what is there reads as what was written, and may be nowhere but in memory.
-    spoiled: bool,
+    content: Option<SnapshotFile>,
+    /// A flush failed. The data reads back as written, but may exist only in memory.
+    tainted: bool,
 }
 
-impl NewCopy {
-    /// Of a snapshot of `size` bytes. Nothing is done yet. `spoiled`: what the last attempt has left.
-    pub(super) fn new(room: &Room, key: CopyKey, size: u64, bases: Vec<Base>, spoiled: bool) -> Self {
+impl RebuildTarget {
+    /// Describes the target for a snapshot of `size` bytes, without any I/O. `tainted` says that a flush
+    /// failed in the previous attempt.
+    pub(super) fn new(
+        store: &ReplicaStore,
+        key: SnapshotReplicaKey,
+        size: u64,
+        bases: Vec<Base>,
+        tainted: bool,
+    ) -> Self {
         Self {
-            room: room.clone(),
+            store: store.clone(),
             key,
             size,
             bases,
             content: None,
-            spoiled,
+            tainted,
         }
     }
 
-    /// What is there of it must not be gone on with.
-    pub(super) fn is_spoiled(&self) -> bool {
-        self.spoiled
+    /// Returns whether the existing data must be discarded because a flush failed.
+    pub(super) fn is_tainted(&self) -> bool {
+        self.tainted
     }
 
-    /// Takes its name from a copy that has one already: of an attempt whose end nobody heard of, or of whatever else. It
-    /// is compared like any other.
-    fn unname(&self) -> Result<(), String> {
-        match &self.room {
-            Room::Directory(_) => {
-                let path = self.room.copy(self.key);
+    /// Moves a snapshot replica that already has the final name back to the temporary name. It may come from
+    /// an attempt whose completion was never reported, or from an unknown origin, so it is compared like any
+    /// other data.
+    fn rename_to_temporary(&self) -> Result<(), String> {
+        match &self.store {
+            ReplicaStore::Directory(_) => {
+                let path = self.store.snapshot_path(self.key);
                 match fs::rename(&path, replica_files::unfinished(&path)) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
                         Err(format!("cannot rename {}: {error}", path.display()))
@@ -74,167 +84,175 @@ impl NewCopy {
                     _ => Ok(()),
                 }
             }
-            Room::Thin(room) => {
-                let told = |error: crate::pool::lvm::ThinError| error.to_string();
+            ReplicaStore::Thin(store) => {
+                let describe = |error: crate::pool::lvm::ThinError| error.to_string();
                 let name = name(self.key);
-                if room.named(&name).map_err(told)?.is_none() {
+                if store.named(&name).map_err(describe)?.is_none() {
                     return Ok(());
                 }
-                let unfinished = ThinRoom::unfinished(&name);
-                if room.named(&unfinished).map_err(told)?.is_some() {
-                    room.discard(&unfinished).map_err(told)?;
+                let unfinished = ThinStore::unfinished(&name);
+                if store.named(&unfinished).map_err(describe)?.is_some() {
+                    store.remove_volume(&unfinished).map_err(describe)?;
                 }
-                room.rename(&name, &unfinished).map_err(told)
+                store.rename(&name, &unfinished).map_err(describe)
             }
         }
     }
 
-    /// Makes what is to be written to, or goes on with what an earlier attempt has left, unless that is spoiled.
+    /// Creates the file or thin volume to write to, or reuses the data of an earlier attempt unless it is
+    /// tainted.
     pub(super) fn begin(&mut self) -> Result<(), String> {
-        self.unname()?;
-        if self.spoiled {
+        self.rename_to_temporary()?;
+        if self.tainted {
             self.content = None;
             self.remove()?;
-            self.spoiled = false;
+            self.tainted = false;
         }
-        let mut content = match &self.room {
-            Room::Directory(_) => self.begin_file()?,
-            Room::Thin(room) => self.begin_thin(room)?,
+        let mut content = match &self.store {
+            ReplicaStore::Directory(_) => self.begin_file()?,
+            ReplicaStore::Thin(store) => self.begin_thin(store)?,
         };
         content
-            .cut(self.size)
-            .map_err(|error| format!("cannot give it its size: {error}"))?;
+            .resize(self.size)
+            .map_err(|error| format!("cannot resize the snapshot replica: {error}"))?;
         self.content = Some(content);
         Ok(())
     }
 
     fn remove(&self) -> Result<(), String> {
-        match &self.room {
-            Room::Directory(_) => {
-                let path = replica_files::unfinished(&self.room.copy(self.key));
+        match &self.store {
+            ReplicaStore::Directory(_) => {
+                let path = replica_files::unfinished(&self.store.snapshot_path(self.key));
                 create::remove(&path).map_err(|error| format!("cannot remove {}: {error}", path.display()))
             }
-            Room::Thin(room) => {
-                let unfinished = ThinRoom::unfinished(&name(self.key));
-                let there = room.named(&unfinished).map_err(|error| error.to_string())?;
-                let removed = there.map_or(Ok(()), |_| room.discard(&unfinished));
+            ReplicaStore::Thin(store) => {
+                let unfinished = ThinStore::unfinished(&name(self.key));
+                let existing = store.named(&unfinished).map_err(|error| error.to_string())?;
+                let removed = existing.map_or(Ok(()), |_| store.remove_volume(&unfinished));
                 removed.map_err(|error| error.to_string())
             }
         }
     }
 
-    fn begin_file(&self) -> Result<Content, String> {
-        let path = replica_files::unfinished(&self.room.copy(self.key));
+    fn begin_file(&self) -> Result<SnapshotFile, String> {
+        let path = replica_files::unfinished(&self.store.snapshot_path(self.key));
         let directory = path.parent().unwrap_or(Path::new("/"));
-        let told = |doing: &'static str, path: &Path| {
+        let describe = |action: &'static str, path: &Path| {
             let path = path.display().to_string();
-            move |error: io::Error| format!("cannot {doing} {path}: {error}")
+            move |error: io::Error| format!("cannot {action} {path}: {error}")
         };
-        if let Room::Directory(pool) = &self.room {
+        if let ReplicaStore::Directory(pool) = &self.store {
             // For a restore, the pool may hold nothing else of the snapshot's volume.
             let files = ReplicaFiles::of(pool, self.key.0, self.key.2);
             files.prepare().map_err(|error| error.to_string())?;
         }
-        let space = file::space(directory).map_err(told("look at the space of", directory))?;
-        if space.available < space.total / RESERVE {
-            return Err(format!("less than 1/{RESERVE} of the pool is free"));
+        let space = file::space(directory).map_err(describe("check the free space of", directory))?;
+        if space.available < space.total / RESERVE_DIVISOR {
+            return Err(format!("less than 1/{RESERVE_DIVISOR} of the pool is free"));
         }
-        let there = path.try_exists().map_err(told("look at", &path))?;
-        if !there {
-            let to = OpenOptions::new()
+        let exists = path.try_exists().map_err(describe("inspect", &path))?;
+        if !exists {
+            let target = OpenOptions::new()
                 .create_new(true)
                 .read(true)
                 .write(true)
                 .mode(0o600)
                 .open(&path)
-                .map_err(told("make", &path))?;
+                .map_err(describe("create", &path))?;
             failpoint::point("recopy-begun");
             for base in &self.bases {
-                let shared = fs::File::open(self.base(*base))
-                    .and_then(|from| Ok(rustix::fs::ioctl_ficlone(&to, &from)?));
-                match shared {
+                let cloned = fs::File::open(self.base_path(*base))
+                    .and_then(|from| Ok(rustix::fs::ioctl_ficlone(&target, &from)?));
+                match cloned {
                     Ok(()) => break,
-                    // Then all of it is copied.
+                    // If no base can be cloned, all data is copied from the source.
                     Err(error) => {
-                        tracing::debug!(path = %path.display(), ?base, %error, "no blocks to share");
+                        tracing::debug!(path = %path.display(), ?base, %error, "cannot clone the base of a snapshot rebuild");
                     }
                 }
             }
         }
-        Content::open_to_write(&path).map_err(told("open", &path))
+        SnapshotFile::open_to_write(&path).map_err(describe("open", &path))
     }
 
-    fn begin_thin(&self, room: &ThinRoom) -> Result<Content, String> {
-        let told = |error: crate::pool::lvm::ThinError| error.to_string();
-        let (data_used, data) = room.fill().map_err(told)?.data;
-        if data.saturating_sub(data_used) < data / RESERVE {
-            return Err(format!("less than 1/{RESERVE} of the pool is free"));
+    fn begin_thin(&self, store: &ThinStore) -> Result<SnapshotFile, String> {
+        let describe = |error: crate::pool::lvm::ThinError| error.to_string();
+        let (data_used, data) = store.status().map_err(describe)?.data;
+        if data.saturating_sub(data_used) < data / RESERVE_DIVISOR {
+            return Err(format!("less than 1/{RESERVE_DIVISOR} of the pool is free"));
         }
-        let unfinished = ThinRoom::unfinished(&name(self.key));
-        if room.named(&unfinished).map_err(told)?.is_none() {
-            let of = |base: &Base| match base {
-                Base::Copy(key) => name(*key),
-                Base::Replica(volume, replica) => ThinRoom::name(*volume, *replica, Part::Data),
+        let unfinished = ThinStore::unfinished(&name(self.key));
+        if store.named(&unfinished).map_err(describe)?.is_none() {
+            let base_name = |base: &Base| match base {
+                Base::Snapshot(key) => name(*key),
+                Base::Replica(volume, replica) => ThinStore::name(*volume, *replica, Part::Data),
             };
-            // One that is smaller would have to grow, and nothing is behind its end in the others.
+            // Skip a base that is smaller than the snapshot, because its clone would have to be extended.
             let fits = |name: &String| {
-                let found = room.named(name);
+                let found = store.named(name);
                 matches!(found, Ok(Some(lv)) if lv.size >= self.size)
             };
-            match self.bases.iter().map(of).find(fits) {
-                Some(base) => room.share(&base, &unfinished).map_err(told)?,
-                None => room.carve(&unfinished, self.size).map_err(told)?,
+            match self.bases.iter().map(base_name).find(fits) {
+                Some(base) => store.clone_volume(&base, &unfinished).map_err(describe)?,
+                None => store.create_volume(&unfinished, self.size).map_err(describe)?,
             }
         }
-        let made = room.named(&unfinished).map_err(told)?;
-        let lv = made.ok_or_else(|| format!("{unfinished} was just made and is not there"))?;
-        room.activate(&[&lv]).map_err(told)?;
-        let lv = room.named(&unfinished).map_err(told)?.unwrap_or(lv);
-        room.make_nodes(&[&lv]);
-        room.check_node(&lv).map_err(told)?;
-        let path = room.node(&unfinished);
-        Content::open_to_write(&path).map_err(|error| format!("cannot open {}: {error}", path.display()))
+        let created = store.named(&unfinished).map_err(describe)?;
+        let lv =
+            created.ok_or_else(|| format!("thin volume {unfinished} not found right after its creation"))?;
+        store.activate(&[&lv]).map_err(describe)?;
+        let lv = store.named(&unfinished).map_err(describe)?.unwrap_or(lv);
+        store.create_nodes(&[&lv]);
+        store.check_node(&lv).map_err(describe)?;
+        let path = store.node(&unfinished);
+        SnapshotFile::open_to_write(&path).map_err(|error| format!("cannot open {}: {error}", path.display()))
     }
 
-    fn base(&self, base: Base) -> PathBuf {
+    fn base_path(&self, base: Base) -> PathBuf {
         match base {
-            Base::Copy(key) => self.room.copy(key),
-            Base::Replica(volume, replica) => self.room.replica((volume, replica)).0,
+            Base::Snapshot(key) => self.store.snapshot_path(key),
+            Base::Replica(volume, replica) => self.store.replica_paths((volume, replica)).0,
         }
     }
 
-    fn content(&self) -> io::Result<&Content> {
-        let none = || io::Error::other("it was not begun");
-        self.content.as_ref().ok_or_else(none)
+    fn content(&self) -> io::Result<&SnapshotFile> {
+        let not_started = || io::Error::other("the rebuild has not been started");
+        self.content.as_ref().ok_or_else(not_started)
     }
 
-    fn give_name(&mut self) -> Result<(), String> {
-        // A volume that is open can be renamed, but not by everything that may come next.
+    fn rename_to_final(&mut self) -> Result<(), String> {
+        // Close the volume first. An open volume can be renamed, but later operations may require it to be
+        // closed.
         self.content = None;
-        match &self.room {
-            Room::Directory(_) => {
-                let path = self.room.copy(self.key);
+        match &self.store {
+            ReplicaStore::Directory(_) => {
+                let path = self.store.snapshot_path(self.key);
                 let directory = path.parent().unwrap_or(Path::new("/"));
                 failpoint::point("recopy-to-name");
                 fs::rename(replica_files::unfinished(&path), &path)
                     .and_then(|()| file::fsync_dir(directory))
-                    .map_err(|error| format!("cannot name {}: {error}", path.display()))
+                    .map_err(|error| {
+                        format!(
+                            "cannot rename the rebuilt snapshot replica to {}: {error}",
+                            path.display()
+                        )
+                    })
             }
-            Room::Thin(room) => {
+            ReplicaStore::Thin(store) => {
                 let name = name(self.key);
-                let renamed = room.rename(&ThinRoom::unfinished(&name), &name);
+                let renamed = store.rename(&ThinStore::unfinished(&name), &name);
                 renamed.map_err(|error| error.to_string())
             }
         }
     }
 }
 
-fn name((volume, snapshot, replica): CopyKey) -> String {
-    ThinRoom::copy_name(volume, snapshot, replica)
+fn name((volume, snapshot, replica): SnapshotReplicaKey) -> String {
+    ThinStore::snapshot_name(volume, snapshot, replica)
 }
 
 //= docs/replication.md#S6
-impl Target<Vec<u8>> for NewCopy {
+impl Target<Vec<u8>> for RebuildTarget {
     type Error = String;
 
     fn digests(&mut self, range: ByteRange) -> Result<Vec<Digest>, String> {
@@ -254,18 +272,18 @@ impl Target<Vec<u8>> for NewCopy {
     }
 
     fn flush(&mut self) -> Result<(), String> {
-        let flushed = self.content().and_then(Content::flush);
+        let flushed = self.content().and_then(SnapshotFile::flush);
         failpoint::point("recopy-flushed");
-        self.spoiled |= flushed.is_err();
+        self.tainted |= flushed.is_err();
         flushed.map_err(|error| error.to_string())
     }
 
     fn discard(&mut self) -> Result<(), String> {
-        self.spoiled = true;
+        self.tainted = true;
         self.begin()
     }
 
-    fn name(&mut self) -> Result<(), String> {
-        self.give_name()
+    fn publish(&mut self) -> Result<(), String> {
+        self.rename_to_final()
     }
 }

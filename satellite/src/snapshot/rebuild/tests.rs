@@ -2,20 +2,20 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use stor_attach_token::{Keyring, Seconds, SignedRight, Signer, Statement, TrustedKey, Use};
-use stor_pki::Authority;
+use stor_attach_token::{AttachToken, Claims, Keyring, Scope, Seconds, Signer, TrustedKey};
+use stor_pki::CertificateAuthority;
 use stor_replication::ids::{Epoch, Lineage, ReplicaId, SnapshotId, VolumeId};
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, Target as _};
 use uuid::Uuid;
 
 use super::*;
-use crate::desired::snapshots::{Holder as Theirs, WantedCopy};
-use crate::desired::{WantedReplica, Wish};
+use crate::desired::snapshots::{DesiredSnapshotReplica, RebuildSource as ProtoSource};
+use crate::desired::{DesiredReplica, ReplicaAction};
 use crate::pool::file::replica_files;
 use crate::replica_server::Server;
 
-static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| Authority::generate().unwrap());
+static CA: LazyLock<CertificateAuthority> = LazyLock::new(|| CertificateAuthority::generate().unwrap());
 
 const UNIT: usize = 64 << 10;
 const SIZE: usize = 20 * UNIT;
@@ -24,7 +24,7 @@ fn volume() -> VolumeId {
     VolumeId(Uuid::from_u128(1))
 }
 
-fn key(snapshot: u128, replica: u32) -> CopyKey {
+fn key(snapshot: u128, replica: u32) -> SnapshotReplicaKey {
     (
         volume(),
         SnapshotId(Uuid::from_u128(snapshot)),
@@ -32,12 +32,12 @@ fn key(snapshot: u128, replica: u32) -> CopyKey {
     )
 }
 
-fn path(pool: &Path, key: CopyKey) -> PathBuf {
-    Room::Directory(pool.to_owned()).copy(key)
+fn path(pool: &Path, key: SnapshotReplicaKey) -> PathBuf {
+    ReplicaStore::Directory(pool.to_owned()).snapshot_path(key)
 }
 
-/// A copy in a pool.
-fn put(pool: &Path, key: CopyKey, bytes: &[u8]) {
+/// Writes a snapshot replica into a pool.
+fn put(pool: &Path, key: SnapshotReplicaKey, bytes: &[u8]) {
     fs::create_dir_all(pool.join(volume().to_string())).unwrap();
     fs::write(path(pool, key), bytes).unwrap();
 }
@@ -46,16 +46,16 @@ fn blocks(content: [u8; 20]) -> Vec<u8> {
     content.iter().flat_map(|byte| vec![*byte; UNIT]).collect()
 }
 
-/// A node that has copies of replica 0, and who may read those of which snapshot.
-struct Holder {
+/// A source node that serves the snapshots of replica 0, with a signer that issues tokens to read them.
+struct SourceNode {
     server: Server,
     signer: Signer,
     pool: tempfile::TempDir,
 }
 
-impl Holder {
-    fn new(copies: &[(u128, &[u8])]) -> Self {
-        let peers = Peers::known_as("s1", &AUTHORITY);
+impl SourceNode {
+    fn new(snapshots: &[(u128, &[u8])]) -> Self {
+        let peers = Peers::for_node("s1", &CA);
         let server = Server::start("127.0.0.1:0".parse().unwrap(), peers).unwrap();
         let signer = Signer::generate().unwrap().0;
         let pool = tempfile::tempdir_in("/var/tmp").unwrap();
@@ -63,21 +63,21 @@ impl Holder {
             key: signer.public(),
             retired: false,
         }]));
-        for (snapshot, bytes) in copies {
+        for (snapshot, bytes) in snapshots {
             put(pool.path(), key(*snapshot, 0), bytes);
         }
-        let shown = copies.iter().map(|(snapshot, _)| {
+        let readable = snapshots.iter().map(|(snapshot, _)| {
             let key = key(*snapshot, 0);
             (key, path(pool.path(), key))
         });
-        server.show(shown.collect());
+        server.set_readable_snapshots(readable.collect());
         Self { server, signer, pool }
     }
 
-    fn right(&self, snapshot: u128) -> SignedRight {
+    fn token(&self, snapshot: u128) -> AttachToken {
         let now = Seconds::now();
-        self.signer.sign(&Statement {
-            to: Use::Open,
+        self.signer.sign(&Claims {
+            scope: Scope::Open,
             volume: VolumeId(Uuid::from_u128(snapshot)),
             epoch: Epoch(1),
             node: "s2".into(),
@@ -87,46 +87,50 @@ impl Holder {
         })
     }
 
-    /// What another node is told of a copy it is to make.
-    fn wanted(&self, snapshot: u128) -> WantedCopy {
-        WantedCopy {
+    /// Returns the desired state that makes another node rebuild a snapshot from this node.
+    fn desired_rebuild(&self, snapshot: u128) -> DesiredSnapshotReplica {
+        DesiredSnapshotReplica {
             pool: "sp01".into(),
-            wish: CopyWish::Recopy,
+            action: SnapshotAction::Rebuild,
             size: 0,
-            recopy: Some(Recopied {
+            rebuild: Some(RebuildSpec {
                 size: SIZE as u64,
-                sources: vec![Theirs {
+                sources: vec![ProtoSource {
                     replica: ReplicaId(0),
                     node: "s1".to_owned(),
                     address: self.server.address().to_string(),
                 }],
-                right: self.right(snapshot),
+                token: self.token(snapshot),
             }),
         }
     }
 }
 
-fn desired(copies: Vec<(CopyKey, WantedCopy)>) -> Desired {
+fn desired(snapshots: Vec<(SnapshotReplicaKey, DesiredSnapshotReplica)>) -> Desired {
     Desired {
-        copies: copies.into_iter().collect(),
+        snapshot_replicas: snapshots.into_iter().collect(),
         ..Desired::default()
     }
 }
 
-fn rooms(pool: &Path) -> BTreeMap<String, Room> {
-    BTreeMap::from([("sp01".to_owned(), Room::Directory(pool.to_owned()))])
+fn stores(pool: &Path) -> BTreeMap<String, ReplicaStore> {
+    BTreeMap::from([("sp01".to_owned(), ReplicaStore::Directory(pool.to_owned()))])
 }
 
-/// Until nothing is under way any more.
-fn settle(recopies: &mut Recopies, desired: &Desired, rooms: &BTreeMap<String, Room>) {
+/// Reconciles until no rebuild is running.
+fn run_until_idle(
+    rebuilder: &mut SnapshotRebuilder,
+    desired: &Desired,
+    stores: &BTreeMap<String, ReplicaStore>,
+) {
     for _ in 0..2000 {
-        recopies.tend(desired, rooms);
-        if !recopies.any_running() {
+        rebuilder.reconcile(desired, stores);
+        if !rebuilder.any_running() {
             return;
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    panic!("it does not end: {recopies:?}");
+    panic!("timed out waiting for the rebuilds to finish: {rebuilder:?}");
 }
 
 fn content(seed: u8) -> Vec<u8> {
@@ -140,137 +144,143 @@ fn content(seed: u8) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_another_node_holds_is_held_here_whatever_was_there() {
+async fn rebuild_matches_the_source_regardless_of_leftover_data() {
     let (first, second) = (content(10), content(90));
-    let holder = Holder::new(&[(1, &first), (2, &second)]);
-    let own = tempfile::tempdir_in("/var/tmp").unwrap();
-    fs::create_dir(own.path().join(volume().to_string())).unwrap();
-    // Of an attempt that was cut short, and longer than it should be.
-    let unfinished = replica_files::unfinished(&path(own.path(), key(2, 7)));
+    let source = SourceNode::new(&[(1, &first), (2, &second)]);
+    let target_pool = tempfile::tempdir_in("/var/tmp").unwrap();
+    fs::create_dir(target_pool.path().join(volume().to_string())).unwrap();
+    // Leftover data of an interrupted attempt, longer than the snapshot.
+    let unfinished = replica_files::unfinished(&path(target_pool.path(), key(2, 7)));
     fs::write(&unfinished, [content(33), content(44)].concat()).unwrap();
-    let desired = desired(vec![(key(1, 7), holder.wanted(1)), (key(2, 7), holder.wanted(2))]);
-    let rooms = rooms(own.path());
-    let mut recopies = Recopies::new(Peers::known_as("s2", &AUTHORITY));
-    recopies.tend(&desired, &rooms);
+    let desired = desired(vec![
+        (key(1, 7), source.desired_rebuild(1)),
+        (key(2, 7), source.desired_rebuild(2)),
+    ]);
+    let pools = stores(target_pool.path());
+    let mut rebuilder = SnapshotRebuilder::new(Peers::for_node("s2", &CA));
+    rebuilder.reconcile(&desired, &pools);
     assert!(
-        recopies.is_running(&key(1, 7)) && !recopies.is_running(&key(2, 7)),
-        "the oldest comes first"
+        rebuilder.is_running(&key(1, 7)) && !rebuilder.is_running(&key(2, 7)),
+        "the oldest snapshot must be rebuilt first"
     );
-    settle(&mut recopies, &desired, &rooms);
-    settle(&mut recopies, &desired, &rooms);
+    run_until_idle(&mut rebuilder, &desired, &pools);
+    run_until_idle(&mut rebuilder, &desired, &pools);
     for (snapshot, expected) in [(1, &first), (2, &second)] {
-        assert_eq!(recopies.stage(&key(snapshot, 7)), Stage::Done);
+        assert_eq!(rebuilder.stage(&key(snapshot, 7)), Stage::Done);
         assert!(
-            fs::read(path(own.path(), key(snapshot, 7))).unwrap() == *expected,
+            fs::read(path(target_pool.path(), key(snapshot, 7))).unwrap() == *expected,
             "{snapshot}"
         );
     }
     assert!(!unfinished.exists());
-    drop(holder.pool);
+    drop(source.pool);
 }
 
 #[test]
-fn what_a_failed_flush_has_left_is_not_gone_on_with() {
-    let own = tempfile::tempdir_in("/var/tmp").unwrap();
-    let left = path(own.path(), key(1, 7));
-    put(own.path(), key(2, 7), &[]);
+fn partial_data_is_discarded_after_a_failed_flush() {
+    let target_pool = tempfile::tempdir_in("/var/tmp").unwrap();
+    let leftover = path(target_pool.path(), key(1, 7));
+    put(target_pool.path(), key(2, 7), &[]);
     let all = ByteRange::new(0, SIZE as u64);
-    for (spoiled, zeroes) in [(false, 7), (true, 20)] {
-        fs::write(replica_files::unfinished(&left), content(10)).unwrap();
-        let room = Room::Directory(own.path().to_owned());
-        let mut new = NewCopy::new(&room, key(1, 7), SIZE as u64, Vec::new(), spoiled);
-        new.begin().unwrap();
-        let count = |new: &mut NewCopy| {
-            let told = new.digests(all).unwrap();
-            told.into_iter().filter(|unit| *unit == Digest::Zero).count()
+    for (tainted, zeroes) in [(false, 7), (true, 20)] {
+        fs::write(replica_files::unfinished(&leftover), content(10)).unwrap();
+        let store = ReplicaStore::Directory(target_pool.path().to_owned());
+        let mut target = RebuildTarget::new(&store, key(1, 7), SIZE as u64, Vec::new(), tainted);
+        target.begin().unwrap();
+        let count = |target: &mut RebuildTarget| {
+            let digests = target.digests(all).unwrap();
+            digests.into_iter().filter(|unit| *unit == Digest::Zero).count()
         };
-        assert_eq!((count(&mut new), new.is_spoiled()), (zeroes, false));
-        new.discard().unwrap();
-        assert_eq!((count(&mut new), new.is_spoiled()), (20, false));
+        assert_eq!((count(&mut target), target.is_tainted()), (zeroes, false));
+        target.discard().unwrap();
+        assert_eq!((count(&mut target), target.is_tainted()), (20, false));
     }
 }
 
 #[tokio::test]
-async fn one_that_has_its_name_is_compared_all_the_same() {
-    let holder = Holder::new(&[(1, &content(1))]);
-    let own = tempfile::tempdir_in("/var/tmp").unwrap();
-    put(own.path(), key(1, 7), &content(2));
-    let desired = desired(vec![(key(1, 7), holder.wanted(1))]);
-    let mut recopies = Recopies::new(Peers::known_as("s2", &AUTHORITY));
-    settle(&mut recopies, &desired, &rooms(own.path()));
-    assert_eq!(recopies.stage(&key(1, 7)), Stage::Done);
-    let held = fs::read(path(own.path(), key(1, 7))).unwrap();
-    assert!(held == content(1), "it was believed by its name");
+async fn replica_with_its_final_name_is_still_compared() {
+    let source = SourceNode::new(&[(1, &content(1))]);
+    let target_pool = tempfile::tempdir_in("/var/tmp").unwrap();
+    put(target_pool.path(), key(1, 7), &content(2));
+    let desired = desired(vec![(key(1, 7), source.desired_rebuild(1))]);
+    let mut rebuilder = SnapshotRebuilder::new(Peers::for_node("s2", &CA));
+    run_until_idle(&mut rebuilder, &desired, &stores(target_pool.path()));
+    assert_eq!(rebuilder.stage(&key(1, 7)), Stage::Done);
+    let rebuilt = fs::read(path(target_pool.path(), key(1, 7))).unwrap();
+    assert!(
+        rebuilt == content(1),
+        "the existing file was accepted without comparison"
+    );
 }
 
 #[tokio::test]
-async fn without_a_right_to_that_snapshot_nothing_is_read() {
-    let holder = Holder::new(&[(1, &content(1)), (2, &content(2))]);
-    let own = tempfile::tempdir_in("/var/tmp").unwrap();
-    fs::create_dir(own.path().join(volume().to_string())).unwrap();
-    let other = WantedCopy {
-        recopy: Some(Recopied {
-            right: holder.right(2),
-            ..holder.wanted(1).recopy.unwrap()
+async fn rebuild_needs_matching_token_node_identity_and_snapshot() {
+    let source = SourceNode::new(&[(1, &content(1)), (2, &content(2))]);
+    let target_pool = tempfile::tempdir_in("/var/tmp").unwrap();
+    fs::create_dir(target_pool.path().join(volume().to_string())).unwrap();
+    let other = DesiredSnapshotReplica {
+        rebuild: Some(RebuildSpec {
+            token: source.token(2),
+            ..source.desired_rebuild(1).rebuild.unwrap()
         }),
-        ..holder.wanted(1)
+        ..source.desired_rebuild(1)
     };
     let desired = desired(vec![(key(1, 7), other)]);
-    let mut recopies = Recopies::new(Peers::known_as("s2", &AUTHORITY));
-    settle(&mut recopies, &desired, &rooms(own.path()));
-    let Stage::Waiting(why) = recopies.stage(&key(1, 7)) else {
-        panic!("{recopies:?}");
+    let mut rebuilder = SnapshotRebuilder::new(Peers::for_node("s2", &CA));
+    run_until_idle(&mut rebuilder, &desired, &stores(target_pool.path()));
+    let Stage::Waiting(reason) = rebuilder.stage(&key(1, 7)) else {
+        panic!("{rebuilder:?}");
     };
-    assert!(why.contains("does not accept the right"), "{why}");
-    assert!(!path(own.path(), key(1, 7)).exists());
-    // Nor on the word of another node.
-    let mut posed = holder.wanted(1);
-    if let Some(recopy) = &mut posed.recopy {
-        recopy.sources[0].node = "s3".to_owned();
+    assert!(reason.contains("rejected the attach token"), "{reason}");
+    assert!(!path(target_pool.path(), key(1, 7)).exists());
+    // The rebuild also fails if the source's certificate names a different node.
+    let mut wrong_node = source.desired_rebuild(1);
+    if let Some(rebuild) = &mut wrong_node.rebuild {
+        rebuild.sources[0].node = "s3".to_owned();
     }
-    let desired = self::desired(vec![(key(1, 7), posed)]);
-    recopies = Recopies::new(Peers::known_as("s2", &AUTHORITY));
-    settle(&mut recopies, &desired, &rooms(own.path()));
-    let Stage::Waiting(why) = recopies.stage(&key(1, 7)) else {
-        panic!("{recopies:?}");
+    let desired = self::desired(vec![(key(1, 7), wrong_node)]);
+    rebuilder = SnapshotRebuilder::new(Peers::for_node("s2", &CA));
+    run_until_idle(&mut rebuilder, &desired, &stores(target_pool.path()));
+    let Stage::Waiting(reason) = rebuilder.stage(&key(1, 7)) else {
+        panic!("{rebuilder:?}");
     };
-    assert!(why.contains("no connection to node s3"), "{why}");
-    // Nor what is not there, nor what is to go.
-    let desired = self::desired(vec![(key(3, 7), holder.wanted(3))]);
-    settle(&mut recopies, &desired, &rooms(own.path()));
-    let Stage::Waiting(why) = recopies.stage(&key(3, 7)) else {
-        panic!("{recopies:?}");
+    assert!(reason.contains("cannot connect to node s3"), "{reason}");
+    // It also fails for a snapshot replica that the source does not serve.
+    let desired = self::desired(vec![(key(3, 7), source.desired_rebuild(3))]);
+    run_until_idle(&mut rebuilder, &desired, &stores(target_pool.path()));
+    let Stage::Waiting(reason) = rebuilder.stage(&key(3, 7)) else {
+        panic!("{rebuilder:?}");
     };
-    assert!(why.contains("no such copy"), "{why}");
+    assert!(reason.contains("snapshot replica not found"), "{reason}");
 }
 
 #[test]
-fn a_copy_begins_as_the_nearest_snapshot_there_is_or_as_the_volume() {
+fn base_is_the_nearest_snapshot_then_the_volume() {
     let kept = |snapshot| {
-        let kept = WantedCopy {
+        let kept = DesiredSnapshotReplica {
             pool: "sp01".into(),
-            wish: CopyWish::Keep,
+            action: SnapshotAction::Keep,
             size: 0,
-            recopy: None,
+            rebuild: None,
         };
         (key(snapshot, 1), kept)
     };
     let mut desired = desired(vec![kept(2), kept(4), kept(8)]);
-    let replica = WantedReplica {
+    let replica = DesiredReplica {
         volume_name: "db1".into(),
         pool: "sp01".into(),
         size: SIZE as u64,
         lineage: Lineage(Uuid::nil()),
-        wish: Wish::Serve,
+        action: ReplicaAction::Serve,
         source: None,
     };
     desired.replicas.insert((volume(), ReplicaId(7)), replica);
     let head = Base::Replica(volume(), ReplicaId(7));
-    let of = |snapshot| bases(&desired, "sp01", key(snapshot, 7));
-    assert_eq!(of(5), [Base::Copy(key(4, 1)), head]);
-    assert_eq!(of(9), [Base::Copy(key(8, 1)), head]);
-    assert_eq!(of(1), [Base::Copy(key(2, 1)), head]);
-    desired.copies.clear();
+    let bases_for = |snapshot| bases(&desired, "sp01", key(snapshot, 7));
+    assert_eq!(bases_for(5), [Base::Snapshot(key(4, 1)), head]);
+    assert_eq!(bases_for(9), [Base::Snapshot(key(8, 1)), head]);
+    assert_eq!(bases_for(1), [Base::Snapshot(key(2, 1)), head]);
+    desired.snapshot_replicas.clear();
     assert_eq!(bases(&desired, "sp01", key(5, 7)), [head]);
     assert_eq!(bases(&desired, "sp02", key(5, 7)), []);
 }

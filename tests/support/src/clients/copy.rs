@@ -1,4 +1,4 @@
-//! Whole images in and out.
+//! Checks that copy whole images to and from an export.
 
 use std::path::Path;
 
@@ -7,29 +7,35 @@ use anyhow::{Context as _, ensure};
 use super::pattern::write_pattern;
 use super::{Export, run, run_ok};
 
-fn text(path: &Path) -> anyhow::Result<&str> {
+fn path_str(path: &Path) -> anyhow::Result<&str> {
     path.to_str()
         .with_context(|| format!("{} is not valid UTF-8", path.display()))
 }
 
-fn same(one: &Path, other: &Path) -> anyhow::Result<()> {
-    run_ok("cmp", &[text(one)?, text(other)?]).map(drop)
+fn compare_files(one: &Path, other: &Path) -> anyhow::Result<()> {
+    run_ok("cmp", &[path_str(one)?, path_str(other)?]).map(drop)
 }
 
-/// `nbdcopy` in and out again, with several connections where the server allows them, then over what is there.
+/// Copies an image to the export and back with `nbdcopy`, using several connections if the server allows it.
+/// Then repeats this over the existing data.
 pub fn check_nbdcopy(export: &Export, scratch: &Path) -> anyhow::Result<()> {
     let (source, copy) = (scratch.join("nbdcopy.in"), scratch.join("nbdcopy.out"));
-    // The second copy has its holes where the first had data: zeroes have to replace it.
+    // The second round overwrites the first with different data.
     for seed in [1, 2] {
         write_pattern(&source, export.size, seed)?;
-        run_ok("nbdcopy", &["--flush", text(&source)?, &export.uri()])?;
-        run_ok("nbdcopy", &[&export.uri(), text(&copy)?])?;
-        same(&source, &copy)?;
+        run_ok("nbdcopy", &["--flush", path_str(&source)?, &export.uri()])?;
+        run_ok("nbdcopy", &[&export.uri(), path_str(&copy)?])?;
+        compare_files(&source, &copy)?;
     }
     std::fs::write(&source, vec![0; usize::try_from(export.size)?])?;
     run_ok(
         "nbdcopy",
-        &["--synchronous", "--connections=1", text(&source)?, &export.uri()],
+        &[
+            "--synchronous",
+            "--connections=1",
+            path_str(&source)?,
+            &export.uri(),
+        ],
     )?;
     run_ok(
         "nbdcopy",
@@ -38,18 +44,19 @@ pub fn check_nbdcopy(export: &Export, scratch: &Path) -> anyhow::Result<()> {
             "--connections=1",
             "--no-extents",
             &export.uri(),
-            text(&copy)?,
+            path_str(&copy)?,
         ],
     )?;
-    same(&source, &copy)
+    compare_files(&source, &copy)
 }
 
-/// `qemu-img convert` to and from raw and qcow2 files, and `compare`, which has to see a difference.
+/// Runs `qemu-img convert` to and from raw and qcow2 files, and checks that `qemu-img compare` detects a
+/// difference.
 pub fn check_qemu_img(export: &Export, scratch: &Path) -> anyhow::Result<()> {
     let raw = scratch.join("qemu.raw");
     let qcow2 = scratch.join("qemu.qcow2");
     let back = scratch.join("qemu.back");
-    let (raw, qcow2, back) = (text(&raw)?, text(&qcow2)?, text(&back)?);
+    let (raw, qcow2, back) = (path_str(&raw)?, path_str(&qcow2)?, path_str(&back)?);
     let uri = &export.uri();
     write_pattern(Path::new(raw), export.size, 3)?;
 
@@ -62,7 +69,7 @@ pub fn check_qemu_img(export: &Export, scratch: &Path) -> anyhow::Result<()> {
         &["convert", "-n", "-f", "qcow2", "-O", "raw", qcow2, uri],
     )?;
     run_ok("qemu-img", &["convert", "-f", "raw", "-O", "raw", uri, back])?;
-    same(Path::new(raw), Path::new(back))?;
+    compare_files(Path::new(raw), Path::new(back))?;
 
     run_ok(
         "qemu-io",
@@ -72,7 +79,7 @@ pub fn check_qemu_img(export: &Export, scratch: &Path) -> anyhow::Result<()> {
     let expected = "Content mismatch at offset 8192!";
     ensure!(
         !outcome.ok && outcome.stdout.contains(expected),
-        "the difference was not seen: {outcome:?}"
+        "qemu-img compare did not detect the difference: {outcome:?}"
     );
     Ok(())
 }

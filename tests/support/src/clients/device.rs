@@ -1,4 +1,4 @@
-//! A block device of the kernel: file systems, discard, and direct I/O.
+//! Checks on a kernel block device: file systems, discard and direct I/O.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Read as _;
@@ -11,10 +11,10 @@ use super::fio::check_fio_file;
 use super::pattern::write_pattern;
 use super::{run, run_ok};
 
-/// Bytes of the file that is copied into a file system.
-const FILE: u64 = 24 << 20;
+/// Size in bytes of the file that is copied into a file system.
+const FILE_SIZE: u64 = 24 << 20;
 
-/// Why this machine can't have devices of volumes: `Ok` when it can.
+/// Checks that this machine can create block devices for volumes. The error gives the reason if it cannot.
 pub fn has_devices() -> Result<(), String> {
     if !geteuid().is_root() {
         return Err("not root".to_owned());
@@ -29,45 +29,47 @@ pub fn has_devices() -> Result<(), String> {
     Ok(())
 }
 
-/// `fio` with direct I/O, verified by checksum.
+/// Runs `fio` with direct I/O and verifies the data by checksum.
 pub fn check_device_fio(device: &str, depth: u32, scratch: &Path) -> anyhow::Result<()> {
     let size = run_ok("blockdev", &["--getsize64", device])?.trim().parse()?;
     check_fio_file(device, depth, size, scratch)
 }
 
-/// Makes a file system, writes a file, takes it through a remount, trims, and has it checked by its own tool.
+/// Creates a file system, writes a file, verifies it after a remount and a trim, and runs the file system's
+/// checker.
 pub fn check_file_system(kind: &str, device: &str, scratch: &Path) -> anyhow::Result<()> {
     let force = if kind == "xfs" { "-f" } else { "-F" };
     run_ok(&format!("mkfs.{kind}"), &["-q", force, device])?;
-    let tree = scratch.join(format!("{kind}.tree"));
+    let mount_point = scratch.join(format!("{kind}.tree"));
     let source = scratch.join(format!("{kind}.file"));
-    fs::create_dir_all(&tree)?;
-    write_pattern(&source, FILE, 7)?;
-    let mounted = |work: &dyn Fn() -> anyhow::Result<()>| {
-        let tree = tree
+    fs::create_dir_all(&mount_point)?;
+    write_pattern(&source, FILE_SIZE, 7)?;
+    let with_mounted = |work: &dyn Fn() -> anyhow::Result<()>| {
+        let mount_point = mount_point
             .to_str()
             .context("the scratch directory is not valid UTF-8")?;
-        run_ok("mount", &["-o", "discard", device, tree])?;
-        let worked = work();
-        run_ok("umount", &[tree])?;
-        worked
+        run_ok("mount", &["-o", "discard", device, mount_point])?;
+        let result = work();
+        run_ok("umount", &[mount_point])?;
+        result
     };
-    let copy = tree.join("file");
-    mounted(&|| {
-        fs::copy(&source, &copy).context("copying a file in")?;
-        fs::copy(&source, tree.join("passing")).context("copying another in")?;
-        File::open(&copy)?.sync_all().context("syncing the file")
+    let copy = mount_point.join("file");
+    with_mounted(&|| {
+        fs::copy(&source, &copy).context("cannot copy the test file to the file system")?;
+        fs::copy(&source, mount_point.join("passing"))
+            .context("cannot copy the temporary file to the file system")?;
+        File::open(&copy)?.sync_all().context("cannot sync the test file")
     })?;
-    mounted(&|| {
+    with_mounted(&|| {
         ensure!(
             fs::read(&copy)? == fs::read(&source)?,
-            "{kind}: the file is not what was written"
+            "{kind}: the file differs from the data that was written"
         );
-        fs::remove_file(tree.join("passing"))?;
-        run_ok("fstrim", &[tree.to_string_lossy()])?;
+        fs::remove_file(mount_point.join("passing"))?;
+        run_ok("fstrim", &[mount_point.to_string_lossy()])?;
         ensure!(
             fs::read(&copy)? == fs::read(&source)?,
-            "{kind}: the trim took more than was free"
+            "{kind}: the trim discarded blocks that were in use"
         );
         Ok(())
     })?;
@@ -78,26 +80,26 @@ pub fn check_file_system(kind: &str, device: &str, scratch: &Path) -> anyhow::Re
     .map(drop)
 }
 
-/// Discards the device, which reads as zeroes then.
+/// Discards the whole device and checks that it then reads as zeroes.
 pub fn check_discard(device: &str) -> anyhow::Result<()> {
     run_ok("blkdiscard", &["-f", device])?;
     let mut zeroes = true;
-    let mut file = File::open(device).with_context(|| format!("opening {device}"))?;
-    let mut piece = vec![0; 1 << 20];
+    let mut file = File::open(device).with_context(|| format!("cannot open {device}"))?;
+    let mut chunk = vec![0; 1 << 20];
     loop {
         let read = file
-            .read(&mut piece)
-            .with_context(|| format!("reading {device}"))?;
+            .read(&mut chunk)
+            .with_context(|| format!("cannot read {device}"))?;
         if read == 0 {
             break;
         }
-        zeroes &= piece.iter().take(read).all(|byte| *byte == 0);
+        zeroes &= chunk.iter().take(read).all(|byte| *byte == 0);
     }
-    ensure!(zeroes, "what was discarded does not read as zeroes");
-    // wipefs and udev look at devices too; nobody may hold it when it is detached.
+    ensure!(zeroes, "the discarded device does not read as zeroes");
+    // wipefs and udev also open devices. No process may hold the device when it is detached.
     ensure!(
         run("blockdev", &["--flushbufs", device])?.ok,
-        "the device is held by somebody"
+        "cannot flush the device buffers: another process holds the device"
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `fio`: random writes with a checksum in each block, read back.
+//! `fio` checks: random writes with a checksum in each block, which are then read back.
 
 use std::path::Path;
 
@@ -7,16 +7,18 @@ use serde_json::Value;
 
 use super::{Export, run_ok};
 
-/// Bytes each run works on. At queue depth 1 a run is thousands of round trips, so not the whole export.
+/// Number of bytes that each run covers. This is less than the whole export, because a run at queue depth 1
+/// already takes thousands of round trips.
 const SPAN: u64 = 16 << 20;
 
-/// Random writes of 4 KiB over NBD at this queue depth, verified by checksum after every 64 of them and at the end.
+/// Runs random 4 KiB writes over NBD at this queue depth. Verifies the checksums after every 64 writes and at
+/// the end.
 pub fn check_fio(export: &Export, depth: u32, scratch: &Path) -> anyhow::Result<()> {
     let target = ["--ioengine=nbd".to_owned(), format!("--uri={}", export.uri())];
     random_writes(&target, depth, SPAN.min(export.size), scratch)
 }
 
-/// The same on a file or device of at least `size` bytes, past the page cache.
+/// Like [`check_fio`], but with direct I/O on a file or device of at least `size` bytes.
 pub(super) fn check_fio_file(path: &str, depth: u32, size: u64, scratch: &Path) -> anyhow::Result<()> {
     let target = [
         "--ioengine=libaio".to_owned(),
@@ -49,18 +51,20 @@ fn random_writes(target: &[String], depth: u32, span: u64, scratch: &Path) -> an
         .find('{')
         .and_then(|start| out.get(start..))
         .context("fio printed no JSON")?;
-    let json: Value = serde_json::from_str(json).context("reading fio's JSON")?;
-    let job = json.pointer("/jobs/0").context("fio names no job")?;
+    let json: Value = serde_json::from_str(json).context("cannot parse the JSON output of fio")?;
+    let job = json
+        .pointer("/jobs/0")
+        .context("the output of fio contains no job")?;
     let number = |pointer: &str| job.pointer(pointer).and_then(Value::as_u64);
     ensure!(number("/error") == Some(0), "fio failed: {job}");
     let blocks = span / 4096;
     ensure!(
         number("/write/total_ios") == Some(blocks),
-        "not {blocks} writes: {job}"
+        "expected {blocks} writes: {job}"
     );
     ensure!(
         number("/read/total_ios").is_some_and(|reads| reads >= blocks),
-        "not all verified: {job}"
+        "fio did not verify all blocks: {job}"
     );
     Ok(())
 }

@@ -1,16 +1,16 @@
-//! `nbdinfo`: what the handshake says.
+//! `nbdinfo` checks of the handshake and the allocation map.
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 
 use super::{Export, run, run_ok};
 
-/// Name, size, block sizes and abilities, by every way `nbdinfo` has of asking.
+/// Checks the name, size, block sizes and capabilities of the export, using each of `nbdinfo`'s query modes.
 pub fn check_info(export: &Export) -> anyhow::Result<()> {
     let size = run_ok("nbdinfo", &["--size", &export.uri()])?;
     ensure!(
         size.trim() == export.size.to_string(),
-        "nbdinfo --size says {size}, not {}",
+        "nbdinfo --size reports {size}, expected {}",
         export.size
     );
 
@@ -25,16 +25,13 @@ pub fn check_info(export: &Export) -> anyhow::Result<()> {
     );
 
     let json = run_ok("nbdinfo", &["--json", &export.uri()])?;
-    let json: Value = serde_json::from_str(&json).context("reading the output of nbdinfo --json")?;
-    let described = json
+    let json: Value = serde_json::from_str(&json).context("cannot parse the output of nbdinfo --json")?;
+    let info = json
         .pointer("/exports/0")
-        .context("nbdinfo --json names no export")?;
-    let number = |key: &str| described.get(key).and_then(Value::as_u64);
-    ensure!(
-        number("export-size") == Some(export.size),
-        "wrong size in {described}"
-    );
-    // With can_multi_conn, what one connection flushes is all that any connection was answered.
+        .context("the output of nbdinfo --json contains no export")?;
+    let number = |key: &str| info.get(key).and_then(Value::as_u64);
+    ensure!(number("export-size") == Some(export.size), "wrong size in {info}");
+    // With can_multi_conn, a flush on one connection covers the writes acknowledged on all connections.
     for key in [
         "can_flush",
         "can_fua",
@@ -44,24 +41,24 @@ pub fn check_info(export: &Export) -> anyhow::Result<()> {
         "can_multi_conn",
     ] {
         ensure!(
-            described.get(key) == Some(&Value::Bool(true)),
-            "{key} is not offered: {described}"
+            info.get(key) == Some(&Value::Bool(true)),
+            "{key} is not offered: {info}"
         );
     }
     ensure!(
-        described.get("is_read_only") == Some(&Value::Bool(false)),
-        "read-only: {described}"
+        info.get("is_read_only") == Some(&Value::Bool(false)),
+        "the export is read-only: {info}"
     );
     let [minimum, preferred, maximum] = ["block_size_minimum", "block_size_preferred", "block_size_maximum"]
         .map(|key| number(key).unwrap_or(0));
     ensure!(
         minimum > 0 && preferred >= minimum && maximum >= 32 << 20,
-        "block sizes {minimum}/{preferred}/{maximum} in {described}"
+        "invalid block sizes {minimum}/{preferred}/{maximum} in {info}"
     );
-    let contexts = described.get("contexts").cloned().unwrap_or_default();
+    let contexts = info.get("contexts").cloned().unwrap_or_default();
     ensure!(
         contexts.to_string().contains("base:allocation"),
-        "no base:allocation in {described}"
+        "no base:allocation in {info}"
     );
 
     let list = run_ok("nbdinfo", &["--list", &export.uri()])?;
@@ -72,11 +69,12 @@ pub fn check_info(export: &Export) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The map of the export covers it without a gap. Returns its extents: start, length, kind (0 data, 3 hole
-/// that reads as zeroes).
+/// Checks that the allocation map covers the export without gaps. Returns its extents as (start, length,
+/// kind), where kind 0 is data and kind 3 is a hole that reads as zeroes.
 pub fn check_map(export: &Export) -> anyhow::Result<Vec<(u64, u64, u64)>> {
     let json = run_ok("nbdinfo", &["--map", "--json", &export.uri()])?;
-    let json: Value = serde_json::from_str(&json).context("reading the output of nbdinfo --map --json")?;
+    let json: Value =
+        serde_json::from_str(&json).context("cannot parse the output of nbdinfo --map --json")?;
     let mut extents = Vec::new();
     let mut end = 0;
     for extent in json.as_array().context("the map is not a list")? {
@@ -93,22 +91,22 @@ pub fn check_map(export: &Export) -> anyhow::Result<Vec<(u64, u64, u64)>> {
     }
     ensure!(
         end == export.size,
-        "the map ends at {end}, the export at {}",
+        "the map ends at {end}, but the export size is {}",
         export.size
     );
     Ok(extents)
 }
 
-/// A name that is not served is refused, with an error and not with a hang.
+/// Checks that a request for an unknown export fails with an error and does not hang.
 pub fn check_unknown_export(export: &Export) -> anyhow::Result<()> {
-    let stranger = Export {
+    let unknown = Export {
         name: "no-such-volume".into(),
         ..export.clone()
     };
-    let outcome = run("nbdinfo", &[stranger.uri()])?;
+    let outcome = run("nbdinfo", &[unknown.uri()])?;
     ensure!(
         !outcome.ok,
-        "an export of another name was served:\n{}",
+        "the server accepted an unknown export name:\n{}",
         outcome.stdout
     );
     ensure!(

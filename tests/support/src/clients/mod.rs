@@ -1,8 +1,9 @@
-//! Real clients, run as processes: `nbdinfo`, `nbdcopy`, `qemu-img`, `qemu-io` and `fio` against an NBD export on a unix
-//! socket, file systems and `fio` against a block device; each used as its users use it.
+//! Checks that run real clients as processes, with typical arguments. `nbdinfo`, `nbdcopy`, `qemu-img`,
+//! `qemu-io` and `fio` run against an NBD export on a unix socket. File systems and `fio` run against a block
+//! device.
 //!
-//! Every check leaves the volume with content of its own: run them one after the other. A tool that
-//! is not installed is an error that names its package, and every run has a deadline.
+//! Each check overwrites the volume, so run them sequentially. If a tool is not installed, the error names
+//! its package. Every run has a timeout.
 
 mod copy;
 mod device;
@@ -24,19 +25,19 @@ pub use qemu::{check_qemu_io, check_read_only};
 pub use sparse::{check_holes, copy_sparse};
 pub use tool::{Outcome, run, run_ok};
 
-/// Where a volume is served.
+/// The NBD export of a volume.
 #[derive(Clone, Debug)]
 pub struct Export {
     /// The unix socket.
     pub socket: PathBuf,
-    /// Name; empty for the default one.
+    /// The export name. Empty for the default export.
     pub name: String,
-    /// Size, bytes.
+    /// Size in bytes.
     pub size: u64,
 }
 
 impl Export {
-    /// As libnbd's tools, `qemu-img` and `fio` take it.
+    /// Returns the NBD URI in the form that libnbd's tools, `qemu-img` and `fio` accept.
     pub fn uri(&self) -> String {
         format!("nbd+unix:///{}?socket={}", self.name, self.socket.display())
     }

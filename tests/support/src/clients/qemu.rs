@@ -1,4 +1,4 @@
-//! `qemu-io`: single requests, as QEMU's block layer sends them for a guest.
+//! `qemu-io` checks: individual requests, as QEMU's block layer sends them for a virtual machine.
 
 use anyhow::ensure;
 
@@ -18,17 +18,18 @@ fn qemu_io(export: &Export, commands: &[&str]) -> anyhow::Result<()> {
     );
     args.push(export.uri());
     let out = run_ok("qemu-io", &args)?;
-    // `read -P` says so and exits with zero in some versions.
+    // In some versions, `read -P` prints a mismatch but exits with status zero.
     ensure!(
         !out.contains("Pattern verification failed"),
-        "read something else than was written:\n{out}"
+        "the data read differs from the data written:\n{out}"
     );
     ensure!(!out.to_lowercase().contains("failed"), "{out}");
     Ok(())
 }
 
-/// Writes, reads back, discards, zeroes, flushes and writes through, from the first byte to the last. Each
-/// group is a connection of its own, so that what one left is read by another.
+/// Checks writes, reads, discards, zeroing, flushes and FUA writes, including the first and the last byte of
+/// the export. Each group of commands uses a new connection, so data written on one connection is read on
+/// another.
 pub fn check_qemu_io(export: &Export) -> anyhow::Result<()> {
     let last = export.size - 65_536;
     let write_last = format!("write -P 0xab {last} 65536");
@@ -46,7 +47,7 @@ pub fn check_qemu_io(export: &Export) -> anyhow::Result<()> {
             &read_last,
         ],
     )?;
-    // -z zeroes, -u lets the space go, -f is FUA, -n fails where it is not fast.
+    // -z writes zeroes, -u allows deallocation, -f is FUA, -n fails unless zeroing is fast.
     qemu_io(
         export,
         &[
@@ -76,19 +77,19 @@ pub fn check_qemu_io(export: &Export) -> anyhow::Result<()> {
             "read -P 0x44 0 4k",
         ],
     )?;
-    // Many at once, in flight together.
-    let many: Vec<String> = (0..32)
+    // Many concurrent requests.
+    let writes: Vec<String> = (0..32)
         .map(|at| format!("aio_write -P {} {}k 4k", at + 1, 1024 + 4 * at))
         .chain(["aio_flush".to_owned()])
         .collect();
-    qemu_io(export, &many.iter().map(String::as_str).collect::<Vec<_>>())?;
-    let back: Vec<String> = (0..32)
+    qemu_io(export, &writes.iter().map(String::as_str).collect::<Vec<_>>())?;
+    let reads: Vec<String> = (0..32)
         .map(|at| format!("read -P {} {}k 4k", at + 1, 1024 + 4 * at))
         .collect();
-    qemu_io(export, &back.iter().map(String::as_str).collect::<Vec<_>>())
+    qemu_io(export, &reads.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-/// A read-only export can be read and refuses to be written.
+/// Checks that a read-only export can be read and cannot be opened for writing.
 pub fn check_read_only(export: &Export) -> anyhow::Result<()> {
     let uri = &export.uri();
     run_ok("qemu-io", &["-r", "-f", "raw", "-c", "read 0 4k", uri])?;

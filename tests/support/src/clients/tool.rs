@@ -1,4 +1,4 @@
-//! Running a client with a deadline.
+//! Execution of external client tools with a timeout.
 
 use std::process::Command;
 use std::time::Duration;
@@ -7,26 +7,26 @@ use anyhow::{Context as _, bail};
 
 use crate::wait;
 
-/// What a tool's run came to.
+/// The result of running a tool.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Whether it exited with zero.
+    /// Whether the exit status was zero.
     pub ok: bool,
-    /// Its standard output.
+    /// The standard output.
     pub stdout: String,
-    /// Its standard error.
+    /// The standard error output.
     pub stderr: String,
 }
 
-/// How long any tool may take: far above what each takes on a busy machine.
-const DEADLINE: Duration = Duration::from_mins(3);
+/// Time limit for one tool run. It is far longer than any tool needs on a busy machine.
+const TOOL_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// Exit statuses of `timeout` itself.
+/// Exit statuses that `timeout` uses for its own results.
 const TIMED_OUT: i32 = 124;
 const KILLED: i32 = 137;
 const NOT_FOUND: i32 = 127;
 
-/// The Debian package of each tool.
+/// Returns the Debian package that provides a tool.
 fn package(program: &str) -> &str {
     match program {
         "nbdinfo" | "nbdcopy" => "libnbd-bin",
@@ -41,24 +41,24 @@ fn package(program: &str) -> &str {
     }
 }
 
-/// Runs a tool and tells what it said.
+/// Runs a tool and returns its exit status and output.
 pub fn run<A: AsRef<str>>(program: &str, args: &[A]) -> anyhow::Result<Outcome> {
     let args: Vec<&str> = args.iter().map(AsRef::as_ref).collect();
     let line = format!("{program} {}", args.join(" "));
-    let seconds = wait::here(DEADLINE).as_secs().to_string();
+    let seconds = wait::scaled(TOOL_TIMEOUT).as_secs().to_string();
     let output = Command::new("timeout")
         .args(["-k", "5", &seconds, program])
         .args(&args)
         .output()
-        .with_context(|| format!("running `timeout` (package coreutils) for {line}"))?;
+        .with_context(|| format!("cannot run `timeout` (package coreutils) for {line}"))?;
     match output.status.code() {
         Some(NOT_FOUND) => {
             bail!(
-                "`{program}` is not installed: it is in the package {} (apt-get install it)",
+                "`{program}` is not installed; run `apt-get install {}`",
                 package(program)
             )
         }
-        Some(TIMED_OUT | KILLED) => bail!("not done after {seconds} s: {line}"),
+        Some(TIMED_OUT | KILLED) => bail!("timed out after {seconds} s: {line}"),
         _ => {}
     }
     Ok(Outcome {
@@ -68,13 +68,13 @@ pub fn run<A: AsRef<str>>(program: &str, args: &[A]) -> anyhow::Result<Outcome> 
     })
 }
 
-/// Runs a tool that has to succeed and returns its standard output.
+/// Runs a tool and returns its standard output. Fails if the tool fails.
 pub fn run_ok<A: AsRef<str>>(program: &str, args: &[A]) -> anyhow::Result<String> {
     let outcome = run(program, args)?;
     if !outcome.ok {
         let args: Vec<&str> = args.iter().map(AsRef::as_ref).collect();
         bail!(
-            "failed: {program} {}\n{}{}",
+            "command failed: {program} {}\n{}{}",
             args.join(" "),
             outcome.stdout,
             outcome.stderr

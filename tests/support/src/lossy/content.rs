@@ -1,38 +1,38 @@
-//! The bytes of one file: as they read now, and as they may be after a power cut.
+//! The content of one file: its current bytes, and the states that it may have after a power loss.
 //!
-//! Promises: what was synced is there after every cut. Of what was not, each block of 4 KiB holds on its own any of
-//! the contents it was given since, or the synced one. Changes of the file's structure (its length, holes) are kept
-//! in their order: when one is lost, all later ones are, and whatever was written over them.
+//! Guarantees: synced data survives every power loss. Each unsynced 4 KiB block independently ends up with
+//! its synced content or with any content written since. Structural changes (length and holes) survive in
+//! order: if one is lost, all later ones are lost too, together with the data written over them.
 //!
-//! Not here: names and directories.
+//! Non-goals: names and directories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::chance::Chance;
+use super::rng::LossRng;
 
-/// What is kept or lost as a whole, unless it is torn.
+/// The unit in bytes that survives or is lost as a whole, unless it is torn.
 pub const BLOCK: u64 = 4096;
 const SIZE: usize = 4096;
-/// Blocks may be torn between sectors of this many bytes.
+/// Sector size in bytes. A block can be torn only at sector boundaries.
 const SECTOR: usize = 512;
-/// Contents remembered of one block. A block written more often than that forgets an older one: it can then not
-/// come back, which only makes this layer kinder.
-const REMEMBERED: usize = 12;
+/// Maximum number of unsynced versions kept for one block. Beyond this an older version is dropped and cannot
+/// reappear, which only makes the simulation less strict.
+const MAX_VERSIONS: usize = 12;
 
 type Block = Arc<Vec<u8>>;
 
-/// Something that happened to a block since it was synced.
+/// An unsynced change to a block.
 #[derive(Clone, Debug)]
 struct Change {
-    /// What it held afterwards; `None` is a hole.
+    /// The block's content after the change. `None` is a hole.
     bytes: Option<Block>,
-    /// The change of structure that did it, counted from 1.
+    /// The number of the structural change that caused this, starting at 1. `None` for an ordinary write.
     structure: Option<usize>,
 }
 
-/// See the module.
+/// The content of a file, with its synced state and the unsynced changes since.
 #[derive(Clone, Debug, Default)]
 pub struct Content {
     live: BTreeMap<u64, Block>,
@@ -40,40 +40,40 @@ pub struct Content {
     synced: BTreeMap<u64, Block>,
     synced_length: u64,
     changes: BTreeMap<u64, Vec<Change>>,
-    /// The length after each change of structure since the last sync.
+    /// The file length after each structural change since the last sync.
     lengths: Vec<u64>,
-    /// Blocks that can't be read until something else is put there, as on a disk that has spare ones.
-    worn: BTreeSet<u64>,
+    /// Blocks that are unreadable until they are rewritten, as on a disk that remaps bad sectors.
+    unreadable: BTreeSet<u64>,
 }
 
 impl Content {
-    /// Bytes of the file.
+    /// Returns the file length in bytes.
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// Blocks that are no holes.
+    /// Returns the number of allocated blocks.
     pub fn blocks(&self) -> u64 {
         self.live.len() as u64
     }
 
-    /// Blocks that a power cut may change.
+    /// Returns the number of blocks that a power loss may change.
     pub fn unsynced(&self) -> usize {
         self.changes.len()
     }
 
-    /// From now on the block there can't be read, until it is written.
-    pub fn wear_out(&mut self, offset: u64) {
-        self.worn.insert(offset / BLOCK);
+    /// Makes the block at `offset` unreadable until it is written again.
+    pub fn mark_unreadable(&mut self, offset: u64) {
+        self.unreadable.insert(offset / BLOCK);
     }
 
-    /// Whether all of a range can be read.
+    /// Whether every block in the range is readable.
     pub fn is_readable(&self, offset: u64, length: u64) -> bool {
         let end = offset.saturating_add(length).div_ceil(BLOCK);
-        self.worn.range(offset / BLOCK..end).next().is_none()
+        self.unreadable.range(offset / BLOCK..end).next().is_none()
     }
 
-    /// Reads; fewer bytes than asked for at the end of the file.
+    /// Reads a range. Returns fewer bytes at the end of the file.
     pub fn read(&self, offset: u64, length: u64) -> Vec<u8> {
         let end = self.length.min(offset.saturating_add(length));
         let mut bytes = Vec::new();
@@ -86,7 +86,7 @@ impl Content {
         bytes
     }
 
-    /// Writes.
+    /// Writes `bytes` at `offset` and extends the file if necessary.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) {
         let end = offset.saturating_add(bytes.len() as u64);
         if end > self.length {
@@ -115,17 +115,17 @@ impl Content {
         }
     }
 
-    /// Makes a range read as zeroes, without changing the length: by a hole, or by `keep`ing the space.
-    pub fn zero(&mut self, range: Range<u64>, keep: bool) {
+    /// Zeroes a range without changing the file length. Punches a hole unless `keep_allocated` is set.
+    pub fn zero(&mut self, range: Range<u64>, keep_allocated: bool) {
         self.lengths.push(self.length);
-        self.clear(range, keep);
+        self.clear(range, keep_allocated);
     }
 
-    fn clear(&mut self, range: Range<u64>, keep: bool) {
+    fn clear(&mut self, range: Range<u64>, keep_allocated: bool) {
         let structure = Some(self.lengths.len());
         for (index, part) in parts(range.start, range.end) {
             if part.len() == SIZE {
-                if keep {
+                if keep_allocated {
                     self.put(index, Some(vec![0; SIZE]), structure);
                 } else if self.live.contains_key(&index) {
                     self.put(index, None, structure);
@@ -146,7 +146,7 @@ impl Content {
     }
 
     fn put(&mut self, index: u64, bytes: Option<Vec<u8>>, structure: Option<usize>) {
-        self.worn.remove(&index);
+        self.unreadable.remove(&index);
         let bytes = bytes.map(Arc::new);
         match &bytes {
             Some(block) => self.live.insert(index, Arc::clone(block)),
@@ -154,16 +154,17 @@ impl Content {
         };
         let changes = self.changes.entry(index).or_default();
         changes.push(Change { bytes, structure });
-        if changes.len() > REMEMBERED {
+        if changes.len() > MAX_VERSIONS {
             let oldest = changes.iter().position(|change| change.structure.is_none());
-            // The last one is what the block holds now.
+            // Never drop the last change, which is the block's current content.
             if let Some(oldest) = oldest.filter(|at| at + 1 < changes.len()) {
                 changes.remove(oldest);
             }
         }
     }
 
-    /// Where data (or a hole) begins, from `offset` on; `None` beyond the end.
+    /// Returns the start of the next data or hole at or after `offset`, like `lseek`. Returns `None` if the
+    /// file has none.
     pub fn seek(&self, offset: u64, hole: bool) -> Option<u64> {
         if offset >= self.length {
             return None;
@@ -190,8 +191,8 @@ impl Content {
         self.lengths.clear();
     }
 
-    /// Makes one range durable, and the structure of the file, without which the range could not be found: what
-    /// O_DSYNC does. What was written elsewhere stays in the cache.
+    /// Makes one range durable, as O_DSYNC does. This includes the file's structure, which is needed to find
+    /// the range. Writes to other ranges stay unsynced.
     pub fn sync_range(&mut self, range: Range<u64>) {
         let within = range.start / BLOCK..range.end.div_ceil(BLOCK);
         for (index, changes) in std::mem::take(&mut self.changes) {
@@ -219,9 +220,9 @@ impl Content {
         self.lengths.clear();
     }
 
-    /// The power goes, and comes back. Returns how many blocks lost something.
-    pub fn cut(&mut self, chance: &mut Chance, tear: bool) -> usize {
-        let kept = chance.prefix(self.lengths.len());
+    /// Simulates a power loss. Returns the number of blocks whose content changed.
+    pub fn lose_power(&mut self, rng: &mut LossRng, tear: bool) -> usize {
+        let kept = rng.prefix(self.lengths.len());
         let length = match kept.checked_sub(1).and_then(|last| self.lengths.get(last)) {
             Some(length) => *length,
             None => self.synced_length,
@@ -233,9 +234,9 @@ impl Content {
                 match change.structure {
                     Some(number) if number > kept => break,
                     Some(_) => found = change.bytes,
-                    None if chance.kept() => {
-                        found = match (change.bytes, tear && chance.torn()) {
-                            (Some(new), true) => Some(Arc::new(torn(found.as_deref(), &new, chance))),
+                    None if rng.survives() => {
+                        found = match (change.bytes, tear && rng.torn()) {
+                            (Some(new), true) => Some(Arc::new(torn(found.as_deref(), &new, rng))),
                             (new, _) => new,
                         };
                     }
@@ -249,7 +250,7 @@ impl Content {
                 None => self.synced.remove(&index),
             };
         }
-        // What lies beyond the end is not there, also when the file grows again.
+        // Drop the data beyond the end of the file, so that it does not reappear if the file grows again.
         let end = length.div_ceil(BLOCK);
         self.synced.retain(|index, _| *index < end);
         let tail = usize::try_from(length % BLOCK).unwrap_or(0);
@@ -269,18 +270,18 @@ impl Content {
     }
 }
 
-/// Some sectors of the new content, the others of the old.
-fn torn(old: Option<&Vec<u8>>, new: &[u8], chance: &mut Chance) -> Vec<u8> {
+/// Returns a block with a random mix of old and new sectors.
+fn torn(old: Option<&Vec<u8>>, new: &[u8], rng: &mut LossRng) -> Vec<u8> {
     let mut block = old.cloned().unwrap_or_else(|| vec![0; SIZE]);
     for (to, from) in block.chunks_mut(SECTOR).zip(new.chunks(SECTOR)) {
-        if chance.coin() {
+        if rng.coin() {
             to.copy_from_slice(from);
         }
     }
     block
 }
 
-/// The blocks of a range of bytes, and the part of each that is in the range.
+/// Splits a byte range into block indices, each with the part of the block that the range covers.
 fn parts(start: u64, end: u64) -> impl Iterator<Item = (u64, Range<usize>)> {
     let blocks = if start < end {
         start / BLOCK..end.div_ceil(BLOCK)

@@ -1,16 +1,16 @@
-//! A disk that loses what was not flushed when its power goes: a file system in memory, mounted by FUSE, that keeps
-//! what is durable apart from what merely reads back.
+//! Power-loss simulator: an in-memory FUSE file system that tracks durable data separately from cached data,
+//! and loses unflushed data on a simulated power loss.
 //!
-//! Promises: after a cut, what was made durable is there, and of the rest a subset that follows from a seed (see
-//! [`content`] and [`tree`]). Between [`Disk::hold`] and [`Disk::cut`] nothing is done any more, so that several
-//! disks can lose their power at one moment, with the processes that use them. Blocks can be made unreadable
-//! ([`Disk::wear_out`]).
+//! Guarantees: after a power loss, all durable data is present, together with a subset of the other data that
+//! a seed determines (see [`content`] and [`tree`]). The disk executes no requests between [`Disk::freeze`]
+//! and [`Disk::power_cycle`], so several disks and the processes that use them can lose power at the same
+//! instant. Blocks can be made unreadable with [`Disk::mark_unreadable`].
 //!
-//! Not here: what the hardware of a real disk does beside losing what it was not asked to keep.
+//! Non-goals: other hardware faults of real disks.
 
-pub mod chance;
 pub mod content;
 mod power;
+pub mod rng;
 mod serve;
 pub mod tree;
 
@@ -24,42 +24,42 @@ use std::time::Duration;
 use anyhow::Context as _;
 use rustix::mount::UnmountFlags;
 
-use self::chance::Chance;
 use self::power::Power;
+use self::rng::LossRng;
 use self::serve::Server;
 use self::tree::{Lost, Tree};
 use crate::wait;
 
 pub use self::power::Flushes;
 
-/// Killed processes let go of their files within this time.
-const LET_GO: Duration = Duration::from_mins(1);
+/// Time limit for killed processes to release their files.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// One disk, mounted. Dropping it unmounts it; its content is gone then.
+/// A mounted simulated disk. Dropping it unmounts it and discards its content.
 #[derive(Debug)]
 pub struct Disk {
-    point: PathBuf,
+    mount_point: PathBuf,
     power: Arc<Power>,
     session: Option<fuser::BackgroundSession>,
 }
 
-/// Why no disk can be mounted here, if so.
+/// Returns the reason why this machine cannot mount a disk, or `None` if it can.
 pub fn missing() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
-        return Some("mounting takes root".to_owned());
+        return Some("mounting requires root".to_owned());
     }
     let device = fs::OpenOptions::new().read(true).write(true).open("/dev/fuse");
     device.err().map(|error| format!("/dev/fuse: {error}"))
 }
 
 impl Disk {
-    /// An empty one.
-    pub fn mount(point: &Path) -> anyhow::Result<Self> {
-        let point = point
+    /// Mounts an empty disk.
+    pub fn mount(mount_point: &Path) -> anyhow::Result<Self> {
+        let mount_point = mount_point
             .canonicalize()
-            .with_context(|| format!("finding {}", point.display()))?;
+            .with_context(|| format!("cannot resolve {}", mount_point.display()))?;
         let mut disk = Self {
-            point,
+            mount_point,
             power: Arc::new(Power::on(Tree::default(), Vec::new())),
             session: None,
         };
@@ -74,48 +74,51 @@ impl Disk {
             fuser::MountOption::DefaultPermissions,
         ];
         config.acl = fuser::SessionACL::All;
-        let session = fuser::spawn_mount(Server(Arc::clone(&self.power)), &self.point, &config);
-        self.session = Some(session.with_context(|| format!("mounting {}", self.point.display()))?);
+        let session = fuser::spawn_mount(Server(Arc::clone(&self.power)), &self.mount_point, &config);
+        self.session = Some(session.with_context(|| format!("cannot mount {}", self.mount_point.display()))?);
         Ok(())
     }
 
-    /// Where it is mounted.
-    pub fn point(&self) -> &Path {
-        &self.point
+    /// Returns the mount point.
+    pub fn mount_point(&self) -> &Path {
+        &self.mount_point
     }
 
-    /// What it was asked to make durable since the last cut.
+    /// Returns the number of sync requests since the last power loss.
     pub fn flushes(&self) -> Flushes {
         self.power.flushes()
     }
 
-    /// Everything it holds has been there for long.
-    pub fn settle(&self) -> anyhow::Result<()> {
+    /// Makes the entire current content durable.
+    pub fn sync_all(&self) -> anyhow::Result<()> {
         self.power.wait()?.tree().sync_all();
         Ok(())
     }
 
-    /// From now on it says that files whose names end like this are durable when they are not.
-    pub fn lie_about(&self, ends: &[&str]) {
-        self.power.lie(ends.iter().map(|end| (*end).to_owned()).collect());
+    /// Makes the disk acknowledge syncs without performing them, for files whose names have one of these
+    /// suffixes.
+    pub fn ignore_syncs_for(&self, suffixes: &[&str]) {
+        self.power
+            .ignore_syncs_for(suffixes.iter().map(|suffix| (*suffix).to_owned()).collect());
     }
 
-    /// From now on the block of 4 KiB there can't be read, until it is written. `file` is below where the disk is mounted.
-    pub fn wear_out(&self, file: &Path, offset: u64) -> anyhow::Result<()> {
-        let path = file.strip_prefix(&self.point)?;
+    /// Makes the 4 KiB block at `offset` unreadable until it is written again. `file` must be under the mount
+    /// point.
+    pub fn mark_unreadable(&self, file: &Path, offset: u64) -> anyhow::Result<()> {
+        let path = file.strip_prefix(&self.mount_point)?;
         let mut powered = self.power.wait()?;
         let tree = powered.tree();
         let node = path
             .iter()
             .try_fold(tree::ROOT, |parent, name| tree.look_up(parent, name));
-        tree.file_mut(node.with_context(|| format!("finding {}", file.display()))?)?
-            .wear_out(offset);
+        tree.file_mut(node.with_context(|| format!("cannot find {}", file.display()))?)?
+            .mark_unreadable(offset);
         Ok(())
     }
 
-    /// While it does, whatever would change something fails, as with a disk that went read-only. Reads go on.
-    pub fn refuse_changes(&self, refuses: bool) {
-        self.power.refuse(refuses);
+    /// While enabled, every modifying request fails, as on a disk that became read-only. Reads still work.
+    pub fn reject_changes(&self, enabled: bool) {
+        self.power.reject_changes(enabled);
     }
 
     /// From now on `fallocate` fails with `EOPNOTSUPP`, as on NFS before 4.2.
@@ -123,63 +126,65 @@ impl Disk {
         self.power.disable_fallocate();
     }
 
-    /// Changes refused so far.
-    pub fn refused(&self) -> u64 {
-        self.power.refused()
+    /// Returns the number of modifying requests rejected so far.
+    pub fn rejected(&self) -> u64 {
+        self.power.rejected()
     }
 
-    /// The moment the power goes: nothing is done and nothing answered any more. Whoever uses the disk is to be
-    /// killed now.
-    pub fn hold(&self) {
-        self.power.hold();
+    /// Starts a power loss: the disk stops executing and completing requests. The caller must now kill the
+    /// processes that use the disk.
+    pub fn freeze(&self) {
+        self.power.freeze();
     }
 
-    /// Requests so far that change something.
+    /// Returns the number of modifying requests so far.
     pub fn changes(&self) -> u64 {
         self.power.changes()
     }
 
-    /// The power goes by itself after so many more changes, see [`Disk::hold`].
-    pub fn hold_after(&self, changes: u64) {
-        self.power.hold_after(changes);
+    /// Freezes the disk automatically after `changes` more modifying requests. See [`Disk::freeze`].
+    pub fn freeze_after(&self, changes: u64) {
+        self.power.freeze_after(changes);
     }
 
-    /// Whether the moment has come.
-    pub fn is_held(&self) -> bool {
-        self.power.is_held()
+    /// Whether the disk is frozen.
+    pub fn is_frozen(&self) -> bool {
+        self.power.is_frozen()
     }
 
-    /// After [`Disk::release`]: only its users were killed, everything that was written is there.
+    /// Resumes service after [`Disk::release`] without losing any data. This simulates a crash of the disk's
+    /// users only.
     pub fn resume(&self) {
         self.power.resume();
     }
 
-    /// Lets those who still wait for it die.
+    /// Fails all blocked requests, so that killed processes can exit.
     pub fn release(&self) {
         self.power.off();
     }
 
-    /// Takes it away with all it was not made to keep, and brings it back. An error while a process still uses it.
-    pub fn cut(&mut self, chance: &mut Chance) -> anyhow::Result<Lost> {
+    /// Completes a power loss: unmounts the disk, discards unsynced data as `rng` decides, and mounts it
+    /// again. Fails if a process still uses the disk.
+    pub fn power_cycle(&mut self, rng: &mut LossRng) -> anyhow::Result<Lost> {
         self.power.off();
         self.unmount()?;
         let mut tree = self.power.take();
-        let lost = tree.cut(chance, tears);
-        self.power = Arc::new(Power::on(tree, self.power.lies()));
+        let lost = tree.lose_power(rng, can_tear);
+        self.power = Arc::new(Power::on(tree, self.power.ignored_suffixes()));
         self.serve()?;
         Ok(lost)
     }
 
     fn unmount(&mut self) -> anyhow::Result<()> {
-        // Unmounts, if nobody uses it.
+        // Dropping the session unmounts the file system if it is not in use.
         self.session = None;
-        let what = format!("nobody uses {} any more", self.point.display());
-        wait::until(LET_GO, &what, || {
-            if !is_mounted(&self.point)? {
+        let description = format!("{} is no longer in use", self.mount_point.display());
+        wait::until(UNMOUNT_TIMEOUT, &description, || {
+            if !is_mounted(&self.mount_point)? {
                 return Ok(true);
             }
-            // Why not is told when it never works.
-            _ = rustix::mount::unmount(&self.point, UnmountFlags::empty());
+            // Ignore the error. The wait reports a timeout if no attempt succeeds.
+            _ = rustix::mount::unmount(&self.mount_point, UnmountFlags::empty());
             Ok(false)
         })
     }
@@ -189,20 +194,21 @@ impl Drop for Disk {
     fn drop(&mut self) {
         self.power.off();
         self.session = None;
-        if is_mounted(&self.point).unwrap_or(false) {
-            // Whoever still uses it gets errors.
-            _ = rustix::mount::unmount(&self.point, UnmountFlags::DETACH | UnmountFlags::FORCE);
+        if is_mounted(&self.mount_point).unwrap_or(false) {
+            // Processes that still use the disk get I/O errors.
+            _ = rustix::mount::unmount(&self.mount_point, UnmountFlags::DETACH | UnmountFlags::FORCE);
         }
     }
 }
 
-/// Blocks of a volume's data are whole or not; everything else has to bear torn ones.
-fn tears(name: &OsStr) -> bool {
+/// Whether the blocks of a file can be torn. Blocks of volume data are atomic; all other files must tolerate
+/// torn blocks.
+fn can_tear(name: &OsStr) -> bool {
     !name.as_bytes().ends_with(b".data")
 }
 
-fn is_mounted(point: &Path) -> anyhow::Result<bool> {
+fn is_mounted(mount_point: &Path) -> anyhow::Result<bool> {
     let table = fs::read_to_string("/proc/self/mountinfo").context("reading the mounts")?;
     let mut points = table.lines().filter_map(|line| line.split(' ').nth(4));
-    Ok(points.any(|mounted| Path::new(mounted) == point))
+    Ok(points.any(|mounted| Path::new(mounted) == mount_point))
 }

@@ -1,4 +1,4 @@
-//! Whether the power is on, and what a disk does with requests when it is not.
+//! The power state of a simulated disk, and the handling of requests while the power is off.
 
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
@@ -9,26 +9,26 @@ use rustix::io::Errno;
 
 use super::tree::Tree;
 
-/// A request held this long means that the test has forgotten it.
-const FORGOTTEN: Duration = Duration::from_mins(2);
+/// Time limit for a request on a frozen disk. It expires only if the test forgot to release the disk.
+const FREEZE_TIMEOUT: Duration = Duration::from_mins(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     On,
-    /// The moment of the cut: nothing is done, nothing answered.
-    Held,
-    /// Everything is answered with an error, to nobody.
+    /// The instant of the power loss: requests block and are not executed.
+    Frozen,
+    /// Every request fails. The processes that sent the requests have been killed.
     Off,
 }
 
-/// What a disk was asked to make durable.
+/// Counters of the sync requests that a disk has received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flushes {
-    /// Files synced.
+    /// Number of file syncs.
     pub files: u64,
-    /// Writes with O_DSYNC.
+    /// Number of writes with O_DSYNC.
     pub writes: u64,
-    /// Directories synced.
+    /// Number of directory syncs.
     pub directories: u64,
 }
 
@@ -37,40 +37,40 @@ struct Inner {
     state: State,
     tree: Tree,
     flushes: Flushes,
-    /// Ends of the names of files that are said to be durable and are not.
-    lies: Vec<String>,
-    /// Requests that change something, so far.
+    /// Name suffixes of the files whose syncs are acknowledged but not performed.
+    ignored_suffixes: Vec<String>,
+    /// Number of modifying requests so far.
     changes: u64,
-    /// The power goes before this one.
-    last: Option<u64>,
-    /// Changes are refused.
-    refuses: bool,
-    /// How many were.
-    refused: u64,
+    /// The disk freezes at the next modifying request once `changes` has this value.
+    freeze_at: Option<u64>,
+    /// Whether modifying requests are rejected.
+    rejects_changes: bool,
+    /// Number of rejected requests.
+    rejected: u64,
     has_fallocate: bool,
 }
 
-/// One disk.
+/// The shared state of one disk: its power state and its content.
 #[derive(Debug)]
 pub(super) struct Power {
     inner: Mutex<Inner>,
     changed: Condvar,
 }
 
-/// A disk while its power is on.
+/// Exclusive access to a disk whose power is on.
 pub(super) struct Powered<'a>(MutexGuard<'a, Inner>);
 
 impl Power {
-    pub(super) fn on(tree: Tree, lies: Vec<String>) -> Self {
+    pub(super) fn on(tree: Tree, ignored_suffixes: Vec<String>) -> Self {
         let inner = Inner {
             state: State::On,
             tree,
             flushes: Flushes::default(),
-            lies,
+            ignored_suffixes,
             changes: 0,
-            last: None,
-            refuses: false,
-            refused: 0,
+            freeze_at: None,
+            rejects_changes: false,
+            rejected: 0,
             has_fallocate: true,
         };
         Self {
@@ -79,33 +79,34 @@ impl Power {
         }
     }
 
-    /// Every change of the tree is whole when the lock is given back.
+    /// Ignores poisoning, because every change to the tree is complete when the lock is released.
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits out the moment of a cut.
+    /// Blocks while the disk is frozen. Fails unless the power is on afterwards.
     pub(super) fn wait(&self) -> Result<Powered<'_>, Errno> {
         let (inner, _) = self
             .changed
-            .wait_timeout_while(self.lock(), FORGOTTEN, |inner| inner.state == State::Held)
+            .wait_timeout_while(self.lock(), FREEZE_TIMEOUT, |inner| inner.state == State::Frozen)
             .unwrap_or_else(PoisonError::into_inner);
         match inner.state {
             State::On => Ok(Powered(inner)),
-            State::Held | State::Off => Err(Errno::IO),
+            State::Frozen | State::Off => Err(Errno::IO),
         }
     }
 
-    /// The same for a request that changes something; before the one that was set, the power goes.
+    /// Like [`Power::wait`], for a modifying request. Freezes the disk first if the configured number of
+    /// changes is reached.
     pub(super) fn wait_to_change(&self) -> Result<Powered<'_>, Errno> {
         let mut inner = self.lock();
-        if inner.refuses {
-            inner.refused += 1;
+        if inner.rejects_changes {
+            inner.rejected += 1;
             return Err(Errno::IO);
         }
         if inner.state == State::On {
-            if inner.last == Some(inner.changes) {
-                inner.state = State::Held;
+            if inner.freeze_at == Some(inner.changes) {
+                inner.state = State::Frozen;
             } else {
                 inner.changes += 1;
             }
@@ -114,8 +115,8 @@ impl Power {
         self.wait()
     }
 
-    pub(super) fn refuse(&self, refuses: bool) {
-        self.lock().refuses = refuses;
+    pub(super) fn reject_changes(&self, enabled: bool) {
+        self.lock().rejects_changes = enabled;
     }
 
     pub(super) fn disable_fallocate(&self) {
@@ -126,42 +127,42 @@ impl Power {
         self.lock().has_fallocate
     }
 
-    pub(super) fn refused(&self) -> u64 {
-        self.lock().refused
+    pub(super) fn rejected(&self) -> u64 {
+        self.lock().rejected
     }
 
     pub(super) fn changes(&self) -> u64 {
         self.lock().changes
     }
 
-    /// The power goes before another change than the next so many.
-    pub(super) fn hold_after(&self, changes: u64) {
+    /// Freezes the disk after `changes` more modifying requests.
+    pub(super) fn freeze_after(&self, changes: u64) {
         let mut inner = self.lock();
-        inner.last = Some(inner.changes + changes);
+        inner.freeze_at = Some(inner.changes + changes);
     }
 
-    pub(super) fn is_held(&self) -> bool {
-        self.lock().state == State::Held
+    pub(super) fn is_frozen(&self) -> bool {
+        self.lock().state == State::Frozen
     }
 
-    /// Nothing was lost: it goes on as it was.
+    /// Turns the power back on without losing data.
     pub(super) fn resume(&self) {
         let mut inner = self.lock();
-        (inner.state, inner.last) = (State::On, None);
+        (inner.state, inner.freeze_at) = (State::On, None);
     }
 
-    /// From now on nothing is done and nothing answered.
-    pub(super) fn hold(&self) {
-        self.lock().state = State::Held;
+    /// Blocks all requests from now on.
+    pub(super) fn freeze(&self) {
+        self.lock().state = State::Frozen;
     }
 
-    /// Whoever still waits gets an error. Only when all that could act on it are being killed.
+    /// Fails all blocked requests. Call this only after killing every process that could react to the error.
     pub(super) fn off(&self) {
         self.lock().state = State::Off;
         self.changed.notify_all();
     }
 
-    /// What the disk held when the power went.
+    /// Takes the content that the disk had when the power was lost.
     pub(super) fn take(&self) -> Tree {
         std::mem::take(&mut self.lock().tree)
     }
@@ -170,12 +171,12 @@ impl Power {
         self.lock().flushes
     }
 
-    pub(super) fn lie(&self, lies: Vec<String>) {
-        self.lock().lies = lies;
+    pub(super) fn ignore_syncs_for(&self, ignored_suffixes: Vec<String>) {
+        self.lock().ignored_suffixes = ignored_suffixes;
     }
 
-    pub(super) fn lies(&self) -> Vec<String> {
-        self.lock().lies.clone()
+    pub(super) fn ignored_suffixes(&self) -> Vec<String> {
+        self.lock().ignored_suffixes.clone()
     }
 }
 
@@ -186,7 +187,7 @@ impl Powered<'_> {
 
     pub(super) fn sync_file(&mut self, node: u64) -> Result<(), Errno> {
         self.0.flushes.files += 1;
-        if !self.lies_about(node)? {
+        if !self.ignores_sync(node)? {
             self.0.tree.file_mut(node)?.sync();
         }
         Ok(())
@@ -194,7 +195,7 @@ impl Powered<'_> {
 
     pub(super) fn sync_range(&mut self, node: u64, range: Range<u64>) -> Result<(), Errno> {
         self.0.flushes.writes += 1;
-        if !self.lies_about(node)? {
+        if !self.ignores_sync(node)? {
             self.0.tree.file_mut(node)?.sync_range(range);
         }
         Ok(())
@@ -205,8 +206,12 @@ impl Powered<'_> {
         self.0.tree.sync_directory(node)
     }
 
-    fn lies_about(&self, node: u64) -> Result<bool, Errno> {
+    fn ignores_sync(&self, node: u64) -> Result<bool, Errno> {
         let name = self.0.tree.node(node)?.name.as_bytes();
-        Ok(self.0.lies.iter().any(|end| name.ends_with(end.as_bytes())))
+        Ok(self
+            .0
+            .ignored_suffixes
+            .iter()
+            .any(|suffix| name.ends_with(suffix.as_bytes())))
     }
 }

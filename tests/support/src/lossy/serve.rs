@@ -1,7 +1,7 @@
-//! The file system as the kernel asks for it.
+//! FUSE request handlers of the simulated disk.
 //!
-//! Nothing is cached by the kernel beyond what it must (pages of files that are open, for mmap): each name and
-//! attribute is asked for again. Direct I/O, hole punching and O_DSYNC arrive here as what they are.
+//! The kernel caches only what it must (the pages of open files, for mmap) and looks up every name and
+//! attribute again. Direct I/O, hole punching and O_DSYNC reach these handlers unchanged.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -20,35 +20,38 @@ use super::content::{BLOCK, Content};
 use super::power::{Power, Powered};
 use super::tree::{Directory, Kind, Tree};
 
-/// Names and attributes are asked for each time: a power cut changes them behind the kernel's back.
-const ASK_AGAIN: Duration = Duration::ZERO;
-/// Blocks of the whole file system: 16 GiB.
+/// Names and attributes are never cached, because a power loss changes them without notifying the kernel.
+const CACHE_TTL: Duration = Duration::ZERO;
+/// Capacity of the file system in blocks (16 GiB).
 const CAPACITY: u64 = 4 << 20;
-/// O_DSYNC by itself; what rustix calls so has the bits of O_SYNC too.
+/// The O_DSYNC bit alone. The constant of that name in rustix also includes the bits of O_SYNC.
 const DSYNC: i32 = 0o10000;
 const SEEK_DATA: i32 = 3;
 const SEEK_HOLE: i32 = 4;
 
-/// Serves one mount until its power goes for good.
+/// Serves one mount until the next power cycle.
 #[derive(Debug)]
 pub(super) struct Server(pub(super) Arc<Power>);
 
 impl Server {
-    fn on<T>(&self, act: impl FnOnce(&mut Powered<'_>) -> Result<T, rustix::io::Errno>) -> Result<T, Errno> {
-        let mut powered = self.0.wait().map_err(code)?;
-        act(&mut powered).map_err(code)
+    fn with_disk<T>(
+        &self,
+        operation: impl FnOnce(&mut Powered<'_>) -> Result<T, rustix::io::Errno>,
+    ) -> Result<T, Errno> {
+        let mut powered = self.0.wait().map_err(to_fuse_errno)?;
+        operation(&mut powered).map_err(to_fuse_errno)
     }
 
-    /// As [`Server::on`], for what changes something.
+    /// Like [`Server::with_disk`], for a modifying request.
     fn change<T>(
         &self,
-        act: impl FnOnce(&mut Powered<'_>) -> Result<T, rustix::io::Errno>,
+        operation: impl FnOnce(&mut Powered<'_>) -> Result<T, rustix::io::Errno>,
     ) -> Result<T, Errno> {
-        let mut powered = self.0.wait_to_change().map_err(code)?;
-        act(&mut powered).map_err(code)
+        let mut powered = self.0.wait_to_change().map_err(to_fuse_errno)?;
+        operation(&mut powered).map_err(to_fuse_errno)
     }
 
-    fn make(
+    fn create_node(
         &self,
         parent: INodeNo,
         name: &OsStr,
@@ -59,13 +62,13 @@ impl Server {
         self.change(|disk| {
             let node = disk
                 .tree()
-                .make(parent.0, name, kind, mode & 0o7777, (req.uid(), req.gid()))?;
+                .create(parent.0, name, kind, mode & 0o7777, (req.uid(), req.gid()))?;
             attributes(disk.tree(), node)
         })
     }
 }
 
-fn code(error: rustix::io::Errno) -> Errno {
+fn to_fuse_errno(error: rustix::io::Errno) -> Errno {
     Errno::from_i32(error.raw_os_error())
 }
 
@@ -111,9 +114,9 @@ fn file_type(kind: &Kind) -> FileType {
     }
 }
 
-/// Past the page cache where that is asked for. Elsewhere the kernel follows a write with O_DSYNC by a sync of the
-/// whole file, and durable is more than was asked to be.
-fn how(flags: i32) -> FopenFlags {
+/// Bypasses the page cache for files opened with O_DIRECT. Otherwise the kernel follows each O_DSYNC write
+/// with a sync of the whole file, which makes more data durable than was requested.
+fn open_flags(flags: i32) -> FopenFlags {
     if OFlags::from_bits_retain(flags.cast_unsigned()).contains(OFlags::DIRECT) {
         FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
     } else {
@@ -121,17 +124,17 @@ fn how(flags: i32) -> FopenFlags {
     }
 }
 
-/// Answers with an entry or an error.
+/// Replies with an entry or an error.
 macro_rules! answer_entry {
     ($reply:expr, $result:expr) => {
         match $result {
-            Ok(attributes) => $reply.entry(&ASK_AGAIN, &attributes, Generation(0)),
+            Ok(attributes) => $reply.entry(&CACHE_TTL, &attributes, Generation(0)),
             Err(error) => $reply.error(error),
         }
     };
 }
 
-/// Answers with nothing or an error.
+/// Replies with success or an error.
 macro_rules! answer_empty {
     ($reply:expr, $result:expr) => {
         match $result {
@@ -143,7 +146,7 @@ macro_rules! answer_empty {
 
 impl Filesystem for Server {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let found = self.on(|disk| {
+        let found = self.with_disk(|disk| {
             let node = disk.tree().look_up(parent.0, name)?;
             attributes(disk.tree(), node)
         });
@@ -151,8 +154,8 @@ impl Filesystem for Server {
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        match self.on(|disk| attributes(disk.tree(), ino.0)) {
-            Ok(attributes) => reply.attr(&ASK_AGAIN, &attributes),
+        match self.with_disk(|disk| attributes(disk.tree(), ino.0)) {
+            Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
     }
@@ -191,13 +194,13 @@ impl Filesystem for Server {
             attributes(disk.tree(), ino.0)
         });
         match changed {
-            Ok(attributes) => reply.attr(&ASK_AGAIN, &attributes),
+            Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
     }
 
     fn readlink(&self, _: &Request, ino: INodeNo, reply: ReplyData) {
-        let target = self.on(|disk| match &disk.tree().node(ino.0)?.kind {
+        let target = self.with_disk(|disk| match &disk.tree().node(ino.0)?.kind {
             Kind::Link(target) => Ok(target.clone()),
             _ => Err(rustix::io::Errno::INVAL),
         });
@@ -222,17 +225,17 @@ impl Filesystem for Server {
             Mode::Socket | Mode::Fifo => Kind::Special(mode),
             _ => return reply.error(Errno::EPERM),
         };
-        answer_entry!(reply, self.make(parent, name, kind, mode & !umask, req));
+        answer_entry!(reply, self.create_node(parent, name, kind, mode & !umask, req));
     }
 
     fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
         let kind = Kind::Directory(Directory::default());
-        answer_entry!(reply, self.make(parent, name, kind, mode & !umask, req));
+        answer_entry!(reply, self.create_node(parent, name, kind, mode & !umask, req));
     }
 
     fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
         let kind = Kind::Link(target.to_owned());
-        answer_entry!(reply, self.make(parent, name, kind, 0o777, req));
+        answer_entry!(reply, self.create_node(parent, name, kind, 0o777, req));
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -273,12 +276,12 @@ impl Filesystem for Server {
     }
 
     fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let opened = self.on(|disk| {
+        let opened = self.with_disk(|disk| {
             disk.tree().node_mut(ino.0)?.open += 1;
             Ok(())
         });
         match opened {
-            Ok(()) => reply.opened(FileHandle(0), how(flags.0)),
+            Ok(()) => reply.opened(FileHandle(0), open_flags(flags.0)),
             Err(error) => reply.error(error),
         }
     }
@@ -294,17 +297,23 @@ impl Filesystem for Server {
         reply: ReplyCreate,
     ) {
         let kind = Kind::File(Content::default());
-        let made = self
-            .make(parent, name, kind, mode & !umask, req)
+        let created = self
+            .create_node(parent, name, kind, mode & !umask, req)
             .and_then(|attributes| {
-                self.on(|disk| {
+                self.with_disk(|disk| {
                     disk.tree().node_mut(attributes.ino.0)?.open += 1;
                     Ok(attributes)
                 })
             });
-        match made {
+        match created {
             Ok(attributes) => {
-                reply.created(&ASK_AGAIN, &attributes, Generation(0), FileHandle(0), how(flags));
+                reply.created(
+                    &CACHE_TTL,
+                    &attributes,
+                    Generation(0),
+                    FileHandle(0),
+                    open_flags(flags),
+                );
             }
             Err(error) => reply.error(error),
         }
@@ -320,7 +329,7 @@ impl Filesystem for Server {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        let closed = self.on(|disk| {
+        let closed = self.with_disk(|disk| {
             let node = disk.tree().node_mut(ino.0)?;
             node.open = node.open.saturating_sub(1);
             Ok(())
@@ -343,7 +352,7 @@ impl Filesystem for Server {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let read = self.on(|disk| {
+        let read = self.with_disk(|disk| {
             let content = disk.tree().file(ino.0)?;
             if !content.is_readable(offset, size.into()) {
                 return Err(rustix::io::Errno::IO);
@@ -391,7 +400,7 @@ impl Filesystem for Server {
     }
 
     fn readdir(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let listed = self.on(|disk| {
+        let listed = self.with_disk(|disk| {
             let tree = disk.tree();
             let mut entries = vec![
                 (ino.0, FileType::Directory, ".".into()),
@@ -406,11 +415,11 @@ impl Filesystem for Server {
             Ok(entries) => entries,
             Err(error) => return reply.error(error),
         };
-        for (place, (node, kind, name)) in (1..)
+        for (next_offset, (node, kind, name)) in (1..)
             .zip(entries)
             .skip(usize::try_from(offset).unwrap_or(usize::MAX))
         {
-            if reply.add(INodeNo(node), place, kind, name) {
+            if reply.add(INodeNo(node), next_offset, kind, name) {
                 break;
             }
         }
@@ -418,7 +427,7 @@ impl Filesystem for Server {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        match self.on(|disk| Ok(CAPACITY.saturating_sub(disk.tree().blocks()))) {
+        match self.with_disk(|disk| Ok(CAPACITY.saturating_sub(disk.tree().blocks()))) {
             Ok(free) => reply.statfs(CAPACITY, free, free, 1 << 20, 1 << 20, 4096, 255, 4096),
             Err(error) => reply.error(error),
         }
@@ -459,7 +468,7 @@ impl Filesystem for Server {
     }
 
     fn lseek(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        let found = self.on(|disk| {
+        let found = self.with_disk(|disk| {
             let offset = u64::try_from(offset).map_err(|_| rustix::io::Errno::INVAL)?;
             if whence != SEEK_DATA && whence != SEEK_HOLE {
                 return Err(rustix::io::Errno::INVAL);

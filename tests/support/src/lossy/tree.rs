@@ -1,12 +1,12 @@
-//! Names and what they lead to: as they are now, and as they may be after a power cut.
+//! The directory tree: its current entries, and the states that it may have after a power loss.
 //!
-//! Promises: the entries of a directory are durable once the directory is synced. Of what was not, each directory
-//! keeps some of its changes, always the earlier before the later, and a rename as a whole. What no name leads to
-//! any more is gone. Syncing a file does not make its name durable, and syncing a directory not the content of its
-//! files: stricter than any file system in use, and no less than POSIX allows.
+//! Guarantees: the entries of a directory are durable once the directory is synced. Each directory keeps a
+//! prefix of its unsynced changes, and a rename is atomic. A node that is no longer reachable by name is
+//! deleted. Syncing a file does not make its name durable, and syncing a directory does not make the content
+//! of its files durable. This is stricter than any file system in use, but POSIX allows it.
 //!
-//! Not here: owners, permissions and times, which are as durable as the file itself; renames from one directory to
-//! another and hard links, which are refused.
+//! Non-goals: owners, permissions and times are as durable as the file itself. Renames between directories
+//! and hard links are rejected.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -15,13 +15,13 @@ use std::time::SystemTime;
 
 use rustix::io::Errno;
 
-use super::chance::Chance;
 use super::content::Content;
+use super::rng::LossRng;
 
-/// Number of the directory everything else is in.
+/// Inode number of the root directory.
 pub const ROOT: u64 = 1;
 
-/// What a node is.
+/// The type and content of a node.
 #[derive(Clone, Debug)]
 pub enum Kind {
     /// A file.
@@ -30,30 +30,30 @@ pub enum Kind {
     Directory(Directory),
     /// A symbolic link.
     Link(PathBuf),
-    /// A socket or a pipe, as its mode says.
+    /// A socket or a pipe. The value is its mode.
     Special(u32),
 }
 
 /// One file, directory or link.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// See there.
+    /// The type and content.
     pub kind: Kind,
     /// Permissions.
     pub mode: u32,
-    /// Owner.
+    /// User id of the owner.
     pub uid: u32,
-    /// Group.
+    /// Group id.
     pub gid: u32,
-    /// Last change.
+    /// Time of the last change.
     pub changed: SystemTime,
-    /// Its last name, for whoever treats files differently.
+    /// The node's most recent name, for behaviour that depends on the file name.
     pub name: OsString,
-    /// How often it is open.
+    /// Number of open handles.
     pub open: u64,
 }
 
-/// Entries and what happened to them since the directory was synced.
+/// The entries of a directory, with its synced state and the unsynced changes since.
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
     entries: BTreeMap<OsString, u64>,
@@ -62,7 +62,7 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Names and nodes.
+    /// Iterates over the names and inode numbers.
     pub fn entries(&self) -> impl Iterator<Item = (&OsString, u64)> {
         self.entries.iter().map(|(name, node)| (name, *node))
     }
@@ -82,8 +82,8 @@ impl Directory {
         self.changes.clear();
     }
 
-    fn cut(&mut self, chance: &mut Chance) {
-        let kept = chance.prefix(self.changes.len());
+    fn lose_power(&mut self, rng: &mut LossRng) {
+        let kept = rng.prefix(self.changes.len());
         self.entries = std::mem::take(&mut self.synced);
         let changes = std::mem::take(&mut self.changes);
         for change in changes.into_iter().take(kept) {
@@ -93,7 +93,7 @@ impl Directory {
     }
 }
 
-/// All of a file system.
+/// All nodes of a file system.
 #[derive(Clone, Debug)]
 pub struct Tree {
     nodes: HashMap<u64, Node>,
@@ -118,27 +118,27 @@ impl Default for Tree {
     }
 }
 
-/// What a power cut took.
+/// The damage that a power loss caused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lost {
-    /// Blocks that hold something else now.
+    /// Number of blocks whose content changed.
     pub blocks: usize,
-    /// Files, directories and links that are not there any more, or there again.
+    /// Number of files, directories and links that disappeared or reappeared.
     pub names: usize,
 }
 
 impl Tree {
-    /// A node.
+    /// Returns a node.
     pub fn node(&self, node: u64) -> Result<&Node, Errno> {
         self.nodes.get(&node).ok_or(Errno::NOENT)
     }
 
-    /// A node, to change it.
+    /// Returns a node for modification.
     pub fn node_mut(&mut self, node: u64) -> Result<&mut Node, Errno> {
         self.nodes.get_mut(&node).ok_or(Errno::NOENT)
     }
 
-    /// The bytes of a file.
+    /// Returns the content of a file.
     pub fn file(&self, node: u64) -> Result<&Content, Errno> {
         match &self.node(node)?.kind {
             Kind::File(content) => Ok(content),
@@ -147,7 +147,7 @@ impl Tree {
         }
     }
 
-    /// The bytes of a file, to change them.
+    /// Returns the content of a file for modification, and updates its change time.
     pub fn file_mut(&mut self, node: u64) -> Result<&mut Content, Errno> {
         let node = self.node_mut(node)?;
         match &mut node.kind {
@@ -160,7 +160,7 @@ impl Tree {
         }
     }
 
-    /// The entries of a directory.
+    /// Returns the entries of a directory.
     pub fn directory(&self, node: u64) -> Result<&Directory, Errno> {
         match &self.node(node)?.kind {
             Kind::Directory(directory) => Ok(directory),
@@ -179,14 +179,14 @@ impl Tree {
         }
     }
 
-    /// What a name leads to.
+    /// Resolves a name to its inode number.
     pub fn look_up(&self, parent: u64, name: &OsStr) -> Result<u64, Errno> {
         let directory = self.directory(parent)?;
         directory.entries.get(name).copied().ok_or(Errno::NOENT)
     }
 
-    /// Makes a node.
-    pub fn make(
+    /// Creates a node and returns its inode number.
+    pub fn create(
         &mut self,
         parent: u64,
         name: &OsStr,
@@ -214,7 +214,8 @@ impl Tree {
         Ok(number)
     }
 
-    /// Removes a name: of a directory when `directory`, else of anything else.
+    /// Removes a name. It must refer to an empty directory if `directory` is set, and must not refer to a
+    /// directory otherwise.
     pub fn remove(&mut self, parent: u64, name: &OsStr, directory: bool) -> Result<(), Errno> {
         let node = self.look_up(parent, name)?;
         match (self.directory(node), directory) {
@@ -227,15 +228,15 @@ impl Tree {
         Ok(())
     }
 
-    /// Gives a node of a directory another name there.
+    /// Renames a node within one directory.
     pub fn rename(&mut self, parent: u64, name: &OsStr, new: &OsStr, replace: bool) -> Result<(), Errno> {
         let node = self.look_up(parent, name)?;
         match self.look_up(parent, new) {
-            Ok(there) if there == node => return Ok(()),
+            Ok(existing) if existing == node => return Ok(()),
             Ok(_) if !replace => return Err(Errno::EXIST),
-            Ok(there) => {
+            Ok(existing) => {
                 if self
-                    .directory(there)
+                    .directory(existing)
                     .is_ok_and(|entries| !entries.entries.is_empty())
                 {
                     return Err(Errno::NOTEMPTY);
@@ -268,7 +269,7 @@ impl Tree {
         self.sweep();
     }
 
-    /// Blocks that are no holes, of all files.
+    /// Returns the number of allocated blocks in all files.
     pub fn blocks(&self) -> u64 {
         let blocks = |node: &Node| match &node.kind {
             Kind::File(content) => content.blocks(),
@@ -277,23 +278,24 @@ impl Tree {
         self.nodes.values().map(blocks).sum()
     }
 
-    /// The power goes, and comes back. Blocks of files are torn between sectors where `tears` says so of the name.
-    pub fn cut(&mut self, chance: &mut Chance, tears: impl Fn(&OsStr) -> bool) -> Lost {
+    /// Simulates a power loss. The blocks of a file can be torn at sector boundaries if `can_tear` returns
+    /// `true` for its name.
+    pub fn lose_power(&mut self, rng: &mut LossRng, can_tear: impl Fn(&OsStr) -> bool) -> Lost {
         let mut lost = Lost::default();
         let mut numbers: Vec<u64> = self.nodes.keys().copied().collect();
-        // The same seed has to give the same decisions.
+        // Sort the nodes, so that the same seed gives the same decisions.
         numbers.sort_unstable();
         for number in numbers {
             let Some(node) = self.nodes.get_mut(&number) else {
                 continue;
             };
             node.open = 0;
-            let tear = tears(&node.name);
+            let tear = can_tear(&node.name);
             match &mut node.kind {
-                Kind::File(content) => lost.blocks += content.cut(chance, tear),
+                Kind::File(content) => lost.blocks += content.lose_power(rng, tear),
                 Kind::Directory(directory) => {
                     let before = directory.entries.clone();
-                    directory.cut(chance);
+                    directory.lose_power(rng);
                     let same = |(name, node): &(&OsString, &u64)| directory.entries.get(*name) == Some(*node);
                     let kept = before.iter().filter(same).count();
                     lost.names += before.len().max(directory.entries.len()) - kept;
@@ -305,17 +307,17 @@ impl Tree {
         lost
     }
 
-    /// Forgets what no name leads to, now or after a cut, and nobody has open.
+    /// Deletes the nodes that are not open and are not reachable by name, either now or after a power loss.
     fn sweep(&mut self) {
         let mut reached = HashSet::from([ROOT]);
-        let mut left: Vec<u64> = vec![ROOT];
-        left.extend(
+        let mut pending: Vec<u64> = vec![ROOT];
+        pending.extend(
             self.nodes
                 .iter()
                 .filter(|(_, node)| node.open > 0)
                 .map(|(number, _)| *number),
         );
-        while let Some(number) = left.pop() {
+        while let Some(number) = pending.pop() {
             reached.insert(number);
             let Ok(directory) = self.directory(number) else {
                 continue;
@@ -327,7 +329,7 @@ impl Tree {
                 .chain(directory.synced.values())
                 .copied()
                 .chain(changes);
-            left.extend(all.filter(|node| !reached.contains(node)));
+            pending.extend(all.filter(|node| !reached.contains(node)));
         }
         self.nodes.retain(|number, _| reached.contains(number));
     }

@@ -1,4 +1,4 @@
-//! Which blocks of snapshots hold data, and which changed: whole lists, and parts of them.
+//! Checks of the snapshot metadata service: allocated and changed blocks, as complete and as partial lists.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt as _;
@@ -7,32 +7,32 @@ use stor_proto::csi;
 use stor_tests::kubernetes::Access;
 use tonic::{Code, Response, Status, Streaming};
 
-use super::Rows;
+use super::Checks;
 
 const MIB: i64 = 1 << 20;
 const SIZE: i64 = 16 * MIB;
 
-/// Where each part begins, message by message.
-type Told = Vec<Vec<i64>>;
+/// The start offsets of the extents, grouped by response message.
+type OffsetsByMessage = Vec<Vec<i64>>;
 
-fn offsets(parts: &[csi::BlockMetadata]) -> Vec<i64> {
-    parts.iter().map(|part| part.byte_offset).collect()
+fn offsets(extents: &[csi::BlockMetadata]) -> Vec<i64> {
+    extents.iter().map(|extent| extent.byte_offset).collect()
 }
 
-async fn all<T>(
-    answer: Result<Response<Streaming<T>>, Status>,
-    parts: impl Fn(T) -> Vec<i64>,
-) -> Result<Response<Told>, Status> {
-    let mut stream = answer?.into_inner();
-    let mut told = Vec::new();
+async fn collect_offsets<T>(
+    response: Result<Response<Streaming<T>>, Status>,
+    extract: impl Fn(T) -> Vec<i64>,
+) -> Result<Response<OffsetsByMessage>, Status> {
+    let mut stream = response?.into_inner();
+    let mut messages = Vec::new();
     while let Some(message) = stream.message().await? {
-        told.push(parts(message));
+        messages.push(extract(message));
     }
-    Ok(Response::new(told))
+    Ok(Response::new(messages))
 }
 
-pub(super) fn blocks(rows: &mut Rows<'_>) -> anyhow::Result<()> {
-    let claim = rows.kubernetes.claim("pvc-blocks", SIZE, Access::block())?;
+pub(super) fn blocks(checks: &mut Checks<'_>) -> anyhow::Result<()> {
+    let claim = checks.kubernetes.claim("pvc-blocks", SIZE, Access::block())?;
     let pod = claim.pod(0, "disk")?;
     let device = OpenOptions::new().write(true).open(&pod.path)?;
     let write = |at: i64| -> anyhow::Result<()> {
@@ -45,9 +45,9 @@ pub(super) fn blocks(rows: &mut Rows<'_>) -> anyhow::Result<()> {
     write(9 * MIB)?;
     let after = claim.snapshot("blocks-after")?.snapshot_id;
     drop(device);
-    pod.end()?;
+    pod.stop()?;
 
-    let client = rows.kubernetes.metadata();
+    let client = checks.kubernetes.metadata();
     let allocated = async |snapshot_id: &str, starting_offset, max_results| {
         let request = csi::GetMetadataAllocatedRequest {
             snapshot_id: snapshot_id.to_owned(),
@@ -55,8 +55,8 @@ pub(super) fn blocks(rows: &mut Rows<'_>) -> anyhow::Result<()> {
             max_results,
             ..csi::GetMetadataAllocatedRequest::default()
         };
-        let answer = client.clone().get_metadata_allocated(request).await;
-        all(answer, |one| offsets(&one.block_metadata)).await
+        let response = client.clone().get_metadata_allocated(request).await;
+        collect_offsets(response, |one| offsets(&one.block_metadata)).await
     };
     let delta = async |base: &str, target: &str, starting_offset, max_results| {
         let request = csi::GetMetadataDeltaRequest {
@@ -66,69 +66,81 @@ pub(super) fn blocks(rows: &mut Rows<'_>) -> anyhow::Result<()> {
             max_results,
             ..csi::GetMetadataDeltaRequest::default()
         };
-        let answer = client.clone().get_metadata_delta(request).await;
-        all(answer, |one| offsets(&one.block_metadata)).await
+        let response = client.clone().get_metadata_delta(request).await;
+        collect_offsets(response, |one| offsets(&one.block_metadata)).await
     };
     let (one, five, nine) = (MIB, 5 * MIB, 9 * MIB);
-    for (row, told, right) in [
+    for (label, actual, expected) in [
         (
             "all",
-            rows.ask(allocated(&after, 0, 0))?,
+            checks.call(allocated(&after, 0, 0))?,
             vec![vec![one, five, nine]],
         ),
         (
             "two at a time",
-            rows.ask(allocated(&after, 0, 2))?,
+            checks.call(allocated(&after, 0, 2))?,
             vec![vec![one, five], vec![nine]],
         ),
         (
             "from an offset",
-            rows.ask(allocated(&after, 2 * MIB, 0))?,
+            checks.call(allocated(&after, 2 * MIB, 0))?,
             vec![vec![five, nine]],
         ),
         (
-            "behind the last",
-            rows.ask(allocated(&after, 10 * MIB, 0))?,
+            "after the last extent",
+            checks.call(allocated(&after, 10 * MIB, 0))?,
             vec![vec![]],
         ),
         (
-            "what changed",
-            rows.ask(delta(&before, &after, 0, 0))?,
+            "changed blocks",
+            checks.call(delta(&before, &after, 0, 0))?,
             vec![vec![five, nine]],
         ),
         (
-            "what changed, from an offset, one at a time",
-            rows.ask(delta(&before, &after, 5 * MIB, 1))?,
+            "changed blocks, from an offset, one at a time",
+            checks.call(delta(&before, &after, 5 * MIB, 1))?,
             vec![vec![five], vec![nine]],
         ),
     ] {
-        rows.holds(&format!("GetMetadata: {row}"), told == right, &told);
+        checks.check(&format!("GetMetadata: {label}"), actual == expected, &actual);
     }
-    for (row, code, snapshot, offset, most) in [
+    for (label, code, snapshot, offset, limit) in [
         ("no id", Code::InvalidArgument, "", 0, 0),
-        ("made up", Code::NotFound, "reallyfakesnapshotid", 0, 0),
-        ("behind the end", Code::OutOfRange, after.as_str(), SIZE, 0),
-        ("before the beginning", Code::OutOfRange, after.as_str(), -1, 0),
-        ("fewer than none", Code::InvalidArgument, after.as_str(), 0, -1),
+        ("unknown id", Code::NotFound, "reallyfakesnapshotid", 0, 0),
+        (
+            "offset at the end of the volume",
+            Code::OutOfRange,
+            after.as_str(),
+            SIZE,
+            0,
+        ),
+        ("negative offset", Code::OutOfRange, after.as_str(), -1, 0),
+        (
+            "negative max_results",
+            Code::InvalidArgument,
+            after.as_str(),
+            0,
+            -1,
+        ),
     ] {
-        rows.fails(
-            &format!("GetMetadataAllocated: {row}"),
+        checks.expect_error(
+            &format!("GetMetadataAllocated: {label}"),
             code,
-            allocated(snapshot, offset, most),
+            allocated(snapshot, offset, limit),
         );
-        rows.fails(
-            &format!("GetMetadataDelta: {row}"),
+        checks.expect_error(
+            &format!("GetMetadataDelta: {label}"),
             code,
-            delta(&before, snapshot, offset, most),
+            delta(&before, snapshot, offset, limit),
         );
     }
-    rows.fails(
-        "GetMetadataDelta: since nothing",
+    checks.expect_error(
+        "GetMetadataDelta: no base snapshot id",
         Code::InvalidArgument,
         delta("", &after, 0, 0),
     );
     for one in [before, after] {
-        rows.kubernetes.delete_snapshot(one)?;
+        checks.kubernetes.delete_snapshot(one)?;
     }
     claim.delete()
 }

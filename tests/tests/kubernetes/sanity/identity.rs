@@ -1,20 +1,20 @@
-//! Who the driver is, whether it is well, and what it can do.
+//! Checks of the driver's identity, readiness and capabilities.
 
 use stor_proto::csi;
 
-use super::Rows;
+use super::Checks;
 
-pub(super) fn identity(rows: &mut Rows<'_>) -> anyhow::Result<()> {
+pub(super) fn identity(checks: &mut Checks<'_>) -> anyhow::Result<()> {
     for node in [None, Some(0)] {
-        let mut client = rows.kubernetes.identity(node);
-        let info = rows.ask(client.get_plugin_info(csi::GetPluginInfoRequest {}))?;
+        let mut client = checks.kubernetes.identity(node);
+        let info = checks.call(client.get_plugin_info(csi::GetPluginInfoRequest {}))?;
         let named = info.name == "csi.stor.dev" && !info.vendor_version.is_empty();
-        rows.holds("GetPluginInfo", named, &info);
-        let told = rows.ask(client.get_plugin_capabilities(csi::GetPluginCapabilitiesRequest {}))?;
-        let known = told.capabilities.iter().copied().all(is_known) && !told.capabilities.is_empty();
-        rows.holds("GetPluginCapabilities", known, &told);
-        let well = rows.ask(client.probe(csi::ProbeRequest {}))?;
-        rows.holds("Probe", well.ready == Some(true), &well);
+        checks.check("GetPluginInfo", named, &info);
+        let response = checks.call(client.get_plugin_capabilities(csi::GetPluginCapabilitiesRequest {}))?;
+        let known = response.capabilities.iter().copied().all(is_known) && !response.capabilities.is_empty();
+        checks.check("GetPluginCapabilities", known, &response);
+        let probe = checks.call(client.probe(csi::ProbeRequest {}))?;
+        checks.check("Probe", probe.ready == Some(true), &probe);
     }
     Ok(())
 }
@@ -22,40 +22,41 @@ pub(super) fn identity(rows: &mut Rows<'_>) -> anyhow::Result<()> {
 fn is_known(capability: csi::PluginCapability) -> bool {
     use csi::plugin_capability::{Type, service, volume_expansion};
     match capability.r#type {
-        Some(Type::Service(is)) => is.r#type() != service::Type::Unknown,
-        Some(Type::VolumeExpansion(is)) => is.r#type() != volume_expansion::Type::Unknown,
+        Some(Type::Service(inner)) => inner.r#type() != service::Type::Unknown,
+        Some(Type::VolumeExpansion(inner)) => inner.r#type() != volume_expansion::Type::Unknown,
         None => false,
     }
 }
 
-/// Every one is of a kind that the interface has.
-pub(super) fn capabilities(rows: &mut Rows<'_>) -> anyhow::Result<()> {
-    let mut client = rows.kubernetes.controller();
-    let told = rows.ask(client.controller_get_capabilities(csi::ControllerGetCapabilitiesRequest {}))?;
-    let known = told.capabilities.iter().all(|one| {
+/// Checks that every advertised capability has a type that the CSI specification defines.
+pub(super) fn capabilities(checks: &mut Checks<'_>) -> anyhow::Result<()> {
+    let mut client = checks.kubernetes.controller();
+    let response =
+        checks.call(client.controller_get_capabilities(csi::ControllerGetCapabilitiesRequest {}))?;
+    let known = response.capabilities.iter().all(|one| {
         use csi::controller_service_capability::{Type, rpc};
-        matches!(&one.r#type, Some(Type::Rpc(is)) if is.r#type() != rpc::Type::Unknown)
+        matches!(&one.r#type, Some(Type::Rpc(inner)) if inner.r#type() != rpc::Type::Unknown)
     });
-    let known = known && !told.capabilities.is_empty();
-    rows.holds("ControllerGetCapabilities", known, &told);
+    let known = known && !response.capabilities.is_empty();
+    checks.check("ControllerGetCapabilities", known, &response);
 
-    let mut client = rows.kubernetes.groups();
+    let mut client = checks.kubernetes.groups();
     let request = csi::GroupControllerGetCapabilitiesRequest {};
-    let told = rows.ask(client.group_controller_get_capabilities(request))?;
-    let known = told.capabilities.iter().all(|one| {
+    let response = checks.call(client.group_controller_get_capabilities(request))?;
+    let known = response.capabilities.iter().all(|one| {
         use csi::group_controller_service_capability::{Type, rpc};
-        matches!(&one.r#type, Some(Type::Rpc(is)) if is.r#type() != rpc::Type::Unknown)
+        matches!(&one.r#type, Some(Type::Rpc(inner)) if inner.r#type() != rpc::Type::Unknown)
     });
-    let known = known && !told.capabilities.is_empty();
-    rows.holds("GroupControllerGetCapabilities", known, &told);
+    let known = known && !response.capabilities.is_empty();
+    checks.check("GroupControllerGetCapabilities", known, &response);
 
-    let mut client = rows.kubernetes.kubelet(0)?;
-    let told = rows.ask(client.node_get_capabilities(csi::NodeGetCapabilitiesRequest {}))?;
-    let known = told.capabilities.iter().all(|one| {
+    let mut client = checks.kubernetes.kubelet(0)?;
+    let response = checks.call(client.node_get_capabilities(csi::NodeGetCapabilitiesRequest {}))?;
+    let known = response.capabilities.iter().all(|one| {
         use csi::node_service_capability::{Type, rpc};
-        matches!(&one.r#type, Some(Type::Rpc(is)) if is.r#type() != rpc::Type::Unknown)
+        matches!(&one.r#type, Some(Type::Rpc(inner)) if inner.r#type() != rpc::Type::Unknown)
     });
-    let known = known && !told.capabilities.is_empty();
-    rows.holds("NodeGetCapabilities", known, &told);
+    let known = known && !response.capabilities.is_empty();
+    checks.check("NodeGetCapabilities", known, &response);
     Ok(())
 }

@@ -1,31 +1,31 @@
-//! Volumes on nodes and in pods.
+//! Checks of the calls that attach, stage and publish volumes.
 
 use anyhow::Context as _;
 use stor_proto::csi;
 use stor_proto::csi::node_client::NodeClient;
 use stor_proto::csi::volume_capability::access_mode::Mode;
-use stor_tests::kubernetes::{Access, Claim, MOST_VOLUMES};
+use stor_tests::kubernetes::{Access, Claim, MAX_VOLUMES};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::super::places::zone_of_node;
-use super::{Rows, SIZE};
+use super::super::placement::zone_of_node;
+use super::{Checks, SIZE};
 
-pub(super) fn attachments(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Result<()> {
-    let mut client = rows.kubernetes.controller();
-    let node = rows.kubernetes.node(0)?.name.clone();
+pub(super) fn attachments(checks: &mut Checks<'_>, claim: &Claim<'_>) -> anyhow::Result<()> {
+    let mut client = checks.kubernetes.controller();
+    let node = checks.kubernetes.node(0)?.name.clone();
     let publish = |volume: &str, node: &str| csi::ControllerPublishVolumeRequest {
         volume_id: volume.to_owned(),
         node_id: node.to_owned(),
         volume_capability: Some(claim.access.capability()),
         ..csi::ControllerPublishVolumeRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "Publish: no volume id",
         Code::InvalidArgument,
         client.controller_publish_volume(publish("", &node)),
     );
-    rows.fails(
+    checks.expect_error(
         "Publish: no node id",
         Code::InvalidArgument,
         client.controller_publish_volume(publish(claim.id(), "")),
@@ -34,32 +34,32 @@ pub(super) fn attachments(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Res
         volume_capability: None,
         ..publish("fake-vol-id", &node)
     };
-    rows.fails(
+    checks.expect_error(
         "Publish: no capability",
         Code::InvalidArgument,
         client.controller_publish_volume(bare),
     );
-    rows.fails(
-        "Publish: made up",
+    checks.expect_error(
+        "Publish: unknown volume",
         Code::NotFound,
         client.controller_publish_volume(publish("fake-vol-id", &node)),
     );
-    rows.fails(
-        "Publish: no such node",
+    checks.expect_error(
+        "Publish: unknown node",
         Code::NotFound,
         client.controller_publish_volume(publish(claim.id(), "fake-node-id")),
     );
     claim.attach(0, false)?;
-    rows.works(
-        "Publish: again",
+    checks.expect_ok(
+        "Publish: repeated",
         client.controller_publish_volume(publish(claim.id(), &node)),
     );
     let flipped = csi::ControllerPublishVolumeRequest {
         readonly: true,
         ..publish(claim.id(), &node)
     };
-    rows.fails(
-        "Publish: read-only all at once",
+    checks.expect_error(
+        "Publish: repeated as read-only",
         Code::AlreadyExists,
         client.controller_publish_volume(flipped),
     );
@@ -67,19 +67,19 @@ pub(super) fn attachments(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Res
         volume_id: claim.id().to_owned(),
         ..csi::DeleteVolumeRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "DeleteVolume: in use",
         Code::FailedPrecondition,
         client.delete_volume(delete),
     );
-    let listed = rows.ask(client.list_volumes(csi::ListVolumesRequest::default()))?;
-    let told = listed.entries.iter().any(|entry| {
+    let listed = checks.call(client.list_volumes(csi::ListVolumesRequest::default()))?;
+    let lists_node = listed.entries.iter().any(|entry| {
         let status = entry.status.as_ref();
         status.is_some_and(|status| status.published_node_ids == [node.clone()])
     });
-    rows.note(
+    checks.record(
         "ListVolumes: nodes",
-        if told {
+        if lists_node {
             Ok(())
         } else {
             Err(anyhow::anyhow!("{listed:?}"))
@@ -90,31 +90,31 @@ pub(super) fn attachments(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Res
         node_id: node.to_owned(),
         ..csi::ControllerUnpublishVolumeRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "Unpublish: no id",
         Code::InvalidArgument,
         client.controller_unpublish_volume(unpublish("", &node)),
     );
-    rows.works(
-        "Unpublish: from all",
+    checks.expect_ok(
+        "Unpublish: from all nodes",
         client.controller_unpublish_volume(unpublish(claim.id(), "")),
     );
-    rows.works(
-        "Unpublish: again",
+    checks.expect_ok(
+        "Unpublish: repeated",
         client.controller_unpublish_volume(unpublish(claim.id(), &node)),
     );
-    rows.works(
-        "Unpublish: made up",
+    checks.expect_ok(
+        "Unpublish: unknown volume",
         client.controller_unpublish_volume(unpublish("fake-vol-id", &node)),
     );
     Ok(())
 }
 
-/// A node has no more volumes than it says; what goes makes room.
-pub(super) fn full_node(rows: &mut Rows<'_>) -> anyhow::Result<()> {
-    let kubernetes = rows.kubernetes;
+/// A node accepts no more volumes than the limit that it reports. Detaching a volume frees a slot.
+pub(super) fn volume_limit(checks: &mut Checks<'_>) -> anyhow::Result<()> {
+    let kubernetes = checks.kubernetes;
     let claim = |number| kubernetes.claim(&format!("pvc-many-{number}"), 1 << 20, Access::block());
-    let claims: Vec<Claim<'_>> = (0..=MOST_VOLUMES).map(claim).collect::<Result<_, _>>()?;
+    let claims: Vec<Claim<'_>> = (0..=MAX_VOLUMES).map(claim).collect::<Result<_, _>>()?;
     let (last, first) = claims.split_last().context("no claims")?;
     for claim in first {
         claim.attach(0, false)?;
@@ -126,15 +126,15 @@ pub(super) fn full_node(rows: &mut Rows<'_>) -> anyhow::Result<()> {
         ..csi::ControllerPublishVolumeRequest::default()
     };
     let mut client = kubernetes.controller();
-    rows.fails(
-        "Publish: more than the node takes",
+    checks.expect_error(
+        "Publish: above the node's volume limit",
         Code::ResourceExhausted,
         client.controller_publish_volume(request.clone()),
     );
     first[0].attach(0, false)?;
     first[0].detach(0)?;
-    rows.works(
-        "Publish: in the place of another",
+    checks.expect_ok(
+        "Publish: after another volume was detached",
         client.controller_publish_volume(request),
     );
     for claim in claims {
@@ -144,160 +144,160 @@ pub(super) fn full_node(rows: &mut Rows<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) fn node(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Result<()> {
-    let mut client: NodeClient<Channel> = rows.kubernetes.kubelet(0)?;
-    let info = rows.ask(client.node_get_info(csi::NodeGetInfoRequest {}))?;
-    let most = i64::try_from(MOST_VOLUMES)?;
-    let named = info.node_id == rows.kubernetes.node(0)?.name && info.max_volumes_per_node == most;
-    rows.holds("NodeGetInfo", named, &info);
-    let zone = zone_of_node(rows.kubernetes);
-    rows.holds("NodeGetInfo: no zone", matches!(zone, Ok(None)), &zone);
-    let at = rows.kubernetes.dir().join("nowhere").display().to_string();
+pub(super) fn node(checks: &mut Checks<'_>, claim: &Claim<'_>) -> anyhow::Result<()> {
+    let mut client: NodeClient<Channel> = checks.kubernetes.kubelet(0)?;
+    let info = checks.call(client.node_get_info(csi::NodeGetInfoRequest {}))?;
+    let max_volumes = i64::try_from(MAX_VOLUMES)?;
+    let named = info.node_id == checks.kubernetes.node(0)?.name && info.max_volumes_per_node == max_volumes;
+    checks.check("NodeGetInfo", named, &info);
+    let zone = zone_of_node(checks.kubernetes);
+    checks.check("NodeGetInfo: no zone", matches!(zone, Ok(None)), &zone);
+    let path = checks.kubernetes.dir().join("nowhere").display().to_string();
     let capability = Some(claim.access.capability());
-    let stage = |volume: &str, at: &str, volume_capability| csi::NodeStageVolumeRequest {
+    let stage = |volume: &str, path: &str, volume_capability| csi::NodeStageVolumeRequest {
         volume_id: volume.to_owned(),
-        staging_target_path: at.to_owned(),
+        staging_target_path: path.to_owned(),
         volume_capability,
         ..csi::NodeStageVolumeRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "Stage: no id",
         Code::InvalidArgument,
-        client.node_stage_volume(stage("", &at, capability.clone())),
+        client.node_stage_volume(stage("", &path, capability.clone())),
     );
-    rows.fails(
+    checks.expect_error(
         "Stage: no path",
         Code::InvalidArgument,
         client.node_stage_volume(stage(claim.id(), "", capability.clone())),
     );
-    rows.fails(
+    checks.expect_error(
         "Stage: no capability",
         Code::InvalidArgument,
-        client.node_stage_volume(stage(claim.id(), &at, None)),
+        client.node_stage_volume(stage(claim.id(), &path, None)),
     );
-    rows.fails(
-        "Stage: made up",
+    checks.expect_error(
+        "Stage: unknown volume",
         Code::NotFound,
-        client.node_stage_volume(stage("fake-vol-id", &at, capability.clone())),
+        client.node_stage_volume(stage("fake-vol-id", &path, capability.clone())),
     );
     let publish = |volume: &str, target: &str, volume_capability| csi::NodePublishVolumeRequest {
         volume_id: volume.to_owned(),
-        staging_target_path: at.clone(),
+        staging_target_path: path.clone(),
         target_path: target.to_owned(),
         volume_capability,
         ..csi::NodePublishVolumeRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "NodePublish: no id",
         Code::InvalidArgument,
-        client.node_publish_volume(publish("", &at, capability.clone())),
+        client.node_publish_volume(publish("", &path, capability.clone())),
     );
-    rows.fails(
+    checks.expect_error(
         "NodePublish: no path",
         Code::InvalidArgument,
         client.node_publish_volume(publish(claim.id(), "", capability.clone())),
     );
-    rows.fails(
-        "NodePublish: made up",
+    checks.expect_error(
+        "NodePublish: unknown volume",
         Code::NotFound,
-        client.node_publish_volume(publish("fake-vol-id", &at, capability)),
+        client.node_publish_volume(publish("fake-vol-id", &path, capability)),
     );
-    rows.fails(
+    checks.expect_error(
         "NodePublish: no capability",
         Code::InvalidArgument,
-        client.node_publish_volume(publish(claim.id(), &at, None)),
+        client.node_publish_volume(publish(claim.id(), &path, None)),
     );
-    let unstage = |volume: &str, at: &str| csi::NodeUnstageVolumeRequest {
+    let unstage = |volume: &str, path: &str| csi::NodeUnstageVolumeRequest {
         volume_id: volume.to_owned(),
-        staging_target_path: at.to_owned(),
+        staging_target_path: path.to_owned(),
     };
-    rows.fails(
+    checks.expect_error(
         "Unstage: no id",
         Code::InvalidArgument,
-        client.node_unstage_volume(unstage("", &at)),
+        client.node_unstage_volume(unstage("", &path)),
     );
-    rows.fails(
+    checks.expect_error(
         "Unstage: no path",
         Code::InvalidArgument,
         client.node_unstage_volume(unstage(claim.id(), "")),
     );
-    rows.works(
+    checks.expect_ok(
         "Unstage: not staged",
-        client.node_unstage_volume(unstage(claim.id(), &at)),
+        client.node_unstage_volume(unstage(claim.id(), &path)),
     );
-    let unpublish = |volume: &str, at: &str| csi::NodeUnpublishVolumeRequest {
+    let unpublish = |volume: &str, path: &str| csi::NodeUnpublishVolumeRequest {
         volume_id: volume.to_owned(),
-        target_path: at.to_owned(),
+        target_path: path.to_owned(),
     };
-    rows.fails(
+    checks.expect_error(
         "NodeUnpublish: no id",
         Code::InvalidArgument,
-        client.node_unpublish_volume(unpublish("", &at)),
+        client.node_unpublish_volume(unpublish("", &path)),
     );
-    rows.fails(
+    checks.expect_error(
         "NodeUnpublish: no path",
         Code::InvalidArgument,
         client.node_unpublish_volume(unpublish(claim.id(), "")),
     );
-    rows.works(
+    checks.expect_ok(
         "NodeUnpublish: not published",
-        client.node_unpublish_volume(unpublish(claim.id(), &at)),
+        client.node_unpublish_volume(unpublish(claim.id(), &path)),
     );
-    let stats = |volume: &str, at: &str| csi::NodeGetVolumeStatsRequest {
+    let stats = |volume: &str, path: &str| csi::NodeGetVolumeStatsRequest {
         volume_id: volume.to_owned(),
-        volume_path: at.to_owned(),
+        volume_path: path.to_owned(),
         ..csi::NodeGetVolumeStatsRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "Stats: no id",
         Code::InvalidArgument,
-        client.node_get_volume_stats(stats("", &at)),
+        client.node_get_volume_stats(stats("", &path)),
     );
-    rows.fails(
+    checks.expect_error(
         "Stats: no path",
         Code::InvalidArgument,
         client.node_get_volume_stats(stats(claim.id(), "")),
     );
-    rows.fails(
-        "Stats: made up",
+    checks.expect_error(
+        "Stats: unknown volume",
         Code::NotFound,
         client.node_get_volume_stats(stats("fake-vol-id", "some/path")),
     );
-    let expand = |volume: &str, at: &str| csi::NodeExpandVolumeRequest {
+    let expand = |volume: &str, path: &str| csi::NodeExpandVolumeRequest {
         volume_id: volume.to_owned(),
-        volume_path: at.to_owned(),
+        volume_path: path.to_owned(),
         ..csi::NodeExpandVolumeRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "NodeExpand: no id",
         Code::InvalidArgument,
-        client.node_expand_volume(expand("", &at)),
+        client.node_expand_volume(expand("", &path)),
     );
-    rows.fails(
+    checks.expect_error(
         "NodeExpand: no path",
         Code::InvalidArgument,
         client.node_expand_volume(expand(claim.id(), "")),
     );
-    rows.fails(
-        "NodeExpand: made up",
+    checks.expect_error(
+        "NodeExpand: unknown volume",
         Code::NotFound,
-        client.node_expand_volume(expand("fake-vol-id", &at)),
+        client.node_expand_volume(expand("fake-vol-id", &path)),
     );
     Ok(())
 }
 
-/// A life of a pod in which every call is made several times, as by a kubelet that forgets.
-pub(super) fn again_and_again(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Result<()> {
-    /// As often as the interface's own suite.
-    const TIMES: u32 = 10;
+/// Runs a pod lifecycle in which every call is repeated, as a kubelet that has lost its state would do.
+pub(super) fn repeated_calls(checks: &mut Checks<'_>, claim: &Claim<'_>) -> anyhow::Result<()> {
+    /// The same number of repetitions as in the CSI sanity suite.
+    const REPETITIONS: u32 = 10;
     let pod = claim.pod(0, "pod-a")?;
-    for _ in 0..TIMES {
+    for _ in 0..REPETITIONS {
         claim.attach(0, false)?;
         pod.stage()?;
         pod.publish()?;
     }
     let stats = pod.stats()?;
-    rows.note(
+    checks.record(
         "Stats",
         if stats.usage.len() == 2 && stats.usage[0].total > 0 {
             Ok(())
@@ -305,19 +305,19 @@ pub(super) fn again_and_again(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow:
             Err(anyhow::anyhow!("{stats:?}"))
         },
     );
-    let mut client = rows.kubernetes.kubelet(0)?;
-    let elsewhere = csi::NodeGetVolumeStatsRequest {
+    let mut client = checks.kubernetes.kubelet(0)?;
+    let wrong_path = csi::NodeGetVolumeStatsRequest {
         volume_id: claim.id().to_owned(),
-        volume_path: rows.kubernetes.dir().display().to_string(),
+        volume_path: checks.kubernetes.dir().display().to_string(),
         ..csi::NodeGetVolumeStatsRequest::default()
     };
-    rows.fails(
-        "Stats: elsewhere",
+    checks.expect_error(
+        "Stats: wrong path",
         Code::NotFound,
-        client.node_get_volume_stats(elsewhere),
+        client.node_get_volume_stats(wrong_path),
     );
     let grown = pod.expand(SIZE)?;
-    rows.note(
+    checks.record(
         "NodeExpand",
         if grown >= SIZE {
             Ok(())
@@ -325,29 +325,29 @@ pub(super) fn again_and_again(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow:
             Err(anyhow::anyhow!("{grown}"))
         },
     );
-    // ReadWriteOncePod: another pod of the node does not get it.
+    // ReadWriteOncePod: a second pod on the same node is rejected.
     let single = csi::NodePublishVolumeRequest {
         target_path: format!("{}-b", pod.path.display()),
         volume_capability: Some(claim.access.mode(Mode::SingleNodeSingleWriter).capability()),
         ..pod.publish_request()
     };
-    rows.fails(
+    checks.expect_error(
         "NodePublish: a second pod",
         Code::FailedPrecondition,
         client.node_publish_volume(single),
     );
-    for _ in 0..TIMES {
+    for _ in 0..REPETITIONS {
         pod.unpublish()?;
     }
-    rows.note(
-        "NodeUnpublish: the path is gone",
+    checks.record(
+        "NodeUnpublish: the target path is removed",
         if pod.path.exists() {
             Err(anyhow::anyhow!("{}", pod.path.display()))
         } else {
             Ok(())
         },
     );
-    for _ in 0..TIMES {
+    for _ in 0..REPETITIONS {
         pod.unstage()?;
         claim.detach(0)?;
     }

@@ -1,4 +1,4 @@
-//! Snapshots, alone and of several volumes at once.
+//! Checks of the snapshot and group snapshot calls.
 
 use anyhow::Context as _;
 use stor_api::client::Filter;
@@ -7,37 +7,37 @@ use stor_proto::csi;
 use stor_tests::kubernetes::{Access, Claim};
 use tonic::Code;
 
-use super::Rows;
+use super::Checks;
 
-pub(super) fn snapshots(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Result<()> {
-    let mut client = rows.kubernetes.controller();
+pub(super) fn snapshots(checks: &mut Checks<'_>, claim: &Claim<'_>) -> anyhow::Result<()> {
+    let mut client = checks.kubernetes.controller();
     let create = |source: &str, name: &str| csi::CreateSnapshotRequest {
         source_volume_id: source.to_owned(),
         name: name.to_owned(),
         ..csi::CreateSnapshotRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "CreateSnapshot: no name",
         Code::InvalidArgument,
         client.create_snapshot(create("testId", "")),
     );
-    rows.fails(
+    checks.expect_error(
         "CreateSnapshot: no source",
         Code::InvalidArgument,
         client.create_snapshot(create("", "one")),
     );
-    rows.fails(
-        "CreateSnapshot: made up",
+    checks.expect_error(
+        "CreateSnapshot: unknown source volume",
         Code::NotFound,
         client.create_snapshot(create("testId", "one")),
     );
     let one = claim.snapshot("snapshot-1")?;
     let again = claim.snapshot("snapshot-1")?;
-    let good =
+    let valid =
         one == again && one.ready_to_use && one.creation_time.is_some() && one.source_volume_id == claim.id();
-    rows.note(
+    checks.record(
         "CreateSnapshot: twice",
-        if good {
+        if valid {
             Ok(())
         } else {
             Err(anyhow::anyhow!("{one:?} {again:?}"))
@@ -45,14 +45,14 @@ pub(super) fn snapshots(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Resul
     );
     let name = "s".repeat(128);
     let (long, again) = (claim.snapshot(&name)?, claim.snapshot(&name)?);
-    rows.holds(
+    checks.check(
         "CreateSnapshot: the longest name",
         long == again,
         &(&long, &again),
     );
-    let other = rows.kubernetes.claim("pvc-other", 1 << 20, Access::block())?;
-    rows.fails(
-        "CreateSnapshot: the name of another volume's",
+    let other = checks.kubernetes.claim("pvc-other", 1 << 20, Access::block())?;
+    checks.expect_error(
+        "CreateSnapshot: name in use for another volume",
         Code::AlreadyExists,
         client.create_snapshot(create(other.id(), "snapshot-1")),
     );
@@ -62,104 +62,108 @@ pub(super) fn snapshots(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Resul
         max_entries,
         ..csi::ListSnapshotsRequest::default()
     };
-    for (row, request, count) in [
+    for (label, request, count) in [
         ("by id", list(&one.snapshot_id, "", 0), 1),
         ("by source", list("", claim.id(), 0), 2),
         ("by another source", list("", other.id(), 0), 0),
         ("all", list("", "", 0), 2),
         ("a page", list("", "", 1), 1),
-        ("of no snapshot", list("none-exist-id", "", 0), 0),
-        ("of no volume", list("", "none-exist-id", 0), 0),
+        ("unknown snapshot", list("none-exist-id", "", 0), 0),
+        ("unknown volume", list("", "none-exist-id", 0), 0),
     ] {
-        let answer = rows.ask(client.list_snapshots(request))?;
-        let right = answer.entries.len() == count;
-        rows.note(
-            &format!("ListSnapshots: {row}"),
-            if right {
+        let response = checks.call(client.list_snapshots(request))?;
+        let count_matches = response.entries.len() == count;
+        checks.record(
+            &format!("ListSnapshots: {label}"),
+            if count_matches {
                 Ok(())
             } else {
-                Err(anyhow::anyhow!("{answer:?}"))
+                Err(anyhow::anyhow!("{response:?}"))
             },
         );
     }
-    let found = rows.ask(client.list_snapshots(list(&one.snapshot_id, "", 0)))?;
+    let found = checks.call(client.list_snapshots(list(&one.snapshot_id, "", 0)))?;
     let found: Vec<_> = found.entries.into_iter().filter_map(|one| one.snapshot).collect();
-    rows.holds("ListSnapshots: that one", found == [one.clone()], &found);
+    checks.check(
+        "ListSnapshots: returns the requested snapshot",
+        found == [one.clone()],
+        &found,
+    );
     let page = |max_entries, starting_token: &str| csi::ListSnapshotsRequest {
         max_entries,
         starting_token: starting_token.to_owned(),
         ..csi::ListSnapshotsRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "ListSnapshots: bad token",
         Code::Aborted,
         client.list_snapshots(page(0, "invalid-token")),
     );
-    let first = rows.ask(client.list_snapshots(page(1, "")))?;
-    let rest = rows.ask(client.list_snapshots(page(0, &first.next_token)))?;
+    let first = checks.call(client.list_snapshots(page(1, "")))?;
+    let rest = checks.call(client.list_snapshots(page(0, &first.next_token)))?;
     let paged = !first.next_token.is_empty()
         && rest.next_token.is_empty()
         && rest.entries.len() == 1
         && first.entries != rest.entries;
-    rows.holds("ListSnapshots: the rest", paged, &(first, rest));
+    checks.check("ListSnapshots: next page", paged, &(first, rest));
     let get = |id: &str| csi::GetSnapshotRequest {
         snapshot_id: id.to_owned(),
         ..csi::GetSnapshotRequest::default()
     };
-    rows.fails(
-        "GetSnapshot: made up",
+    checks.expect_error(
+        "GetSnapshot: unknown snapshot",
         Code::NotFound,
         client.get_snapshot(get("none-exist-id")),
     );
-    rows.fails(
+    checks.expect_error(
         "GetSnapshot: no id",
         Code::InvalidArgument,
         client.get_snapshot(get("")),
     );
-    let found = rows.ask(client.get_snapshot(get(&one.snapshot_id)))?.snapshot;
-    rows.holds("GetSnapshot", found.as_ref() == Some(&one), &found);
+    let found = checks.call(client.get_snapshot(get(&one.snapshot_id)))?.snapshot;
+    checks.check("GetSnapshot", found.as_ref() == Some(&one), &found);
     let delete = |id: &str| csi::DeleteSnapshotRequest {
         snapshot_id: id.to_owned(),
         ..csi::DeleteSnapshotRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "DeleteSnapshot: no id",
         Code::InvalidArgument,
         client.delete_snapshot(delete("")),
     );
-    rows.works(
-        "DeleteSnapshot: made up",
+    checks.expect_ok(
+        "DeleteSnapshot: unknown snapshot",
         client.delete_snapshot(delete("reallyfakesnapshotid")),
     );
-    let count = |rows: &Rows<'_>| {
-        let listed = rows.ask(client.clone().list_snapshots(page(0, "")));
+    let count = |checks: &Checks<'_>| {
+        let listed = checks.call(client.clone().list_snapshots(page(0, "")));
         listed.map(|listed| listed.entries.len())
     };
-    let before = count(rows)?;
+    let before = count(checks)?;
     let more = claim.snapshot("snapshot-more")?.snapshot_id;
-    let with = count(rows)?;
-    rows.works(
-        "DeleteSnapshot: that one",
+    let after_create = count(checks)?;
+    checks.expect_ok(
+        "DeleteSnapshot: the new snapshot",
         client.clone().delete_snapshot(delete(&more)),
     );
-    let counts = (before, with, count(rows)?);
-    rows.holds("ListSnapshots: counts", counts == (2, 3, 2), &counts);
+    let counts = (before, after_create, count(checks)?);
+    checks.check("ListSnapshots: counts", counts == (2, 3, 2), &counts);
     for id in [&one.snapshot_id, &one.snapshot_id, &long.snapshot_id] {
-        rows.works("DeleteSnapshot", client.delete_snapshot(delete(id)));
+        checks.expect_ok("DeleteSnapshot", client.delete_snapshot(delete(id)));
     }
     other.delete()
 }
 
-pub(super) fn groups(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Result<()> {
-    let mut client = rows.kubernetes.groups();
-    let other = rows.kubernetes.claim("pvc-group", 1 << 20, Access::block())?;
+pub(super) fn groups(checks: &mut Checks<'_>, claim: &Claim<'_>) -> anyhow::Result<()> {
+    let mut client = checks.kubernetes.groups();
+    let other = checks.kubernetes.claim("pvc-group", 1 << 20, Access::block())?;
     let create = |name: &str, sources: &[&str]| csi::CreateVolumeGroupSnapshotRequest {
         name: name.to_owned(),
         source_volume_ids: sources.iter().map(|id| (*id).to_owned()).collect(),
         ..csi::CreateVolumeGroupSnapshotRequest::default()
     };
     let both = [claim.id(), other.id()];
-    rows.fails(
+    checks.expect_error(
         "CreateGroup: no name",
         Code::InvalidArgument,
         client.create_volume_group_snapshot(create("", &both)),
@@ -170,27 +174,27 @@ pub(super) fn groups(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Result<(
             .create_volume_group_snapshot(create("group-1", &both))
             .await
     };
-    let made = rows
+    let group = checks
         .kubernetes
-        .insist("a group", call)?
+        .call_with_retry("creating a group snapshot", call)?
         .group_snapshot
-        .context("no group")?;
-    let whole = made.snapshots.len() == 2
-        && made.ready_to_use
-        && made
+        .context("the response contains no group snapshot")?;
+    let complete = group.snapshots.len() == 2
+        && group.ready_to_use
+        && group
             .snapshots
             .iter()
-            .all(|one| one.group_snapshot_id == made.group_snapshot_id);
-    rows.note(
+            .all(|one| one.group_snapshot_id == group.group_snapshot_id);
+    checks.record(
         "CreateGroup",
-        if whole {
+        if complete {
             Ok(())
         } else {
-            Err(anyhow::anyhow!("{made:?}"))
+            Err(anyhow::anyhow!("{group:?}"))
         },
     );
-    rows.fails(
-        "CreateGroup: of others",
+    checks.expect_error(
+        "CreateGroup: same name, different volumes",
         Code::AlreadyExists,
         client.create_volume_group_snapshot(create("group-1", &[claim.id()])),
     );
@@ -198,62 +202,69 @@ pub(super) fn groups(rows: &mut Rows<'_>, claim: &Claim<'_>) -> anyhow::Result<(
         group_snapshot_id: id.to_owned(),
         ..csi::GetVolumeGroupSnapshotRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "GetGroup: no id",
         Code::InvalidArgument,
         client.get_volume_group_snapshot(get("")),
     );
-    rows.fails(
-        "GetGroup: made up",
+    checks.expect_error(
+        "GetGroup: unknown group",
         Code::NotFound,
         client.get_volume_group_snapshot(get("fake-vol-id")),
     );
-    rows.works(
+    checks.expect_ok(
         "GetGroup",
-        client.get_volume_group_snapshot(get(&made.group_snapshot_id)),
+        client.get_volume_group_snapshot(get(&group.group_snapshot_id)),
     );
-    let member = made.snapshots.first().context("an empty group")?;
-    let alone = csi::DeleteSnapshotRequest {
+    let member = group
+        .snapshots
+        .first()
+        .context("the group contains no snapshots")?;
+    let delete_member = csi::DeleteSnapshotRequest {
         snapshot_id: member.snapshot_id.clone(),
         ..csi::DeleteSnapshotRequest::default()
     };
-    let mut single = rows.kubernetes.controller();
-    rows.fails(
-        "DeleteSnapshot: one of a group",
+    let mut controller = checks.kubernetes.controller();
+    checks.expect_error(
+        "DeleteSnapshot: member of a group",
         Code::InvalidArgument,
-        single.delete_snapshot(alone.clone()),
+        controller.delete_snapshot(delete_member.clone()),
     );
     let delete = |id: &str| csi::DeleteVolumeGroupSnapshotRequest {
         group_snapshot_id: id.to_owned(),
-        snapshot_ids: made.snapshots.iter().map(|one| one.snapshot_id.clone()).collect(),
+        snapshot_ids: group
+            .snapshots
+            .iter()
+            .map(|one| one.snapshot_id.clone())
+            .collect(),
         ..csi::DeleteVolumeGroupSnapshotRequest::default()
     };
-    rows.fails(
+    checks.expect_error(
         "DeleteGroup: no id",
         Code::InvalidArgument,
         client.delete_volume_group_snapshot(delete("")),
     );
-    rows.works(
-        "DeleteGroup: made up",
+    checks.expect_ok(
+        "DeleteGroup: unknown group",
         client.delete_volume_group_snapshot(delete("fake-vol-id")),
     );
-    rows.works(
+    checks.expect_ok(
         "DeleteGroup",
-        client.delete_volume_group_snapshot(delete(&made.group_snapshot_id)),
+        client.delete_volume_group_snapshot(delete(&group.group_snapshot_id)),
     );
-    let left = rows.ask(single.list_snapshots(csi::ListSnapshotsRequest::default()))?;
-    let cluster = rows.kubernetes.cluster();
+    let remaining = checks.call(controller.list_snapshots(csi::ListSnapshotsRequest::default()))?;
+    let cluster = checks.kubernetes.cluster();
     let mut stored = cluster.run(cluster.client().snapshots(&Filter::default()))?;
     stored.retain(|one| one.state != SnapshotState::Deleting);
-    let gone = left.entries.is_empty() && stored.is_empty();
-    rows.holds("DeleteGroup: nothing is left", gone, &(left, stored));
-    rows.works(
-        "DeleteGroup: again",
-        client.delete_volume_group_snapshot(delete(&made.group_snapshot_id)),
+    let deleted = remaining.entries.is_empty() && stored.is_empty();
+    checks.check("DeleteGroup: no snapshots remain", deleted, &(remaining, stored));
+    checks.expect_ok(
+        "DeleteGroup: repeated",
+        client.delete_volume_group_snapshot(delete(&group.group_snapshot_id)),
     );
-    rows.works(
-        "DeleteSnapshot: of a group that is gone",
-        single.delete_snapshot(alone),
+    checks.expect_ok(
+        "DeleteSnapshot: member of a deleted group",
+        controller.delete_snapshot(delete_member),
     );
     other.delete()
 }

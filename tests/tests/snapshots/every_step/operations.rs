@@ -1,4 +1,4 @@
-//! The operations, what they need, and what shows that they are over.
+//! The table of operations to crash, each with its setup, completion check and cleanup.
 
 use std::fs::{self, File};
 use std::io::{Seek as _, SeekFrom};
@@ -12,28 +12,29 @@ use stor_api::objects::{
 use stor_tests::cluster::Cluster;
 
 use super::{Group, SIZE};
-use crate::snapshots::copies::{self, files};
+use crate::snapshots::consistency::{self, snapshot_files};
 
-/// What is wrong with a look at the cluster, while it is not what it should be.
-pub(super) type Look = Result<(), String>;
+/// The result of polling the cluster: `Ok` if it is in the expected state, otherwise a description of its
+/// current state.
+pub(super) type PollResult = Result<(), String>;
 
-/// What is killed at each of its steps.
+/// An operation that is crashed at each of its steps.
 pub(super) struct Operation {
     pub(super) name: &'static str,
-    /// The test that kills it.
+    /// The test that runs this operation.
     pub(super) group: Group,
-    /// What it needs, made and waited for.
+    /// Setup commands. Each one completes before the next one starts.
     pub(super) prepare: &'static [&'static [&'static str]],
-    /// Begins it; nobody waits.
+    /// The command that starts the operation, without waiting for it.
     pub(super) run: &'static [&'static str],
-    /// It is done, or was undone.
-    pub(super) over: fn(&Cluster) -> Look,
-    /// Takes away what it has made.
-    pub(super) clear: &'static [&'static [&'static str]],
+    /// Checks whether the operation has completed or was rolled back.
+    pub(super) finished: fn(&Cluster) -> PollResult,
+    /// Commands that remove the objects that the operation and its setup created.
+    pub(super) cleanup: &'static [&'static [&'static str]],
 }
 
-/// Makes `v`, which is then written to.
-pub(super) const NEW: &[&str] = &[
+/// Creates the volume `v`. The test then fills it with data.
+pub(super) const CREATE_VOLUME: &[&str] = &[
     "volume",
     "create",
     "v",
@@ -43,45 +44,45 @@ pub(super) const NEW: &[&str] = &[
     "--tag",
     "for-v",
 ];
-/// The end of `v`.
-pub(super) const GONE: &[&str] = &["volume", "delete", "v", "--snapshots", "--yes"];
-const CLONED: &[&str] = &["volume", "delete", "c", "--yes"];
+/// Deletes `v` and its snapshots.
+pub(super) const DELETE_VOLUME: &[&str] = &["volume", "delete", "v", "--snapshots", "--yes"];
+const DELETE_CLONE: &[&str] = &["volume", "delete", "c", "--yes"];
 
-/// `v` may be on s3 as well; or not.
-const FREE: &[&str] = &["pool", "set", "sp01", "--node", "s3", "--tag", "for-v"];
-const TAKEN: &[&str] = &["pool", "set", "sp01", "--node", "s3", "--no-tags"];
+/// Allows replicas of `v` on s3. `DISALLOW_S3` reverts this.
+const ALLOW_S3: &[&str] = &["pool", "set", "sp01", "--node", "s3", "--tag", "for-v"];
+const DISALLOW_S3: &[&str] = &["pool", "set", "sp01", "--node", "s3", "--no-tags"];
 
-/// Stands for the directory of [`directory`] in commands.
+/// Placeholder in commands for the path that [`extra_pool_dir`] returns.
 const DIR: &str = "DIR";
-/// Its pool goes; the node does its part later.
-const NO_POOL: &[&str] = &["pool", "delete", "more", "--node", "s3", "--yes", "--no-wait"];
+/// Deletes the extra pool without waiting for the node to clean up.
+const DELETE_POOL: &[&str] = &["pool", "delete", "more", "--node", "s3", "--yes", "--no-wait"];
 
-/// On s3, empty: what becomes a pool.
-pub(super) fn directory(cluster: &Cluster) -> PathBuf {
+/// The empty directory on s3 that is used for the extra pool.
+pub(super) fn extra_pool_dir(cluster: &Cluster) -> PathBuf {
     cluster.dir().join("s3/more")
 }
 
-/// No commands of `storctl`: the satellite of s3 dies, and comes back.
-const AWAY: &[&str] = &["away"];
-const BACK: &[&str] = &["back"];
+/// Pseudo-commands that are not passed to `storctl`. They kill and restart the satellite of s3.
+const KILL_S3: &[&str] = &["away"];
+const RESTART_S3: &[&str] = &["back"];
 
-/// Runs a command of the table.
+/// Runs a command from [`OPERATIONS`].
 pub(super) fn run(cluster: &Cluster, command: &[&str]) -> anyhow::Result<()> {
-    if command == AWAY {
+    if command == KILL_S3 {
         cluster.kill(&["s3"])?;
         return cluster.wait_node("s3", NodeState::Offline);
     }
-    if command == BACK {
+    if command == RESTART_S3 {
         cluster.start_again(&["s3"])?;
         return cluster.wait_node("s3", NodeState::Online);
     }
-    let directory = directory(cluster).display().to_string();
-    let words = command.iter();
-    let words = words.map(|word| if *word == DIR { directory.as_str() } else { *word });
-    copies::run(cluster, &words.collect::<Vec<_>>()).map(drop)
+    let directory = extra_pool_dir(cluster).display().to_string();
+    let args = command.iter();
+    let args = args.map(|word| if *word == DIR { directory.as_str() } else { *word });
+    consistency::storctl_ok(cluster, &args.collect::<Vec<_>>()).map(drop)
 }
 
-/// `base` is always there, on s1 and s2, with a snapshot `base@kept`.
+/// All operations. The volume `base` always exists, with replicas on s1 and s2 and a snapshot `base@kept`.
 pub(super) const OPERATIONS: [Operation; 20] = [
     Operation {
         name: "create",
@@ -98,48 +99,48 @@ pub(super) const OPERATIONS: [Operation; 20] = [
             "for-v",
             "--no-wait",
         ],
-        over: |cluster| is_well(cluster, "v", SIZE),
-        clear: &[GONE],
+        finished: |cluster| is_healthy(cluster, "v", SIZE),
+        cleanup: &[DELETE_VOLUME],
     },
     Operation {
         name: "delete",
         group: Group::Volumes,
-        prepare: &[NEW],
+        prepare: &[CREATE_VOLUME],
         run: &["volume", "delete", "v", "--yes", "--no-wait"],
-        over: |cluster| is_gone(cluster, "v"),
-        clear: &[],
+        finished: |cluster| is_deleted(cluster, "v"),
+        cleanup: &[],
     },
     Operation {
         name: "attach",
         group: Group::Volumes,
-        prepare: &[NEW],
+        prepare: &[CREATE_VOLUME],
         run: &["volume", "attach", "v", "--node", "k1", "--no-wait"],
-        over: |cluster| is_attached(cluster, true),
-        clear: &[&["volume", "detach", "v", "--node", "k1"], GONE],
+        finished: |cluster| is_attached(cluster, true),
+        cleanup: &[&["volume", "detach", "v", "--node", "k1"], DELETE_VOLUME],
     },
     Operation {
         name: "detach",
         group: Group::Volumes,
-        prepare: &[NEW, &["volume", "attach", "v", "--node", "k1"]],
+        prepare: &[CREATE_VOLUME, &["volume", "attach", "v", "--node", "k1"]],
         run: &["volume", "detach", "v", "--node", "k1", "--no-wait"],
-        over: |cluster| is_attached(cluster, false),
-        clear: &[GONE],
+        finished: |cluster| is_attached(cluster, false),
+        cleanup: &[DELETE_VOLUME],
     },
     Operation {
         name: "snapshot",
         group: Group::Snapshots,
         prepare: &[],
         run: &["snapshot", "create", "base@s", "--no-wait"],
-        over: |cluster| is_decided(cluster, "base", "s"),
-        clear: &[&["snapshot", "delete", "base@s", "--yes"]],
+        finished: |cluster| is_ready_or_failed(cluster, "base", "s"),
+        cleanup: &[&["snapshot", "delete", "base@s", "--yes"]],
     },
     Operation {
         name: "delete a snapshot",
         group: Group::Snapshots,
         prepare: &[&["snapshot", "create", "base@s"]],
         run: &["snapshot", "delete", "base@s", "--yes", "--no-wait"],
-        over: |cluster| has_only(cluster, "base", "kept"),
-        clear: &[],
+        finished: |cluster| has_only_snapshot(cluster, "base", "kept"),
+        cleanup: &[],
     },
     Operation {
         name: "restore",
@@ -153,127 +154,127 @@ pub(super) const OPERATIONS: [Operation; 20] = [
             "base@kept",
             "--no-wait",
         ],
-        over: |cluster| is_well(cluster, "c", SIZE),
-        clear: &[CLONED],
+        finished: |cluster| is_healthy(cluster, "c", SIZE),
+        cleanup: &[DELETE_CLONE],
     },
     Operation {
         name: "roll back",
         group: Group::Snapshots,
         prepare: &[],
         run: &["snapshot", "rollback", "base@kept", "--yes", "--no-wait"],
-        over: |cluster| is_well(cluster, "base", SIZE),
-        clear: &[],
+        finished: |cluster| is_healthy(cluster, "base", SIZE),
+        cleanup: &[],
     },
     Operation {
         name: "clone",
         group: Group::Snapshots,
         prepare: &[],
         run: &["volume", "create", "c", "--from-volume", "base", "--no-wait"],
-        over: is_cloned,
-        clear: &[CLONED],
+        finished: is_cloned,
+        cleanup: &[DELETE_CLONE],
     },
     Operation {
         name: "grow",
         group: Group::Replicas,
-        prepare: &[NEW],
-        // So far that its dirty map needs a further page.
+        prepare: &[CREATE_VOLUME],
+        // Large enough that the dirty map needs an additional page.
         run: &["volume", "resize", "v", "33Gi", "--no-wait"],
-        over: |cluster| is_well(cluster, "v", 33 << 30),
-        clear: &[GONE],
+        finished: |cluster| is_healthy(cluster, "v", 33 << 30),
+        cleanup: &[DELETE_VOLUME],
     },
     Operation {
         name: "grow in use",
         group: Group::Replicas,
-        prepare: &[NEW, &["volume", "attach", "v", "--node", "k1"]],
+        prepare: &[CREATE_VOLUME, &["volume", "attach", "v", "--node", "k1"]],
         run: &["volume", "resize", "v", "16Mi", "--no-wait"],
-        over: |cluster| {
-            is_well(cluster, "v", 2 * SIZE)?;
+        finished: |cluster| {
+            is_healthy(cluster, "v", 2 * SIZE)?;
             is_attached(cluster, true)?;
             has_grown(cluster)
         },
-        clear: &[&["volume", "detach", "v", "--node", "k1"], GONE],
+        cleanup: &[&["volume", "detach", "v", "--node", "k1"], DELETE_VOLUME],
     },
     Operation {
-        name: "move, and copy a snapshot anew",
+        name: "move a replica and rebuild its snapshot",
         group: Group::Replicas,
-        prepare: &[NEW, &["snapshot", "create", "v@s"], FREE],
+        prepare: &[CREATE_VOLUME, &["snapshot", "create", "v@s"], ALLOW_S3],
         run: &["replica", "move", "v", "--from", "s1", "--to", "s3", "--no-wait"],
-        over: |cluster| {
-            is_on(cluster, "v", &["s2", "s3"])?;
-            is_decided(cluster, "v", "s")
+        finished: |cluster| {
+            is_placed_on(cluster, "v", &["s2", "s3"])?;
+            is_ready_or_failed(cluster, "v", "s")
         },
-        clear: &[GONE, TAKEN],
+        cleanup: &[DELETE_VOLUME, DISALLOW_S3],
     },
     Operation {
         name: "snapshots of two volumes",
         group: Group::Replicas,
-        prepare: &[NEW],
+        prepare: &[CREATE_VOLUME],
         run: &["snapshot", "create", "base@s", "v@s", "--no-wait"],
-        over: |cluster| {
-            is_decided(cluster, "base", "s")?;
-            is_decided(cluster, "v", "s")?;
+        finished: |cluster| {
+            is_ready_or_failed(cluster, "base", "s")?;
+            is_ready_or_failed(cluster, "v", "s")?;
             are_all_or_none(cluster, &["base", "v"], "s")
         },
-        clear: &[&["snapshot", "delete", "base@s", "--yes"], GONE],
+        cleanup: &[&["snapshot", "delete", "base@s", "--yes"], DELETE_VOLUME],
     },
     Operation {
         name: "add a replica",
         group: Group::Replicas,
-        prepare: &[NEW, FREE],
+        prepare: &[CREATE_VOLUME, ALLOW_S3],
         run: &["replica", "add", "v", "--node", "s3", "--no-wait"],
-        over: |cluster| is_on(cluster, "v", &["s1", "s2", "s3"]),
-        clear: &[GONE, TAKEN],
+        finished: |cluster| is_placed_on(cluster, "v", &["s1", "s2", "s3"]),
+        cleanup: &[DELETE_VOLUME, DISALLOW_S3],
     },
     Operation {
         name: "remove a replica",
         group: Group::Replicas,
-        prepare: &[NEW, FREE, &["replica", "add", "v", "--node", "s3"]],
+        prepare: &[CREATE_VOLUME, ALLOW_S3, &["replica", "add", "v", "--node", "s3"]],
         run: &["replica", "remove", "v", "--node", "s1", "--yes", "--no-wait"],
-        over: |cluster| is_on(cluster, "v", &["s2", "s3"]),
-        clear: &[GONE, TAKEN],
+        finished: |cluster| is_placed_on(cluster, "v", &["s2", "s3"]),
+        cleanup: &[DELETE_VOLUME, DISALLOW_S3],
     },
     Operation {
         name: "scrub",
         group: Group::Replicas,
-        prepare: &[NEW],
+        prepare: &[CREATE_VOLUME],
         run: &["volume", "scrub", "v"],
-        over: is_scrubbed,
-        clear: &[GONE],
+        finished: is_scrubbed,
+        cleanup: &[DELETE_VOLUME],
     },
     Operation {
         name: "drain",
         group: Group::NodesAndPools,
         prepare: &[
-            NEW,
+            CREATE_VOLUME,
             &[
                 "pool", "set", "sp01", "--node", "s3", "--tag", "for-v", "--tag", "for-base",
             ],
         ],
         run: &["node", "drain", "s1", "--no-wait"],
-        over: |cluster| {
-            is_on(cluster, "v", &["s2", "s3"])?;
-            is_on(cluster, "base", &["s2", "s3"])?;
-            is_decided(cluster, "base", "kept")
+        finished: |cluster| {
+            is_placed_on(cluster, "v", &["s2", "s3"])?;
+            is_placed_on(cluster, "base", &["s2", "s3"])?;
+            is_ready_or_failed(cluster, "base", "kept")
         },
-        clear: &[
+        cleanup: &[
             &["node", "undrain", "s1"],
             &["replica", "move", "base", "--from", "s3", "--to", "s1"],
-            GONE,
-            TAKEN,
+            DELETE_VOLUME,
+            DISALLOW_S3,
         ],
     },
     Operation {
-        name: "replace what was on a lost node",
+        name: "replace the replicas of a lost node",
         group: Group::NodesAndPools,
         prepare: &[
-            NEW,
-            FREE,
+            CREATE_VOLUME,
+            ALLOW_S3,
             &["replica", "move", "v", "--from", "s1", "--to", "s3"],
-            AWAY,
+            KILL_S3,
         ],
         run: &["node", "lost", "s3", "--yes", "--no-wait"],
-        over: |cluster| is_on(cluster, "v", &["s1", "s2"]),
-        clear: &[BACK, &["node", "undrain", "s3"], GONE, TAKEN],
+        finished: |cluster| is_placed_on(cluster, "v", &["s1", "s2"]),
+        cleanup: &[RESTART_S3, &["node", "undrain", "s3"], DELETE_VOLUME, DISALLOW_S3],
     },
     Operation {
         name: "create a pool",
@@ -289,107 +290,120 @@ pub(super) const OPERATIONS: [Operation; 20] = [
             DIR,
             "--no-wait",
         ],
-        over: |cluster| has_pool(cluster, true),
-        clear: &[NO_POOL],
+        finished: |cluster| has_pool(cluster, true),
+        cleanup: &[DELETE_POOL],
     },
     Operation {
         name: "delete a pool",
         group: Group::NodesAndPools,
         prepare: &[&["pool", "create", "more", "--node", "s3", "--dir", DIR]],
-        run: NO_POOL,
-        over: |cluster| has_pool(cluster, false),
-        clear: &[],
+        run: DELETE_POOL,
+        finished: |cluster| has_pool(cluster, false),
+        cleanup: &[],
     },
 ];
 
-fn is_well(cluster: &Cluster, name: &str, size: u64) -> Look {
+fn is_healthy(cluster: &Cluster, name: &str, size: u64) -> PollResult {
     let volume = match cluster.run(cluster.client().volume(name)) {
         Ok(volume) => volume,
-        Err(Error::NotFound { .. }) => return Err("it is not there".to_owned()),
+        Err(Error::NotFound { .. }) => return Err("the volume does not exist".to_owned()),
         Err(error) => return Err(error.to_string()),
     };
     let replicas = volume.replicas.iter();
-    let well = volume.state == VolumeState::Healthy
+    let healthy = volume.state == VolumeState::Healthy
         && volume.size_bytes == size
         && replicas
             .clone()
             .all(|replica| replica.state == ReplicaState::InSync);
-    if well { Ok(()) } else { Err(format!("{volume:?}")) }
+    if healthy {
+        Ok(())
+    } else {
+        Err(format!("{volume:?}"))
+    }
 }
 
-fn is_gone(cluster: &Cluster, name: &str) -> Look {
+fn is_deleted(cluster: &Cluster, name: &str) -> PollResult {
     match cluster.run(cluster.client().volume(name)) {
         Err(Error::NotFound { .. }) => Ok(()),
         other => Err(format!("{other:?}")),
     }
 }
 
-fn is_attached(cluster: &Cluster, wanted: bool) -> Look {
+fn is_attached(cluster: &Cluster, expected: bool) -> PollResult {
     let volume = match cluster.run(cluster.client().volume("v")) {
         Ok(volume) => volume,
         Err(error) => return Err(error.to_string()),
     };
-    let is = match volume.attachments.as_slice() {
-        [] => !wanted,
-        [one] => wanted && one.state == AttachmentState::Attached,
+    let as_expected = match volume.attachments.as_slice() {
+        [] => !expected,
+        [one] => expected && one.state == AttachmentState::Attached,
         _ => false,
     };
-    if is { Ok(()) } else { Err(format!("{volume:?}")) }
+    if as_expected {
+        Ok(())
+    } else {
+        Err(format!("{volume:?}"))
+    }
 }
 
-/// The device of `v` is as large as the volume, for whoever has it open.
-fn has_grown(cluster: &Cluster) -> Look {
-    let told = |error: std::io::Error| error.to_string();
+/// Checks that the device of `v` has the same size as the volume.
+fn has_grown(cluster: &Cluster) -> PollResult {
+    let to_message = |error: std::io::Error| error.to_string();
     let volume = cluster.run(cluster.client().volume("v"));
     let volume = volume.map_err(|error| error.to_string())?;
     let device = volume.attachments.first().map(|one| one.device.as_str());
-    let mut device = File::open(device.unwrap_or_default()).map_err(told)?;
-    match device.seek(SeekFrom::End(0)).map_err(told)? {
+    let mut device = File::open(device.unwrap_or_default()).map_err(to_message)?;
+    match device.seek(SeekFrom::End(0)).map_err(to_message)? {
         size if size == volume.size_bytes => Ok(()),
         size => Err(format!("the device has {size} bytes")),
     }
 }
 
-/// The pool `more` is there for the controllers, its node and its directory, or for none of them.
-fn has_pool(cluster: &Cluster, wanted: bool) -> Look {
-    let told = |error: std::io::Error| error.to_string();
+/// Checks that the catalogue, the node's local inventory and the pool directory all agree with `should_exist`
+/// about the pool `more`.
+fn has_pool(cluster: &Cluster, should_exist: bool) -> PollResult {
+    let to_message = |error: std::io::Error| error.to_string();
     let found = match cluster.run(cluster.client().pool("more", "s3")) {
         Ok(pool) if pool.state == PoolState::Ready => true,
         Err(Error::NotFound { .. }) => false,
         other => return Err(format!("{other:?}")),
     };
-    let known = fs::read_to_string(cluster.dir().join("s3/known.json")).map_err(told)?;
-    let entries = fs::read_dir(directory(cluster)).map_err(told)?;
-    let left: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
-    let expected: &[&str] = if wanted { &["stor-pool.json"] } else { &[] };
-    if (found, known.contains("\"more\"")) == (wanted, wanted) && left == expected {
+    let inventory = fs::read_to_string(cluster.dir().join("s3/known.json")).map_err(to_message)?;
+    let entries = fs::read_dir(extra_pool_dir(cluster)).map_err(to_message)?;
+    let file_names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
+    let expected: &[&str] = if should_exist { &["stor-pool.json"] } else { &[] };
+    if (found, inventory.contains("\"more\"")) == (should_exist, should_exist) && file_names == expected {
         Ok(())
     } else {
         Err(format!(
-            "told: {found}; on record: {known}; in its directory: {left:?}"
+            "pool in the catalogue: {found}; local inventory: {inventory}; files in the pool directory: {file_names:?}"
         ))
     }
 }
 
-/// It is there with all its copies, or it failed and has none.
-fn is_decided(cluster: &Cluster, volume: &str, name: &str) -> Look {
-    let one = match cluster.run(cluster.client().snapshot(volume, name)) {
-        Ok(one) => one,
+/// Checks that the snapshot is ready with all of its replicas, or has failed and has no replicas.
+fn is_ready_or_failed(cluster: &Cluster, volume: &str, name: &str) -> PollResult {
+    let snapshot = match cluster.run(cluster.client().snapshot(volume, name)) {
+        Ok(snapshot) => snapshot,
         Err(error) => return Err(error.to_string()),
     };
-    let present = one
+    let present = snapshot
         .copies
         .iter()
-        .filter(|copy| copy.state == SnapshotCopyState::Present);
-    let decided = match one.state {
-        SnapshotState::Ready => present.count() as u64 == one.wanted_copies,
-        SnapshotState::Failed => one.copies.is_empty(),
+        .filter(|replica| replica.state == SnapshotCopyState::Present);
+    let finished = match snapshot.state {
+        SnapshotState::Ready => present.count() as u64 == snapshot.wanted_copies,
+        SnapshotState::Failed => snapshot.copies.is_empty(),
         SnapshotState::Creating | SnapshotState::Deleting => false,
     };
-    if decided { Ok(()) } else { Err(format!("{one:?}")) }
+    if finished {
+        Ok(())
+    } else {
+        Err(format!("{snapshot:?}"))
+    }
 }
 
-fn has_only(cluster: &Cluster, volume: &str, name: &str) -> Look {
+fn has_only_snapshot(cluster: &Cluster, volume: &str, name: &str) -> PollResult {
     let filter = Filter {
         node: None,
         volume: Some(volume.to_owned()),
@@ -403,32 +417,34 @@ fn has_only(cluster: &Cluster, volume: &str, name: &str) -> Look {
     if only { Ok(()) } else { Err(format!("{all:?}")) }
 }
 
-/// Made, with nothing left of the snapshot it was made of. It may be undone, and then it is asked for again.
-fn is_cloned(cluster: &Cluster) -> Look {
-    if let Err(left) = has_only(cluster, "base", "kept") {
-        if left.contains("state: Failed") {
+/// Checks that the clone is healthy and that its temporary snapshot is deleted. If the clone was rolled back,
+/// requests it again.
+fn is_cloned(cluster: &Cluster) -> PollResult {
+    if let Err(remaining) = has_only_snapshot(cluster, "base", "kept") {
+        if remaining.contains("state: Failed") {
             run(
                 cluster,
                 &["volume", "create", "c", "--from-volume", "base", "--no-wait"],
             )
             .map_err(|error| error.to_string())?;
         }
-        return Err(left);
+        return Err(remaining);
     }
-    is_well(cluster, "c", SIZE)
+    is_healthy(cluster, "c", SIZE)
 }
 
-/// All replicas are in sync, and on these nodes; nothing of the volume is left on another.
-fn is_on(cluster: &Cluster, name: &str, wanted: &[&str]) -> Look {
-    is_well(cluster, name, SIZE)?;
+/// Checks that the volume has replicas on exactly these nodes, that all are in sync, and that no other node
+/// has snapshot files of the volume.
+fn is_placed_on(cluster: &Cluster, name: &str, expected: &[&str]) -> PollResult {
+    is_healthy(cluster, name, SIZE)?;
     let volume = cluster.run(cluster.client().volume(name));
     let volume = volume.map_err(|error| error.to_string())?;
     let mut nodes: Vec<&str> = volume.replicas.iter().map(|one| one.node.as_str()).collect();
     nodes.sort_unstable();
-    if nodes != wanted {
+    if nodes != expected {
         return Err(format!("{volume:?}"));
     }
-    let left: Vec<_> = files(cluster)
+    let leftovers: Vec<_> = snapshot_files(cluster)
         .map_err(|error| error.to_string())?
         .into_iter()
         .filter(|path| path.iter().any(|part| part == volume.id.as_str()))
@@ -438,24 +454,26 @@ fn is_on(cluster: &Cluster, name: &str, wanted: &[&str]) -> Look {
                 .any(|node| path.starts_with(cluster.dir().join(node)))
         })
         .collect();
-    if left.is_empty() {
+    if leftovers.is_empty() {
         Ok(())
     } else {
-        Err(format!("{left:?}"))
+        Err(format!("{leftovers:?}"))
     }
 }
 
-fn is_scrubbed(cluster: &Cluster) -> Look {
+fn is_scrubbed(cluster: &Cluster) -> PollResult {
     let volume = cluster.run(cluster.client().volume("v"));
     let volume = volume.map_err(|error| error.to_string())?;
     match &volume.scrub {
-        Some(scrub) if scrub.state == ScrubState::Complete && scrub.found == 0 => is_well(cluster, "v", SIZE),
+        Some(scrub) if scrub.state == ScrubState::Complete && scrub.found == 0 => {
+            is_healthy(cluster, "v", SIZE)
+        }
         _ => Err(format!("{volume:?}")),
     }
 }
 
-/// Of several that are made at one moment none is there without the others.
-fn are_all_or_none(cluster: &Cluster, volumes: &[&str], name: &str) -> Look {
+/// Checks that all snapshots of a group are in the same state.
+fn are_all_or_none(cluster: &Cluster, volumes: &[&str], name: &str) -> PollResult {
     let states: Vec<SnapshotState> = volumes
         .iter()
         .map(|volume| {

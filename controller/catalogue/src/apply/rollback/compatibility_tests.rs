@@ -2,12 +2,12 @@
 
 use serde_json::Value;
 
-use super::Former;
+use super::PreviousState;
 
 #[test]
 fn the_state_before_a_rollback_is_encoded_as_released() {
     for line in include_str!("../../../../../tests/fixtures/0.1.0/messages/former.jsonl").lines() {
-        let decoded: Former = serde_json::from_str(line).unwrap();
+        let decoded: PreviousState = serde_json::from_str(line).unwrap();
         let released: Value = serde_json::from_str(line).unwrap();
         assert_eq!(serde_json::to_value(decoded).unwrap(), released);
     }

@@ -1,4 +1,4 @@
-//! How loaded a pool is, and whether a move improves that.
+//! Pool load for the rebalance, and the test whether a move improves it.
 
 use std::collections::BTreeMap;
 
@@ -8,35 +8,35 @@ use stor_replication::ids::ReplicaId;
 use crate::observed::Observations;
 use crate::placement::{FULL_PERCENT, HIGH_PERCENT, Node, Report};
 
-/// A replica weighs at least its size divided by this, the default over-provisioning limit. Thin volumes that are
-/// still empty are spread too.
+/// The minimum weight of a replica is its size divided by this value, the default over-provisioning limit.
+/// This also spreads thin volumes that are still empty.
 const MIN_WEIGHT_DIVISOR: u64 = 20;
-/// Two pools are even if their loads differ by no more than this, in percent of the lower one.
+/// Two pools are balanced if their loads differ by no more than this, in percent of the lower load.
 const TOLERANCE_PERCENT: u128 = 10;
-/// A replica with less data frees nothing worth moving out of a nearly full pool.
+/// Minimum allocated bytes for a replica to be worth moving out of a nearly full pool.
 const MIN_RELIEF: u64 = 1 << 20;
 
 /// What one replica of a volume adds to a pool.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Footprint {
-    /// Allocated bytes, with those of its snapshots.
+    /// Allocated bytes, including its snapshots.
     pub(super) bytes: u64,
-    /// Its part of the pool's load.
+    /// The replica's contribution to the pool's load.
     pub(super) weight: u64,
 }
 
-/// One for each volume, by its largest replica, so that a move does not change it.
-pub(super) fn footprints(volumes: &[Volume], seen: &Observations) -> Vec<Footprint> {
+/// One footprint for each volume. It is based on the largest replica, so that a move does not change it.
+pub(super) fn footprints(volumes: &[Volume], observed: &Observations) -> Vec<Footprint> {
     let mut snapshots: BTreeMap<(&str, &str), u64> = BTreeMap::new();
-    for (node, heard) in seen.nodes() {
-        for copy in heard.copies.values() {
-            *snapshots.entry((node, &copy.volume_id)).or_default() += copy.own_bytes;
+    for (node, node_report) in observed.nodes() {
+        for copy in node_report.copies.values() {
+            *snapshots.entry((node, &copy.volume_id)).or_default() += copy.exclusive_bytes;
         }
     }
     let footprint = |volume: &Volume| {
         let id = volume.row.volume.to_string();
         let each = volume.row.replicas.iter().filter_map(|(replica, member)| {
-            let report = seen.replica(&member.node, volume.row.volume, *replica)?;
+            let report = observed.replica(&member.node, volume.row.volume, *replica)?;
             let snapshots = snapshots.get(&(member.node.as_str(), id.as_str()));
             Some(report.allocated_bytes + snapshots.copied().unwrap_or(0))
         });
@@ -52,30 +52,31 @@ pub(super) fn footprints(volumes: &[Volume], seen: &Observations) -> Vec<Footpri
 /// A pool that takes part in the rebalance.
 #[derive(Debug)]
 pub(super) struct Load {
-    /// Node and pool.
+    /// The node and pool name.
     pub(super) location: (String, String),
-    /// The weight of its replicas.
+    /// The total weight of the pool's replicas.
     pub(super) weight: u64,
-    /// Bytes in use on its file system, by Stor or not.
+    /// Bytes in use on the pool's file system, including data that is not Stor's.
     pub(super) used: u64,
-    /// Its replicas that may move: the index of the volume, and the replica.
+    /// The replicas that may move, as volume index and replica id.
     pub(super) movable: Vec<(usize, ReplicaId)>,
     capacity: u64,
     tags: Vec<String>,
     filesystem: String,
 }
 
-/// The working pools of reachable nodes that are not being emptied, without any replicas yet. A full pool works.
-pub(super) fn loads(nodes: &[Node], seen: &Observations) -> Vec<Load> {
+/// Returns an empty load for each working pool on a reachable node that is not being evacuated. A full pool
+/// counts as working.
+pub(super) fn loads(nodes: &[Node], observed: &Observations) -> Vec<Load> {
     let mut loads = Vec::new();
     for node in nodes
         .iter()
-        .filter(|node| node.barred.is_none() && !node.unreachable)
+        .filter(|node| node.excluded.is_none() && !node.unreachable)
     {
         for pool in node.pools.iter().filter(|pool| pool.report != Report::None) {
-            let report = seen
+            let report = observed
                 .node(&node.name)
-                .and_then(|heard| heard.pools.get(&pool.name));
+                .and_then(|node_report| node_report.pools.get(&pool.name));
             let Some(report) = report.filter(|report| report.capacity_bytes > 0 && !report.storage_failed)
             else {
                 continue;
@@ -95,7 +96,7 @@ pub(super) fn loads(nodes: &[Node], seen: &Observations) -> Vec<Load> {
 }
 
 impl Load {
-    /// Weight over capacity, in fixed point.
+    /// Weight divided by capacity, as a fixed-point number.
     pub(super) fn level(&self) -> u128 {
         self.level_at(self.weight)
     }
@@ -122,13 +123,13 @@ impl Load {
 
     /// Whether any move to `target` is worth considering. A replica stays on its kind of storage: a pool with the
     /// same name or the same tags.
-    pub(super) fn may_give_to(&self, target: &Self) -> bool {
+    pub(super) fn may_move_to(&self, target: &Self) -> bool {
         let alike = self.location.1 == target.location.1 || self.tags == target.tags;
         alike && (self.exceeds(target) || self.is_nearly_full() && !target.is_nearly_full())
     }
 
     /// Whether moving a replica to `target` improves the balance, or relieves a nearly full pool.
-    pub(super) fn gains(&self, target: &Self, replica: &Footprint) -> bool {
+    pub(super) fn is_improved_by_move(&self, target: &Self, replica: &Footprint) -> bool {
         let after = target.percent_at(target.used + replica.bytes);
         let shared = self.shares_space_with(target);
         if after >= FULL_PERCENT {
@@ -143,7 +144,7 @@ impl Load {
     }
 
     /// Accounts for a replica that moves to `target`.
-    pub(super) fn give(&mut self, target: &mut Self, replica: &Footprint) {
+    pub(super) fn record_move(&mut self, target: &mut Self, replica: &Footprint) {
         self.weight = self.weight.saturating_sub(replica.weight);
         target.weight += replica.weight;
         if !self.shares_space_with(target) {

@@ -5,8 +5,8 @@ use stor_proto::satellite::{PoolStatus, ReplicaStatus, Status};
 use uuid::Uuid;
 
 use super::*;
-use crate::observed::Heard;
-use crate::placement::{Pool, Report, stand_in};
+use crate::observed::NodeReport;
+use crate::placement::{Pool, Report, add_planned_replica};
 
 const GIB: u64 = 1 << 30;
 
@@ -14,7 +14,7 @@ const GIB: u64 = 1 << 30;
 struct Cluster {
     nodes: Vec<Node>,
     volumes: Vec<Volume>,
-    classes: BTreeMap<String, ClassWish>,
+    classes: BTreeMap<String, StoredClassSpec>,
     /// Allocated bytes, by volume.
     data: Vec<u64>,
     /// Bytes on the first node that are not Stor's.
@@ -22,13 +22,14 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Pools of these sizes on s1, s2 and so on, and volumes with this much data on s1 and s2; all in GiB.
+    /// Creates pools of these capacities on s1, s2 and so on, and volumes with this much data on s1 and s2.
+    /// All sizes are in GiB.
     fn new(capacities: &[u64], data: &[u64]) -> Self {
         let node = |(n, capacity): (u32, &u64)| Node {
             name: format!("s{n}"),
             diskless: false,
             online: true,
-            barred: None,
+            excluded: None,
             unreachable: false,
             properties: BTreeMap::from([("zone".into(), format!("z{n}"))]),
             pools: vec![Pool {
@@ -36,7 +37,7 @@ impl Cluster {
                 revision: 1,
                 tags: Vec::new(),
                 closed_to: Vec::new(),
-                promised: 0,
+                provisioned: 0,
                 replicas: 0,
                 overprovision_milli: 1_000_000,
                 max_volume: None,
@@ -51,7 +52,7 @@ impl Cluster {
             (volume.name, volume.row.size) = (format!("v{n}"), 20 * GIB);
             volume.row.volume = VolumeId(Uuid::from_u128(n as u128));
             for member in volume.row.replicas.values_mut() {
-                member.state = MemberState::InSync;
+                member.state = SyncState::InSync;
             }
             volume
         };
@@ -95,12 +96,12 @@ impl Cluster {
 
     fn plan(&self) -> Plan {
         let now = Instant::now();
-        let heard = |node: &Node| {
-            let heard = Heard::new(self.status(node), now, String::new());
-            (node.name.clone(), Arc::new(heard))
+        let node_report = |node: &Node| {
+            let node_report = NodeReport::new(self.status(node), now, String::new());
+            (node.name.clone(), Arc::new(node_report))
         };
-        let seen = Observations::new(self.nodes.iter().map(heard).collect(), now);
-        plan(&self.volumes, &self.classes, self.nodes.clone(), &seen, 1000)
+        let observed = Observations::new(self.nodes.iter().map(node_report).collect(), now);
+        plan(&self.volumes, &self.classes, self.nodes.clone(), &observed, 1000)
     }
 
     /// Carries out the first move of each new plan until a plan is empty. Returns the replicas on each node.
@@ -121,12 +122,12 @@ impl Cluster {
             assert!(volume.row.replicas.values().all(|member| member.node != one.to.0));
             volume.row.replicas.get_mut(&one.replica).unwrap().node = one.to.0;
         }
-        panic!("the rebalance does not end");
+        panic!("the rebalance does not terminate");
     }
 }
 
 #[test]
-fn new_nodes_get_their_share_with_the_fewest_moves() {
+fn new_nodes_get_their_share_with_fewest_moves() {
     for data in [0, 5] {
         let mut cluster = Cluster::new(&[100; 4], &[data; 8]);
         assert_eq!(cluster.plan().planned.len(), 8);
@@ -135,7 +136,7 @@ fn new_nodes_get_their_share_with_the_fewest_moves() {
 }
 
 #[test]
-fn the_share_follows_the_capacity() {
+fn share_of_replicas_is_proportional_to_capacity() {
     assert_eq!(
         Cluster::new(&[100, 100, 200, 200], &[2; 12]).rebalance(),
         [4, 4, 8, 8]
@@ -143,12 +144,12 @@ fn the_share_follows_the_capacity() {
 }
 
 #[test]
-fn a_move_that_only_shifts_the_imbalance_is_not_planned() {
+fn move_that_only_shifts_imbalance_is_not_planned() {
     assert_eq!(Cluster::new(&[100; 3], &[5]).plan(), Plan::default());
 }
 
 #[test]
-fn every_rebalance_ends() {
+fn rebalance_always_terminates() {
     let mut seed = 1_u64;
     let mut random = |below: u64| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -166,41 +167,41 @@ fn every_rebalance_ends() {
 }
 
 #[test]
-fn a_pool_that_other_data_has_filled_is_relieved() {
+fn replicas_move_out_of_pool_filled_by_foreign_data() {
     let mut cluster = Cluster::new(&[100; 3], &[5]);
     cluster.foreign = 85 * GIB;
     assert_eq!(cluster.rebalance(), [0, 1, 1]);
 }
 
 #[test]
-fn every_placement_rule_holds() {
-    let changes: [fn(&mut Node, &mut Volume, &mut ClassWish); 8] = [
-        |node, _, _| node.barred = Some("the node is being drained".into()),
+fn rebalance_respects_every_placement_rule() {
+    let changes: [fn(&mut Node, &mut Volume, &mut StoredClassSpec); 8] = [
+        |node, _, _| node.excluded = Some("the node is being drained".into()),
         |node, _, _| node.online = false,
         |node, _, _| node.pools[0].max_volume = Some(GIB),
         |_, _, class| class.tags = vec!["nvme".into()],
-        |_, _, class| class.together = Some("zone".into()),
+        |_, _, class| class.affinity = Some("zone".into()),
         |node, _, class| (node.pools[0].name, class.pool) = ("other".into(), Some("sp01".into())),
         |node, _, _| (node.pools[0].name, node.pools[0].tags) = ("slow".into(), vec!["hdd".into()]),
         |node, volume, _| {
-            (node.pools[0].closed_to, volume.wish.tenant) = (vec!["a".into()], Some("a".into()));
+            (node.pools[0].closed_to, volume.spec.tenant) = (vec!["a".into()], Some("a".into()));
         },
     ];
     for (index, change) in changes.into_iter().enumerate() {
         let mut cluster = Cluster::new(&[100; 3], &[5; 6]);
         assert!(!cluster.plan().planned.is_empty());
-        let mut class = ClassWish {
+        let mut class = StoredClassSpec {
             name: "gold".into(),
             replicas: 2,
             pool: None,
             tags: Vec::new(),
             transport: None,
-            spread: None,
-            together: None,
+            anti_affinity: None,
+            affinity: None,
             scrub_days: None,
         };
         for volume in &mut cluster.volumes {
-            volume.wish.class = Some("gold".into());
+            volume.spec.class = Some("gold".into());
             change(&mut cluster.nodes[2], volume, &mut class);
         }
         cluster.classes.insert("gold".into(), class);
@@ -209,23 +210,23 @@ fn every_placement_rule_holds() {
 }
 
 #[test]
-fn replicas_stay_spread_over_zones() {
+fn rebalance_keeps_replicas_spread_over_zones() {
     let mut cluster = Cluster::new(&[100; 3], &[5; 6]);
     cluster.nodes[2].properties.insert("zone".into(), "z1".into());
     for volume in &mut cluster.volumes {
-        volume.wish.spread = Some("zone".into());
+        volume.spec.anti_affinity = Some("zone".into());
     }
     assert_eq!(cluster.rebalance(), [3, 6, 3]);
 }
 
 #[test]
-fn degraded_volumes_stay_and_moves_under_way_count_as_done() {
+fn degraded_volumes_are_skipped_and_running_moves_counted() {
     let mut cluster = Cluster::new(&[100; 3], &[5; 3]);
     let planned = cluster.plan().planned;
     assert_eq!(planned.len(), 2);
     for (one, placement) in &planned {
         let volume = cluster.volumes.iter_mut().find(|volume| volume.name == one.name);
-        stand_in(volume.unwrap(), placement, Some(one.replica));
+        add_planned_replica(volume.unwrap(), placement, Some(one.replica));
     }
     let plan = cluster.plan();
     assert_eq!((plan.moving.len(), plan.planned.len()), (2, 0));

@@ -7,7 +7,7 @@ use stor_catalogue::row::Volume;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::{ReplicaId, VolumeId};
 
-use super::Told;
+use super::Candidate;
 use crate::recovery::Findings;
 
 fn numbers(ids: &[u32]) -> String {
@@ -16,25 +16,25 @@ fn numbers(ids: &[u32]) -> String {
 }
 
 pub(super) fn steps(
-    told: &[Told<'_>],
-    best: &Told<'_>,
+    candidates: &[Candidate<'_>],
+    best: &Candidate<'_>,
     adoption: &Adoption,
     row: Option<&Volume>,
 ) -> Vec<String> {
     let mut steps = Vec::new();
     match row {
         Some(row) => steps.push(format!(
-            "replace the row of volume {}, which is at view {}",
+            "replace the catalogue entry of volume {}, which is at view {}",
             row.name, row.row.view
         )),
         None => steps.push(format!(
-            "give volume {} the name {}, without the snapshots that it may have had",
+            "register volume {} under the name {}, without any snapshots that it had",
             adoption.volume, adoption.name
         )),
     }
-    for one in told {
+    for one in candidates {
         let set = match one.stored.in_sync.as_slice() {
-            [] => "is in no in-sync set".to_owned(),
+            [] => "not in any in-sync set".to_owned(),
             ids => format!("in-sync set {}", numbers(ids)),
         };
         let fence = match one.stored.fence_epoch {
@@ -42,13 +42,13 @@ pub(super) fn steps(
             _ => String::new(),
         };
         steps.push(format!(
-            "go by replica {} on {} in pool {}: view {}{fence}, {set}{}",
+            "use replica {} on {} in pool {}: view {}{fence}, {set}{}",
             one.found.replica,
             one.found.node,
             one.stored.pool,
             one.view(),
             if std::ptr::eq(one, best) {
-                "; this one decides"
+                "; authoritative"
             } else {
                 ""
             }
@@ -58,13 +58,13 @@ pub(super) fn steps(
         for (id, member) in &row.row.replicas {
             if !adoption.replicas.iter().any(|replica| replica.replica == *id) {
                 steps.push(format!(
-                    "drop replica {id} on {}, whose files are gone",
+                    "remove replica {id} on {}, whose files are missing",
                     member.node
                 ));
             }
         }
     }
-    let of = |member: bool| -> Vec<&str> {
+    let nodes_with = |member: bool| -> Vec<&str> {
         let chosen = adoption
             .replicas
             .iter()
@@ -72,29 +72,29 @@ pub(super) fn steps(
         chosen.map(|replica| replica.node.as_str()).collect()
     };
     steps.push(format!(
-        "make the row view {}, in sync: {}",
+        "set the catalogue entry to view {}, in sync: {}",
         adoption.view,
-        of(true).join(", ")
+        nodes_with(true).join(", ")
     ));
-    let stale = of(false);
+    let stale = nodes_with(false);
     if !stale.is_empty() {
-        steps.push(format!("copy everything anew to {}", stale.join(", ")));
+        steps.push(format!("run a full resync to {}", stale.join(", ")));
     }
     steps.push(match &adoption.owner {
-        Some(owner) => format!("leave it attached on {} with a new engine", owner.node),
-        None => "leave it detached".to_owned(),
+        Some(owner) => format!("keep the volume attached on {} with a new engine", owner.node),
+        None => "leave the volume detached".to_owned(),
     });
     steps
 }
 
 pub(super) fn risks(
-    told: &[Told<'_>],
-    best: &Told<'_>,
+    candidates: &[Candidate<'_>],
+    best: &Candidate<'_>,
     set: &BTreeSet<ReplicaId>,
     row: Option<&Volume>,
     findings: &Findings<'_>,
 ) -> Vec<String> {
-    let mut risks: Vec<String> = findings.unheard.clone();
+    let mut risks: Vec<String> = findings.unreported.clone();
     for (id, member) in row.into_iter().flat_map(|row| &row.row.replicas) {
         let reports = findings.replicas(best_volume(best));
         let report = reports.iter().find(|f| f.replica == *id && f.node == member.node);
@@ -103,7 +103,7 @@ pub(super) fn risks(
                 ReplicaState::Ready | ReplicaState::Found | ReplicaState::Missing | ReplicaState::Deleted,
             ) => {}
             Some(ReplicaState::Failed | ReplicaState::Unspecified) => {
-                risks.push(format!("the replica on node {} can't be read", member.node));
+                risks.push(format!("the replica on node {} cannot be read", member.node));
             }
             None => risks.push(format!("node {} has not reported its replica", member.node)),
         }
@@ -112,30 +112,36 @@ pub(super) fn risks(
         let in_row = row.is_some_and(|row| row.row.replicas.contains_key(&found.replica));
         if !in_row && found.report.state() == ReplicaState::Failed {
             risks.push(format!(
-                "replica {} on node {} can't be read",
+                "replica {} on node {} cannot be read",
                 found.replica, found.node
             ));
         }
     }
     for id in set {
-        if !told.iter().any(|told| told.found.replica == *id) {
+        if !candidates
+            .iter()
+            .any(|candidates| candidates.found.replica == *id)
+        {
             risks.push(format!("replica {id} of the in-sync set was not found"));
         }
     }
-    let conflicting = told.iter().filter(|told| told.is_member()).any(|told| {
-        let (one, other) = (told.view(), best.view());
-        let is_later = one.config > other.config || one.epoch > other.epoch;
-        (is_later && one.config != other.config) || told.lineage() != best.lineage()
-    });
+    let conflicting = candidates
+        .iter()
+        .filter(|candidates| candidates.is_member())
+        .any(|candidates| {
+            let (one, other) = (candidates.view(), best.view());
+            let is_later = one.config > other.config || one.epoch > other.epoch;
+            (is_later && one.config != other.config) || candidates.lineage() != best.lineage()
+        });
     if conflicting {
         risks.push(
-            "two replicas speak of different histories of the data; the others' is given up".to_owned(),
+            "the replicas have diverged; only the data of the authoritative replica is kept".to_owned(),
         );
     }
     risks
 }
 
-fn best_volume(best: &Told<'_>) -> VolumeId {
-    // Reports without a valid id were dropped when they came.
+fn best_volume(best: &Candidate<'_>) -> VolumeId {
+    // Reports without a valid volume id were dropped on arrival.
     VolumeId(best.found.report.volume_id.parse().unwrap_or_default())
 }

@@ -1,4 +1,4 @@
-//! Verdicts over reports, and the row that an adoption makes.
+//! Tests for the recovery status of rows, and for the row that an adoption produces.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -10,17 +10,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use stor_catalogue::command::Purpose;
-use stor_catalogue::row::{Attachment, Place};
+use stor_catalogue::row::{Attachment, ReplicaLocation};
 use stor_proto::satellite::{EngineStatus, ReplicaStatus, Status, Stored};
 use stor_replication::ids::{Lineage, Milestone};
-use stor_replication::volume_row::{Member, MemberState, VolumeRow};
+use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
 use uuid::Uuid;
 
 use super::*;
-use crate::observed::Heard;
-use crate::recovery::{Adopting, Cannot, adoption};
+use crate::observed::NodeReport;
+use crate::recovery::{AdoptError, AdoptionPlan, adoption};
 
-const HISTORY: &str = "h1";
+const TIMELINE: &str = "h1";
 const ID: VolumeId = VolumeId(Uuid::from_u128(1));
 
 fn node(name: &str) -> Node {
@@ -34,7 +34,7 @@ fn node(name: &str) -> Node {
         boot_id: None,
         transports: Vec::new(),
         online: Some(true),
-        leaving: None,
+        evacuation: None,
         offline_since: None,
         desired: 0,
         revision: 0,
@@ -44,20 +44,20 @@ fn node(name: &str) -> Node {
 
 /// Replicas 0 on s1 and 1 on s2, in sync, at view 5.3, attached on k1.
 fn volume() -> Volume {
-    let member = |node: &str| Member {
+    let member = |node: &str| ReplicaEntry {
         node: node.into(),
         joined: Some(ConfigSeq(0)),
-        state: MemberState::InSync,
-        leaving: false,
+        state: SyncState::InSync,
+        pending_removal: false,
         milestone: Milestone(0),
     };
-    let place = || Place {
+    let location = || ReplicaLocation {
         pool: "sp01".into(),
         phase: ReplicaPhase::Ready,
         replaces: None,
     };
     Volume {
-        places: [(ReplicaId(0), place()), (ReplicaId(1), place())].into(),
+        locations: [(ReplicaId(0), location()), (ReplicaId(1), location())].into(),
         attachment: Some(Attachment {
             transport: "socket".into(),
             read_only: false,
@@ -66,7 +66,7 @@ fn volume() -> Volume {
             shared: false,
             number: 0,
         }),
-        doubt: true,
+        unverified: true,
         ..crate::tests::volume_of(VolumeRow {
             volume: ID,
             size: 8192,
@@ -107,14 +107,14 @@ fn replica(number: u32, at: View, fence: u64, in_sync: &[u32]) -> ReplicaStatus 
     }
 }
 
-/// What the nodes s1 to s3 report; `None`: not connected.
+/// The reports of the nodes s1 to s3. `None` means that the node is not connected.
 struct World(Vec<(&'static str, Option<Status>)>);
 
 fn world(reports: [Option<Vec<ReplicaStatus>>; 3]) -> World {
     let names = ["s1", "s2", "s3"];
     let status = |replicas| Status {
         replicas,
-        history: HISTORY.into(),
+        timeline: TIMELINE.into(),
         searched: true,
         ..Status::default()
     };
@@ -122,12 +122,14 @@ fn world(reports: [Option<Vec<ReplicaStatus>>; 3]) -> World {
 }
 
 impl World {
-    fn seen(&self) -> Observations {
-        let heard = |status: &Status| Arc::new(Heard::new(status.clone(), Instant::now(), String::new()));
-        let reports = self
-            .0
-            .iter()
-            .filter_map(|(name, status)| status.as_ref().map(|status| ((*name).to_owned(), heard(status))));
+    fn observations(&self) -> Observations {
+        let node_report =
+            |status: &Status| Arc::new(NodeReport::new(status.clone(), Instant::now(), String::new()));
+        let reports = self.0.iter().filter_map(|(name, status)| {
+            status
+                .as_ref()
+                .map(|status| ((*name).to_owned(), node_report(status)))
+        });
         Observations::new(reports.collect(), Instant::now())
     }
 
@@ -135,19 +137,19 @@ impl World {
         ["s1", "s2", "s3"].map(node).to_vec()
     }
 
-    fn standing(&self) -> Standing {
-        let (nodes, seen) = (Self::nodes(), self.seen());
-        standing(&volume(), &Findings::of(&nodes, &seen, HISTORY))
+    fn status(&self) -> RecoveryStatus {
+        let (nodes, observed) = (Self::nodes(), self.observations());
+        recovery_status(&volume(), &Findings::of(&nodes, &observed, TIMELINE))
     }
 
-    fn adopt(&self, row: Option<&Volume>) -> Result<Adopting, Cannot> {
-        let (nodes, seen) = (Self::nodes(), self.seen());
-        adoption(ID, "db1", row, &Findings::of(&nodes, &seen, HISTORY))
+    fn adopt(&self, row: Option<&Volume>) -> Result<AdoptionPlan, AdoptError> {
+        let (nodes, observed) = (Self::nodes(), self.observations());
+        adoption(ID, "db1", row, &Findings::of(&nodes, &observed, TIMELINE))
     }
 }
 
 #[test]
-fn a_row_is_right_only_when_every_node_was_heard() {
+fn row_is_verified_only_after_every_node_has_reported() {
     let both = [0, 1];
     let same = || {
         [
@@ -156,85 +158,89 @@ fn a_row_is_right_only_when_every_node_was_heard() {
             Some(Vec::new()),
         ]
     };
-    assert_eq!(world(same()).standing(), Standing::Right);
-    for away in 0..3 {
+    assert_eq!(world(same()).status(), RecoveryStatus::Verified);
+    for index in 0..3 {
         let mut reports = same();
-        reports[away] = None;
+        reports[index] = None;
         assert!(
-            matches!(world(reports).standing(), Standing::Waits(_)),
+            matches!(world(reports).status(), RecoveryStatus::Pending(_)),
             "s{}",
-            away + 1
+            index + 1
         );
         let mut not_yet = world(same());
-        not_yet.0[away].1.as_mut().unwrap().history = "h0".into();
-        assert!(matches!(not_yet.standing(), Standing::Waits(_)));
+        not_yet.0[index].1.as_mut().unwrap().timeline = "h0".into();
+        assert!(matches!(not_yet.status(), RecoveryStatus::Pending(_)));
         let mut not_searched = world(same());
-        not_searched.0[away].1.as_mut().unwrap().searched = false;
-        assert!(matches!(not_searched.standing(), Standing::Waits(_)));
+        not_searched.0[index].1.as_mut().unwrap().searched = false;
+        assert!(matches!(not_searched.status(), RecoveryStatus::Pending(_)));
     }
     let mut broken = same();
     broken[1].as_mut().unwrap()[0].state = ReplicaState::Failed.into();
-    assert!(matches!(world(broken).standing(), Standing::Waits(_)));
+    assert!(matches!(world(broken).status(), RecoveryStatus::Pending(_)));
 }
 
 #[test]
-fn anything_later_locks_the_row() {
+fn newer_replica_or_engine_locks_the_row() {
     let both = [0, 1];
     let later = [
         replica(0, view(6, 3), 6, &both),
         replica(0, view(5, 4), 5, &[0]),
-        // Lower in the order of views, and still a later set.
+        // A lower epoch, but a newer in-sync set.
         replica(0, view(4, 4), 4, &[0]),
-        // Promised and nothing stored yet.
+        // A newer epoch was promised, but no newer view is stored yet.
         replica(0, view(5, 3), 6, &both),
     ];
     let other = || Some(vec![replica(1, view(5, 3), 5, &both)]);
     for later in later {
         let world = world([Some(vec![later]), other(), Some(Vec::new())]);
         assert!(
-            matches!(world.standing(), Standing::Behind(_)),
+            matches!(world.status(), RecoveryStatus::Stale(_)),
             "{world:?}",
             world = world.0
         );
     }
     let same = || Some(vec![replica(0, view(5, 3), 5, &both)]);
-    let stranger = world([same(), other(), Some(vec![replica(2, view(0, 0), 0, &[])])]);
-    assert!(matches!(stranger.standing(), Standing::Behind(_)));
+    let unknown_replica = world([same(), other(), Some(vec![replica(2, view(0, 0), 0, &[])])]);
+    assert!(matches!(unknown_replica.status(), RecoveryStatus::Stale(_)));
     let mut engine = world([same(), other(), Some(Vec::new())]);
     engine.0[2].1.as_mut().unwrap().engines.push(EngineStatus {
         volume_id: ID.to_string(),
         epoch: 6,
         ..EngineStatus::default()
     });
-    assert!(matches!(engine.standing(), Standing::Behind(_)));
+    assert!(matches!(engine.status(), RecoveryStatus::Stale(_)));
     let missing = |number| ReplicaStatus {
         state: ReplicaState::Missing.into(),
         ..replica(number, view(0, 0), 0, &[])
     };
-    let one_gone = world([Some(vec![missing(0)]), other(), Some(Vec::new())]);
-    assert!(matches!(one_gone.standing(), Standing::Behind(_)));
-    let gone = world([Some(vec![missing(0)]), Some(vec![missing(1)]), Some(Vec::new())]);
-    assert_eq!(gone.standing(), Standing::Gone);
-    let away = world([Some(vec![missing(0)]), Some(vec![missing(1)]), None]);
+    let one_missing = world([Some(vec![missing(0)]), other(), Some(Vec::new())]);
+    assert!(matches!(one_missing.status(), RecoveryStatus::Stale(_)));
+    let all_missing = world([Some(vec![missing(0)]), Some(vec![missing(1)]), Some(Vec::new())]);
+    assert_eq!(all_missing.status(), RecoveryStatus::Deleted);
+    let s3_offline = world([Some(vec![missing(0)]), Some(vec![missing(1)]), None]);
     assert!(
-        matches!(away.standing(), Standing::Waits(_)),
-        "s3 may have got them all"
+        matches!(s3_offline.status(), RecoveryStatus::Pending(_)),
+        "all replicas may have moved to s3"
     );
 }
 
 #[test]
-fn the_highest_view_of_a_member_decides() {
-    // Replica 1 left at config 4; what only it promised later decides nothing but the epoch.
+fn highest_view_of_in_sync_replica_is_authoritative() {
+    // Replica 1 left the in-sync set at membership version 4. Its later promise affects only the new epoch.
     let reports = [
         Some(vec![replica(0, view(7, 4), 7, &[0])]),
         Some(vec![replica(1, view(5, 3), 9, &[0, 1])]),
         Some(Vec::new()),
     ];
     let row = volume();
-    let adopting = world(reports).adopt(Some(&row)).unwrap();
-    assert_eq!(adopting.risks, Vec::<String>::new());
-    let adoption = adopting.adoption;
-    assert_eq!(adoption.view, view(10, 5), "above all that was seen");
+    let plan = world(reports).adopt(Some(&row)).unwrap();
+    assert_eq!(plan.risks, Vec::<String>::new());
+    let adoption = plan.adoption;
+    assert_eq!(
+        adoption.view,
+        view(10, 5),
+        "the view is higher than all reported views"
+    );
     assert_eq!(adoption.expect, Some(9));
     let joined: Vec<_> = adoption
         .replicas
@@ -244,15 +250,15 @@ fn the_highest_view_of_a_member_decides() {
     assert_eq!(joined, [("s1", Some(ConfigSeq(4))), ("s2", None)]);
     assert_eq!(adoption.owner, None);
 
-    // Without the one that knows, the other must not be taken for right without a word.
+    // If the authoritative replica is offline, adopting the other one must be reported as a risk.
     let reports = [
         None,
         Some(vec![replica(1, view(5, 3), 5, &[0, 1])]),
         Some(Vec::new()),
     ];
-    let adopting = world(reports).adopt(Some(&row)).unwrap();
-    assert!(!adopting.risks.is_empty());
-    let joined: Vec<_> = adopting
+    let plan = world(reports).adopt(Some(&row)).unwrap();
+    assert!(!plan.risks.is_empty());
+    let joined: Vec<_> = plan
         .adoption
         .replicas
         .iter()
@@ -261,32 +267,33 @@ fn the_highest_view_of_a_member_decides() {
     assert_eq!(
         joined,
         [("s1", Some(ConfigSeq(3))), ("s2", Some(ConfigSeq(3)))],
-        "one that is away stays where it was"
+        "an offline replica keeps its membership"
     );
 }
 
-/// It stores that it is a member before the catalogue is asked to add it. When it dies then, the others go on without it.
+/// A joining replica stores its membership before the catalogue is asked to add it. If it crashes in between,
+/// the others continue without it.
 #[test]
-fn who_was_about_to_join_is_not_in_sync() {
+fn replica_that_was_about_to_join_is_not_in_sync() {
     let joining = || Some(vec![replica(2, view(6, 3), 6, &[0, 1, 2])]);
     let member = |number, epoch| Some(vec![replica(number, view(epoch, 3), 6, &[0, 1])]);
-    let joined = |adopting: Adopting| -> Vec<bool> {
-        let replicas = adopting.adoption.replicas;
+    let joined = |plan: AdoptionPlan| -> Vec<bool> {
+        let replicas = plan.adoption.replicas;
         replicas.iter().map(|replica| replica.joined.is_some()).collect()
     };
     let row = volume();
-    let adopting = world([member(0, 6), member(1, 6), joining()])
+    let plan = world([member(0, 6), member(1, 6), joining()])
         .adopt(Some(&row))
         .unwrap();
-    assert_eq!(adopting.risks, Vec::<String>::new());
-    assert_eq!(joined(adopting), [true, true, false]);
-    // The set of a config is one and the same under every epoch.
-    let adopting = world([None, member(1, 5), joining()]).adopt(Some(&row)).unwrap();
-    assert_eq!(joined(adopting), [true, true, false]);
+    assert_eq!(plan.risks, Vec::<String>::new());
+    assert_eq!(joined(plan), [true, true, false]);
+    // A membership version identifies the same in-sync set in every epoch.
+    let plan = world([None, member(1, 5), joining()]).adopt(Some(&row)).unwrap();
+    assert_eq!(joined(plan), [true, true, false]);
 }
 
 #[test]
-fn an_engine_goes_on_where_it_runs_and_an_unknown_volume_gets_a_row() {
+fn adoption_keeps_attachment_and_registers_unknown_volume() {
     let reports = [
         Some(vec![replica(0, view(7, 4), 7, &[0, 2])]),
         Some(vec![ReplicaStatus {
@@ -314,22 +321,26 @@ fn an_engine_goes_on_where_it_runs_and_an_unknown_volume_gets_a_row() {
     assert_eq!(
         nodes,
         ["s1", "s3"],
-        "the one that is gone is dropped, the unknown one taken"
+        "the missing replica is removed and the unknown replica is added"
     );
     let unknown = world.adopt(None).unwrap();
     assert_eq!(unknown.adoption.expect, None);
     assert_eq!(unknown.adoption.size, 8192);
 
     let none = world_without_members().adopt(None);
-    assert_eq!(none, Err(Cannot::NoMember));
-    // A lineage that can't be read is not made up: the replicas would refuse whoever came with another.
-    assert_eq!(world_of_the_illegible().adopt(None), Err(Cannot::NoMember));
+    assert_eq!(none, Err(AdoptError::NoInSyncReplica));
+    // An invalid lineage is not replaced by a new one, because the replicas would reject an engine with
+    // another lineage.
+    assert_eq!(
+        world_with_invalid_lineage().adopt(None),
+        Err(AdoptError::NoInSyncReplica)
+    );
 }
 
-fn world_of_the_illegible() -> World {
-    let mut illegible = replica(0, view(7, 4), 7, &[0]);
-    illegible.stored.as_mut().unwrap().lineage = "nonsense".into();
-    world([Some(vec![illegible]), Some(Vec::new()), Some(Vec::new())])
+fn world_with_invalid_lineage() -> World {
+    let mut invalid = replica(0, view(7, 4), 7, &[0]);
+    invalid.stored.as_mut().unwrap().lineage = "nonsense".into();
+    world([Some(vec![invalid]), Some(Vec::new()), Some(Vec::new())])
 }
 
 fn world_without_members() -> World {
@@ -340,9 +351,9 @@ fn world_without_members() -> World {
     ])
 }
 
-/// An old copy of a disk has the in-sync set that the volume still has.
+/// A rolled-back disk can hold the same in-sync set as the volume's current one.
 #[test]
-fn an_old_copy_of_a_member_is_not_in_sync() {
+fn rolled_back_replica_is_not_adopted_as_in_sync() {
     let found = |number, epoch, fence, milestone, size| {
         let mut report = replica(number, view(epoch, 0), fence, &[0, 1]);
         report.state = ReplicaState::Found.into();
@@ -367,7 +378,7 @@ fn an_old_copy_of_a_member_is_not_in_sync() {
 }
 
 #[test]
-fn an_unknown_replica_that_cannot_be_read_may_be_the_newest() {
+fn unreadable_unknown_replica_is_reported_as_risk() {
     let unreadable = ReplicaStatus {
         state: ReplicaState::Failed.into(),
         stored: None,
@@ -377,6 +388,6 @@ fn an_unknown_replica_that_cannot_be_read_may_be_the_newest() {
     let world = world([Some(vec![alone]), Some(vec![unreadable]), Some(Vec::new())]);
     assert_eq!(
         world.adopt(None).unwrap().risks,
-        ["replica 1 on node s2 can't be read"]
+        ["replica 1 on node s2 cannot be read"]
     );
 }

@@ -1,29 +1,35 @@
-//! What the status says of all of it.
+//! Tests of the cluster status: health checks, remedies and work in progress.
 
 use stor_proto::satellite::LeftPool;
 
 use super::*;
 
 #[test]
-fn health_names_every_reason_worst_first() {
+fn health_checks_are_listed_by_descending_severity() {
     let leader = || vec![controller("c1", ControllerRole::Leader, true)];
     let cluster = Cluster::new();
-    let well = status(&volume(), &cluster.seen(), leader());
-    assert_eq!((well.health, well.checks.len()), (Health::Ok, 0));
-    assert_eq!((well.nodes.storage_online, well.nodes.diskless_online), (2, 1));
-    assert_eq!((well.pools[0].nodes, well.pools[0].capacity_bytes), (2, 2000));
-    assert_eq!(well.volumes, BTreeMap::from([("healthy".into(), 1)]));
-
-    let lost = status(&volume(), &cluster.without("s2"), leader());
-    assert_eq!(lost.health, Health::Warn);
+    let healthy = status(&volume(), &cluster.observations(), leader());
+    assert_eq!((healthy.health, healthy.checks.len()), (Health::Ok, 0));
     assert_eq!(
-        codes(&lost),
+        (healthy.nodes.storage_online, healthy.nodes.diskless_online),
+        (2, 1)
+    );
+    assert_eq!(
+        (healthy.pools[0].nodes, healthy.pools[0].capacity_bytes),
+        (2, 2000)
+    );
+    assert_eq!(healthy.volumes, BTreeMap::from([("healthy".into(), 1)]));
+
+    let node_offline = status(&volume(), &cluster.without("s2"), leader());
+    assert_eq!(node_offline.health, Health::Warn);
+    assert_eq!(
+        codes(&node_offline),
         [
             ("NODE_OFFLINE", Severity::Warning),
             ("VOLUME_DEGRADED", Severity::Warning)
         ]
     );
-    assert!(lost.checks[0].message.contains("last seen then"));
+    assert!(node_offline.checks[0].message.contains("last seen then"));
 
     for (free, expected) in [
         (201, None),
@@ -34,7 +40,7 @@ fn health_names_every_reason_worst_first() {
     ] {
         let mut filling = Cluster::new();
         filling.s1.pools[0].free_bytes = free;
-        let status = status(&volume(), &filling.seen(), leader());
+        let status = status(&volume(), &filling.observations(), leader());
         let expected: Vec<_> = expected
             .into_iter()
             .map(|severity| ("POOL_FULL", severity))
@@ -51,7 +57,7 @@ fn health_names_every_reason_worst_first() {
         controller("c1", ControllerRole::Leader, true),
         controller("c2", ControllerRole::Follower, false),
     ];
-    let worst = status(&volume(), &bad.seen(), controllers);
+    let worst = status(&volume(), &bad.observations(), controllers);
     assert_eq!(worst.health, Health::Err);
     assert_eq!(
         codes(&worst),
@@ -65,17 +71,17 @@ fn health_names_every_reason_worst_first() {
         ]
     );
     for check in &worst.checks {
-        let told = !check.message.is_empty() && !check.remedy.is_empty();
-        assert!(told && !check.objects.is_empty(), "{check:?}");
+        let has_text = !check.message.is_empty() && !check.remedy.is_empty();
+        assert!(has_text && !check.objects.is_empty(), "{check:?}");
     }
     assert_eq!(worst.checks[4].objects, ["controller/c1", "controller/c2"]);
 }
 
-/// What helps depends on what is wrong with each replica, not on the volume.
+/// The remedy depends on the fault of each replica, not on the state of the volume.
 #[test]
-fn the_remedy_is_that_of_what_is_wrong() {
-    let remedy = |row: &row::Volume, seen: &Observations| {
-        let status = status(row, seen, Vec::new());
+fn remedy_matches_the_replica_fault() {
+    let remedy = |row: &row::Volume, observed: &Observations| {
+        let status = status(row, observed, Vec::new());
         let found = status
             .checks
             .into_iter()
@@ -88,32 +94,36 @@ fn the_remedy_is_that_of_what_is_wrong() {
         "bring s2 back; what is missing is copied by itself"
     );
     let mut full = volume();
-    full.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = MemberState::Stale {
+    full.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::Stale {
         since: Some(ConfigSeq(1)),
         reason: EjectReason::NoSpace,
     };
-    let told = remedy(&full, &cluster.seen());
-    assert!(told.starts_with("make room in pool sp01 on s2"), "{told}");
+    let hint = remedy(&full, &cluster.observations());
+    assert!(hint.starts_with("make room in pool sp01 on s2"), "{hint}");
 
     let report = &mut cluster.s2.replicas[0];
     report.state = Reported::Failed.into();
     report.error = "both copies of the superblock are damaged".into();
-    let told = remedy(&volume(), &cluster.seen());
-    assert!(told.starts_with("look at pool sp01 on node s2"), "{told}");
-    cluster.s2.replicas[0].beyond_help = true;
+    let hint = remedy(&volume(), &cluster.observations());
+    assert!(hint.starts_with("look at pool sp01 on node s2"), "{hint}");
+    cluster.s2.replicas[0].unrecoverable = true;
     let command = "storctl replica remove db1 --id 1, then storctl replica add db1";
-    let told = remedy(&volume(), &cluster.seen());
-    assert!(told.contains(command) && !told.contains("bring"), "{told}");
-    let shown = status::volume(&volume(), &cluster.seen());
-    assert!(shown.replicas[1].reason.contains(command), "{:?}", shown.replicas);
-    // Of the last one that has every write, nobody is told to remove it.
+    let hint = remedy(&volume(), &cluster.observations());
+    assert!(hint.contains(command) && !hint.contains("bring"), "{hint}");
+    let actual = status::volume(&volume(), &cluster.observations());
+    assert!(
+        actual.replicas[1].reason.contains(command),
+        "{:?}",
+        actual.replicas
+    );
+    // The remedy never suggests removing the last replica that has every write.
     let mut last = volume();
-    last.row.replicas.get_mut(&ReplicaId(0)).unwrap().state = MemberState::Stale {
+    last.row.replicas.get_mut(&ReplicaId(0)).unwrap().state = SyncState::Stale {
         since: Some(ConfigSeq(1)),
         reason: EjectReason::TimedOut,
     };
-    let shown = status(&last, &cluster.seen(), Vec::new());
-    let text = format!("{:?}", shown.checks);
+    let actual = status(&last, &cluster.observations(), Vec::new());
+    let text = format!("{:?}", actual.checks);
     assert!(!text.contains("replica remove"), "{text}");
     assert!(
         text.contains("bring back the files of the replica on s2"),
@@ -122,45 +132,45 @@ fn the_remedy_is_that_of_what_is_wrong() {
 }
 
 #[test]
-fn a_pool_that_its_node_can_not_give_back_is_told_though_no_row_has_it() {
+fn pool_with_failed_cleanup_is_reported_without_catalogue_row() {
     let mut cluster = Cluster::new();
     cluster.s1.left_pools = vec![LeftPool {
         name: "old".into(),
         error: "it still holds stor.x".into(),
     }];
-    let told = status(&volume(), &cluster.seen(), Vec::new()).checks;
-    let told = told.iter().find(|check| check.code == "POOL_LEFT").unwrap();
-    assert_eq!(told.objects, ["pool/old/s1"]);
-    assert!(told.message.contains("stor.x"), "{told:?}");
+    let pool_left = status(&volume(), &cluster.observations(), Vec::new()).checks;
+    let pool_left = pool_left.iter().find(|check| check.code == "POOL_LEFT").unwrap();
+    assert_eq!(pool_left.objects, ["pool/old/s1"]);
+    assert!(pool_left.message.contains("stor.x"), "{pool_left:?}");
 }
 
 #[test]
-fn a_volume_that_waits_for_room_is_helped_by_room() {
+fn remedy_for_volume_suspended_by_full_pool_is_freeing_space() {
     let remedy = |reason: &str| {
         let mut cluster = Cluster::new();
         cluster.k1.engines = vec![EngineStatus {
             reason: reason.into(),
             ..engine(EngineState::Suspended)
         }];
-        let status = status(&volume(), &cluster.seen(), Vec::new());
+        let status = status(&volume(), &cluster.observations(), Vec::new());
         let mut found = status.checks.into_iter();
         found
             .find(|check| check.code == "VOLUME_SUSPENDED")
             .unwrap()
             .remedy
     };
-    let away = remedy("waits for replica 1 on node s2 (unreachable): no other replica has all writes");
-    assert_eq!(away, "bring the named nodes back; I/O goes on by itself");
+    let offline = remedy("waits for replica 1 on node s2 (unreachable): no other replica has all writes");
+    assert_eq!(offline, "bring the named nodes back; I/O goes on by itself");
     let full = remedy("waits for replica 1 on node s2 (no-space): no other replica has all writes");
     assert!(full.starts_with("make room in pool sp01 on s2: "), "{full}");
 }
 
 #[test]
-fn work_is_told_a_line_each() {
-    let mut healing = volume();
-    stale(&mut healing);
-    healing.row.owner = Some("s1".into());
-    healing.attachment.as_mut().unwrap().purpose = Purpose::Healing;
+fn work_in_progress_is_listed_one_item_per_line() {
+    let mut resyncing = volume();
+    stale(&mut resyncing);
+    resyncing.row.owner = Some("s1".into());
+    resyncing.attachment.as_mut().unwrap().purpose = Purpose::Maintenance;
     let mut cluster = Cluster::new();
     cluster.s1.engines = vec![EngineStatus {
         syncing: vec![SyncProgress {
@@ -171,7 +181,7 @@ fn work_is_told_a_line_each() {
         ..engine(EngineState::Serving)
     }];
     assert_eq!(
-        status(&healing, &cluster.seen(), Vec::new()).work,
+        status(&resyncing, &cluster.observations(), Vec::new()).work,
         [
             "volume db1: node s1 brings its replicas up to date",
             "volume db1: replica on s2 50.0 % in sync, 1.0 MiB left",
@@ -180,35 +190,35 @@ fn work_is_told_a_line_each() {
 }
 
 #[test]
-fn an_attach_or_detach_under_way_is_work_with_its_reason() {
+fn pending_attach_or_detach_is_listed_with_its_reason() {
     let mut cluster = Cluster::new();
     cluster.k1.engines[0] = EngineStatus {
         reason: "device is in use".into(),
         ..engine(EngineState::Starting)
     };
-    let work = |row: &row::Volume, seen: &Observations| status(row, seen, Vec::new()).work;
+    let work = |row: &row::Volume, observed: &Observations| status(row, observed, Vec::new()).work;
     assert_eq!(
-        work(&volume(), &cluster.seen()),
+        work(&volume(), &cluster.observations()),
         ["volume db1: being attached on k1: device is in use"]
     );
     let mut detaching = volume();
     detaching.attachment.as_mut().unwrap().detaching = true;
     assert_eq!(
-        work(&detaching, &cluster.seen()),
+        work(&detaching, &cluster.observations()),
         ["volume db1: being detached from k1: device is in use"]
     );
-    let gone = work(&detaching, &cluster.without("k1"));
-    assert!(gone[0].contains("k1 is not connected; its engine is taken for lost after 30 s"));
+    let offline = work(&detaching, &cluster.without("k1"));
+    assert!(offline[0].contains("k1 is not connected; its engine is declared lost after 30 s"));
 }
 
 #[test]
-fn what_goes_wrong_in_many_places_is_told_once() {
+fn many_similar_checks_are_merged_into_one() {
     let cluster = Cluster::new();
-    let seen = cluster.without("s2");
-    let shown = |count: usize| -> Vec<(String, usize)> {
+    let observed = cluster.without("s2");
+    let degraded_checks = |count: usize| -> Vec<(String, usize)> {
         let rows = vec![volume(); count];
-        let volumes: Vec<_> = rows.iter().map(|row| status::volume(row, &seen)).collect();
-        let status = status::status(status::Facts {
+        let volumes: Vec<_> = rows.iter().map(|row| status::volume(row, &observed)).collect();
+        let status = status::status(status::StatusInputs {
             cluster_id: "id".into(),
             controllers: Vec::new(),
             nodes: &[],
@@ -217,11 +227,11 @@ fn what_goes_wrong_in_many_places_is_told_once() {
             volumes: &volumes,
             tombstones: &[],
             snapshots: &[],
-            seen: &seen,
+            observed: &observed,
             node_rows: &[],
-            emptying: &[],
-            history: None,
-            authority: None,
+            evacuation: &[],
+            timeline: None,
+            ca_rotation: None,
         });
         let degraded = status
             .checks
@@ -231,15 +241,15 @@ fn what_goes_wrong_in_many_places_is_told_once() {
             .map(|check| (check.message, check.objects.len()))
             .collect()
     };
-    assert_eq!(shown(4).len(), 4);
-    let folded = shown(9);
+    assert_eq!(degraded_checks(4).len(), 4);
+    let folded = degraded_checks(9);
     assert_eq!((folded.len(), folded[0].1), (1, 9));
     assert!(folded[0].0.ends_with("; and 8 more like this"), "{folded:?}");
 }
 
 #[test]
-fn what_is_left_of_a_deleted_volume_is_told_until_it_is_gone() {
-    let left = |node: &str, replica| row::Tombstone {
+fn tombstones_are_reported_until_removed() {
+    let tombstone_on = |node: &str, replica| row::Tombstone {
         volume: volume().row.volume,
         replica: ReplicaId(replica),
         name: "old".into(),
@@ -252,16 +262,16 @@ fn what_is_left_of_a_deleted_volume_is_told_until_it_is_gone() {
         held: false,
     };
     let mut cluster = Cluster::new();
-    let shown = status::tombstone(&left("s1", 0), &cluster.seen());
+    let actual = status::tombstone(&tombstone_on("s1", 0), &cluster.observations());
     assert_eq!(
-        (shown.state, shown.reason.as_str()),
+        (actual.state, actual.reason.as_str()),
         (TombstoneState::Removing, "")
     );
-    assert!(shown.allocated_bytes.is_some(), "as last reported");
+    assert!(actual.allocated_bytes.is_some(), "as last reported");
     cluster.s1.replicas[0].state = Reported::Failed.into();
     cluster.s1.replicas[0].error = "the disk hangs".into();
-    let seen = cluster.without("s2");
-    let both = [left("s1", 0), left("s2", 1)].map(|row| status::tombstone(&row, &seen));
+    let observed = cluster.without("s2");
+    let both = [tombstone_on("s1", 0), tombstone_on("s2", 1)].map(|row| status::tombstone(&row, &observed));
     assert_eq!(
         both.each_ref().map(|one| (one.state, one.reason.as_str())),
         [
@@ -269,8 +279,8 @@ fn what_is_left_of_a_deleted_volume_is_told_until_it_is_gone() {
             (TombstoneState::Offline, "node s2 is not connected")
         ]
     );
-    let nodes = [status::node(&node_row("s1", Some("0.1.0")), &seen)];
-    let status = status::status(status::Facts {
+    let nodes = [status::node(&node_row("s1", Some("0.1.0")), &observed)];
+    let status = status::status(status::StatusInputs {
         cluster_id: "id".into(),
         controllers: Vec::new(),
         nodes: &nodes,
@@ -279,11 +289,11 @@ fn what_is_left_of_a_deleted_volume_is_told_until_it_is_gone() {
         volumes: &[],
         tombstones: &both,
         snapshots: &[],
-        seen: &seen,
+        observed: &observed,
         node_rows: &[],
-        emptying: &[],
-        history: None,
-        authority: None,
+        evacuation: &[],
+        timeline: None,
+        ca_rotation: None,
     });
     assert_eq!(
         codes(&status),

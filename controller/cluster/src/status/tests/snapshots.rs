@@ -1,16 +1,16 @@
-//! Snapshots and their copies.
+//! Tests of the status of snapshots and snapshot replicas.
 
-use stor_catalogue::command::Leaving;
-use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot, SnapshotPhase};
-use stor_proto::satellite::{SnapshotCopyState, SnapshotCopyStatus};
+use stor_catalogue::command::EvacuationMode;
+use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
+use stor_proto::satellite::{SnapshotReplicaState, SnapshotReplicaStatus};
 use stor_replication::ids::SnapshotId;
 
 use super::*;
-use crate::placement::evacuation::{Fate, Step};
+use crate::placement::evacuation::{EvacuationAction, Step};
 
-/// Snapshot db1@a, which s1 has and s2 is to get.
-fn held() -> Snapshot {
-    let copy = |node: &str, phase| Copy {
+/// Snapshot db1@a: ready on s1, being created on s2.
+fn sample_snapshot() -> Snapshot {
+    let copy = |node: &str, phase| SnapshotReplica {
         node: node.into(),
         pool: "sp01".into(),
         phase,
@@ -23,42 +23,42 @@ fn held() -> Snapshot {
         size: 4096,
         phase: SnapshotPhase::Ready,
         reason: String::new(),
-        batch: Uuid::from_u128(6),
-        batch_size: 1,
-        go: true,
+        group: Uuid::from_u128(6),
+        group_size: 1,
+        committed: true,
         queued: 1,
         created: String::new(),
         revision: 1,
         clone: None,
-        clone_made: false,
-        copies: BTreeMap::from([
-            (ReplicaId(0), copy("s1", CopyPhase::Ready)),
-            (ReplicaId(1), copy("s2", CopyPhase::Creating)),
+        clone_created: false,
+        replicas: BTreeMap::from([
+            (ReplicaId(0), copy("s1", SnapshotReplicaPhase::Ready)),
+            (ReplicaId(1), copy("s2", SnapshotReplicaPhase::Creating)),
         ]),
         tenant: None,
     }
 }
 
-/// What s2 tells of its copy.
-fn told(state: SnapshotCopyState) -> SnapshotCopyStatus {
-    SnapshotCopyStatus {
+/// The report of s2 for its snapshot replica.
+fn replica_report(state: SnapshotReplicaState) -> SnapshotReplicaStatus {
+    SnapshotReplicaStatus {
         volume_id: id().to_string(),
-        snapshot_id: held().id.to_string(),
+        snapshot_id: sample_snapshot().id.to_string(),
         replica: 1,
         state: state.into(),
-        ..SnapshotCopyStatus::default()
+        ..SnapshotReplicaStatus::default()
     }
 }
 
 #[test]
-fn a_node_that_can_not_be_emptied_says_what_is_in_the_way() {
-    let snapshot = held();
+fn blocked_drain_reports_what_blocks_it() {
+    let snapshot = sample_snapshot();
     let mut cluster = Cluster::new();
     let mut drained = node_row("s1", Some("0.1.0"));
-    drained.leaving = Some(Leaving::Drain);
-    let obstacle = |cluster: &Cluster, emptying: &[Step]| {
-        let seen = cluster.seen();
-        let status = status::status(status::Facts {
+    drained.evacuation = Some(EvacuationMode::Drain);
+    let obstacle = |cluster: &Cluster, evacuation: &[Step]| {
+        let observed = cluster.observations();
+        let status = status::status(status::StatusInputs {
             cluster_id: "id".into(),
             controllers: Vec::new(),
             nodes: &[],
@@ -67,21 +67,21 @@ fn a_node_that_can_not_be_emptied_says_what_is_in_the_way() {
             volumes: &[],
             tombstones: &[],
             snapshots: std::slice::from_ref(&snapshot),
-            seen: &seen,
+            observed: &observed,
             node_rows: std::slice::from_ref(&drained),
-            emptying,
-            history: None,
-            authority: None,
+            evacuation,
+            timeline: None,
+            ca_rotation: None,
         });
         let mut checks = status.checks.into_iter();
         checks
             .find(|check| check.code == "NODE_NOT_EMPTIED")
             .map(|check| check.message)
     };
-    assert_eq!(obstacle(&cluster, &[]), None, "it is under way");
-    cluster.s2.snapshots = vec![SnapshotCopyStatus {
+    assert_eq!(obstacle(&cluster, &[]), None, "the drain is in progress");
+    cluster.s2.snapshots = vec![SnapshotReplicaStatus {
         error: "s1 can't read it".into(),
-        ..told(SnapshotCopyState::Failed)
+        ..replica_report(SnapshotReplicaState::Failed)
     }];
     assert_eq!(
         obstacle(&cluster, &[]).unwrap(),
@@ -91,7 +91,7 @@ fn a_node_that_can_not_be_emptied_says_what_is_in_the_way() {
         volume: "db1".into(),
         replica: ReplicaId(0),
         node: "s1".into(),
-        fate: Fate::Stuck("s3: is full".into()),
+        action: EvacuationAction::Blocked("s3: is full".into()),
     };
     let both = obstacle(&cluster, &[stuck]).unwrap();
     assert!(
@@ -101,20 +101,20 @@ fn a_node_that_can_not_be_emptied_says_what_is_in_the_way() {
 }
 
 #[test]
-fn what_a_copy_has_to_itself_is_nothing_only_if_its_node_says_so() {
+fn exclusive_bytes_are_zero_only_if_reported() {
     let mut cluster = Cluster::new();
-    let mut own = |own_unknown| {
-        cluster.s2.snapshots = vec![SnapshotCopyStatus {
+    let mut usage = |exclusive_unknown| {
+        cluster.s2.snapshots = vec![SnapshotReplicaStatus {
             allocated_bytes: 4096,
-            own_unknown,
-            ..told(SnapshotCopyState::There)
+            exclusive_unknown,
+            ..replica_report(SnapshotReplicaState::Present)
         }];
-        let shown = status::snapshot(&held(), Some(&volume()), &cluster.seen());
-        shown
+        let actual = status::snapshot(&sample_snapshot(), Some(&volume()), &cluster.observations());
+        actual
             .copies
             .last()
             .map(|copy| (copy.allocated_bytes, copy.own_bytes))
     };
-    assert_eq!(own(false), Some((Some(4096), Some(0))));
-    assert_eq!(own(true), Some((Some(4096), None)));
+    assert_eq!(usage(false), Some((Some(4096), Some(0))));
+    assert_eq!(usage(true), Some((Some(4096), None)));
 }

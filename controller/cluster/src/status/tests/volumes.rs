@@ -1,13 +1,13 @@
-//! Volumes, their replicas and attachments.
+//! Tests of the status of volumes, replicas and attachments.
 
 use super::*;
 
 #[test]
-fn a_volume_is_as_its_replicas_and_engine_are() {
+fn volume_state_follows_replica_and_engine_state() {
     use ReplicaState::{Creating, Deleting, Failed, InSync, Offline, Stale, Syncing};
     let cluster = Cluster::new();
     assert_eq!(
-        states(&volume(), &cluster.seen()),
+        states(&volume(), &cluster.observations()),
         (VolumeState::Healthy, String::new(), vec![InSync, InSync])
     );
     let reason = "replica on s2 is offline (node s2 is not connected)".to_owned();
@@ -18,12 +18,13 @@ fn a_volume_is_as_its_replicas_and_engine_are() {
 
     let mut ejected = volume();
     stale(&mut ejected);
-    let reason = "replica on s2 is stale (left the set: timed-out)".to_owned();
+    let reason = "replica on s2 is stale (removed from the in-sync set: timed-out)".to_owned();
     assert_eq!(
-        states(&ejected, &cluster.seen()),
+        states(&ejected, &cluster.observations()),
         (VolumeState::Degraded, reason, vec![InSync, Stale])
     );
-    // Its engine says that it serves: that its nodes are not heard here is no word about the volume.
+    // The engine reports that it is serving, so a storage node without a controller session does not fail the
+    // volume.
     let (state, reason, _) = states(&ejected, &cluster.without("s1"));
     assert_eq!(state, VolumeState::Degraded);
     assert!(reason.contains("s1 is not connected"), "{reason}");
@@ -42,18 +43,18 @@ fn a_volume_is_as_its_replicas_and_engine_are() {
         total_bytes: 3000,
         done_bytes: 1000,
     }];
-    let shown = status::volume(&ejected, &syncing.seen());
-    assert_eq!(shown.replicas[1].state, Syncing);
-    assert_eq!(shown.replicas[1].resync_percent, Some(33.3));
-    assert_eq!(shown.replicas[1].resync_left_bytes, Some(2000));
-    assert_eq!(shown.replicas[0].resync_percent, Some(100.0));
-    assert_eq!(shown.replicas[0].resync_left_bytes, None);
+    let actual = status::volume(&ejected, &syncing.observations());
+    assert_eq!(actual.replicas[1].state, Syncing);
+    assert_eq!(actual.replicas[1].resync_percent, Some(33.3));
+    assert_eq!(actual.replicas[1].resync_left_bytes, Some(2000));
+    assert_eq!(actual.replicas[0].resync_percent, Some(100.0));
+    assert_eq!(actual.replicas[0].resync_left_bytes, None);
 
     let mut broken = Cluster::new();
     broken.s2.replicas[0].state = Reported::Missing.into();
-    let reason = "replica on s2 is failed (its files are missing)".to_owned();
+    let reason = "replica on s2 has failed (its files are missing)".to_owned();
     assert_eq!(
-        states(&volume(), &broken.seen()),
+        states(&volume(), &broken.observations()),
         (VolumeState::Degraded, reason, vec![InSync, Failed])
     );
 
@@ -62,35 +63,35 @@ fn a_volume_is_as_its_replicas_and_engine_are() {
         reason: "waits for s1".into(),
         ..engine(EngineState::Suspended)
     };
-    let (state, reason, _) = states(&volume(), &suspended.seen());
+    let (state, reason, _) = states(&volume(), &suspended.observations());
     assert_eq!((state, reason.as_str()), (VolumeState::Suspended, "waits for s1"));
     suspended.k1.engines[0].epoch = 2;
     assert_eq!(
-        states(&volume(), &suspended.seen()).0,
+        states(&volume(), &suspended.observations()).0,
         VolumeState::Healthy,
-        "an older engine's word"
+        "a report from an older epoch is ignored"
     );
 
     let mut new = volume();
     new.phase = row::VolumePhase::Creating;
-    new.places.get_mut(&ReplicaId(0)).unwrap().phase = row::ReplicaPhase::Creating;
-    let (state, reason, replicas) = states(&new, &cluster.seen());
+    new.locations.get_mut(&ReplicaId(0)).unwrap().phase = row::ReplicaPhase::Creating;
+    let (state, reason, replicas) = states(&new, &cluster.observations());
     assert_eq!(
         (state, reason.as_str(), replicas[0]),
         (VolumeState::Creating, "", Creating)
     );
     let (_, reason, _) = states(&new, &cluster.without("s1"));
-    assert_eq!(reason, "waits: node s1 is not connected");
+    assert_eq!(reason, "waiting: node s1 is not connected");
     new.phase = row::VolumePhase::Deleting;
-    new.places.get_mut(&ReplicaId(0)).unwrap().phase = row::ReplicaPhase::Deleting;
+    new.locations.get_mut(&ReplicaId(0)).unwrap().phase = row::ReplicaPhase::Deleting;
     let (state, reason, replicas) = states(&new, &cluster.without("s1"));
     assert_eq!((state, replicas[0]), (VolumeState::Deleting, Deleting));
-    assert_eq!(reason, "waits: node s1 is not connected");
+    assert_eq!(reason, "waiting: node s1 is not connected");
 }
 
 #[test]
-fn an_attachment_is_as_its_engine_is() {
-    let state = |row: &row::Volume, seen: &Observations| status::user_attachments(row, seen)[0].state;
+fn attachment_state_follows_engine_state() {
+    let state = |row: &row::Volume, observed: &Observations| status::user_attachments(row, observed)[0].state;
     for (engine_state, expected) in [
         (EngineState::Starting, AttachmentState::Attaching),
         (EngineState::Serving, AttachmentState::Attached),
@@ -101,99 +102,113 @@ fn an_attachment_is_as_its_engine_is() {
     ] {
         let mut cluster = Cluster::new();
         cluster.k1.engines = vec![engine(engine_state)];
-        assert_eq!(state(&volume(), &cluster.seen()), expected);
+        assert_eq!(state(&volume(), &cluster.observations()), expected);
     }
     let mut cluster = Cluster::new();
-    let shown = status::user_attachments(&volume(), &cluster.seen()).remove(0);
+    let actual = status::user_attachments(&volume(), &cluster.observations()).remove(0);
     assert_eq!(
-        (shown.device.as_str(), shown.node.as_str(), shown.epoch),
+        (actual.device.as_str(), actual.node.as_str(), actual.epoch),
         ("/dev/stor/db1", "k1", 3)
     );
     assert_eq!(state(&volume(), &cluster.without("k1")), AttachmentState::Unknown);
     cluster.k1.engines[0].epoch = 2;
-    assert_eq!(state(&volume(), &cluster.seen()), AttachmentState::Attaching);
+    assert_eq!(
+        state(&volume(), &cluster.observations()),
+        AttachmentState::Attaching
+    );
     let mut detaching = volume();
     detaching.attachment.as_mut().unwrap().detaching = true;
-    assert_eq!(state(&detaching, &cluster.seen()), AttachmentState::Detaching);
-    let mut healing = volume();
-    healing.attachment.as_mut().unwrap().purpose = Purpose::Healing;
-    assert!(status::user_attachments(&healing, &cluster.seen()).is_empty());
-    assert!(status::volume(&healing, &cluster.seen()).attachments.is_empty());
+    assert_eq!(
+        state(&detaching, &cluster.observations()),
+        AttachmentState::Detaching
+    );
+    let mut resyncing = volume();
+    resyncing.attachment.as_mut().unwrap().purpose = Purpose::Maintenance;
+    assert!(status::user_attachments(&resyncing, &cluster.observations()).is_empty());
+    assert!(
+        status::volume(&resyncing, &cluster.observations())
+            .attachments
+            .is_empty()
+    );
 }
 
 #[test]
-fn a_new_leader_does_not_call_nodes_lost_that_were_there() {
-    let nobody = Observations::new(BTreeMap::new(), Instant::now());
-    assert_eq!(states(&volume(), &nobody).0, VolumeState::Failed);
-    // Nobody dialled while they were presumed to come; that takes longer when their way to the leader is long.
-    let young = nobody.clone().listened(Duration::from_secs(10));
+fn new_leader_waits_for_reports_before_failing_volumes() {
+    let no_reports = Observations::new(BTreeMap::new(), Instant::now());
+    assert_eq!(states(&volume(), &no_reports).0, VolumeState::Failed);
+    // No node connected while the nodes were presumed online. Over a slow route to the leader, connecting can
+    // take longer than that.
+    let young = no_reports.clone().with_leader_uptime(Duration::from_secs(10));
     let (state, reason, _) = states(&volume(), &young);
     assert_eq!(state, VolumeState::Unknown);
-    assert!(reason.contains("nothing was heard yet of node s1"), "{reason}");
+    assert!(reason.contains("node s1 has not reported yet"), "{reason}");
     let status = status(&volume(), &young, Vec::new());
     assert!(
         codes(&status).contains(&("VOLUME_UNKNOWN", Severity::Warning)),
         "{:?}",
         status.checks
     );
-    let old = nobody.clone().listened(LOST_AFTER);
+    let old = no_reports.clone().with_leader_uptime(LOST_AFTER);
     assert_eq!(states(&volume(), &old).0, VolumeState::Failed);
-    let presumed = nobody.presuming(vec!["s1".into(), "s2".into(), "k1".into()]);
+    let presumed = no_reports.presume_online(vec!["s1".into(), "s2".into(), "k1".into()]);
     assert_eq!(states(&volume(), &presumed).0, VolumeState::Healthy);
-    assert!(presumed.awaits());
+    assert!(presumed.awaits_nodes());
     let attachment = status::user_attachments(&volume(), &presumed).remove(0);
     assert_eq!(
         attachment.state,
         AttachmentState::Unknown,
-        "nobody told of the engine"
+        "no node has reported the engine"
     );
-    let heard = Cluster::new().without("s2").presuming(vec!["s2".into()]);
+    let reported = Cluster::new().without("s2").presume_online(vec!["s2".into()]);
     assert_eq!(
-        states(&volume(), &heard).0,
+        states(&volume(), &reported).0,
         VolumeState::Degraded,
-        "it was heard, and fell silent"
+        "a node that reported and then stopped is not presumed online"
     );
 }
 
 #[test]
-fn a_deletion_says_for_whom_it_waits() {
+fn pending_deletion_names_the_blocking_nodes() {
     let mut deleting = volume();
     deleting.phase = row::VolumePhase::Deleting;
-    for place in deleting.places.values_mut() {
-        place.phase = row::ReplicaPhase::Deleting;
+    for location in deleting.locations.values_mut() {
+        location.phase = row::ReplicaPhase::Deleting;
     }
     let mut cluster = Cluster::new();
-    assert_eq!(states(&deleting, &cluster.seen()).0, VolumeState::Deleting);
-    assert_eq!(status::volume(&deleting, &cluster.seen()).reason, "");
+    assert_eq!(
+        states(&deleting, &cluster.observations()).0,
+        VolumeState::Deleting
+    );
+    assert_eq!(status::volume(&deleting, &cluster.observations()).reason, "");
     cluster.s1.replicas[0].state = Reported::Failed.into();
     cluster.s1.replicas[0].error = "the disk hangs".into();
-    let seen = cluster.without("s2");
+    let observed = cluster.without("s2");
     assert_eq!(
-        status::volume(&deleting, &seen).reason,
-        "waits: node s1: the disk hangs; node s2 is not connected"
+        status::volume(&deleting, &observed).reason,
+        "waiting: node s1: the disk hangs; node s2 is not connected"
     );
-    let status = status(&deleting, &seen, Vec::new());
+    let status = status(&deleting, &observed, Vec::new());
     assert!(codes(&status).contains(&("VOLUME_DELETING", Severity::Info)));
     assert!(
         status
             .work
             .iter()
-            .any(|line| line.contains("being deleted, waits: node s1")),
+            .any(|line| line.contains("being deleted, waiting: node s1")),
         "{:?}",
         status.work
     );
 }
 
 #[test]
-fn a_volume_in_doubt_says_so_and_nothing_beside() {
+fn unverified_volume_reason_omits_the_pending_attach() {
     let mut cluster = Cluster::new();
     cluster.k1.engines[0] = EngineStatus {
         reason: "the catalogue refused".into(),
         ..engine(EngineState::Starting)
     };
     let mut row = volume();
-    row.doubt = true;
-    let (state, reason, _) = states(&row, &cluster.seen());
+    row.unverified = true;
+    let (state, reason, _) = states(&row, &cluster.observations());
     assert_eq!(state, VolumeState::CatalogueBehind);
     assert!(
         !reason.is_empty() && !reason.contains("being attached"),

@@ -1,20 +1,24 @@
-//! Operations that wait for too long, and their causes.
+//! Tests of overdue operations and their causes.
 
 use stor_proto::satellite::{FaultKind, ReplicaFault, StateDirectory};
 
 use super::*;
 use crate::wait_clock::{OVERDUE_AFTER, WaitClock};
 
-/// The observations after nothing has changed for `waited`.
-fn after(row: &row::Volume, mut seen: Observations, waited: Duration) -> Observations {
+/// Returns the observations after `waited` has passed without progress.
+fn after(row: &row::Volume, mut observed: Observations, waited: Duration) -> Observations {
     let (mut clock, start, rows) = (WaitClock::default(), Instant::now(), std::slice::from_ref(row));
-    status::scan_waits(&mut clock, rows, &seen, start);
-    seen.overdue = Arc::new(status::scan_waits(&mut clock, rows, &seen, start + waited));
-    seen
+    status::scan_waits(&mut clock, rows, &observed, start);
+    observed.overdue = Arc::new(status::scan_waits(&mut clock, rows, &observed, start + waited));
+    observed
 }
 
 fn overdue_status(row: &row::Volume, cluster: &Cluster) -> Status {
-    status(row, &after(row, cluster.seen(), OVERDUE_AFTER), Vec::new())
+    status(
+        row,
+        &after(row, cluster.observations(), OVERDUE_AFTER),
+        Vec::new(),
+    )
 }
 
 fn fault(replica: u32, kind: FaultKind) -> ReplicaFault {
@@ -34,33 +38,33 @@ fn detached() -> row::Volume {
 }
 
 #[test]
-fn an_attach_that_cannot_reach_a_replica_names_the_address_after_the_limit() {
+fn overdue_attach_names_the_unreachable_replica_address() {
     let (row, mut cluster) = (volume(), Cluster::new());
     cluster.k1.engines[0] = EngineStatus {
         faults: vec![fault(0, FaultKind::Unreachable)],
         ..engine(EngineState::Starting)
     };
-    let early = after(&row, cluster.seen(), OVERDUE_AFTER / 2);
+    let early = after(&row, cluster.observations(), OVERDUE_AFTER / 2);
     assert_eq!(status(&row, &early, Vec::new()).health, Health::Ok);
 
-    let seen = after(&row, cluster.seen(), OVERDUE_AFTER);
-    let shown = status(&row, &seen, Vec::new());
-    assert_eq!(codes(&shown), [("REPLICA_UNREACHABLE", Severity::Error)]);
+    let observed = after(&row, cluster.observations(), OVERDUE_AFTER);
+    let actual = status(&row, &observed, Vec::new());
+    assert_eq!(codes(&actual), [("REPLICA_UNREACHABLE", Severity::Error)]);
     assert_eq!(
-        shown.checks[0].message,
+        actual.checks[0].message,
         "volume db1: the attach on k1 has waited for 15 s: node k1 cannot connect to s1 at 10.0.0.11:3371: connection timed out"
     );
-    assert_eq!(states(&row, &seen).0, VolumeState::Degraded);
-    assert_eq!(Vec::from_iter(&seen.overdue.unreachable), ["s1"]);
+    assert_eq!(states(&row, &observed).0, VolumeState::Degraded);
+    assert_eq!(Vec::from_iter(&observed.overdue.unreachable), ["s1"]);
 
-    // The check goes with the wait, not with the next scan.
-    let mut recovered = Cluster::new().seen();
-    recovered.overdue = Arc::clone(&seen.overdue);
+    // The check clears as soon as the wait ends, without another scan.
+    let mut recovered = Cluster::new().observations();
+    recovered.overdue = Arc::clone(&observed.overdue);
     assert_eq!(status(&row, &recovered, Vec::new()).health, Health::Ok);
 }
 
 #[test]
-fn every_operation_that_waits_raises_a_check() {
+fn every_overdue_operation_raises_a_health_check() {
     type Change = fn(&mut row::Volume, &mut Cluster);
     let cases: [(&str, Change, &str, VolumeState); 9] = [
         (
@@ -113,7 +117,7 @@ fn every_operation_that_waits_raises_a_check() {
         ),
         (
             "the removal of the replica on s2",
-            |row, _| row.row.replicas.get_mut(&ReplicaId(1)).unwrap().leaving = true,
+            |row, _| row.row.replicas.get_mut(&ReplicaId(1)).unwrap().pending_removal = true,
             "VOLUME_WAITING",
             VolumeState::Degraded,
         ),
@@ -124,34 +128,34 @@ fn every_operation_that_waits_raises_a_check() {
             VolumeState::Degraded,
         ),
     ];
-    for (what, change, code, state) in cases {
+    for (expected_text, change, code, state) in cases {
         let (mut row, mut cluster) = (volume(), Cluster::new());
         for node in [&mut cluster.s1, &mut cluster.s2] {
             (node.pools[0].capacity_bytes, node.pools[0].free_bytes) = (2 << 30, 1 << 30);
         }
         change(&mut row, &mut cluster);
-        let seen = after(&row, cluster.seen(), OVERDUE_AFTER);
-        let shown = status(&row, &seen, Vec::new());
-        let check = shown.checks.iter().find(|check| check.code == code);
+        let observed = after(&row, cluster.observations(), OVERDUE_AFTER);
+        let actual = status(&row, &observed, Vec::new());
+        let check = actual.checks.iter().find(|check| check.code == code);
         assert!(
-            check.is_some_and(|check| check.message.contains(what)),
-            "{what}: {:?}",
-            shown.checks
+            check.is_some_and(|check| check.message.contains(expected_text)),
+            "{expected_text}: {:?}",
+            actual.checks
         );
         assert!(
-            shown
+            actual
                 .checks
                 .iter()
-                .all(|check| !check.remedy.contains("by itself")),
+                .all(|check| !check.remedy.contains("automatically")),
             "{:?}",
-            shown.checks
+            actual.checks
         );
-        assert_eq!(states(&row, &seen).0, state, "{what}");
+        assert_eq!(states(&row, &observed).0, state, "{expected_text}");
     }
 }
 
 #[test]
-fn progress_restarts_the_clock() {
+fn progress_resets_the_wait_clock() {
     let (mut row, mut cluster) = (volume(), Cluster::new());
     stale(&mut row);
     let (mut clock, start) = (WaitClock::default(), Instant::now());
@@ -163,7 +167,7 @@ fn progress_restarts_the_clock() {
         let found = status::scan_waits(
             &mut clock,
             std::slice::from_ref(&row),
-            &cluster.seen(),
+            &cluster.observations(),
             start + OVERDUE_AFTER * step,
         );
         assert_eq!(found.volumes.len(), overdue, "step {step}");
@@ -171,24 +175,24 @@ fn progress_restarts_the_clock() {
 }
 
 #[test]
-fn an_offline_node_is_not_blamed_on_a_firewall() {
+fn offline_node_is_not_reported_as_unreachable() {
     let (row, mut cluster) = (volume(), Cluster::new());
     cluster.k1.engines[0] = EngineStatus {
         faults: vec![fault(0, FaultKind::Unreachable)],
         ..engine(EngineState::Starting)
     };
-    let seen = after(&row, cluster.without("s1"), OVERDUE_AFTER);
-    let shown = status(&row, &seen, Vec::new());
+    let observed = after(&row, cluster.without("s1"), OVERDUE_AFTER);
+    let actual = status(&row, &observed, Vec::new());
     assert!(
-        codes(&shown).contains(&("WAITING_FOR_NODE", Severity::Error)),
+        codes(&actual).contains(&("WAITING_FOR_NODE", Severity::Error)),
         "{:?}",
-        shown.checks
+        actual.checks
     );
-    assert!(seen.overdue.unreachable.is_empty());
+    assert!(observed.overdue.unreachable.is_empty());
 }
 
 #[test]
-fn a_detached_volume_with_rolled_back_replicas_is_not_healthy() {
+fn detached_volume_with_rolled_back_replicas_is_not_healthy() {
     let (mut row, mut cluster) = (detached(), Cluster::new());
     cluster.k1.engines.clear();
     row.row
@@ -203,14 +207,14 @@ fn a_detached_volume_with_rolled_back_replicas_is_not_healthy() {
         [("REPLICA_ROLLED_BACK", Severity::Warning)]
     );
     cluster.s2.replicas[0].milestone = 5;
-    let shown = overdue_status(&row, &cluster);
+    let actual = overdue_status(&row, &cluster);
     assert!(
-        codes(&shown).contains(&("VOLUME_FAILED", Severity::Error)),
+        codes(&actual).contains(&("VOLUME_FAILED", Severity::Error)),
         "{:?}",
-        shown.checks
+        actual.checks
     );
     assert!(
-        shown
+        actual
             .checks
             .iter()
             .all(|check| check.remedy.contains("storctl volume adopt db1 --force"))
@@ -218,7 +222,7 @@ fn a_detached_volume_with_rolled_back_replicas_is_not_healthy() {
 }
 
 #[test]
-fn state_directories_are_reported_before_they_are_full() {
+fn state_directories_are_reported_before_they_fill_up() {
     let directory = |capacity_bytes, free_bytes| StateDirectory {
         path: "/var/lib/stor".into(),
         capacity_bytes,
@@ -235,14 +239,15 @@ fn state_directories_are_reported_before_they_are_full() {
     ] {
         let mut cluster = Cluster::new();
         cluster.s1.state_directory = Some(directory(capacity, free));
-        let mut seen = cluster.seen();
-        seen.controller_directories = Arc::new(BTreeMap::from([("c1".into(), directory(capacity, free))]));
+        let mut observed = cluster.observations();
+        observed.controller_directories =
+            Arc::new(BTreeMap::from([("c1".into(), directory(capacity, free))]));
         let expected: Vec<_> = expected
             .into_iter()
             .flat_map(|severity| [("STATE_DIR_FULL", severity); 2])
             .collect();
         assert_eq!(
-            codes(&status(&volume(), &seen, Vec::new())),
+            codes(&status(&volume(), &observed, Vec::new())),
             expected,
             "{free} of {capacity}"
         );
@@ -253,7 +258,7 @@ fn state_directories_are_reported_before_they_are_full() {
         ..directory(0, 0)
     });
     assert_eq!(
-        codes(&status(&volume(), &cluster.seen(), Vec::new())),
+        codes(&status(&volume(), &cluster.observations(), Vec::new())),
         [("STATE_DIR_ERROR", Severity::Error)]
     );
 }

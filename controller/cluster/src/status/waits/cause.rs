@@ -1,7 +1,7 @@
-//! Why an operation waits. Each cause has its own health code and remedy.
+//! Causes of overdue operations. Each cause has its own health code and remedy.
 
 use stor_catalogue::row;
-use stor_proto::FULL_BELOW;
+use stor_proto::MIN_POOL_FREE_BYTES;
 use stor_proto::satellite::{EngineState, FaultKind};
 use stor_replication::ids::ReplicaId;
 
@@ -11,7 +11,8 @@ use crate::placement::failed_pools::has_failed;
 use crate::status::volume::{failure, user_attachments};
 use crate::wait_clock::Operation;
 
-/// `node` is where the cause is; `from` is the node of the engine that sees it.
+/// The reason why an operation is waiting. `node` is the node with the fault; `from` is the node whose engine
+/// detected it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Cause {
     Unreachable {
@@ -30,7 +31,7 @@ pub(super) enum Cause {
         latency_ms: u32,
         fastest_ms: u32,
     },
-    /// `all`: so is every other in-sync replica.
+    /// The replica's disk was rolled back. `all` is true if this applies to every in-sync replica.
     RolledBack {
         node: String,
         all: bool,
@@ -53,15 +54,15 @@ pub(super) enum Cause {
     EngineUnresponsive {
         node: String,
     },
-    /// None of the above, with the reason that the engine or the controller gives.
+    /// Any other cause, with the reason given by the engine or the controller.
     Other(String),
 }
 
-/// The causes of an operation's wait; at least one.
-pub(super) fn find(row: &row::Volume, operation: &Operation, seen: &Observations) -> Vec<Cause> {
-    let of = |id: ReplicaId| of_replica(row, id, seen);
+/// Returns the causes of an operation's wait. The result is never empty.
+pub(super) fn find(row: &row::Volume, operation: &Operation, observed: &Observations) -> Vec<Cause> {
+    let of = |id: ReplicaId| of_replica(row, id, observed);
     // A slow replica delays an operation, but does not stop it.
-    let members = || {
+    let in_sync_causes = || {
         row.row
             .in_sync()
             .filter_map(of)
@@ -72,38 +73,38 @@ pub(super) fn find(row: &row::Volume, operation: &Operation, seen: &Observations
         row.row
             .owner
             .as_deref()
-            .and_then(|owner| of_engine(row, owner, seen))
+            .and_then(|owner| of_engine(row, owner, observed))
     };
     let causes: Vec<Cause> = match operation {
         Operation::Io(node) | Operation::Attach(node) | Operation::Detach(node) => {
-            let own = of_engine(row, node, seen).or_else(serving);
-            own.map_or_else(|| members().collect(), |cause| vec![cause])
+            let engine_cause = of_engine(row, node, observed).or_else(serving);
+            engine_cause.map_or_else(|| in_sync_causes().collect(), |cause| vec![cause])
         }
-        Operation::Create => replicas().filter_map(|id| of_node(row, id, seen)).collect(),
+        Operation::Create => replicas().filter_map(|id| of_node(row, id, observed)).collect(),
         Operation::Resize => replicas()
-            .filter_map(|id| of_growth(row, id, seen).or_else(|| of_node(row, id, seen)))
+            .filter_map(|id| of_growth(row, id, observed).or_else(|| of_node(row, id, observed)))
             .collect(),
         Operation::Resync(id) => of(*id)
             .or_else(serving)
-            .map_or_else(|| members().collect(), |cause| vec![cause]),
-        Operation::Remove(_) => serving().into_iter().chain(members()).collect(),
+            .map_or_else(|| in_sync_causes().collect(), |cause| vec![cause]),
+        Operation::Remove(_) => serving().into_iter().chain(in_sync_causes()).collect(),
         Operation::Replica(id) => of(*id).into_iter().collect(),
     };
     if causes.is_empty() {
-        return vec![Cause::Other(other_reason(row, operation, seen))];
+        return vec![Cause::Other(other_reason(row, operation, observed))];
     }
     causes
 }
 
-fn of_engine(row: &row::Volume, node: &str, seen: &Observations) -> Option<Cause> {
-    if !seen.online(node) {
+fn of_engine(row: &row::Volume, node: &str, observed: &Observations) -> Option<Cause> {
+    if !observed.online(node) {
         return Some(Cause::NodeOffline {
             node: node.to_owned(),
         });
     }
-    let Some(engine) = engine_on(row, node, seen) else {
-        // A satellite starts no engine that it cannot record.
-        return of_state_directory(node, seen);
+    let Some(engine) = engine_on(row, node, observed) else {
+        // A satellite does not start an engine that it cannot record in its state directory.
+        return of_state_directory(node, observed);
     };
     let node = node.to_owned();
     if engine.unresponsive {
@@ -111,75 +112,76 @@ fn of_engine(row: &row::Volume, node: &str, seen: &Observations) -> Option<Cause
     }
     let error = engine.system_error.clone();
     if error.is_empty() {
-        of_state_directory(&node, seen).filter(|_| engine.state() != EngineState::Serving)
+        of_state_directory(&node, observed).filter(|_| engine.state() != EngineState::Serving)
     } else {
         Some(Cause::SystemError { node, error })
     }
 }
 
-fn of_state_directory(node: &str, seen: &Observations) -> Option<Cause> {
-    let error = seen.node(node)?.state_directory.as_ref()?.error.clone();
+fn of_state_directory(node: &str, observed: &Observations) -> Option<Cause> {
+    let error = observed.node(node)?.state_directory.as_ref()?.error.clone();
     (!error.is_empty()).then(|| Cause::SystemError {
         node: node.to_owned(),
         error,
     })
 }
 
-fn of_growth(row: &row::Volume, id: ReplicaId, seen: &Observations) -> Option<Cause> {
+fn of_growth(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
     let node = row.row.replicas.get(&id)?.node.clone();
-    let report = seen.replica(&node, row.row.volume, id)?;
+    let report = observed.replica(&node, row.row.volume, id)?;
     let error = report.grow_error.clone();
     (!error.is_empty() && Some(report.size_bytes) < row.grow_to).then_some(Cause::SystemError { node, error })
 }
 
-/// What the replica's own node says.
-fn of_node(row: &row::Volume, id: ReplicaId, seen: &Observations) -> Option<Cause> {
+/// Returns the cause found in the report of the replica's own node.
+fn of_node(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
     let node = row.row.replicas.get(&id)?.node.clone();
-    if !seen.online(&node) {
+    if !observed.online(&node) {
         return Some(Cause::NodeOffline { node });
     }
-    let pool = row.places.get(&id)?.pool.clone();
-    let space = seen.node(&node)?.pools.get(&pool);
+    let pool = row.locations.get(&id)?.pool.clone();
+    let space = observed.node(&node)?.pools.get(&pool);
     // A full pool reports an error too.
     let pool_error = space
         .filter(|space| has_failed(space))
         .map(|space| space.error.clone());
-    if let Some(error) = seen
+    if let Some(error) = observed
         .replica(&node, row.row.volume, id)
         .and_then(failure)
         .or(pool_error)
     {
         return Some(Cause::SystemError { node, error });
     }
-    if space.is_some_and(|space| space.capacity_bytes > 0 && space.free_bytes < FULL_BELOW) {
+    if space.is_some_and(|space| space.capacity_bytes > 0 && space.free_bytes < MIN_POOL_FREE_BYTES) {
         return Some(Cause::NoSpace { node, pool });
     }
-    of_state_directory(&node, seen)
+    of_state_directory(&node, observed)
 }
 
-/// What the volume's engine says, unless the replica's own node explains it better.
-fn of_replica(row: &row::Volume, id: ReplicaId, seen: &Observations) -> Option<Cause> {
+/// Returns the cause that the volume's engine reports for a replica, unless the replica's node has a more
+/// specific one.
+fn of_replica(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<Cause> {
     let node = row.row.replicas.get(&id)?.node.clone();
-    let local = of_node(row, id, seen);
+    let local = of_node(row, id, observed);
     let fault_of = |id: ReplicaId| {
-        engine(row, seen)?
+        engine(row, observed)?
             .faults
             .iter()
             .find(|fault| fault.replica == id.0)
     };
-    let old = |id: ReplicaId| match fault_of(id) {
+    let rolled_back = |id: ReplicaId| match fault_of(id) {
         Some(fault) => fault.kind() == FaultKind::RolledBack,
-        None => is_rolled_back(row, id, seen),
+        None => is_rolled_back(row, id, observed),
     };
-    if old(id) {
+    if rolled_back(id) {
         return Some(Cause::RolledBack {
             node,
-            all: row.row.in_sync().all(old),
+            all: row.row.in_sync().all(rolled_back),
         });
     }
     let explained = matches!(local, Some(Cause::NodeOffline { .. } | Cause::SystemError { .. }));
     let Some(fault) = fault_of(id).filter(|_| !explained) else {
-        // A member on a full pool holds nothing up until it refuses a write.
+        // An in-sync replica on a full pool blocks nothing until it rejects a write.
         let member = row.row.in_sync().any(|member| member == id);
         return local.filter(|cause| !(member && matches!(cause, Cause::NoSpace { .. })));
     };
@@ -200,36 +202,41 @@ fn of_replica(row: &row::Volume, id: ReplicaId, seen: &Observations) -> Option<C
         FaultKind::Unauthorized => Some(Cause::Unauthorized { from, node }),
         FaultKind::NoSpace => Some(Cause::NoSpace {
             node,
-            pool: row.places.get(&id)?.pool.clone(),
+            pool: row.locations.get(&id)?.pool.clone(),
         }),
         FaultKind::DiskFailed => Some(Cause::SystemError {
             node,
-            error: "the disk failed a write or a flush".to_owned(),
+            error: "a write or flush to the disk failed".to_owned(),
         }),
         FaultKind::RolledBack | FaultKind::Unspecified => local,
     }
 }
 
-fn other_reason(row: &row::Volume, operation: &Operation, seen: &Observations) -> String {
+fn other_reason(row: &row::Volume, operation: &Operation, observed: &Observations) -> String {
     let given = match operation {
         Operation::Io(node) | Operation::Attach(node) | Operation::Detach(node) => {
-            let mut attachments = user_attachments(row, seen).into_iter();
+            let mut attachments = user_attachments(row, observed).into_iter();
             attachments.find(|one| one.node == *node).map(|one| one.reason)
         }
-        Operation::Resync(_) | Operation::Remove(_) if row.row.owner.is_none() => {
-            Some("no engine has been started for it yet; a node runs a few at a time".to_owned())
-        }
+        Operation::Resync(_) | Operation::Remove(_) if row.row.owner.is_none() => Some(
+            "no engine has been started for the volume yet; each node runs only a few resync engines \
+                 at a time"
+                .to_owned(),
+        ),
         Operation::Resync(_) | Operation::Remove(_) | Operation::Replica(_) => {
-            engine(row, seen).map(|engine| engine.reason.clone())
+            engine(row, observed).map(|engine| engine.reason.clone())
         }
         Operation::Resize => {
             let small = row.row.replicas.iter().filter(|(id, member)| {
-                let report = seen.replica(&member.node, row.row.volume, **id);
+                let report = observed.replica(&member.node, row.row.volume, **id);
                 report.is_none_or(|report| Some(report.size_bytes) < row.grow_to)
             });
             let nodes: Vec<&str> = small.map(|(_, member)| member.node.as_str()).collect();
-            Some(format!("the replica on {} has not grown", nodes.join(" and ")))
-                .filter(|_| !nodes.is_empty())
+            Some(format!(
+                "the replica on {} has not been resized yet",
+                nodes.join(" and ")
+            ))
+            .filter(|_| !nodes.is_empty())
         }
         Operation::Create => None,
     };
@@ -254,9 +261,9 @@ impl Cause {
         }
     }
 
-    /// Whether it adds nothing to a volume's `reason`.
+    /// Returns true if this cause only repeats the volume's `reason`.
     pub(super) fn repeats(&self, reason: &str) -> bool {
-        matches!(self, Self::Other(own) if own == reason)
+        matches!(self, Self::Other(text) if text == reason)
     }
 
     pub(super) fn describe(&self) -> String {
@@ -267,7 +274,7 @@ impl Cause {
                 address,
                 error,
             } => {
-                let error = if error.is_empty() { "no answer" } else { error };
+                let error = if error.is_empty() { "no response" } else { error };
                 format!("node {from} cannot connect to {node} at {address}: {error}")
             }
             Self::Stalled { from, node, address } => {
@@ -283,7 +290,10 @@ impl Cause {
                 )
             }
             Self::RolledBack { node, .. } => {
-                format!("the replica on {node} lacks acknowledged writes: its disk is an earlier copy")
+                format!(
+                    "the replica on {node} is missing acknowledged writes: its disk was rolled back to an \
+                     earlier state"
+                )
             }
             Self::Unauthorized { from, node } => {
                 format!("node {node} rejects the attach token of the engine on {from}")
@@ -291,62 +301,78 @@ impl Cause {
             Self::NoSpace { node, pool } => format!("pool {pool} on {node} is full"),
             Self::NodeOffline { node } => format!("node {node} is offline"),
             Self::SystemError { node, error } => format!("node {node} reports: {error}"),
-            Self::EngineUnresponsive { node } => format!("the engine on {node} runs, but does not respond"),
+            Self::EngineUnresponsive { node } => {
+                format!("the engine on {node} is running but does not respond")
+            }
             Self::Other(reason) => reason.clone(),
         }
     }
 
     pub(super) fn remedy(&self, row: &row::Volume, operation: &Operation) -> String {
         let name = &row.name;
-        let move_away = |node: &str| format!("storctl replica move {name} --from {node}");
+        let move_command = |node: &str| format!("storctl replica move {name} --from {node}");
         let remedy = match self {
             Self::Unreachable {
                 from, node, address, ..
             } => format!(
-                "open the firewall and check the route from {from} to {address}; if the address is wrong, restart the satellite on {node} with the right --data-address"
+                "open the firewall and check the route from {from} to {address}; if the address is wrong, \
+                 restart the satellite on {node} with the correct --data-address"
             ),
             Self::Stalled { from, node, .. } => format!(
-                "check the disk of {node}, and that the network between {from} and {node} passes full-size packets (MTU); or: {}",
-                move_away(node)
+                "check the disk of {node}, and that the network between {from} and {node} passes full-size \
+                 packets (MTU); or move the replica: {}",
+                move_command(node)
             ),
             Self::Slow { node, .. } => format!(
-                "check the disk and the network of {node}; or: {}",
-                move_away(node)
+                "check the disk and the network of {node}; or move the replica: {}",
+                move_command(node)
             ),
             Self::RolledBack { node, all: true } => format!(
-                "bring back the current disk of {node}; or detach the volume and accept the older data: storctl volume adopt {name} --force"
+                "reconnect the up-to-date disk of {node}; or detach the volume and accept the older data: \
+                 storctl volume adopt {name} --force"
             ),
-            Self::RolledBack { .. } if row.row.in_sync().count() <= row.row.least_in_sync() => {
+            Self::RolledBack { .. } if row.row.in_sync().count() <= row.row.effective_min_in_sync() => {
                 format!(
-                    "let the volume continue without it, and it is rebuilt: storctl volume set {name} --min-in-sync 1"
+                    "allow the volume to continue without the replica, which is then rebuilt: storctl \
+                     volume set {name} --min-in-sync 1"
                 )
             }
             Self::RolledBack { .. } => format!(
-                "it is rebuilt as soon as another in-sync replica is online; if none comes back, detach the volume and accept the older data: storctl volume adopt {name} --force"
+                "the replica is rebuilt as soon as another in-sync replica is online; if none can be \
+                 brought online, detach the volume and accept the older data: storctl volume adopt {name} \
+                 --force"
             ),
             Self::Unauthorized { node, .. } => {
-                format!("set the clock of {node}; it may differ from the controllers' by five minutes")
+                format!(
+                    "correct the clock of {node}; it must be within five minutes of the controllers' clocks"
+                )
             }
             Self::NoSpace { node, .. } => format!(
-                "enlarge the pool, or delete volumes or snapshots in it; or: {}",
-                move_away(node)
+                "enlarge the pool, or delete volumes or snapshots in it; or move the replica: {}",
+                move_command(node)
             ),
             Self::NodeOffline { node } => {
-                format!("start stor-satellite on {node}; if it is gone for good: storctl node lost {node}")
+                format!(
+                    "start stor-satellite on {node}; if the node is permanently lost: storctl node lost \
+                     {node}"
+                )
             }
             Self::SystemError { node, .. } => format!(
-                "correct the error on {node}, whose satellite log has the details; the operation is retried"
+                "fix the error on {node} (see its satellite log for details); the operation is then retried"
             ),
             Self::EngineUnresponsive { node } => format!(
-                "on {node}, find the process with `pgrep -af {}` and kill it; the satellite starts another",
+                "on {node}, find the process with `pgrep -af {}` and kill it; the satellite starts a new \
+                 engine",
                 row.row.volume
             ),
             Self::Other(_) => {
-                format!("see storctl volume describe {name}, and the satellite logs of its nodes")
+                format!(
+                    "run storctl volume describe {name}, and check the satellite logs on the volume's nodes"
+                )
             }
         };
         if *operation == Operation::Resize {
-            return format!("{remedy}; to give up: storctl volume resize {name} --cancel");
+            return format!("{remedy}; to cancel the resize: storctl volume resize {name} --cancel");
         }
         remedy
     }

@@ -1,4 +1,5 @@
-//! What a volume waits for, and the health checks for waits that are overdue. See [`crate::wait_clock`].
+//! Pending operations of volumes, and the health checks for those that are overdue. See
+//! [`crate::wait_clock`].
 
 mod cause;
 
@@ -8,7 +9,7 @@ use stor_api::objects::{AttachmentState, Check, Severity, VolumeState};
 use stor_catalogue::row::{self, ReplicaPhase, VolumePhase};
 use stor_proto::satellite::{EngineStatus, ReplicaState};
 use stor_replication::ids::{Milestone, ReplicaId};
-use stor_replication::volume_row::MemberState;
+use stor_replication::volume_row::SyncState;
 
 use super::health::check;
 use super::volume::user_attachments;
@@ -16,15 +17,22 @@ use crate::observed::Observations;
 use crate::wait_clock::{OVERDUE_AFTER, Operation, Overdue, Pending, WaitClock};
 use cause::Cause;
 
-/// Advances the clock with the pending operations of all volumes.
-pub fn scan_waits(clock: &mut WaitClock, rows: &[row::Volume], seen: &Observations, now: Instant) -> Overdue {
-    let all = rows
-        .iter()
-        .flat_map(|row| pending(row, seen).into_iter().map(|one| (row.row.volume, one)));
+/// Updates the wait clock with the pending operations of all volumes and returns the overdue ones.
+pub fn scan_waits(
+    clock: &mut WaitClock,
+    rows: &[row::Volume],
+    observed: &Observations,
+    now: Instant,
+) -> Overdue {
+    let all = rows.iter().flat_map(|row| {
+        pending(row, observed)
+            .into_iter()
+            .map(|one| (row.row.volume, one))
+    });
     let mut overdue = clock.update(all, now);
     for row in rows {
         let operations = overdue.volumes.get(&row.row.volume).into_iter().flatten();
-        for cause in operations.flat_map(|(operation, _)| cause::find(row, operation, seen)) {
+        for cause in operations.flat_map(|(operation, _)| cause::find(row, operation, observed)) {
             if let Cause::Unreachable { node, .. } | Cause::Stalled { node, .. } = cause {
                 overdue.unreachable.insert(node);
             }
@@ -33,36 +41,37 @@ pub fn scan_waits(clock: &mut WaitClock, rows: &[row::Volume], seen: &Observatio
     overdue
 }
 
-/// Whether the node of an in-sync replica reports less than the last detach has stored (R11).
-pub fn is_rolled_back(row: &row::Volume, replica: ReplicaId, seen: &Observations) -> bool {
+/// Returns true if the node of an in-sync replica reports an older milestone than the last detach stored
+/// (R11).
+pub fn is_rolled_back(row: &row::Volume, replica: ReplicaId, observed: &Observations) -> bool {
     let member = row
         .row
         .replicas
         .get(&replica)
-        .filter(|member| member.state == MemberState::InSync);
-    let report = member.and_then(|member| seen.replica(&member.node, row.row.volume, replica));
+        .filter(|member| member.state == SyncState::InSync);
+    let report = member.and_then(|member| observed.replica(&member.node, row.row.volume, replica));
     report.is_some_and(|report| Milestone(report.milestone).is_older_than(row.row.milestone()))
 }
 
-/// The engine that serves the volume.
-fn engine<'a>(row: &row::Volume, seen: &'a Observations) -> Option<&'a EngineStatus> {
-    seen.engine(row.row.owner.as_deref()?, row.row.volume, row.row.view.epoch.0)
+/// Returns the status of the engine that serves the volume.
+fn engine<'a>(row: &row::Volume, observed: &'a Observations) -> Option<&'a EngineStatus> {
+    observed.engine(row.row.owner.as_deref()?, row.row.volume, row.row.view.epoch.0)
 }
 
-/// The volume's engine on `node`, whether it serves or forwards.
-fn engine_on<'a>(row: &row::Volume, node: &str, seen: &'a Observations) -> Option<&'a EngineStatus> {
-    seen.node(node)?.engines.get(&row.row.volume)
+/// Returns the status of the volume's engine on `node`, whether it is the primary or a secondary.
+fn engine_on<'a>(row: &row::Volume, node: &str, observed: &'a Observations) -> Option<&'a EngineStatus> {
+    observed.node(node)?.engines.get(&row.row.volume)
 }
 
-fn pending(row: &row::Volume, seen: &Observations) -> Vec<Pending> {
+fn pending(row: &row::Volume, observed: &Observations) -> Vec<Pending> {
     let timed = |operation, progress| Pending {
         operation,
         progress,
         waited: Duration::ZERO,
     };
-    let report = |id: &ReplicaId| seen.replica(&row.row.replicas.get(id)?.node, row.row.volume, *id);
+    let report = |id: &ReplicaId| observed.replica(&row.row.replicas.get(id)?.node, row.row.volume, *id);
     match row.phase {
-        _ if row.doubt => return Vec::new(),
+        _ if row.unverified => return Vec::new(),
         VolumePhase::Deleting => return Vec::new(),
         VolumePhase::Creating => {
             let copied = row
@@ -76,8 +85,8 @@ fn pending(row: &row::Volume, seen: &Observations) -> Vec<Pending> {
         VolumePhase::Available => {}
     }
     let mut pending = Vec::new();
-    for attachment in user_attachments(row, seen) {
-        let engine = engine_on(row, &attachment.node, seen);
+    for attachment in user_attachments(row, observed) {
+        let engine = engine_on(row, &attachment.node, observed);
         let waited = engine.map_or(Duration::ZERO, |engine| {
             if engine.unresponsive {
                 OVERDUE_AFTER
@@ -85,7 +94,8 @@ fn pending(row: &row::Volume, seen: &Observations) -> Vec<Pending> {
                 Duration::from_secs(engine.io_wait_seconds.into())
             }
         });
-        // A busy volume always has a request in flight, so only the engine can time them.
+        // A busy volume always has a request in flight, so only the engine can measure how long requests
+        // wait.
         if waited >= OVERDUE_AFTER || attachment.state == AttachmentState::Suspended {
             pending.push(Pending {
                 waited,
@@ -103,30 +113,31 @@ fn pending(row: &row::Volume, seen: &Observations) -> Vec<Pending> {
     if row.grow_to.is_some() {
         pending.push(timed(Operation::Resize, row.row.size));
     }
-    // An engine copies to one replica at a time, and repairs first: any copying is progress for all of them.
-    let engine = engine(row, seen);
+    // An engine copies to one replica at a time and does repairs first, so any copied byte counts as progress
+    // for all replicas.
+    let engine = engine(row, observed);
     let counters = engine.and_then(|engine| engine.counters).unwrap_or_default();
     let copied = counters.resynced_bytes.wrapping_add(counters.repaired_bytes);
     for (id, member) in &row.row.replicas {
-        // A replica that is offline or has failed is reported at once, by checks of its own.
+        // An offline or failed replica is reported immediately by separate health checks.
         let creating = row
-            .places
+            .locations
             .get(id)
-            .is_some_and(|place| place.phase == ReplicaPhase::Creating);
+            .is_some_and(|location| location.phase == ReplicaPhase::Creating);
         let Some(report) = report(id).filter(|report| creating || report.state() == ReplicaState::Ready)
         else {
             continue;
         };
         let faulty = engine.is_some_and(|engine| engine.faults.iter().any(|fault| fault.replica == id.0))
-            || is_rolled_back(row, *id, seen);
-        if member.state != MemberState::InSync {
+            || is_rolled_back(row, *id, observed);
+        if member.state != SyncState::InSync {
             pending.push(timed(
                 Operation::Resync(*id),
                 copied.wrapping_add(report.done_bytes),
             ));
         } else if faulty {
             pending.push(timed(Operation::Replica(*id), 0));
-        } else if member.leaving {
+        } else if member.pending_removal {
             pending.push(timed(Operation::Remove(*id), copied));
         }
     }
@@ -141,18 +152,19 @@ pub(super) struct Wait {
     cause: Cause,
 }
 
-/// The volume's operations that are overdue and still pending. A cause is listed once, with its most urgent operation.
-pub(super) fn overdue(row: &row::Volume, seen: &Observations) -> Vec<Wait> {
-    let Some(operations) = seen.overdue.volumes.get(&row.row.volume) else {
+/// Returns the volume's operations that are overdue and still pending. Each cause is listed once, with its
+/// most urgent operation.
+pub(super) fn overdue(row: &row::Volume, observed: &Observations) -> Vec<Wait> {
+    let Some(operations) = observed.overdue.volumes.get(&row.row.volume) else {
         return Vec::new();
     };
-    let pending = pending(row, seen);
+    let pending = pending(row, observed);
     let mut waits: Vec<Wait> = Vec::new();
     for (operation, waited) in operations {
         if pending.iter().all(|one| one.operation != *operation) {
             continue;
         }
-        for cause in cause::find(row, operation, seen) {
+        for cause in cause::find(row, operation, observed) {
             if waits.iter().all(|wait| wait.cause != cause) {
                 waits.push(Wait {
                     operation: operation.clone(),
@@ -168,7 +180,7 @@ pub(super) fn overdue(row: &row::Volume, seen: &Observations) -> Vec<Wait> {
 impl Wait {
     fn describe(&self, row: &row::Volume) -> String {
         let node_of = |id: &ReplicaId| row.row.replicas.get(id).map_or("?", |member| &member.node);
-        let what = match &self.operation {
+        let subject = match &self.operation {
             Operation::Io(node) => format!("I/O on {node}"),
             Operation::Attach(node) => format!("the attach on {node}"),
             Operation::Detach(node) => format!("the detach from {node}"),
@@ -179,7 +191,7 @@ impl Wait {
             Operation::Replica(_) => return self.cause.describe(),
         };
         format!(
-            "{what} has waited for {} s: {}",
+            "{subject} has waited for {} s: {}",
             self.waited.as_secs(),
             self.cause.describe()
         )
@@ -189,28 +201,28 @@ impl Wait {
         self.cause.remedy(row, &self.operation)
     }
 
-    /// Whether clients cannot use the volume.
+    /// Returns true if clients cannot use the volume.
     fn is_outage(&self) -> bool {
-        matches!(self.operation, Operation::Io(_) | Operation::Attach(_)) || self.is_last_copy_old()
+        matches!(self.operation, Operation::Io(_) | Operation::Attach(_)) || self.all_replicas_rolled_back()
     }
 
-    fn is_last_copy_old(&self) -> bool {
+    fn all_replicas_rolled_back(&self) -> bool {
         matches!(self.cause, Cause::RolledBack { all: true, .. })
     }
 }
 
-/// A volume's state and reason, corrected for what is overdue.
+/// Adjusts a volume's state and reason for its overdue operations.
 pub(super) fn adjust(
     row: &row::Volume,
-    seen: &Observations,
+    observed: &Observations,
     (state, reason): (VolumeState, String),
 ) -> (VolumeState, String) {
-    let waits = overdue(row, seen);
+    let waits = overdue(row, observed);
     if waits.is_empty() {
         return (state, reason);
     }
     let state = match state {
-        VolumeState::Healthy | VolumeState::Degraded if waits.iter().any(Wait::is_last_copy_old) => {
+        VolumeState::Healthy | VolumeState::Degraded if waits.iter().any(Wait::all_replicas_rolled_back) => {
             VolumeState::Failed
         }
         VolumeState::Healthy | VolumeState::Degraded
@@ -224,22 +236,22 @@ pub(super) fn adjust(
         other => other,
     };
     // A wait without a typed cause only repeats the reason.
-    let said = waits
+    let descriptions = waits
         .iter()
         .filter(|wait| !wait.cause.repeats(&reason))
         .map(|wait| wait.describe(row));
     let reasons: Vec<String> = Some(reason.clone())
         .filter(|reason| !reason.is_empty())
         .into_iter()
-        .chain(said)
+        .chain(descriptions)
         .collect();
     (state, reasons.join("; "))
 }
 
-pub(super) fn checks(rows: &[row::Volume], seen: &Observations) -> Vec<Check> {
+pub(super) fn checks(rows: &[row::Volume], observed: &Observations) -> Vec<Check> {
     let mut checks = Vec::new();
     for row in rows {
-        for wait in overdue(row, seen) {
+        for wait in overdue(row, observed) {
             checks.push(check(
                 wait.cause.code(),
                 if wait.is_outage() {

@@ -1,4 +1,4 @@
-//! Lets dirty bits go: a region that rests and is flushed everywhere is declared clean (R7).
+//! Clearing of dirty bits: declares a region clean once it is idle and flushed on all in-sync replicas (R7).
 
 use std::time::Duration;
 
@@ -10,25 +10,28 @@ use crate::range::{ByteRange, REGION};
 use crate::time::Time;
 use crate::wire::Kind;
 
-/// How often it is looked at: an own flush a second at most.
-const PACE: Duration = Duration::from_secs(1);
+/// Interval between scans for clean regions. Limits the internal flushes of this module to one per second.
+const CLEAN_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<P: Clone> Engine<P> {
     //= docs/replication.md#R7
-    pub(in crate::engine) fn tend_dirty(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    pub(in crate::engine) fn poll_dirty_regions(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         if self.phase != Phase::Active || self.tracker.is_empty() || now < self.clean_at {
             return;
         }
-        self.clean_at = now + PACE;
-        if self.gate || !self.members().all(|(_, peer)| peer.is_ready()) {
+        self.clean_at = now + CLEAN_INTERVAL;
+        if self.awaiting_view || !self.in_sync_peers().all(|(_, peer)| peer.is_ready()) {
             return;
         }
-        let (idle, more) = self.tracker.idle(now);
-        let equal = |region: &u64| {
-            defect!(CleanUnequal) || !self.unequal.any(ByteRange::new(region * REGION, REGION).blocks())
+        let (idle, needs_flush) = self.tracker.idle(now);
+        let consistent = |region: &u64| {
+            mutation!(CleanUnequal)
+                || !self
+                    .divergent
+                    .any(ByteRange::new(region * REGION, REGION).blocks())
         };
-        let clean: Vec<u64> = idle.into_iter().filter(equal).collect();
-        let members: Vec<ReplicaId> = self.members().map(|(replica, _)| replica).collect();
+        let clean: Vec<u64> = idle.into_iter().filter(consistent).collect();
+        let members: Vec<ReplicaId> = self.in_sync_peers().map(|(replica, _)| replica).collect();
         for chunk in clean.chunks(16 << 10) {
             let bytes: Vec<u8> = chunk
                 .iter()
@@ -42,11 +45,11 @@ impl<P: Clone> Engine<P> {
                 self.send(now, *replica, message, Purpose::Ping, out);
             }
             for region in chunk {
-                self.tracker.forget(*region);
+                self.tracker.remove(*region);
             }
         }
-        if more && !self.has_own_io() {
-            self.own_flush(now, out);
+        if needs_flush && !self.has_internal_io() {
+            self.internal_flush(now, out);
         }
     }
 }

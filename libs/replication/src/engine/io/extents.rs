@@ -1,6 +1,7 @@
-//! Which parts of the volume are holes: asked of one member, as a read is, under the same lock and the same
-//! leases. Members may differ in what is allocated, but not in what a hole reads as; where they may differ in
-//! that, too, nothing is a hole.
+//! Extent queries: which parts of the volume are holes.
+//!
+//! A query goes to one in-sync replica, under the same lock and leases as a read. Replicas may differ in
+//! allocation, but a hole on one reads as zeroes on all. Divergent blocks are always reported as data.
 
 use super::locks::Holder;
 use crate::body::Body;
@@ -11,8 +12,8 @@ use crate::range::{BLOCK, ByteRange};
 use crate::time::Time;
 
 impl<P: Clone> Engine<P> {
-    /// Cuts the range to what is equal on all members and takes its lock. A range that begins where they may
-    /// differ is answered at once.
+    /// Shortens the range to the prefix that is consistent on all in-sync replicas, and locks it. A range
+    /// that starts in a divergent block is reported as data immediately.
     //= docs/replication.md#R8
     pub(in crate::engine) fn begin_extents(
         &mut self,
@@ -22,29 +23,31 @@ impl<P: Clone> Engine<P> {
         out: &mut Vec<Command<P>>,
     ) {
         let blocks = range.blocks();
-        let unequal = self
-            .unequal
+        let first_divergent = self
+            .divergent
             .next_set(blocks.start)
-            .filter(|block| blocks.contains(block) && !defect!(HoleUnrepaired));
-        let equal = unequal.map_or(range.len, |block| (block * BLOCK).saturating_sub(range.offset));
+            .filter(|block| blocks.contains(block) && !mutation!(HoleUnrepaired));
+        let consistent_len =
+            first_divergent.map_or(range.len, |block| (block * BLOCK).saturating_sub(range.offset));
         let Some(state) = self.ios.get_mut(&io) else {
             return;
         };
-        if equal == 0 {
-            let end = blocks.clone().find(|block| !self.unequal.get(*block));
+        if consistent_len == 0 {
+            let end = blocks.clone().find(|block| !self.divergent.get(*block));
             let end = end.map_or(range.end(), |block| block * BLOCK);
             state.extents = Some(vec![Extent::data(end - range.offset)]);
             return self.finish(now, io, Ok(None), out);
         }
-        let range = ByteRange::new(range.offset, equal);
+        let range = ByteRange::new(range.offset, consistent_len);
         state.request = Request::Extents(range);
-        if defect!(HoleUnlocked) || self.locks.acquire(Holder::Io(io), range, false) {
+        if mutation!(HoleUnlocked) || self.locks.acquire(Holder::Io(io), range, false) {
             self.issue(now, io, out);
         }
     }
 
-    /// A member answered. What does not describe the range says nothing of it.
-    pub(in crate::engine) fn extents_answered(
+    /// Handles a replica's response to an extent query. If the response is invalid, the whole range is
+    /// reported as data.
+    pub(in crate::engine) fn on_extents_response(
         &mut self,
         now: Time,
         io: IoId,

@@ -1,21 +1,22 @@
-//! Range locks: overlapping writes are never in flight together, and no read beside a write (R12).
+//! Range locks: a write is never in flight together with an overlapping write or read (R12).
 //!
-//! Readers share, and so do copies to a replica that is not read; writers and other copies exclude. First come, first
-//! served: a request waits for every earlier one it conflicts with, granted or not, so that nobody starves.
+//! Reads and resync copies take shared locks. Writes and all other copies take exclusive locks. Locks are
+//! granted in FIFO order to prevent starvation: a request waits for every earlier conflicting request,
+//! whether granted or waiting.
 
 use std::collections::VecDeque;
 
 use crate::ids::IoId;
 use crate::range::ByteRange;
 
-/// Who holds or awaits a lock.
+/// The operation that holds or waits for a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum Holder {
-    /// A client's request.
+    /// A client request.
     Io(IoId),
-    /// A copy between replicas.
+    /// A copy job between replicas.
     Copy(u64),
-    /// A look of a scrub.
+    /// A scrub comparison.
     Scrub(u64),
 }
 
@@ -28,12 +29,12 @@ struct Lock {
 
 impl Lock {
     fn conflicts(&self, other: &Self) -> bool {
-        let shared = defect!(ReadsUnlocked) && !(self.exclusive && other.exclusive);
+        let shared = mutation!(ReadsUnlocked) && !(self.exclusive && other.exclusive);
         (self.exclusive || other.exclusive) && !shared && self.range.overlaps(other.range)
     }
 }
 
-/// See the module.
+/// The table of granted and waiting range locks.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Locks {
     granted: Vec<Lock>,
@@ -41,7 +42,8 @@ pub(in crate::engine) struct Locks {
 }
 
 impl Locks {
-    /// Asks for a lock; `true`: granted at once. Otherwise [`Locks::release`] grants it one day.
+    /// Requests a lock. Returns `true` if it is granted immediately. Otherwise a later [`Locks::release`]
+    /// grants it.
     //= docs/replication.md#R12
     pub(in crate::engine) fn acquire(&mut self, holder: Holder, range: ByteRange, exclusive: bool) -> bool {
         let lock = Lock {
@@ -55,7 +57,7 @@ impl Locks {
             .chain(&self.waiting)
             .any(|other| lock.conflicts(other));
         let copy = matches!(holder, Holder::Copy(_));
-        let blocked = blocked && !defect!(NoLocks) && !(defect!(CopyUnlocked) && copy);
+        let blocked = blocked && !mutation!(NoLocks) && !(mutation!(CopyUnlocked) && copy);
         if blocked {
             self.waiting.push_back(lock);
         } else {
@@ -64,14 +66,14 @@ impl Locks {
         !blocked
     }
 
-    /// Grants a lock that is waited for past those `passed`, and past whoever waits, if nobody else is in the way. Says
-    /// whether it did.
+    /// Grants the waiting lock of `holder` out of turn, ignoring the queue and all holders for which
+    /// `ignored` is true. Returns `false` if any other granted lock conflicts or if `holder` is not waiting.
     //= docs/replication.md#R12
-    pub(in crate::engine) fn pass(&mut self, holder: Holder, passed: impl Fn(Holder) -> bool) -> bool {
+    pub(in crate::engine) fn bypass(&mut self, holder: Holder, ignored: impl Fn(Holder) -> bool) -> bool {
         let Some(at) = self.waiting.iter().position(|lock| lock.holder == holder) else {
             return false;
         };
-        let blocks = |lock: &Lock, other: &Lock| lock.conflicts(other) && !passed(other.holder);
+        let blocks = |lock: &Lock, other: &Lock| lock.conflicts(other) && !ignored(other.holder);
         let free = |lock: &Lock| !self.granted.iter().any(|other| blocks(lock, other));
         let lock = self.waiting.get(at).copied().filter(free);
         if let Some(lock) = lock {
@@ -81,7 +83,7 @@ impl Locks {
         lock.is_some()
     }
 
-    /// Gives a lock, or the wait for one, back. Appends who got theirs by that.
+    /// Releases a granted or waiting lock. Appends the holders that get their lock as a result to `granted`.
     pub(in crate::engine) fn release(&mut self, holder: Holder, granted: &mut Vec<Holder>) {
         if let Some(at) = self.granted.iter().position(|lock| lock.holder == holder) {
             self.granted.swap_remove(at);
@@ -91,7 +93,7 @@ impl Locks {
         self.grant(granted);
     }
 
-    /// Keeps only a part of the range a granted lock is for. Appends who got theirs by that.
+    /// Shrinks a granted lock to `range`. Appends the holders that get their lock as a result to `granted`.
     pub(in crate::engine) fn shrink(&mut self, holder: Holder, range: ByteRange, granted: &mut Vec<Holder>) {
         if let Some(lock) = self.granted.iter_mut().find(|lock| lock.holder == holder) {
             lock.range = range;
@@ -118,7 +120,7 @@ impl Locks {
         }
     }
 
-    /// Whether `holder` has its lock.
+    /// Returns whether the lock of `holder` is granted.
     pub(in crate::engine) fn holds(&self, holder: Holder) -> bool {
         self.granted.iter().any(|lock| lock.holder == holder)
     }

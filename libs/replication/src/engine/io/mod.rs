@@ -1,4 +1,5 @@
-//! Clients' requests: locked, sent to all, answered when all have it.
+//! Client request processing. A write takes its range lock, is sent to all in-sync replicas, and completes
+//! when all of them have acknowledged it.
 
 pub(super) mod dirty_clear;
 pub(super) mod dirty_regions;
@@ -9,45 +10,46 @@ pub(super) mod read;
 use std::collections::BTreeSet;
 
 use super::message::{Message, Purpose};
-use super::resync::Sync;
-use super::resync::copy::overlaps_unequal;
-use super::{Command, Engine, IoError, OWN_IO, Peer, Phase, Request};
+use super::resync::Resync;
+use super::resync::copy::overlaps_divergent;
+use super::{Command, Engine, FIRST_INTERNAL_IO, IoError, Peer, Phase, Request};
 use crate::body::Body;
 use crate::extents::Extent;
 use crate::ids::{IoId, ReplicaId};
 use crate::range::{ByteRange, REGION};
 use crate::time::Time;
 use crate::wire::{Kind, flags};
-use dirty_regions::Moment;
+use dirty_regions::WriteSeq;
 use locks::Holder;
 
-/// A request under way.
+/// The state of a request in flight.
 #[derive(Debug)]
 pub(super) struct Io<P> {
     pub(super) request: Request<P>,
-    /// Bits of the replicas it was sent to, but for those that owe it no more.
+    /// Mask of the replicas that the request was sent to, except those whose response is no longer needed.
     awaited: u16,
-    /// Bits of the replicas that have it.
+    /// Mask of the replicas that have acknowledged the request.
     acked: u16,
-    /// Bit of the resync target that gets this write again after the blocks under it are copied.
+    /// Mask of the resync target that gets this write again after the blocks under it are copied.
     pub(super) deferred: u16,
-    /// When it was submitted.
+    /// The time of submission.
     pub(super) since: Time,
-    /// The client has its answer; a replica that catches up still owes its own.
-    answered: bool,
-    /// Bits of the replicas that could not read it.
+    /// The request is complete for the client. The acknowledgement of a resync target may still be
+    /// outstanding.
+    completed: bool,
+    /// Mask of the replicas that failed to read the range.
     pub(super) failed: u16,
-    /// Data of a read that waits for leases.
+    /// The data of a read that waits for leases.
     pub(super) data: Option<P>,
-    /// The same for one that asks for extents.
+    /// The result of an extent query that waits for leases.
     pub(super) extents: Option<Vec<Extent>>,
-    /// For a flush: what it covers once all have it.
-    moment: Moment,
+    /// For a flush: the sequence number of the writes that it covers once all replicas have acknowledged it.
+    seq: WriteSeq,
     pub(super) issued: bool,
 }
 
 impl<P> Request<P> {
-    /// The bytes it is about; a flush is about none.
+    /// Returns the affected range, or `None` for a flush.
     pub fn range(&self) -> Option<ByteRange> {
         match self {
             Self::Read(range)
@@ -60,13 +62,13 @@ impl<P> Request<P> {
 }
 
 impl<P> Io<P> {
-    /// It changes data, and not all of `required` have it.
-    pub(super) fn writes_without(&self, required: u16) -> bool {
+    /// Returns whether this is a write that not all replicas in `required` have acknowledged.
+    pub(super) fn is_unacked_write(&self, required: u16) -> bool {
         let writes = matches!(self.request, Request::Write { .. } | Request::Zero { .. });
         writes && !(self.issued && self.acked & required == required)
     }
 
-    /// Bytes it locks.
+    /// Returns the range that the request locks.
     pub(super) fn range(&self) -> Option<ByteRange> {
         self.request.range()
     }
@@ -75,7 +77,8 @@ impl<P> Io<P> {
         matches!(self.request, Request::Read(_) | Request::Extents(_))
     }
 
-    /// Takes back the acknowledgement of a resync target. Returns false if there was none.
+    /// Revokes the acknowledgement of a resync target and marks the write as deferred. Returns false if the
+    /// target had not acknowledged it.
     pub(super) fn defer(&mut self, bit: u16) -> bool {
         let acked = self.acked & bit;
         self.acked &= !acked;
@@ -83,15 +86,15 @@ impl<P> Io<P> {
         acked != 0
     }
 
-    /// It changes data, was sent, and is not answered.
+    /// Returns whether this is a write that was sent and has not completed.
     fn is_pending_write(&self) -> bool {
         let writes = matches!(self.request, Request::Write { .. } | Request::Zero { .. });
-        writes && self.issued && !self.answered
+        writes && self.issued && !self.completed
     }
 }
 
 impl<P: Clone> Io<P> {
-    /// What all replicas are sent; reads ask one.
+    /// Returns the message to send to all replicas, or `None` for a read, which goes to a single replica.
     pub(super) fn message(&self) -> Option<Message<P>> {
         match &self.request {
             Request::Read(_) | Request::Extents(_) => None,
@@ -110,7 +113,7 @@ impl<P: Clone> Io<P> {
 }
 
 impl<P: Clone> Engine<P> {
-    /// A client's request.
+    /// Accepts a client request.
     pub(super) fn submit(&mut self, now: Time, io: IoId, request: Request<P>, out: &mut Vec<Command<P>>) {
         match &request {
             Request::Read(range) => {
@@ -131,7 +134,7 @@ impl<P: Clone> Engine<P> {
                 return;
             }
             Phase::Active => None,
-            Phase::Stopping { .. } if defect!(StopOpen) => None,
+            Phase::Stopping { .. } if mutation!(StopOpen) => None,
             //= docs/replication.md#H1
             Phase::Stopping { .. } | Phase::Stopped { .. } | Phase::Fenced => Some(IoError::Fenced),
             Phase::Failed(_) => Some(IoError::Failed),
@@ -146,16 +149,16 @@ impl<P: Clone> Engine<P> {
         self.begin(now, io, out);
     }
 
-    /// The engine's own flush.
-    pub(super) fn own_flush(&mut self, now: Time, out: &mut Vec<Command<P>>) -> IoId {
-        let io = IoId(self.next_own_io);
-        self.next_own_io += 1;
+    /// Starts an internal flush, which has no client.
+    pub(super) fn internal_flush(&mut self, now: Time, out: &mut Vec<Command<P>>) -> IoId {
+        let io = IoId(self.next_internal_io);
+        self.next_internal_io += 1;
         self.ios.insert(io, Io::new(now, Request::Flush));
         self.begin(now, io, out);
         io
     }
 
-    /// Requests that came too early go on.
+    /// Starts the requests that arrived before the engine was active.
     pub(super) fn begin_backlog(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         for io in std::mem::take(&mut self.backlog) {
             self.begin(now, io, out);
@@ -166,12 +169,12 @@ impl<P: Clone> Engine<P> {
         self.ios.contains_key(&io)
     }
 
-    /// Takes the lock, or waits for it.
+    /// Starts a request: issues it if its range lock is free, and queues it otherwise.
     pub(super) fn begin(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         let Some(request) = self.ios.get(&io) else { return };
         let Some(range) = request.range() else {
-            if io.0 < OWN_IO && self.in_doubt() && !defect!(FlushInDoubt) {
-                self.unrepaired.push_back(io);
+            if io.0 < FIRST_INTERNAL_IO && self.has_unrepaired_loss() && !mutation!(FlushInDoubt) {
+                self.awaiting_repair.push_back(io);
                 return;
             }
             return self.issue(now, io, out);
@@ -180,15 +183,15 @@ impl<P: Clone> Engine<P> {
             return self.begin_extents(now, io, range, out);
         }
         //= docs/replication.md#R8
-        if request.is_read() && overlaps_unequal(&self.unequal, range) && !defect!(ReadUnrepaired) {
-            self.urgent.extend(range.blocks());
-            self.unrepaired.push_back(io);
-            self.stirred = true;
+        if request.is_read() && overlaps_divergent(&self.divergent, range) && !mutation!(ReadUnrepaired) {
+            self.priority_blocks.extend(range.blocks());
+            self.awaiting_repair.push_back(io);
+            self.needs_advance = true;
             return;
         }
         let exclusive = !request.is_read();
         //= docs/replication.md#S1
-        if exclusive && self.snapshots.holds_writes() && !defect!(SnapshotUngated) {
+        if exclusive && self.snapshots.holds_writes() && !mutation!(SnapshotUngated) {
             return self.snapshots.hold(io);
         }
         if self.locks.acquire(Holder::Io(io), range, exclusive) {
@@ -196,9 +199,9 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Sends a request that has its lock.
+    /// Sends a request that holds its range lock.
     pub(super) fn issue(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
-        let moment = self.tracker.moment();
+        let seq = self.tracker.seq();
         let Some(state) = self.ios.get_mut(&io) else {
             return;
         };
@@ -207,19 +210,19 @@ impl<P: Clone> Engine<P> {
             return self.issue_read(now, io, out);
         };
         if let Request::Flush = state.request {
-            state.moment = moment;
+            state.seq = seq;
         }
         if let Some(range) = state.range() {
             self.tracker.begin(now, range);
             self.note_live_write(range);
-            self.scrub_outdated(range);
+            self.invalidate_scrub_range(range);
         }
         let targets: Vec<ReplicaId> = self
             .row
             .replicas
             .keys()
             .copied()
-            .filter(|r| self.takes_writes(*r))
+            .filter(|r| self.receives_writes(*r))
             .collect();
         let bits = targets
             .iter()
@@ -231,7 +234,7 @@ impl<P: Clone> Engine<P> {
         for replica in targets {
             self.send(now, replica, message.clone(), Purpose::Io(io), out);
         }
-        if defect!(AnswerWhenSent)
+        if mutation!(AnswerWhenSent)
             && let Some(state) = self.ios.get_mut(&io)
             && !matches!(state.request, Request::Flush)
         {
@@ -240,36 +243,37 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// A replica that begins to get clients' writes gets those under way too. One of them may wait for a member that is
-    /// away, whose place this replica is to take: the copies pass it then.
+    /// Sends the writes in flight to a replica that starts receiving client writes. Such a write may be
+    /// waiting for an offline replica that this replica will replace. Resync copies can then bypass its lock.
     //= docs/replication.md#R12
-    pub(super) fn share_writes(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+    pub(super) fn mirror_pending_writes(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         let bit = self.peers.get(&replica).map_or(0, |peer| peer.bit);
-        let mut shared = Vec::new();
-        let pending = |state: &Io<P>| state.is_pending_write() && !defect!(WritesNotShared);
+        let mut mirrored = Vec::new();
+        let pending = |state: &Io<P>| state.is_pending_write() && !mutation!(WritesNotShared);
         for (io, state) in self.ios.iter_mut().filter(|(_, state)| pending(state)) {
             state.awaited |= bit;
-            shared.extend(
+            mirrored.extend(
                 state
                     .range()
                     .zip(state.message())
                     .map(|(range, message)| (*io, range, message)),
             );
         }
-        for (io, range, message) in shared {
+        for (io, range, message) in mirrored {
             self.note_live_write(range);
             self.send(now, replica, message, Purpose::Io(io), out);
         }
     }
 
-    /// Writes that a resync may pass: deferred ones, and those that wait only for members that are full or away. A member
-    /// that is away may lack the write, or has to be heard again first (R9).
+    /// Returns the writes whose locks a resync may bypass: deferred writes, and writes that wait only for
+    /// full or offline replicas. An offline replica may lack the write, or must reconnect before its
+    /// acknowledgement is valid (R9).
     pub(super) fn stalled_writes(&self) -> BTreeSet<IoId> {
         let open = self.peers.values().filter(|peer| peer.is_open());
         let open = open.fold(0, |mask, peer| mask | peer.bit);
-        let refused = self.refused_writes();
+        let rejected = self.rejected_writes();
         let stalled = |io: IoId, state: &Io<P>| {
-            let full = refused
+            let full = rejected
                 .range((io, 0)..=(io, u16::MAX))
                 .fold(0, |mask, (_, bit)| mask | bit);
             state.deferred != 0
@@ -282,15 +286,16 @@ impl<P: Clone> Engine<P> {
             .collect()
     }
 
-    /// Bits of the replicas that lack a write to `range` that is under way and not deferred.
-    pub(super) fn lacking(&self, range: ByteRange) -> u16 {
+    /// Returns the mask of the replicas that have not acknowledged an in-flight write to `range`. Deferred
+    /// writes are ignored.
+    pub(super) fn missing_writes_mask(&self, range: ByteRange) -> u16 {
         self.pending_writes(range)
             .filter(|state| state.deferred == 0)
             .fold(0, |mask, state| mask | (state.awaited & !state.acked))
     }
 
-    /// Whether a write is under way in a region.
-    pub(super) fn is_written(&self, region: u64) -> bool {
+    /// Returns whether a write to `region` is in flight.
+    pub(super) fn has_pending_write(&self, region: u64) -> bool {
         let region = ByteRange::new(region * REGION, REGION);
         self.pending_writes(region).next().is_some()
     }
@@ -301,18 +306,18 @@ impl<P: Clone> Engine<P> {
         })
     }
 
-    /// Members, and replicas on their way to become one.
-    fn takes_writes(&self, replica: ReplicaId) -> bool {
-        self.is_member(replica)
+    /// Returns whether `replica` receives client writes: it is in sync, joining, or a resync target.
+    fn receives_writes(&self, replica: ReplicaId) -> bool {
+        self.is_in_sync(replica)
             || self.joining() == Some(replica)
             || self
                 .peers
                 .get(&replica)
-                .is_some_and(|peer| peer.sync.as_ref().is_some_and(Sync::mirrors))
+                .is_some_and(|peer| peer.resync.as_ref().is_some_and(Resync::mirrors))
     }
 
-    /// A replica answered a client's request.
-    pub(super) fn io_answered(
+    /// Handles a replica's response to a client request.
+    pub(super) fn on_io_response(
         &mut self,
         now: Time,
         replica: ReplicaId,
@@ -325,7 +330,7 @@ impl<P: Clone> Engine<P> {
             return;
         };
         if let Request::Extents(_) = state.request {
-            return self.extents_answered(now, io, &body, out);
+            return self.on_extents_response(now, io, &body, out);
         }
         if state.is_read() {
             let Body::Data(data) = body else { return };
@@ -336,58 +341,60 @@ impl<P: Clone> Engine<P> {
         self.try_ack(now, io, out);
     }
 
-    /// Answers a write or flush once every required replica has it and the view is stored (R1, R2).
+    /// Completes a write or flush once every required replica has acknowledged it and the view is stored (R1,
+    /// R2).
     //= docs/replication.md#R1
     pub(super) fn try_ack(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         let Some(state) = self.ios.get_mut(&io) else {
             return;
         };
-        if state.answered {
+        if state.completed {
             return self.retire_when_done(now, io, out);
         }
-        if self.gate || !matches!(self.phase, Phase::Active | Phase::Stopping { .. }) {
+        if self.awaiting_view || !matches!(self.phase, Phase::Active | Phase::Stopping { .. }) {
             return;
         }
         //= docs/replication.md#R9
-        // What it acknowledged it has as long as its connection stands; after that, when its cache was compared.
-        let unheard = |peer: &Peer<P>| peer.bit & self.required != 0 && !peer.is_open();
-        let lacking = state.acked & self.required != self.required
-            || (self.peers.values().any(unheard) && !defect!(AnswerOfTheUnheard));
-        let lacking = lacking && !(defect!(AnswerAfterFirst) && state.acked & self.required != 0);
-        let lacking =
-            lacking && !(defect!(FlushByOne) && matches!(state.request, Request::Flush) && state.acked != 0);
-        if state.is_read() || !state.issued || lacking {
+        // An acknowledgement is valid only while the replica stays connected, or after its cache identity was
+        // compared on reconnect.
+        let disconnected = |peer: &Peer<P>| peer.bit & self.required != 0 && !peer.is_open();
+        let incomplete = state.acked & self.required != self.required
+            || (self.peers.values().any(disconnected) && !mutation!(AnswerOfTheUnheard));
+        let incomplete = incomplete && !(mutation!(AnswerAfterFirst) && state.acked & self.required != 0);
+        let incomplete = incomplete
+            && !(mutation!(FlushByOne) && matches!(state.request, Request::Flush) && state.acked != 0);
+        if state.is_read() || !state.issued || incomplete {
             return;
         }
         if let Request::Flush = state.request {
-            let moment = if defect!(FlushCoversLater) {
-                self.tracker.moment()
+            let seq = if mutation!(FlushCoversLater) {
+                self.tracker.seq()
             } else {
-                state.moment
+                state.seq
             };
-            self.tracker.flushed(moment);
+            self.tracker.flushed(seq);
             return self.finish(now, io, Ok(None), out);
         }
-        state.answered = true;
-        if io.0 < OWN_IO {
+        state.completed = true;
+        if io.0 < FIRST_INTERNAL_IO {
             out.push(Command::Complete { io, result: Ok(None) });
         }
         self.retire_when_done(now, io, out);
     }
 
-    /// Gives the lock of an answered write back once every replica it was sent to has it, one that is
-    /// catching up too: a later write to the same bytes must not overtake it there.
+    /// Releases the lock of a completed write once every replica that it was sent to has acknowledged it.
+    /// This includes a resync target, where a later write to the same range must not overtake it.
     //= docs/replication.md#R12
     fn retire_when_done(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         if self.ios.get(&io).is_some_and(|state| {
-            state.answered && (state.awaited & !state.acked == 0 || defect!(LockFreedEarly))
+            state.completed && (state.awaited & !state.acked == 0 || mutation!(LockFreedEarly))
         }) {
             self.retire(now, io, out);
         }
     }
 
-    /// A replica owes nothing any more: what waited only for it goes on.
-    pub(super) fn forget_debts(&mut self, now: Time, bit: u16, out: &mut Vec<Command<P>>) {
+    /// Stops waiting for the replica with mask `bit`, and retires the requests that waited only for it.
+    pub(super) fn stop_awaiting(&mut self, now: Time, bit: u16, out: &mut Vec<Command<P>>) {
         let ios: Vec<IoId> = self.ios.keys().copied().collect();
         for io in ios {
             if let Some(state) = self.ios.get_mut(&io) {
@@ -400,7 +407,7 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// The required set or the gate changed: whatever is complete now is answered.
+    /// Completes all requests that became ready because the required set changed or the view was stored.
     pub(super) fn try_ack_all(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let ios: Vec<IoId> = self.ios.keys().copied().collect();
         for io in ios {
@@ -408,7 +415,7 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Ends a request and lets those go on that waited for its bytes.
+    /// Completes a request and starts the requests that waited for its range lock.
     pub(super) fn finish(
         &mut self,
         now: Time,
@@ -418,7 +425,7 @@ impl<P: Clone> Engine<P> {
     ) {
         let extents = self.ios.get_mut(&io).and_then(|state| state.extents.take());
         match (extents, result) {
-            _ if io.0 >= OWN_IO => self.stirred = true,
+            _ if io.0 >= FIRST_INTERNAL_IO => self.needs_advance = true,
             (Some(extents), Ok(_)) => out.push(Command::CompleteExtents { io, extents }),
             (_, result) => out.push(Command::Complete { io, result }),
         }
@@ -435,62 +442,63 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Requests the clients have no answer to.
-    pub(super) fn unanswered(&self) -> impl Iterator<Item = IoId> + '_ {
+    /// Iterates over the client requests that have not completed.
+    pub(super) fn incomplete_ios(&self) -> impl Iterator<Item = IoId> + '_ {
         self.ios
             .iter()
-            .filter(|(io, state)| io.0 < OWN_IO && !state.answered)
+            .filter(|(io, state)| io.0 < FIRST_INTERNAL_IO && !state.completed)
             .map(|(io, _)| *io)
     }
 
-    /// Releases a lock and begins what waited for it.
+    /// Releases a lock and starts the operations that waited for it.
     pub(super) fn unlock(&mut self, now: Time, holder: Holder, out: &mut Vec<Command<P>>) {
         let mut granted = Vec::new();
         self.locks.release(holder, &mut granted);
         self.begin_granted(now, granted, out);
     }
 
-    /// Begins what has just got its lock.
+    /// Starts the operations whose locks were just granted.
     pub(super) fn begin_granted(&mut self, now: Time, granted: Vec<Holder>, out: &mut Vec<Command<P>>) {
         for next in granted {
             match next {
                 Holder::Io(io) => self.issue(now, io, out),
                 Holder::Copy(copy) => self.copy_locked(now, copy, out),
-                Holder::Scrub(look) => self.scrub_locked(now, look, out),
+                Holder::Scrub(comparison) => self.scrub_locked(now, comparison, out),
             }
         }
     }
 
-    /// Clients wait for something.
+    /// Returns whether any client request is in flight.
     pub(super) fn has_client_io(&self) -> bool {
-        self.ios.keys().any(|io| io.0 < OWN_IO)
+        self.ios.keys().any(|io| io.0 < FIRST_INTERNAL_IO)
     }
 
-    /// A flush of the engine's own is under way.
-    pub(super) fn has_own_io(&self) -> bool {
-        self.ios.keys().any(|io| io.0 >= OWN_IO)
+    /// Returns whether an internal flush is in flight.
+    pub(super) fn has_internal_io(&self) -> bool {
+        self.ios.keys().any(|io| io.0 >= FIRST_INTERNAL_IO)
     }
 
-    /// A member has lost what it had not flushed: of what is not answered yet it is sent again what it had. An answer
-    /// says that each has it in the volatile state it has now, or a member that lost something earlier could lack
-    /// what this one lacks too.
+    /// Resends to a replica that lost its write cache the incomplete writes that it had acknowledged.
+    ///
+    /// Completing a write must mean that every replica has it in its current cache. Otherwise a replica whose
+    /// loss is older, and which is preferred as the repair source, could lack the same write.
     //= docs/replication.md#R9
-    pub(super) fn recall_writes(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+    pub(super) fn resend_lost_writes(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         let bit = self.peers.get(&replica).map_or(0, |peer| peer.bit);
-        let lost = |state: &Io<P>| !state.answered && state.range().is_some() && state.acked & bit != 0;
-        let mut again = Vec::new();
+        let lost = |state: &Io<P>| !state.completed && state.range().is_some() && state.acked & bit != 0;
+        let mut resend = Vec::new();
         for (io, state) in self.ios.iter_mut().filter(|(_, state)| lost(state)) {
             state.acked &= !bit;
-            again.extend(state.message().map(|message| (*io, message)));
+            resend.extend(state.message().map(|message| (*io, message)));
         }
-        for (io, message) in again {
+        for (io, message) in resend {
             self.send(now, replica, message, Purpose::Io(io), out);
         }
     }
 
-    /// A member has lost what it had not flushed: answers to flushes under way would be wrong. They begin
-    /// again once all is equal.
-    pub(super) fn recall_flushes(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    /// Restarts the flushes in flight after a replica lost its write cache, because they would no longer
+    /// cover the lost writes. Client flushes wait until the replicas are consistent again.
+    pub(super) fn restart_flushes(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         for io in self.pending_flushes() {
             let of = |sent: &super::message::Sent<P>| sent.purpose == Purpose::Io(io);
             for peer in self.peers.values_mut() {
@@ -505,7 +513,7 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Flushes under way.
+    /// Returns the flushes in flight.
     pub(super) fn pending_flushes(&self) -> Vec<IoId> {
         let flush = |state: &Io<P>| state.issued && matches!(state.request, Request::Flush);
         self.ios
@@ -524,23 +532,23 @@ impl<P> Io<P> {
             acked: 0,
             deferred: 0,
             since: now,
-            answered: false,
+            completed: false,
             failed: 0,
             data: None,
             extents: None,
-            moment: Moment::default(),
+            seq: WriteSeq::default(),
             issued: false,
         }
     }
 }
 
-/// A message about bytes.
+/// Builds a message that refers to a byte range.
 pub(super) fn data_message<P>(kind: Kind, range: ByteRange, fua: bool, body: Body<P>) -> Message<P> {
     Message {
         kind,
         flags: if fua { flags::FUA } else { 0 },
         offset: range.offset,
-        // Checked by the shell to be at most 32 MiB.
+        // The driver has checked that the length is at most 32 MiB.
         length: u32::try_from(range.len).unwrap_or(u32::MAX),
         body,
     }

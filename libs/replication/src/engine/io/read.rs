@@ -1,10 +1,11 @@
-//! Reads: from one member, released under the leases of all.
+//! Read path. A read goes to one in-sync replica and completes only while the leases of all in-sync replicas
+//! are valid.
 
 use super::locks::Holder;
 use super::{Io, data_message};
 use crate::body::Body;
 use crate::engine::message::{Purpose, Sent};
-use crate::engine::resync::copy::overlaps_unequal;
+use crate::engine::resync::copy::overlaps_divergent;
 use crate::engine::{Command, Engine, IoError, Peer, Request};
 use crate::ids::{IoId, ReplicaId};
 use crate::range::ByteRange;
@@ -13,7 +14,8 @@ use crate::wire::Kind;
 
 impl<P: Clone> Engine<P> {
     //= docs/replication.md#R13
-    /// Sends a read to the best member: the one on this node, else the one with the least to do.
+    /// Sends a read to an in-sync replica: the local one if possible, otherwise the one with the fewest
+    /// pending requests.
     pub(in crate::engine) fn issue_read(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         let Some(state) = self.ios.get(&io) else { return };
         let (kind, range) = match state.request {
@@ -22,9 +24,9 @@ impl<P: Clone> Engine<P> {
             Request::Write { .. } | Request::Zero { .. } | Request::Flush => return,
         };
         let failed = state.failed;
-        let hole = kind == Kind::Extents && defect!(HoleUnrepaired);
-        if overlaps_unequal(&self.unequal, range) && !defect!(ReadUnrepaired) && !hole {
-            // It had begun before a member lost its cache.
+        let hole = kind == Kind::Extents && mutation!(HoleUnrepaired);
+        if overlaps_divergent(&self.divergent, range) && !mutation!(ReadUnrepaired) && !hole {
+            // The range became divergent after the read started, because a replica lost its write cache.
             self.unlock(now, Holder::Io(io), out);
             return self.begin(now, io, out);
         }
@@ -33,7 +35,7 @@ impl<P: Clone> Engine<P> {
             .iter()
             .map(|(replica, peer)| (*replica, peer))
             .filter(|(replica, peer)| {
-                self.is_member(*replica) || (defect!(SyncingRead) && peer.sync.is_some())
+                self.is_in_sync(*replica) || (mutation!(SyncingRead) && peer.resync.is_some())
             })
             .filter(|(_, peer)| peer.is_open() && failed & peer.bit == 0)
             .min_by_key(|(replica, peer)| (Some(*replica) != self.local, peer.sent.len()))
@@ -44,8 +46,8 @@ impl<P: Clone> Engine<P> {
                 let message = data_message(kind, range, false, Body::None);
                 self.send(now, replica, message, Purpose::Io(io), out);
             }
-            // Nobody to ask now: asked again when a member is back.
-            None if self.members().any(|(_, peer)| failed & peer.bit == 0) => {
+            // No usable replica is connected. Retry when one reconnects.
+            None if self.in_sync_peers().any(|(_, peer)| failed & peer.bit == 0) => {
                 if let Some(state) = self.ios.get_mut(&io) {
                     state.issued = false;
                 }
@@ -54,7 +56,7 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// A member is there again: reads that found none go to it.
+    /// Issues the reads that found no connected replica. Called when an in-sync replica has reconnected.
     pub(in crate::engine) fn issue_waiting_reads(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let waiting: Vec<IoId> = self
             .ios
@@ -67,41 +69,42 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Asks the members whose lease runs out soon, once each.
+    /// Pings each in-sync or joining replica whose lease expires soon, unless a ping is already pending.
     pub(in crate::engine) fn renew_leases(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let soon = now + LEASE / 2;
-        let asked = |peer: &Peer<P>| peer.sent.values().any(|sent| sent.purpose == Purpose::Ping);
-        let short: Vec<ReplicaId> = self
+        let ping_pending = |peer: &Peer<P>| peer.sent.values().any(|sent| sent.purpose == Purpose::Ping);
+        let expiring: Vec<ReplicaId> = self
             .peers
             .iter()
-            .filter(|(replica, _)| self.is_member(**replica) || self.joining() == Some(**replica))
-            .filter(|(_, peer)| peer.is_open() && peer.lease < soon && !asked(peer))
+            .filter(|(replica, _)| self.is_in_sync(**replica) || self.joining() == Some(**replica))
+            .filter(|(_, peer)| peer.is_open() && peer.lease < soon && !ping_pending(peer))
             .map(|(replica, _)| *replica)
             .collect();
-        for replica in short {
+        for replica in expiring {
             self.ping(now, replica, out);
         }
     }
 
-    /// Answers a read that has its data, if the leases of the whole set hold; keeps it otherwise.
+    /// Completes a read that has its data if the leases of the whole in-sync set are valid. Otherwise queues
+    /// it until they are renewed.
     //= docs/replication.md#R6
     pub(in crate::engine) fn release_read(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         let hole = |io: &Io<P>| matches!(io.request, Request::Extents(_));
-        let hole = defect!(HoleUnleased) && self.ios.get(&io).is_some_and(hole);
-        if self.leased(now) || defect!(LeaseNotChecked) || hole {
+        let hole = mutation!(HoleUnleased) && self.ios.get(&io).is_some_and(hole);
+        if self.leases_valid(now) || mutation!(LeaseNotChecked) || hole {
             let data = self.ios.get_mut(&io).and_then(|state| state.data.take());
             return self.finish(now, io, Ok(data), out);
         }
-        self.held.push(io);
+        self.awaiting_leases.push(io);
         self.renew_leases(now, out);
     }
 
-    pub(in crate::engine) fn release_held(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        if self.held.is_empty() {
+    pub(in crate::engine) fn release_waiting_reads(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+        if self.awaiting_leases.is_empty() {
             return;
         }
-        if self.leased(now) {
-            for io in std::mem::take(&mut self.held) {
+        if self.leases_valid(now) {
+            for io in std::mem::take(&mut self.awaiting_leases) {
                 self.release_read(now, io, out);
             }
         } else {
@@ -109,7 +112,7 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// A member could not read a block: another one can, and the block is written again from it.
+    /// Handles a read error: retries on another in-sync replica and rewrites the unreadable range from there.
     pub(in crate::engine) fn read_failed(
         &mut self,
         now: Time,
@@ -119,15 +122,15 @@ impl<P: Clone> Engine<P> {
     ) {
         let bit = self.peers.get(&replica).map_or(0, |peer| peer.bit);
         match sent.purpose {
-            // No member fails to answer that: one that does says nothing.
+            // Replicas do not normally fail an extent query. Treat a failure as an empty response.
             Purpose::Io(io) if sent.kind == Kind::Extents => {
-                self.extents_answered(now, io, &Body::None, out);
+                self.on_extents_response(now, io, &Body::None, out);
             }
             Purpose::Io(io) => {
                 if let Some(state) = self.ios.get_mut(&io) {
                     state.failed |= bit;
                 }
-                self.mend(
+                self.begin_read_repair(
                     now,
                     replica,
                     ByteRange::new(sent.offset, u64::from(sent.length)),
@@ -136,22 +139,22 @@ impl<P: Clone> Engine<P> {
                 self.issue_read(now, io, out);
             }
             Purpose::Copy(copy) if sent.kind == Kind::Extents => {
-                self.copy_answered(now, replica, copy, Body::None, out);
+                self.on_copy_response(now, replica, copy, Body::None, out);
             }
             Purpose::Copy(copy) => self.copy_read_failed(now, replica, copy, out),
             _ => {}
         }
     }
 
-    /// Leases of the whole in-sync set hold now, and of a replica that may be in it already: a later
-    /// engine could start from that one alone (R3).
+    /// Returns whether the leases of the whole in-sync set are valid. A replica whose addition is pending
+    /// counts too, because it may already be in the set and a later engine could start from it alone (R3).
     //= docs/replication.md#R6
-    pub(in crate::engine) fn leased(&self, now: Time) -> bool {
+    pub(in crate::engine) fn leases_valid(&self, now: Time) -> bool {
         let proposed = self.proposal.as_ref().and_then(|proposal| proposal.adding);
-        let proposed = proposed.filter(|_| !defect!(NoJointLease));
-        let counts = |replica: ReplicaId| self.is_member(replica) || proposed == Some(replica);
-        let mut all = self.peers.iter().filter(|(replica, _)| counts(**replica));
-        if defect!(LeaseOfOne) && all.clone().any(|(_, peer)| now < peer.lease) {
+        let proposed = proposed.filter(|_| !mutation!(NoJointLease));
+        let is_required = |replica: ReplicaId| self.is_in_sync(replica) || proposed == Some(replica);
+        let mut all = self.peers.iter().filter(|(replica, _)| is_required(**replica));
+        if mutation!(LeaseOfOne) && all.clone().any(|(_, peer)| now < peer.lease) {
             return self.phase_serves();
         }
         self.phase_serves() && all.all(|(_, peer)| now < peer.lease)

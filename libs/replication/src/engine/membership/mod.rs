@@ -1,4 +1,4 @@
-//! The in-sync set: what the catalogue says of it, and what the engine asks the catalogue for.
+//! Membership of the in-sync set: applies the catalogue's volume row and proposes changes to it.
 
 pub(super) mod replica_removal;
 pub(super) mod rollback_detection;
@@ -8,40 +8,40 @@ use std::time::Duration;
 
 use super::message::{Message, Purpose};
 use super::peer::Peer;
-use super::{Command, Engine, FailReason, Phase, Proposal, Removing, START_GRACE, UNREACHABLE_AFTER};
-use crate::authorization::RightRefusal;
+use super::{Command, Engine, FailReason, PendingRemoval, Phase, Proposal, START_GRACE, UNREACHABLE_AFTER};
+use crate::authorization::AttachTokenRejection;
 use crate::body::Body;
 use crate::ids::{ConfigSeq, Loss, Milestone, ReplicaId};
 use crate::time::Time;
-use crate::volume_row::{Change, EjectReason, MemberState, Refusal, VolumeRow};
+use crate::volume_row::{Change, EjectReason, Rejection, SyncState, VolumeRow};
 use crate::wire::payloads::Roster;
 use crate::wire::{Kind, flags};
 
-/// After the catalogue refused a change for a lasting reason, it is not asked again before this.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
-/// A removal that was not decided for so long is looked at again.
-const UNDECIDED: Duration = Duration::from_secs(1);
+/// Delay before the next proposal after the catalogue has rejected one.
+const PROPOSAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A removal whose outcome is still unknown after this time is re-evaluated.
+const REMOVAL_RECHECK_DELAY: Duration = Duration::from_secs(1);
 
 impl<P: Clone> Engine<P> {
-    /// Forgets replicas that are not in the row any more. Their bits are given out again: nothing may
-    /// be left that goes by them.
+    /// Drops the peers of replicas that were deleted from the row. Their mask bits will be reused, so no
+    /// state may still refer to them.
     fn drop_peers(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        let gone: Vec<ReplicaId> = self
+        let to_remove: Vec<ReplicaId> = self
             .peers
             .keys()
             .copied()
             .filter(|id| !self.row.replicas.contains_key(id))
             .collect();
-        for replica in gone {
-            self.give_up_on(now, replica, EjectReason::Operator, out);
-            self.write_off(now, replica, out);
+        for replica in to_remove {
+            self.disconnect_faulty(now, replica, EjectReason::Operator, out);
+            self.drop_pending_requests(now, replica, out);
             let bit = self.peers.get(&replica).map_or(0, |peer| peer.bit);
-            self.copies_without(now, replica, bit, out);
+            self.remove_from_copies(now, replica, bit, out);
             self.peers.remove(&replica);
         }
     }
 
-    /// A peer for every replica of the row.
+    /// Creates a peer for every replica in the row that has none.
     pub(super) fn sync_peers(&mut self, now: Time) {
         for replica in self.row.replicas.keys() {
             if !self.peers.contains_key(replica) {
@@ -53,23 +53,24 @@ impl<P: Clone> Engine<P> {
         self.update_required();
     }
 
-    /// Recomputes whose acknowledgement a write needs: R1 for the set, R3 for one about to join.
+    /// Recomputes the replicas that must acknowledge a write: the in-sync set (R1) and a joining replica
+    /// (R3).
     //= docs/replication.md#R3
     pub(super) fn update_required(&mut self) {
         let joining = self.joining();
-        let away = |peer: &Peer<P>| defect!(AnswerBeforeRemoval) && peer.down_since().is_some();
-        let joins = |replica: ReplicaId| Some(replica) == joining && !defect!(NoJointAnswer);
+        let offline = |peer: &Peer<P>| mutation!(AnswerBeforeRemoval) && peer.down_since().is_some();
+        let joins = |replica: ReplicaId| Some(replica) == joining && !mutation!(NoJointAnswer);
         self.required = self
             .peers
             .iter()
-            .filter(|(replica, peer)| (self.is_member(**replica) && !away(peer)) || joins(**replica))
+            .filter(|(replica, peer)| (self.is_in_sync(**replica) && !offline(peer)) || joins(**replica))
             .fold(0, |mask, (_, peer)| mask | peer.bit);
     }
 
-    /// The replica whose acknowledgement counts though it is not in the set yet.
+    /// Returns the replica whose acknowledgement is required although it is not in the in-sync set yet.
     pub(super) fn joining(&self) -> Option<ReplicaId> {
         let proposed = self.proposal.as_ref().and_then(|proposal| proposal.adding);
-        let joint = |peer: &Peer<P>| peer.sync.as_ref().is_some_and(super::resync::Sync::is_joint);
+        let joint = |peer: &Peer<P>| peer.resync.as_ref().is_some_and(super::resync::Resync::is_joint);
         proposed.or_else(|| {
             self.peers
                 .iter()
@@ -78,28 +79,30 @@ impl<P: Clone> Engine<P> {
         })
     }
 
-    /// Tells a replica the view and who is in it.
-    pub(super) fn tell_view(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
-        let member = self.is_member(replica);
+    /// Sends the current view to a replica, with the roster if the replica is in sync.
+    pub(super) fn send_view(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+        let member = self.is_in_sync(replica);
         let roster = if member {
             self.roster(None)
         } else {
             Roster::default()
         };
-        let right = self.source == Some(replica) || self.peers.get(&replica).is_some_and(Peer::is_right);
-        let whole = self.phase_serves() && (self.unequal.is_clear() || right);
-        let mut flags = if member { flags::MEMBER } else { 0 };
+        let authoritative =
+            self.source == Some(replica) || self.peers.get(&replica).is_some_and(Peer::is_authoritative);
+        let clear_loss = self.phase_serves() && (self.divergent.is_clear() || authoritative);
+        let mut flags = if member { flags::IN_SYNC } else { 0 };
         if let Some(peer) = self.peers.get_mut(&replica)
             && member
-            && whole
+            && clear_loss
         {
-            flags |= flags::WHOLE;
-            peer.lost = false;
+            flags |= flags::AUTHORITATIVE;
+            peer.lost_writes = false;
             if let Some(info) = &mut peer.info {
                 info.loss = Loss::NONE;
             }
         }
-        // Before it is known who is an old copy nobody is told what would hide that.
+        // Send no milestone before rolled-back replicas have been detected, because storing it would hide the
+        // rollback.
         let milestone = if member && self.phase_serves() {
             self.milestones.last
         } else {
@@ -119,53 +122,55 @@ impl<P: Clone> Engine<P> {
         self.send(now, replica, message, purpose, out);
     }
 
-    /// What the chosen source holds is the truth from here on, should it have lost something before; the
-    /// next engine must choose it again.
+    /// Clears the lost-write marker of the chosen repair source. Its data is authoritative from now on, and
+    /// the next engine must choose the same source.
     //= docs/replication.md#R8
-    pub(super) fn tell_source(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    pub(super) fn mark_source_authoritative(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let chosen = self.source.filter(|source| {
             self.peers
                 .get(source)
-                .is_some_and(|peer| peer.is_open() && !peer.is_right())
+                .is_some_and(|peer| peer.is_open() && !peer.is_authoritative())
         });
-        if let Some(source) = chosen.filter(|_| !self.unequal.is_clear()) {
-            self.tell_view(now, source, out);
+        if let Some(source) = chosen.filter(|_| !self.divergent.is_clear()) {
+            self.send_view(now, source, out);
         }
     }
 
-    /// Nothing is unequal any more: members that had lost their caches are as good as the others.
+    /// Clears the lost-write markers of all in-sync replicas once no block is divergent.
     //= docs/replication.md#R8
-    pub(super) fn tell_whole(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        if !self.phase_serves() || !self.unequal.is_clear() {
+    pub(super) fn clear_loss_markers(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+        if !self.phase_serves() || !self.divergent.is_clear() {
             return;
         }
-        let doubted: Vec<ReplicaId> = self
-            .members()
-            .filter(|(_, peer)| peer.is_open() && !peer.is_right())
+        let with_lost_writes: Vec<ReplicaId> = self
+            .in_sync_peers()
+            .filter(|(_, peer)| peer.is_open() && !peer.is_authoritative())
             .map(|(replica, _)| replica)
             .collect();
-        for replica in doubted {
-            self.tell_view(now, replica, out);
+        for replica in with_lost_writes {
+            self.send_view(now, replica, out);
         }
     }
 
-    /// The in-sync set, with `joining` in it, and who is absent since when.
+    /// Builds the roster: the in-sync set including `joining`, and each absent replica with the membership
+    /// version that removed it.
     pub(super) fn roster(&self, joining: Option<ReplicaId>) -> Roster {
         let mut roster = Roster::default();
         for (replica, member) in &self.row.replicas {
             match member.state {
-                MemberState::InSync => roster.in_sync.push(*replica),
-                MemberState::Stale { .. } if joining == Some(*replica) => roster.in_sync.push(*replica),
-                MemberState::Stale {
+                SyncState::InSync => roster.in_sync.push(*replica),
+                SyncState::Stale { .. } if joining == Some(*replica) => roster.in_sync.push(*replica),
+                SyncState::Stale {
                     since: Some(since), ..
                 } => roster.absent.push((*replica, since)),
-                MemberState::Stale { since: None, .. } => {}
+                SyncState::Stale { since: None, .. } => {}
             }
         }
         roster
     }
 
-    /// A member stored the view: acknowledgements may go out under it (R2).
+    /// Handles an in-sync replica's confirmation that it stored the view. Writes may now complete under that
+    /// view (R2).
     //= docs/replication.md#R2
     pub(super) fn view_stored(
         &mut self,
@@ -174,74 +179,75 @@ impl<P: Clone> Engine<P> {
         config: ConfigSeq,
         out: &mut Vec<Command<P>>,
     ) {
-        if self.gate && config == self.row.view.config && self.is_member(replica) {
-            self.gate = false;
+        if self.awaiting_view && config == self.row.view.config && self.is_in_sync(replica) {
+            self.awaiting_view = false;
             self.try_ack_all(now, out);
         }
     }
 
-    /// Asks the catalogue to remove members that can't be reached or used.
+    /// Proposes the removal of in-sync replicas that are unreachable or faulty.
     //= docs/replication.md#R2
     pub(super) fn remove_unreachable(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         if self.proposal.is_some() {
             return self.withdraw_removal(now, out);
         }
-        if self.refused_until.is_some_and(|until| now < until) {
+        if self.propose_after.is_some_and(|until| now < until) {
             return;
         }
         let grace = self.grace();
         let reason = |peer: &Peer<P>| {
-            let away = peer.is_away(now, grace);
-            peer.failure(now).or(away.then_some(EjectReason::Unreachable))
+            let offline = peer.is_offline(now, grace);
+            peer.failure(now).or(offline.then_some(EjectReason::Unreachable))
         };
-        let gone: Vec<(ReplicaId, EjectReason)> = self
-            .members()
+        let to_remove: Vec<(ReplicaId, EjectReason)> = self
+            .in_sync_peers()
             .filter_map(|(replica, peer)| Some((replica, reason(peer)?)))
             .collect();
-        if gone.is_empty() {
-            self.spared_since = None;
-            return self.let_leave(now, out);
+        if to_remove.is_empty() {
+            self.removal_deferred_since = None;
+            return self.remove_marked_replicas(now, out);
         }
-        let members = self.members().count();
+        let members = self.in_sync_peers().count();
         //= docs/replication.md#R9
         let lost = |reason: &EjectReason| *reason == EjectReason::CacheLost;
-        let never = |reason: &EjectReason| lost(reason) || *reason == EjectReason::DiskFailed;
-        // Waiting cures neither: no member can give back what was acknowledged and not flushed.
-        if gone.len() == members
-            && gone.iter().all(|(_, reason)| never(reason))
-            && gone.iter().any(|(_, reason)| lost(reason))
+        let permanent = |reason: &EjectReason| lost(reason) || *reason == EjectReason::DiskFailed;
+        // Waiting cannot help: no replica can recover the writes that were acknowledged but not flushed.
+        if to_remove.len() == members
+            && to_remove.iter().all(|(_, reason)| permanent(reason))
+            && to_remove.iter().any(|(_, reason)| lost(reason))
         {
             return self.fail(FailReason::CacheLost, out);
         }
         //= docs/replication.md#R16
-        let left = members - gone.len();
+        let remaining = members - to_remove.len();
         let reachable = self
-            .members()
-            .any(|(id, peer)| peer.is_open() && gone.iter().all(|(gone, _)| *gone != id));
-        if (left < self.row.least_in_sync() && !defect!(MinimumIgnored)) || !reachable {
+            .in_sync_peers()
+            .any(|(id, peer)| peer.is_open() && to_remove.iter().all(|(to_remove, _)| *to_remove != id));
+        if (remaining < self.row.effective_min_in_sync() && !mutation!(MinimumIgnored)) || !reachable {
             return;
         }
-        let stays = |replica: ReplicaId| gone.iter().all(|(gone, _)| *gone != replica);
-        let right = self
-            .members()
-            .any(|(replica, peer)| stays(replica) && peer.is_right());
-        if self.in_doubt() && !right {
-            // Whoever goes now takes acknowledged writes along that nobody else has. It may come back.
-            let since = *self.spared_since.get_or_insert(now);
-            if now.since(since) < START_GRACE && !defect!(LastRightGoes) {
+        let stays = |replica: ReplicaId| to_remove.iter().all(|(to_remove, _)| *to_remove != replica);
+        let authoritative_stays = self
+            .in_sync_peers()
+            .any(|(replica, peer)| stays(replica) && peer.is_authoritative());
+        if self.has_unrepaired_loss() && !authoritative_stays {
+            // The replicas to remove hold acknowledged writes that no remaining replica has. Wait, because
+            // they may reconnect.
+            let since = *self.removal_deferred_since.get_or_insert(now);
+            if now.since(since) < START_GRACE && !mutation!(LastRightGoes) {
                 return;
             }
         }
-        if !self.one_vouches(
+        if !self.confirm_healthy_disk(
             now,
-            |replica, peer| stays(replica) && (peer.is_right() || !right),
+            |replica, peer| stays(replica) && (peer.is_authoritative() || !authoritative_stays),
             out,
         ) {
             return;
         }
-        self.spared_since = None;
-        self.propose_removal(now, gone, false, out);
-        if defect!(AnswerBeforeRemoval) {
+        self.removal_deferred_since = None;
+        self.propose_removal(now, to_remove, false, out);
+        if mutation!(AnswerBeforeRemoval) {
             self.try_ack_all(now, out);
         }
     }
@@ -249,52 +255,54 @@ impl<P: Clone> Engine<P> {
     pub(super) fn propose_removal(
         &mut self,
         now: Time,
-        gone: Vec<(ReplicaId, EjectReason)>,
-        wanted: bool,
+        to_remove: Vec<(ReplicaId, EjectReason)>,
+        requested: bool,
         out: &mut Vec<Command<P>>,
     ) {
-        let members = gone.iter().map(|(replica, _)| *replica).collect();
+        let members = to_remove.iter().map(|(replica, _)| *replica).collect();
         let change = Change::Remove {
             expect: self.row.view,
-            members: gone,
-            milestone: self.least_milestone(),
+            members: to_remove,
+            milestone: self.min_milestone(),
         };
         self.propose(change, None, out);
         if let Some(proposal) = &mut self.proposal {
-            proposal.removing = Some(Removing {
+            proposal.removing = Some(PendingRemoval {
                 since: now,
                 members,
-                wanted,
+                requested,
             });
         }
     }
 
-    /// Takes a removal back that no controller has decided yet, when its reason is gone or nobody who stays is there any more. It would be
-    /// carried out some time, whatever has become of the others by then: the one removed may be the last that has everything.
+    /// Cancels a pending removal if its cause has disappeared or the remaining replicas are no longer
+    /// available. Otherwise it could be committed at any later time, when the removed replica may be the last
+    /// one with all writes.
     //= docs/replication.md#R2
     fn withdraw_removal(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let removing = self
             .proposal
             .as_ref()
             .and_then(|proposal| proposal.removing.as_ref());
-        let Some(removing) = removing.filter(|removing| now.since(removing.since) >= UNDECIDED) else {
+        let Some(removing) = removing.filter(|removing| now.since(removing.since) >= REMOVAL_RECHECK_DELAY)
+        else {
             return;
         };
-        if defect!(RemovalStands) {
+        if mutation!(RemovalStands) {
             return;
         }
-        let (gone, stay): (Vec<_>, Vec<_>) = self
-            .members()
+        let (to_remove, stay): (Vec<_>, Vec<_>) = self
+            .in_sync_peers()
             .partition(|(replica, _)| removing.members.contains(replica));
-        let (members, wanted) = (removing.members.clone(), removing.wanted);
-        let is_there = |(_, peer): &(ReplicaId, &Peer<P>)| peer.is_open() && peer.failure(now).is_none();
-        let needless = !wanted && gone.iter().any(is_there);
-        let alone = if wanted {
-            !stay.iter().all(is_there)
+        let (members, requested) = (removing.members.clone(), removing.requested);
+        let is_available = |(_, peer): &(ReplicaId, &Peer<P>)| peer.is_open() && peer.failure(now).is_none();
+        let unnecessary = !requested && to_remove.iter().any(is_available);
+        let unsafe_now = if requested {
+            !stay.iter().all(is_available)
         } else {
-            !stay.iter().any(is_there)
+            !stay.iter().any(is_available)
         };
-        if needless || alone {
+        if unnecessary || unsafe_now {
             let change = Change::Remove {
                 expect: self.row.view,
                 members: Vec::new(),
@@ -302,58 +310,64 @@ impl<P: Clone> Engine<P> {
             };
             return self.propose(change, None, out);
         }
-        // As long as it may still be decided, somebody has to vouch: whose disk is dead says so, or is too late with it.
-        self.one_vouches(now, |replica, _| !members.contains(&replica), out);
+        // Keep probing the disks of the remaining replicas while the removal is pending. A failed disk then
+        // returns an error or times out.
+        self.confirm_healthy_disk(now, |replica, _| !members.contains(&replica), out);
     }
 
-    /// One of those that stay has just answered for its disk. Of one that did not for longer nobody knows whether it still holds
-    /// what it acknowledged, or can store anything; the one that is to go may be the last that does. Such a one is asked to store
-    /// the view: a process answers pings though its disk is dead.
+    /// Returns whether one of the in-sync replicas selected by `filter` has recently completed a disk
+    /// operation.
+    ///
+    /// Without that, it is unknown whether the replica still holds its acknowledged writes or can store new
+    /// ones, and the replica to be removed may be the last that does. If none qualifies, they are all asked
+    /// to store the view. A ping is not enough, because a process responds to pings even if its disk has
+    /// failed.
     //= docs/replication.md#R2
-    pub(super) fn one_vouches(
+    pub(super) fn confirm_healthy_disk(
         &mut self,
         now: Time,
-        which: impl Fn(ReplicaId, &Peer<P>) -> bool,
+        filter: impl Fn(ReplicaId, &Peer<P>) -> bool,
         out: &mut Vec<Command<P>>,
     ) -> bool {
         let open: Vec<(ReplicaId, bool, bool)> = self
-            .members()
-            .filter(|(replica, peer)| peer.is_open() && which(*replica, peer))
+            .in_sync_peers()
+            .filter(|(replica, peer)| peer.is_open() && filter(*replica, peer))
             .map(|(replica, peer)| {
-                let last = if defect!(MemoryVouches) {
-                    peer.heard
+                let last = if mutation!(MemoryVouches) {
+                    peer.last_response
                 } else {
-                    peer.proved
+                    peer.last_disk_ack
                 };
-                let proved = now.since(last) <= UNREACHABLE_AFTER;
-                let asked = peer.sent.values().any(|sent| sent.kind == Kind::StoreView);
-                (replica, proved, asked)
+                let confirmed = now.since(last) <= UNREACHABLE_AFTER;
+                let probe_pending = peer.sent.values().any(|sent| sent.kind == Kind::StoreView);
+                (replica, confirmed, probe_pending)
             })
             .collect();
-        if open.iter().any(|(_, proved, _)| *proved) || defect!(SilentVouches) {
+        if open.iter().any(|(_, confirmed, _)| *confirmed) || mutation!(SilentVouches) {
             return true;
         }
-        for (replica, _, asked) in open {
-            if !asked {
-                self.tell_view(now, replica, out);
+        for (replica, _, probe_pending) in open {
+            if !probe_pending {
+                self.send_view(now, replica, out);
             }
         }
         false
     }
 
-    /// The set may do without this member, and without those that are to go anyway.
+    /// Returns whether the minimum in-sync count is still met without `replica` and without the replicas that
+    /// are faulty or offline.
     //= docs/replication.md#R16
-    pub(super) fn may_lose(&self, now: Time, replica: ReplicaId) -> bool {
-        let goes = |peer: &Peer<P>| peer.failure(now).is_some() || peer.is_away(now, self.grace());
-        let stay = |(id, peer): &(ReplicaId, &Peer<P>)| *id != replica && !goes(peer);
-        self.members().filter(stay).count() >= self.row.least_in_sync()
+    pub(super) fn can_remove(&self, now: Time, replica: ReplicaId) -> bool {
+        let unusable = |peer: &Peer<P>| peer.failure(now).is_some() || peer.is_offline(now, self.grace());
+        let stay = |(id, peer): &(ReplicaId, &Peer<P>)| *id != replica && !unusable(peer);
+        self.in_sync_peers().filter(stay).count() >= self.row.effective_min_in_sync()
     }
 
-    /// How long a member may be away before it is removed.
+    /// Returns how long an in-sync replica may be offline before it is removed.
     //= docs/replication.md#R5
     fn grace(&self) -> Duration {
         match self.phase {
-            Phase::Starting { .. } if !self.row.clean_before && !defect!(NoGrace) => START_GRACE,
+            Phase::Starting { .. } if !self.row.clean_before && !mutation!(NoGrace) => START_GRACE,
             _ => UNREACHABLE_AFTER,
         }
     }
@@ -370,35 +384,36 @@ impl<P: Clone> Engine<P> {
         out.push(Command::Propose { proposal: id, change });
     }
 
-    /// The catalogue has decided. Whatever it answered, its row is the truth.
+    /// Handles the outcome of a proposal. The returned row is authoritative whether or not the change was
+    /// accepted.
     pub(super) fn outcome(
         &mut self,
         now: Time,
         id: u64,
         row: VolumeRow,
-        refusal: Option<&Refusal>,
+        rejection: Option<&Rejection>,
         out: &mut Vec<Command<P>>,
     ) {
         let Some(proposal) = self.proposal.take_if(|proposal| proposal.id == id) else {
-            return self.adopt(now, row, out);
+            return self.apply_row(now, row, out);
         };
-        if refusal.is_some() {
-            self.refused_until = Some(now + REFUSED_PAUSE);
+        if rejection.is_some() {
+            self.propose_after = Some(now + PROPOSAL_RETRY_DELAY);
         }
-        self.adopt(now, row, out);
+        self.apply_row(now, row, out);
         if let Some(replica) = proposal.adding
-            && !self.is_member(replica)
+            && !self.is_in_sync(replica)
         {
-            self.abort_sync(now, replica, out);
-            self.write_off(now, replica, out);
+            self.abort_resync(now, replica, out);
+            self.drop_pending_requests(now, replica, out);
         }
         self.update_required();
         self.try_ack_all(now, out);
-        self.stirred = true;
+        self.needs_advance = true;
     }
 
-    /// Takes a later row of the catalogue over.
-    pub(super) fn adopt(&mut self, now: Time, row: VolumeRow, out: &mut Vec<Command<P>>) {
+    /// Applies a newer volume row from the catalogue.
+    pub(super) fn apply_row(&mut self, now: Time, row: VolumeRow, out: &mut Vec<Command<P>>) {
         let ended = matches!(
             self.phase,
             Phase::Stopped { .. } | Phase::Fenced | Phase::Failed(_)
@@ -410,20 +425,20 @@ impl<P: Clone> Engine<P> {
             return self.fence(out);
         }
         let before: BTreeSet<ReplicaId> = self.row.in_sync().collect();
-        let moved = row.view.config != self.row.view.config;
+        let config_changed = row.view.config != self.row.view.config;
         let grows = row.size > self.row.size;
         self.row = row;
-        self.stirred = true;
+        self.needs_advance = true;
         if grows {
             self.grow(now, out);
         }
-        if !moved {
+        if !config_changed {
             self.drop_peers(now, out);
             return self.sync_peers(now);
         }
         let after: BTreeSet<ReplicaId> = self.row.in_sync().collect();
-        self.gate |= before.difference(&after).next().is_some() && !defect!(NoStoredView);
-        // First of all: whatever is sent from here on is sent under the new view.
+        self.awaiting_view |= before.difference(&after).next().is_some() && !mutation!(NoStoredView);
+        // Send the view first, because all later messages carry the new view.
         let open: Vec<ReplicaId> = self
             .peers
             .iter()
@@ -431,38 +446,39 @@ impl<P: Clone> Engine<P> {
             .map(|(id, _)| *id)
             .collect();
         for replica in open {
-            if !defect!(ViewNotTold) {
-                self.tell_view(now, replica, out);
+            if !mutation!(ViewNotTold) {
+                self.send_view(now, replica, out);
             }
         }
         for replica in before.difference(&after) {
-            self.left(now, *replica, out);
+            self.on_removed(now, *replica, out);
         }
         self.drop_peers(now, out);
         self.sync_peers(now);
         for replica in after.difference(&before) {
-            self.joined(now, *replica);
+            self.on_joined(now, *replica);
         }
         self.update_required();
-        self.drop_unequal_when_alone();
-        self.requeue_unrepaired(now, out);
-        // Who waited for a member that left asks another, or learns that there is none.
+        self.clear_divergent_when_alone();
+        self.requeue_awaiting_repair(now, out);
+        // Reads that waited for a removed replica go to another one, or fail if none can serve them.
         self.issue_waiting_reads(now, out);
         self.try_ack_all(now, out);
-        self.release_held(now, out);
+        self.release_waiting_reads(now, out);
     }
 
-    /// A member was removed: it owes nothing any more and comes back as one that must catch up.
-    fn left(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+    /// Handles the removal of a replica from the in-sync set. Its pending requests are dropped, and it needs
+    /// a resync when it reconnects.
+    fn on_removed(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
         let bit = peer.bit;
-        peer.hold_back(now);
+        peer.back_off_resync(now);
         let reason = peer.failure(now).unwrap_or(EjectReason::Unreachable);
-        self.give_up_on(now, replica, reason, out);
-        self.write_off(now, replica, out);
-        self.copies_without(now, replica, bit, out);
+        self.disconnect_faulty(now, replica, reason, out);
+        self.drop_pending_requests(now, replica, out);
+        self.remove_from_copies(now, replica, bit, out);
     }
 
     fn node_of(&self, replica: ReplicaId) -> &str {
@@ -470,74 +486,77 @@ impl<P: Clone> Engine<P> {
         member.map_or("?", |member| member.node.as_str())
     }
 
-    /// Which replicas refuse this engine's right, and why (R14); empty when none does.
-    pub fn barred(&self) -> String {
-        let barred = self.peers.iter().filter(|(_, peer)| !peer.is_open());
-        let told: Vec<String> = barred
+    /// Describes which replicas reject this engine's attach token, and why (R14). Empty if none does.
+    pub fn token_rejections(&self) -> String {
+        let disconnected = self.peers.iter().filter(|(_, peer)| !peer.is_open());
+        let descriptions: Vec<String> = disconnected
             .filter_map(|(replica, peer)| {
-                let why = refuses(peer.barred?);
+                let cause = describe_rejection(peer.token_rejection?);
                 Some(format!(
-                    "replica {replica} on node {} {why}",
+                    "replica {replica} on node {} {cause}",
                     self.node_of(*replica)
                 ))
             })
             .collect();
-        told.join("; ")
+        descriptions.join("; ")
     }
 
-    /// Why requests wait, if they do.
+    /// Returns the reason why I/O is suspended, or `None` if it is not.
     pub(super) fn suspension(&self, now: Time) -> Option<String> {
-        let away: Vec<String> = self
-            .members()
+        let offline: Vec<String> = self
+            .in_sync_peers()
             .filter(|(_, peer)| {
                 peer.failure(now).is_some()
-                    || peer.waits_for_room()
+                    || peer.waits_for_space()
                     || peer
                         .down_since()
                         .is_some_and(|since| now.since(since) >= UNREACHABLE_AFTER)
             })
             .map(|(replica, peer)| {
                 let node = self.node_of(replica);
-                let full = peer.waits_for_room().then_some(EjectReason::NoSpace);
-                let why = peer.failure(now).or(full).unwrap_or(EjectReason::Unreachable);
-                match peer.barred.filter(|_| !peer.is_open()) {
-                    Some(barred) => format!("replica {replica} on node {node} ({})", refuses(barred)),
-                    None => format!("replica {replica} on node {node} ({why})"),
+                let full = peer.waits_for_space().then_some(EjectReason::NoSpace);
+                let cause = peer.failure(now).or(full).unwrap_or(EjectReason::Unreachable);
+                match peer.token_rejection.filter(|_| !peer.is_open()) {
+                    Some(rejection) => format!(
+                        "replica {replica} on node {node} ({})",
+                        describe_rejection(rejection)
+                    ),
+                    None => format!("replica {replica} on node {node} ({cause})"),
                 }
             })
             .collect();
-        if away.is_empty() {
+        if offline.is_empty() {
             return None;
         }
-        let members = self.members().count();
-        let (left, least) = (members - away.len(), self.row.least_in_sync());
-        let waits = if left == 0 {
+        let members = self.in_sync_peers().count();
+        let (remaining, required) = (members - offline.len(), self.row.effective_min_in_sync());
+        let explanation = if remaining == 0 {
             "no other replica has all writes".to_owned()
-        } else if left < least {
-            format!("without it {left} would be in sync, {least} must be")
+        } else if remaining < required {
+            format!("removing it would leave {remaining} in sync, below the minimum of {required}")
         } else {
-            "its removal from the in-sync set is being decided".to_owned()
+            "its removal from the in-sync set is pending".to_owned()
         };
-        Some(format!("waits for {}: {waits}", away.join(" and ")))
+        Some(format!("waiting for {}: {explanation}", offline.join(" and ")))
     }
 }
 
 impl<P: Clone> Engine<P> {
-    pub(super) fn is_member(&self, replica: ReplicaId) -> bool {
+    pub(super) fn is_in_sync(&self, replica: ReplicaId) -> bool {
         self.row
             .replicas
             .get(&replica)
-            .is_some_and(|member| member.state == MemberState::InSync)
+            .is_some_and(|member| member.state == SyncState::InSync)
     }
 
-    pub(super) fn members(&self) -> impl Iterator<Item = (ReplicaId, &Peer<P>)> {
+    pub(super) fn in_sync_peers(&self) -> impl Iterator<Item = (ReplicaId, &Peer<P>)> {
         self.peers
             .iter()
-            .filter(|(replica, _)| self.is_member(**replica))
+            .filter(|(replica, _)| self.is_in_sync(**replica))
             .map(|(replica, peer)| (*replica, peer))
     }
 }
 
-fn refuses(why: RightRefusal) -> String {
-    format!("refuses the right to this epoch: {why}")
+fn describe_rejection(cause: AttachTokenRejection) -> String {
+    format!("rejects the attach token: {cause}")
 }

@@ -1,8 +1,10 @@
-//! Members that are to go: the catalogue marks them, the engine has them removed when it can do without them.
+//! Planned replica removal. The catalogue marks a replica, and the engine proposes its removal once that is
+//! safe.
 //!
-//! Nothing forces it, unlike the removal of a member that is away: it waits until all is equal and every member that
-//! stays is there and has just answered. A member that goes is gone from the row with its removal; should it be needed
-//! meanwhile (the others are away), it is a member like any other.
+//! Unlike the removal of an offline replica, this is never forced. It waits until no block is divergent,
+//! every remaining in-sync replica is connected and authoritative, and one of them has just completed a disk
+//! operation. The removal also deletes the replica from the row. Until then it is a normal in-sync replica,
+//! for example when the others go offline.
 
 use crate::engine::{Command, Engine, Phase};
 use crate::ids::ReplicaId;
@@ -10,28 +12,34 @@ use crate::time::Time;
 use crate::volume_row::EjectReason;
 
 impl<P: Clone> Engine<P> {
-    /// Asks the catalogue to let those go that are marked, if nothing speaks against it now.
+    /// Proposes the removal of the replicas that are marked for it, if that is safe now.
     //= docs/replication.md#G2
-    pub(in crate::engine) fn let_leave(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        if self.phase != Phase::Active || !self.unequal.is_clear() {
+    pub(in crate::engine) fn remove_marked_replicas(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+        if self.phase != Phase::Active || !self.divergent.is_clear() {
             return;
         }
-        let leaving = |replica: ReplicaId| self.row.replicas.get(&replica).is_some_and(|m| m.leaving);
-        let gone: Vec<ReplicaId> = self
-            .members()
+        let is_marked =
+            |replica: ReplicaId| self.row.replicas.get(&replica).is_some_and(|m| m.pending_removal);
+        let to_remove: Vec<ReplicaId> = self
+            .in_sync_peers()
             .map(|(id, _)| id)
-            .filter(|id| leaving(*id))
+            .filter(|id| is_marked(*id))
             .collect();
-        let stay = || self.members().filter(|(id, _)| !leaving(*id));
-        let sound = stay().all(|(_, peer)| peer.is_ready() && peer.is_right());
-        if gone.is_empty() || (!sound && !defect!(LeavesAtOnce)) || stay().count() < self.row.least_in_sync()
+        let stay = || self.in_sync_peers().filter(|(id, _)| !is_marked(*id));
+        let healthy = stay().all(|(_, peer)| peer.is_ready() && peer.is_authoritative());
+        if to_remove.is_empty()
+            || (!healthy && !mutation!(LeavesAtOnce))
+            || stay().count() < self.row.effective_min_in_sync()
         {
             return;
         }
-        if !self.one_vouches(now, |replica, _| !gone.contains(&replica), out) {
+        if !self.confirm_healthy_disk(now, |replica, _| !to_remove.contains(&replica), out) {
             return;
         }
-        let members = gone.into_iter().map(|id| (id, EjectReason::Operator)).collect();
+        let members = to_remove
+            .into_iter()
+            .map(|id| (id, EjectReason::Operator))
+            .collect();
         self.propose_removal(now, members, true, out);
     }
 }

@@ -1,19 +1,21 @@
-//! Rollback detection: recognises a replica whose disk was replaced by an earlier copy of itself (R11).
+//! Rollback detection: recognises a replica whose disk was reverted to an earlier state (R11).
 //!
-//! A cloned VM or a reverted VM snapshot has sound metadata, and no map names the writes that it lacks. Members
-//! therefore store a rising number, the milestone. The engine sends the next one only when every member has stored
-//! the last, so after any crash a member has the last or the one before. A member that shows less was rolled back.
+//! A cloned VM or a reverted VM snapshot has valid metadata, and no map lists the writes that it lacks.
+//! In-sync replicas therefore store an increasing counter, the milestone. The engine sends the next milestone
+//! only when all of them have stored the previous one. After any crash, an in-sync replica thus has the
+//! latest milestone or the one before it. A replica that reports a lower one was rolled back.
 //!
-//! Milestones are raised in pairs, because a member may lack one. A pair follows:
+//! Milestones are raised in pairs, because a replica may be one behind. A pair follows:
 //!
-//! * writes and flushes, at most once in [`INTERVAL`]. A region stays dirty until a pair has followed its flush. A
-//!   copy is then either recognised, or lacks only regions that a resync copies anyway.
-//! * the last flush of a clean stop. The catalogue stores the result with the detach, so an old copy is recognised
-//!   even when no other replica is there to compare it with.
+//! * writes and flushes, at most once per [`PAIR_INTERVAL`]. A region stays dirty until a pair has followed
+//!   its flush. A rolled-back replica is then either detected, or lacks only regions that a resync copies
+//!   anyway.
+//! * the last flush of a clean shutdown. The catalogue stores the result with the detach, so a rollback is
+//!   detected even when no other replica is available for comparison.
 
 use std::time::Duration;
 
-use crate::engine::io::dirty_regions::Moment;
+use crate::engine::io::dirty_regions::WriteSeq;
 use crate::engine::peer::Peer;
 use crate::engine::{Command, Engine, Phase};
 use crate::ids::{Milestone, ReplicaId};
@@ -21,27 +23,28 @@ use crate::time::Time;
 use crate::volume_row::EjectReason;
 use crate::wire::Kind;
 
-/// Least time between two pairs. A pair costs each member four synchronous page writes, about as many as setting and
-/// clearing two dirty bits in the same time.
-const INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum time between two pairs. A pair costs each in-sync replica four synchronous page writes, about as
+/// many as setting and clearing two dirty bits in the same time.
+const PAIR_INTERVAL: Duration = Duration::from_secs(5);
 const PAIR: u8 = 2;
 
 /// The milestones that the engine has sent and still has to send.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Milestones {
     pub(in crate::engine) last: Milestone,
-    /// Milestones of the current pair that are not sent yet.
+    /// Number of milestones in the current pair that have not been sent yet.
     unsent: u8,
-    /// The latest write and the latest flush when the last pair began.
-    activity: (Moment, Moment),
+    /// The sequence numbers of the latest write and the latest flush when the last pair started.
+    activity: (WriteSeq, WriteSeq),
     due: Time,
-    /// The pair of a clean stop has begun.
+    /// The final pair of a clean shutdown has started.
     stopping: bool,
 }
 
 impl<P: Clone> Engine<P> {
-    /// Begins a pair when one is due, and sends the next milestone when every member has stored the last.
-    pub(in crate::engine) fn tend_milestones(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    /// Starts a pair when one is due, and sends the next milestone once every in-sync replica has stored the
+    /// previous one.
+    pub(in crate::engine) fn poll_milestones(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         if self.phase != Phase::Active || !self.finish_pair(now, out) {
             return;
         }
@@ -49,82 +52,86 @@ impl<P: Clone> Engine<P> {
         let activity = self.tracker.activity();
         if activity != self.milestones.activity && now >= self.milestones.due {
             self.milestones.activity = activity;
-            self.milestones.due = now + INTERVAL;
+            self.milestones.due = now + PAIR_INTERVAL;
             self.milestones.unsent = PAIR;
             self.tracker.begin_milestones();
             self.finish_pair(now, out);
         }
     }
 
-    /// Raises the milestones after the last flush of a clean stop. Returns whether every member has stored them.
+    /// Raises the milestones after the last flush of a clean shutdown. Returns whether every in-sync replica
+    /// has stored them.
     //= docs/replication.md#R11
     pub(in crate::engine) fn store_final_milestones(&mut self, now: Time, out: &mut Vec<Command<P>>) -> bool {
-        if !std::mem::replace(&mut self.milestones.stopping, true) && !defect!(NoFinalMilestone) {
+        if !std::mem::replace(&mut self.milestones.stopping, true) && !mutation!(NoFinalMilestone) {
             self.milestones.unsent = PAIR;
         }
         self.finish_pair(now, out)
     }
 
-    /// Moves the current pair on. Returns whether every member has stored all of it.
+    /// Advances the current pair. Returns whether every in-sync replica has stored both milestones.
     fn finish_pair(&mut self, now: Time, out: &mut Vec<Command<P>>) -> bool {
-        // A replica that is being added must not be left behind.
+        // Wait for the pending proposal, so that a replica that is being added does not miss a milestone.
         if self.proposal.is_some() {
             return false;
         }
         let storing = |peer: &Peer<P>| peer.sent.values().any(|sent| sent.kind == Kind::StoreView);
         let ready = |(_, peer): (ReplicaId, &Peer<P>)| peer.is_ready() && !storing(peer);
-        if !self.members().all(ready) && !defect!(MilestoneHasty) {
+        if !self.in_sync_peers().all(ready) && !mutation!(MilestoneHasty) {
             return false;
         }
-        // After an operator accepted older data, a replica may rejoin with a higher one than the others have.
+        // After an operator has accepted older data, a replica may rejoin with a higher milestone than the
+        // others.
         let last = self.highest_milestone();
         self.milestones.last = last;
-        let behind = self.members().filter(|(_, peer)| peer.milestone < last);
-        let mut targets: Vec<ReplicaId> = behind.map(|(replica, _)| replica).collect();
-        if targets.is_empty() || defect!(MilestoneHasty) {
+        let lagging = self.in_sync_peers().filter(|(_, peer)| peer.milestone < last);
+        let mut targets: Vec<ReplicaId> = lagging.map(|(replica, _)| replica).collect();
+        if targets.is_empty() || mutation!(MilestoneHasty) {
             if self.milestones.unsent == 0 {
                 return true;
             }
             self.milestones.unsent -= 1;
             self.milestones.last = last.next();
-            targets = self.members().map(|(replica, _)| replica).collect();
+            targets = self.in_sync_peers().map(|(replica, _)| replica).collect();
         }
         for replica in targets {
-            self.tell_view(now, replica, out);
+            self.send_view(now, replica, out);
         }
         false
     }
 
     pub(in crate::engine) fn highest_milestone(&self) -> Milestone {
-        let stored = self.members().map(|(_, peer)| peer.milestone);
+        let stored = self.in_sync_peers().map(|(_, peer)| peer.milestone);
         stored.fold(self.milestones.last, Milestone::max)
     }
 
-    /// The lowest milestone that a replica with every write can show. A removal or a detach stores it in the catalogue.
-    pub fn least_milestone(&self) -> Milestone {
-        let least = Milestone(self.highest_milestone().0.saturating_sub(1));
-        least.max(self.row.milestone())
+    /// Returns the lowest milestone that a replica with all writes can report. A removal or a detach stores
+    /// it in the catalogue.
+    pub fn min_milestone(&self) -> Milestone {
+        let required = Milestone(self.highest_milestone().0.saturating_sub(1));
+        required.max(self.row.milestone())
     }
 
-    /// Whether a replica shows less than it must have stored.
+    /// Returns whether `replica` reports a milestone below `required`, which means that its disk was rolled
+    /// back.
     //= docs/replication.md#R11
-    pub(in crate::engine) fn is_old_copy(&self, replica: ReplicaId, least: Milestone) -> bool {
-        let shown = self.peers.get(&replica).map(|peer| peer.milestone);
-        shown.is_some_and(|shown| shown.is_older_than(least)) && !defect!(OldDiskTrusted)
+    pub(in crate::engine) fn is_rolled_back(&self, replica: ReplicaId, required: Milestone) -> bool {
+        let reported = self.peers.get(&replica).map(|peer| peer.milestone);
+        reported.is_some_and(|reported| reported.is_older_than(required)) && !mutation!(OldDiskTrusted)
     }
 
-    /// Rejects rolled-back members once all have promised, before anything is read or written. Returns whether there
-    /// were any.
-    pub(in crate::engine) fn reject_old_copies(&mut self, now: Time, out: &mut Vec<Command<P>>) -> bool {
-        let least = self.least_milestone();
-        let old: Vec<ReplicaId> = self
-            .members()
+    /// Rejects rolled-back in-sync replicas once all have promised, before any read or write. Returns whether
+    /// there were any.
+    pub(in crate::engine) fn reject_rolled_back(&mut self, now: Time, out: &mut Vec<Command<P>>) -> bool {
+        let required = self.min_milestone();
+        let rolled_back: Vec<ReplicaId> = self
+            .in_sync_peers()
             .map(|(replica, _)| replica)
-            .filter(|replica| self.is_old_copy(*replica, least))
+            .filter(|replica| self.is_rolled_back(*replica, required))
             .collect();
-        for replica in &old {
-            self.give_up_on(now, *replica, EjectReason::Disagrees, out);
+        for replica in &rolled_back {
+            self.disconnect_faulty(now, *replica, EjectReason::Disagrees, out);
         }
-        !old.is_empty()
+        !rolled_back.is_empty()
     }
 }

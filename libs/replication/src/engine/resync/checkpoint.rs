@@ -1,6 +1,7 @@
-//! What a resync has copied for good: flushed there, then let go of by the maps of the members.
+//! Resync checkpoints. They make progress durable by flushing the target and then clearing the copied blocks
+//! from the out-of-sync maps.
 
-use super::Sync;
+use super::Resync;
 use crate::bitmap::Bitmap;
 use crate::body::Body;
 use crate::engine::message::{Message, Purpose};
@@ -10,34 +11,35 @@ use crate::range::{BLOCKS_PER_REGION, ByteRange};
 use crate::time::Time;
 use crate::wire::{Kind, MAX_CONTROL};
 
-/// Copied bytes, or an eighth of a small volume, after which the target is flushed and the maps of the
-/// members are cleared: what an interruption costs (case 16).
-const CHECKPOINT: u64 = 64 << 20;
+/// Bytes copied between two checkpoints, and so the work that an interrupted resync repeats. A small volume
+/// uses an eighth of its size instead.
+const CHECKPOINT_BYTES: u64 = 64 << 20;
 
-impl Sync {
-    /// Of the regions `done` lies in, flushed there, those of which nothing is left to copy, to flush, or to tell of:
-    /// what its own dirty map says of them is no news to anyone. Whatever the members write there later they
-    /// note themselves, and the replica too if it reaches it.
-    fn whole_regions(&self, done: &Bitmap) -> Vec<u32> {
-        let open = |region: u64| {
+impl Resync {
+    /// Returns the regions that may be cleared in the target's dirty map, given the flushed blocks `done`. A
+    /// region qualifies if none of its blocks is still to be copied or flushed, or was written after its
+    /// copy. Later writes are recorded by the in-sync replicas, and by the target if they reach it.
+    fn clean_regions(&self, done: &Bitmap) -> Vec<u32> {
+        let unfinished = |region: u64| {
             let blocks = region * BLOCKS_PER_REGION..(region + 1) * BLOCKS_PER_REGION;
-            let part = self.need.any(blocks.clone()) || self.copied.any(blocks.clone());
-            (part && !defect!(PartCalledClean)) || (self.touched.any(blocks) && !defect!(WrittenCleared))
+            let partial = self.remaining.any(blocks.clone()) || self.copied.any(blocks.clone());
+            (partial && !mutation!(PartCalledClean))
+                || (self.touched.any(blocks) && !mutation!(WrittenCleared))
         };
-        let mut whole: Vec<u32> = Vec::new();
+        let mut clean: Vec<u32> = Vec::new();
         let mut from = 0;
         while let Some(block) = done.next_set(from) {
             let region = block / BLOCKS_PER_REGION;
             from = (region + 1) * BLOCKS_PER_REGION;
-            whole.extend(u32::try_from(region).ok().filter(|_| !open(region)));
+            clean.extend(u32::try_from(region).ok().filter(|_| !unfinished(region)));
         }
-        whole
+        clean
     }
 }
 
 impl<P: Clone> Engine<P> {
-    /// A copy reached the replica.
-    pub(in crate::engine) fn sync_copied(
+    /// Records that `range` was copied to the resync target, and starts a checkpoint if one is due.
+    pub(in crate::engine) fn on_resync_copied(
         &mut self,
         now: Time,
         target: ReplicaId,
@@ -45,45 +47,51 @@ impl<P: Clone> Engine<P> {
         out: &mut Vec<Command<P>>,
     ) {
         self.counters.resynced_bytes += range.len;
-        let checkpoint = CHECKPOINT.min(self.row.size / 8);
-        let Some(sync) = self.sync_of(target) else { return };
-        sync.need.clear_range(range.blocks());
-        sync.copied.set_range(range.blocks());
-        sync.regions.set_range(range.regions());
-        sync.since_checkpoint += range.len;
-        if sync.since_checkpoint >= checkpoint && sync.flushing.is_none() {
-            sync.since_checkpoint = 0;
-            let blocks = sync.copied.len();
-            sync.flushing = Some(std::mem::replace(&mut sync.copied, Bitmap::new(blocks)));
-            if defect!(MapClearedUnflushed) {
-                return self.checkpointed(now, target, out);
+        let checkpoint = CHECKPOINT_BYTES.min(self.row.size / 8);
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
+        resync.remaining.clear_range(range.blocks());
+        resync.copied.set_range(range.blocks());
+        resync.regions.set_range(range.regions());
+        resync.since_checkpoint += range.len;
+        if resync.since_checkpoint >= checkpoint && resync.flushing.is_none() {
+            resync.since_checkpoint = 0;
+            let blocks = resync.copied.len();
+            resync.flushing = Some(std::mem::replace(&mut resync.copied, Bitmap::new(blocks)));
+            if mutation!(MapClearedUnflushed) {
+                return self.finish_checkpoint(now, target, out);
             }
             self.send(
                 now,
                 target,
                 Message::plain(Kind::Flush),
-                Purpose::Sync(target),
+                Purpose::Resync(target),
                 out,
             );
         }
     }
 
-    /// What was copied is durable there: the members' maps let go of it, but for what was written since, and so
-    /// does its own.
+    /// Finishes a checkpoint after the target's flush. Clears the copied blocks from the out-of-sync maps of
+    /// the in-sync replicas and from the target's dirty map, except for blocks written since their copy.
     //= docs/replication.md#R10
-    pub(in crate::engine) fn checkpointed(
+    pub(in crate::engine) fn finish_checkpoint(
         &mut self,
         now: Time,
         target: ReplicaId,
         out: &mut Vec<Command<P>>,
     ) {
-        let Some(sync) = self.sync_of(target) else { return };
-        let Some(done) = sync.flushing.take() else { return };
-        let whole = sync.whole_regions(&done);
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
+        let Some(done) = resync.flushing.take() else {
+            return;
+        };
+        let clean = resync.clean_regions(&done);
         let mut runs: Vec<(u64, u64)> = Vec::new();
         for block in done
             .iter()
-            .filter(|block| !sync.touched.get(*block) || defect!(WrittenCleared))
+            .filter(|block| !resync.touched.get(*block) || mutation!(WrittenCleared))
         {
             match runs.last_mut().filter(|(first, count)| first + count == block) {
                 Some((_, count)) => *count += 1,
@@ -91,11 +99,12 @@ impl<P: Clone> Engine<P> {
             }
         }
         let members: Vec<ReplicaId> = self
-            .members()
+            .in_sync_peers()
             .filter(|(_, p)| p.is_open())
             .map(|(id, _)| id)
             .collect();
-        // As many as a message holds: holes go fast, and a flush may take its time meanwhile.
+        // Split the runs into several messages. Holes are copied quickly, and a long list of runs can
+        // accumulate during a slow flush.
         for runs in runs.chunks(MAX_CONTROL as usize / 16) {
             let body: Vec<u8> = runs
                 .iter()
@@ -114,33 +123,35 @@ impl<P: Clone> Engine<P> {
             }
         }
         //= docs/replication.md#R11
-        // What a member that is away lacks must stay dirty wherever it is.
-        let whole: Vec<u32> = whole
+        // An offline in-sync replica may lack a write in flight, so its region must stay dirty on every
+        // replica that has the write.
+        let clean: Vec<u32> = clean
             .into_iter()
-            .filter(|region| !self.is_written((*region).into()) || defect!(StalledCalledClean))
+            .filter(|region| !self.has_pending_write((*region).into()) || mutation!(StalledCalledClean))
             .collect();
-        for regions in whole.chunks(MAX_CONTROL as usize / 4) {
+        for regions in clean.chunks(MAX_CONTROL as usize / 4) {
             let message = Message {
                 body: Body::Bytes(regions.iter().flat_map(|region| region.to_le_bytes()).collect()),
                 ..Message::plain(Kind::Clean)
             };
             self.send(now, target, message, Purpose::Ping, out);
         }
-        self.stirred = true;
+        self.needs_advance = true;
     }
 
-    /// A client's write begins: blocks already copied are no longer what the checkpoint will vouch for.
+    /// Records the start of a client write. Checkpoints must not clear blocks that are written after their
+    /// copy.
     pub(in crate::engine) fn note_live_write(&mut self, range: ByteRange) {
-        for sync in self
+        for resync in self
             .peers
             .values_mut()
-            .filter_map(|peer| peer.sync.as_mut())
-            .filter(|sync| sync.mirrors())
+            .filter_map(|peer| peer.resync.as_mut())
+            .filter(|resync| resync.mirrors())
         {
-            for block in range.blocks().filter(|block| !sync.need.get(*block)) {
-                sync.touched.set(block);
+            for block in range.blocks().filter(|block| !resync.remaining.get(*block)) {
+                resync.touched.set(block);
             }
-            sync.regions.set_range(range.regions());
+            resync.regions.set_range(range.regions());
         }
     }
 }

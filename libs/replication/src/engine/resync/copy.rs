@@ -1,5 +1,5 @@
-//! Copies between replicas, under a range lock (R12): to make members equal after a crash (R8), to write an unreadable
-//! block again, to mend what a scrub found, to bring a returning replica up to date.
+//! Copy jobs between replicas, each under a range lock (R12). They repair divergent blocks after a crash
+//! (R8), rewrite unreadable blocks, repair scrub findings, and resync returning replicas.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -15,24 +15,25 @@ use crate::range::{ByteRange, SECTOR};
 use crate::time::Time;
 use crate::wire::{Kind, flags};
 
-/// Blocks copied at once: 256 KiB. More would hold a writer up too long, less costs more round trips.
+/// Blocks per copy job (256 KiB). Larger jobs block writers for too long, and smaller ones need more round
+/// trips.
 pub(in crate::engine) const COPY_BLOCKS: u64 = 4;
-/// Copies under way at once, of each purpose.
-pub(in crate::engine) const COPIES: usize = 4;
+/// Maximum number of concurrent copy jobs per purpose.
+pub(in crate::engine) const MAX_CONCURRENT_COPIES: usize = 4;
 
-/// A block that no member can read is not tried again in the background before this.
-const REPAIR_PAUSE: Duration = Duration::from_secs(1);
+/// Delay before the background repair continues after a block that no replica can read.
+const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a copy is made.
+/// The purpose of a copy job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum Reason {
-    /// Members may differ here.
+    /// The in-sync replicas may differ in this range.
     Repair,
-    /// This member could not read it.
-    Mend(ReplicaId),
-    /// This replica missed it.
-    Sync(ReplicaId),
-    /// A scrub found that these, by their bits, do not hold what that one does.
+    /// This in-sync replica could not read the range.
+    ReadRepair(ReplicaId),
+    /// This out-of-sync replica missed writes to the range.
+    Resync(ReplicaId),
+    /// A scrub found that the replicas in the mask `targets` differ from `source`.
     Scrub { source: ReplicaId, targets: u16 },
 }
 
@@ -43,66 +44,67 @@ pub(in crate::engine) enum Stage {
     Writing,
 }
 
-/// One copy.
+/// A copy of one range from a source replica to one or more targets.
 #[derive(Debug)]
 pub(in crate::engine) struct CopyJob {
     pub(in crate::engine) range: ByteRange,
     pub(in crate::engine) reason: Reason,
-    /// A part of it could not be read: it is copied sector by sector, this one now, so that an unreadable
-    /// sector costs itself and not its neighbours.
-    piece: Option<ByteRange>,
+    /// The current sector, if the job copies sector by sector after a read error. This keeps an unreadable
+    /// sector from affecting its neighbours.
+    sector: Option<ByteRange>,
     pub(in crate::engine) stage: Stage,
     pub(in crate::engine) source: Option<ReplicaId>,
-    /// Bits of the replicas that must have it.
+    /// Mask of the replicas that must acknowledge the write.
     targets: u16,
     acked: u16,
-    /// Bits of the replicas that could not read it.
+    /// Mask of the replicas that failed to read the range.
     failed: u16,
-    /// A member lost what it had not flushed since this began, maybe parts of this: the range is as unequal as before.
-    pub(in crate::engine) void: bool,
-    /// The source is asked for holes first, and the range cut to what it says.
-    pub(in crate::engine) asks: bool,
+    /// A replica lost its write cache after this job started, possibly including data of this job. The range
+    /// stays divergent.
+    pub(in crate::engine) invalidated: bool,
+    /// The job first queries the source for holes and then shortens its range according to the response.
+    pub(in crate::engine) query_extents: bool,
 }
 
 impl CopyJob {
-    /// What it reads and writes now.
-    fn part(&self) -> ByteRange {
-        self.piece.unwrap_or(self.range)
+    /// Returns the range that the job currently reads and writes.
+    fn current_range(&self) -> ByteRange {
+        self.sector.unwrap_or(self.range)
     }
 
-    /// Goes on to the next piece, if there is one.
-    fn next_piece(&mut self) -> bool {
-        let next = self.piece.map(|piece| ByteRange::new(piece.end(), SECTOR));
+    /// Advances to the next sector. Returns false after the last sector.
+    fn next_sector(&mut self) -> bool {
+        let next = self.sector.map(|sector| ByteRange::new(sector.end(), SECTOR));
         let Some(next) = next.filter(|next| next.end() <= self.range.end()) else {
             return false;
         };
-        self.piece = Some(next);
+        self.sector = Some(next);
         (self.failed, self.acked, self.targets) = (0, 0, 0);
         true
     }
 }
 
-/// Whether a range has a block that may differ between members.
-pub(in crate::engine) fn overlaps_unequal(unequal: &Bitmap, range: ByteRange) -> bool {
-    !unequal.is_clear() && unequal.any(range.blocks())
+/// Returns whether `range` overlaps a divergent block.
+pub(in crate::engine) fn overlaps_divergent(divergent: &Bitmap, range: ByteRange) -> bool {
+    !divergent.is_clear() && divergent.any(range.blocks())
 }
 
-/// The run of set bits at `first`, at most `longest` long.
-pub(in crate::engine) fn run_at(map: &Bitmap, first: u64, longest: u64) -> Range<u64> {
-    let end = (first..first + longest)
+/// Returns the run of set bits that starts at `first`, limited to `max_len` bits.
+pub(in crate::engine) fn run_at(map: &Bitmap, first: u64, max_len: u64) -> Range<u64> {
+    let end = (first..first + max_len)
         .find(|block| !map.get(*block))
-        .unwrap_or(first + longest);
+        .unwrap_or(first + max_len);
     first..end
 }
 
 impl<P: Clone> Engine<P> {
-    /// Begins a copy: it asks for the lock.
+    /// Creates a copy job and requests its range lock.
     pub(in crate::engine) fn begin_copy(
         &mut self,
         now: Time,
         range: ByteRange,
         reason: Reason,
-        asks: bool,
+        query_extents: bool,
         out: &mut Vec<Command<P>>,
     ) {
         let id = self.next_copy;
@@ -110,52 +112,56 @@ impl<P: Clone> Engine<P> {
         let job = CopyJob {
             range,
             reason,
-            piece: None,
+            sector: None,
             stage: Stage::Locking,
             source: None,
             targets: 0,
             acked: 0,
             failed: 0,
-            void: false,
-            asks,
+            invalidated: false,
+            query_extents,
         };
         self.copies.insert(id, job);
-        // What a returning replica gets changes nothing that is read.
-        let exclusive = !matches!(reason, Reason::Sync(_));
+        // A resync target serves no reads, so a shared lock is enough.
+        let exclusive = !matches!(reason, Reason::Resync(_));
         if self.locks.acquire(Holder::Copy(id), range, exclusive) {
             self.copy_locked(now, id, out);
         }
     }
 
-    /// Has its lock: reads from a source.
+    /// Chooses a source and reads from it. The job holds its lock.
     pub(in crate::engine) fn copy_locked(&mut self, now: Time, id: u64, out: &mut Vec<Command<P>>) {
         let Some(job) = self.copies.get(&id) else { return };
-        let (range, failed, reason, asks) = (job.part(), job.failed, job.reason, job.asks);
-        if let Reason::Sync(target) = reason {
-            self.defer_refused_writes(target, range);
+        let (range, failed, reason, query_extents) =
+            (job.current_range(), job.failed, job.reason, job.query_extents);
+        if let Reason::Resync(target) = reason {
+            self.defer_rejected_writes(target, range);
         }
         let source = match reason {
             Reason::Repair => self.repair_source(now, failed, out),
-            Reason::Mend(replica) => self.any_source(range, failed, Some(replica)),
+            Reason::ReadRepair(replica) => self.any_source(range, failed, Some(replica)),
             //= docs/replication.md#R12
-            Reason::Sync(_) if defect!(PassFromAnyone) => self.any_source(range, failed, None),
-            Reason::Sync(_) => self.any_source(range, failed | self.lacking(range), None),
+            Reason::Resync(_) if mutation!(PassFromAnyone) => self.any_source(range, failed, None),
+            Reason::Resync(_) => self.any_source(range, failed | self.missing_writes_mask(range), None),
             Reason::Scrub { source, .. } => self.scrub_source(source, range, failed),
         };
-        let hopeless = match reason {
-            // Whoever wants the bytes, or looks at them again, finds them as they were.
-            Reason::Mend(_) | Reason::Scrub { .. } => true,
+        let no_source_left = match reason {
+            // These jobs do not wait for a source. A later read or scrub finds the problem again.
+            Reason::ReadRepair(_) | Reason::Scrub { .. } => true,
             Reason::Repair => {
-                !self.members().any(|(_, peer)| self.may_repair_from(peer, failed))
-                    && !self.newcomer_is_right()
+                !self
+                    .in_sync_peers()
+                    .any(|(_, peer)| self.may_repair_from(peer, failed))
+                    && !self.joiner_has_acked_writes()
             }
-            Reason::Sync(_) => self.members().all(|(_, peer)| failed & peer.bit != 0),
+            Reason::Resync(_) => self.in_sync_peers().all(|(_, peer)| failed & peer.bit != 0),
         };
-        // Who is right about unequal blocks only their repair finds out, and that needs the lock. The resync comes
-        // back to them.
-        let yields =
-            source.is_none() && matches!(reason, Reason::Sync(_)) && overlaps_unequal(&self.unequal, range);
-        if yields && !defect!(CopyHoldsRepair) {
+        // Only the repair can determine the authoritative data of divergent blocks, and it needs this lock.
+        // The resync copies these blocks later.
+        let yields = source.is_none()
+            && matches!(reason, Reason::Resync(_))
+            && overlaps_divergent(&self.divergent, range);
+        if yields && !mutation!(CopyHoldsRepair) {
             self.copies.remove(&id);
             return self.unlock(now, Holder::Copy(id), out);
         }
@@ -166,16 +172,16 @@ impl<P: Clone> Engine<P> {
         job.source = source;
         match source {
             Some(source) => {
-                let kind = if asks { Kind::Extents } else { Kind::Read };
+                let kind = if query_extents { Kind::Extents } else { Kind::Read };
                 let message = data_message(kind, range, false, Body::None);
                 self.send(now, source, message, Purpose::Copy(id), out);
             }
-            None if hopeless => self.copy_hopeless(now, id, out),
+            None if no_source_left => self.abandon_copy(now, id, out),
             None => {}
         }
     }
 
-    /// A source is there again, or has to be chosen anew.
+    /// Restarts the read of a copy job because its source has to be chosen again.
     pub(in crate::engine) fn restart_copy(&mut self, now: Time, id: u64, out: &mut Vec<Command<P>>) {
         if self
             .copies
@@ -186,37 +192,38 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Copies to a returning replica that wait for a lock behind a write that waits itself, for members that are away or full.
+    /// Lets resync copies to `target` bypass the locks of writes that are stalled on offline or full
+    /// replicas.
     //= docs/replication.md#R12
-    pub(in crate::engine) fn pass_stalled(
+    pub(in crate::engine) fn bypass_stalled_writes(
         &mut self,
         now: Time,
         target: ReplicaId,
         out: &mut Vec<Command<P>>,
     ) {
-        let waits = |job: &CopyJob| job.reason == Reason::Sync(target) && job.stage == Stage::Locking;
+        let waits = |job: &CopyJob| job.reason == Reason::Resync(target) && job.stage == Stage::Locking;
         let jobs = self.copies.iter().filter(|(_, job)| waits(job));
         let waiting: Vec<u64> = jobs.map(|(id, _)| *id).collect();
-        // While all members are there, whoever is before it in the queue has its turn first.
-        let all_there = || {
-            self.members().all(|(_, peer)| peer.is_open())
-                && self.refused_writes().is_empty()
+        // Keep the FIFO order while all in-sync replicas are connected and no write is rejected or deferred.
+        let all_healthy = || {
+            self.in_sync_peers().all(|(_, peer)| peer.is_open())
+                && self.rejected_writes().is_empty()
                 && self.ios.values().all(|state| state.deferred == 0)
         };
-        if waiting.is_empty() || all_there() || defect!(NothingPassed) {
+        if waiting.is_empty() || all_healthy() || mutation!(NothingPassed) {
             return;
         }
         let stalled = self.stalled_writes();
         for id in waiting {
-            let passed = |holder: Holder| matches!(holder, Holder::Io(io) if stalled.contains(&io));
-            if self.locks.pass(Holder::Copy(id), passed) {
+            let is_stalled = |holder: Holder| matches!(holder, Holder::Io(io) if stalled.contains(&io));
+            if self.locks.bypass(Holder::Copy(id), is_stalled) {
                 self.copy_locked(now, id, out);
             }
         }
     }
 
-    /// The source answered, or a target did.
-    pub(in crate::engine) fn copy_answered(
+    /// Handles a response from the source or a target of a copy job.
+    pub(in crate::engine) fn on_copy_response(
         &mut self,
         now: Time,
         replica: ReplicaId,
@@ -229,8 +236,8 @@ impl<P: Clone> Engine<P> {
             return;
         };
         match (job.stage, body) {
-            (Stage::Reading, body) if job.source == Some(replica) && job.asks => {
-                self.surveyed(now, id, body.bytes(), out);
+            (Stage::Reading, body) if job.source == Some(replica) && job.query_extents => {
+                self.on_copy_extents(now, id, body.bytes(), out);
             }
             (Stage::Reading, Body::Data(data)) if job.source == Some(replica) => {
                 self.write_copy(now, id, Some(data), out);
@@ -243,7 +250,7 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Sends what was read, or, if there is nothing, that it is a hole.
+    /// Writes the data to the job's targets, or discards the range on them if `data` is `None`.
     pub(in crate::engine) fn write_copy(
         &mut self,
         now: Time,
@@ -252,18 +259,18 @@ impl<P: Clone> Engine<P> {
         out: &mut Vec<Command<P>>,
     ) {
         let Some(job) = self.copies.get(&id) else { return };
-        let (range, reason, source) = (job.part(), job.reason, job.source);
+        let (range, reason, source) = (job.current_range(), job.reason, job.source);
         let targets: Vec<(ReplicaId, u16)> = self
             .peers
             .iter()
             .filter(|(replica, peer)| match reason {
-                Reason::Repair => self.is_member(**replica) && Some(**replica) != source,
+                Reason::Repair => self.is_in_sync(**replica) && Some(**replica) != source,
                 Reason::Scrub { targets, .. } => {
-                    let named = peer.bit & targets != 0 && Some(**replica) != source;
-                    named && self.is_member(**replica) && peer.is_open()
+                    let is_target = peer.bit & targets != 0 && Some(**replica) != source;
+                    is_target && self.is_in_sync(**replica) && peer.is_open()
                 }
-                Reason::Mend(target) => **replica == target && peer.is_open(),
-                Reason::Sync(target) => **replica == target,
+                Reason::ReadRepair(target) => **replica == target && peer.is_open(),
+                Reason::Resync(target) => **replica == target,
             })
             .map(|(replica, peer)| (*replica, peer.bit))
             .collect();
@@ -271,12 +278,13 @@ impl<P: Clone> Engine<P> {
             job.stage = Stage::Writing;
             job.targets = targets.iter().fold(0, |mask, (_, bit)| mask | bit);
         }
-        if !matches!(reason, Reason::Sync(_)) && !defect!(CopyNotTracked) {
+        if !matches!(reason, Reason::Resync(_)) && !mutation!(CopyNotTracked) {
             self.tracker.begin(now, range);
         }
         //= docs/replication.md#C3
-        // What was mended and comes back with a loss of power could be taken for right by the repair that follows (R8).
-        let fua = matches!(reason, Reason::Scrub { .. }) && !defect!(ScrubUnflushed);
+        // A scrub repair must be durable. If a power loss undid it, crash repair (R8) could use the corrupt
+        // data as its source.
+        let fua = matches!(reason, Reason::Scrub { .. }) && !mutation!(ScrubUnflushed);
         let message = match data {
             Some(data) => data_message(Kind::Write, range, fua, Body::Data(data)),
             None => Message {
@@ -291,19 +299,22 @@ impl<P: Clone> Engine<P> {
         self.end_copy_when_done(now, id, out);
     }
 
-    /// A member is not there: what was being mended on it is for a later read or scrub to find, and holds nobody's bytes
-    /// until it is back.
+    /// Removes a disconnected replica from the read repairs and scrub repairs that are writing to it, so that
+    /// they do not hold their locks until it reconnects. A later read or scrub finds the problem again.
     //= docs/replication.md#R12
-    pub(in crate::engine) fn drop_mends_on(
+    pub(in crate::engine) fn cancel_repairs_on(
         &mut self,
         now: Time,
         replica: ReplicaId,
         out: &mut Vec<Command<P>>,
     ) {
         let bit = self.peers.get(&replica).map_or(0, |peer| peer.bit);
-        let mends = |job: &CopyJob| matches!(job.reason, Reason::Mend(_) | Reason::Scrub { .. });
-        let owed = |job: &CopyJob| job.stage == Stage::Writing && job.targets & !job.acked & bit != 0;
-        let jobs = self.copies.iter().filter(|(_, job)| mends(job) && owed(job));
+        let is_repair = |job: &CopyJob| matches!(job.reason, Reason::ReadRepair(_) | Reason::Scrub { .. });
+        let is_pending = |job: &CopyJob| job.stage == Stage::Writing && job.targets & !job.acked & bit != 0;
+        let jobs = self
+            .copies
+            .iter()
+            .filter(|(_, job)| is_repair(job) && is_pending(job));
         let ids: Vec<u64> = jobs.map(|(id, _)| *id).collect();
         for id in ids {
             if let Some(peer) = self.peers.get_mut(&replica) {
@@ -327,10 +338,10 @@ impl<P: Clone> Engine<P> {
         let Some(job) = self.copies.get_mut(&id) else {
             return;
         };
-        if !matches!(job.reason, Reason::Sync(_)) && !defect!(CopyNotTracked) {
-            self.tracker.end(now, job.part());
+        if !matches!(job.reason, Reason::Resync(_)) && !mutation!(CopyNotTracked) {
+            self.tracker.end(now, job.current_range());
         }
-        if job.next_piece() {
+        if job.next_sector() {
             return self.copy_locked(now, id, out);
         }
         let Some(job) = self.copies.remove(&id) else {
@@ -338,28 +349,29 @@ impl<P: Clone> Engine<P> {
         };
         match job.reason {
             //= docs/replication.md#R9
-            Reason::Repair if job.void => {}
+            Reason::Repair if job.invalidated => {}
             Reason::Repair => {
                 self.counters.repaired_bytes += job.range.len;
-                self.unequal.clear_range(job.range.blocks());
+                self.divergent.clear_range(job.range.blocks());
                 job.range.blocks().for_each(|block| {
-                    self.urgent.remove(&block);
+                    self.priority_blocks.remove(&block);
                 });
             }
-            Reason::Mend(_) | Reason::Scrub { .. } => self.counters.repaired_bytes += job.range.len,
-            Reason::Sync(replica) => {
-                self.sync_copied(now, replica, job.range, out);
+            Reason::ReadRepair(_) | Reason::Scrub { .. } => self.counters.repaired_bytes += job.range.len,
+            Reason::Resync(replica) => {
+                self.on_resync_copied(now, replica, job.range, out);
                 self.send_deferred_writes(now, replica, out);
             }
         }
         self.unlock(now, Holder::Copy(id), out);
         if job.reason == Reason::Repair {
-            self.requeue_unrepaired(now, out);
+            self.requeue_awaiting_repair(now, out);
         }
-        self.stirred = true;
+        self.needs_advance = true;
     }
 
-    /// A source could not read: another is tried, and what it had to say is written over the bad block.
+    /// Handles a read error on the source: tries another source and schedules a read repair of the unreadable
+    /// range.
     pub(in crate::engine) fn copy_read_failed(
         &mut self,
         now: Time,
@@ -371,81 +383,85 @@ impl<P: Clone> Engine<P> {
         let Some(job) = self.copies.get_mut(&id) else {
             return;
         };
-        let (range, reason) = (job.part(), job.reason);
+        let (range, reason) = (job.current_range(), job.reason);
         job.failed |= bit;
-        let whole = job.piece.is_none() && range.len > SECTOR;
-        if whole && !matches!(reason, Reason::Mend(_) | Reason::Scrub { .. }) {
-            job.piece = Some(ByteRange::new(range.offset, SECTOR));
+        let splittable = job.sector.is_none() && range.len > SECTOR;
+        if splittable && !matches!(reason, Reason::ReadRepair(_) | Reason::Scrub { .. }) {
+            job.sector = Some(ByteRange::new(range.offset, SECTOR));
             job.failed = 0;
             return self.restart_copy(now, id, out);
         }
         self.restart_copy(now, id, out);
-        let gone = !self.copies.contains_key(&id);
+        let abandoned = !self.copies.contains_key(&id);
         match reason {
-            Reason::Mend(target) if gone && whole => {
-                // Two members may each lack a different block of the range: half of it may do.
+            Reason::ReadRepair(target) if abandoned && splittable => {
+                // Different replicas may be unable to read different sectors of the range, so retry each half
+                // separately.
                 let first = (range.len / 2).next_multiple_of(SECTOR);
-                self.mend(now, target, ByteRange::new(range.offset, first), out);
+                self.begin_read_repair(now, target, ByteRange::new(range.offset, first), out);
                 let second = ByteRange::new(range.offset + first, range.len - first);
-                self.mend(now, target, second, out);
+                self.begin_read_repair(now, target, second, out);
             }
-            Reason::Mend(_) | Reason::Scrub { .. } => {}
-            Reason::Repair | Reason::Sync(_) => self.mend(now, replica, range, out),
+            Reason::ReadRepair(_) | Reason::Scrub { .. } => {}
+            Reason::Repair | Reason::Resync(_) => self.begin_read_repair(now, replica, range, out),
         }
     }
 
-    /// No member can read the block. A returning replica can't be completed; unequal blocks stay unequal
-    /// and the reads that want them fail.
-    fn copy_hopeless(&mut self, now: Time, id: u64, out: &mut Vec<Command<P>>) {
+    /// Abandons a copy job that has no usable source. A resync is aborted. Divergent blocks stay divergent,
+    /// and the reads that wait for them fail.
+    fn abandon_copy(&mut self, now: Time, id: u64, out: &mut Vec<Command<P>>) {
         let Some(job) = self.copies.remove(&id) else {
             return;
         };
         self.unlock(now, Holder::Copy(id), out);
         match job.reason {
-            Reason::Sync(replica) => self.abort_sync(now, replica, out),
-            // The block stays unreadable there; to remove the replica for it would cost a copy of the rest.
-            Reason::Mend(_) | Reason::Scrub { .. } => {}
-            // What another member holds is older than what the client was told: no read may show it.
-            Reason::Repair if self.members().any(|(_, peer)| job.failed & peer.bit == 0) => {
+            Reason::Resync(replica) => self.abort_resync(now, replica, out),
+            // The block stays unreadable on that replica. Removing the replica would require a resync of the
+            // rest.
+            Reason::ReadRepair(_) | Reason::Scrub { .. } => {}
+            // The replicas that can read the block may hold older data than was acknowledged to the client.
+            // No read may return that data.
+            Reason::Repair if self.in_sync_peers().any(|(_, peer)| job.failed & peer.bit == 0) => {
                 self.fail(FailReason::CacheLost, out);
             }
             Reason::Repair => {
-                self.repair_at = now + REPAIR_PAUSE;
-                let bad = ByteRange::of_blocks(job.part().blocks(), self.row.size);
-                // What is before it was copied, piece by piece; what is behind it has its turn when somebody wants it.
+                self.repair_at = now + REPAIR_RETRY_DELAY;
+                let bad = ByteRange::of_blocks(job.current_range().blocks(), self.row.size);
+                // The sectors before the bad block were copied. The blocks after it stay divergent and are
+                // repaired later.
                 let copied = ByteRange::new(job.range.offset, bad.offset.saturating_sub(job.range.offset));
-                if !job.void {
-                    self.unequal.clear_range(copied.blocks());
+                if !job.invalidated {
+                    self.divergent.clear_range(copied.blocks());
                 }
-                self.fail_unrepaired(now, bad, out);
-                self.requeue_unrepaired(now, out);
+                self.fail_awaiting_repair(now, bad, out);
+                self.requeue_awaiting_repair(now, out);
             }
         }
     }
 
-    /// Some copy will still write to a member.
-    pub(in crate::engine) fn copies_to_members(&self) -> bool {
+    /// Returns whether any copy job may still write to an in-sync replica.
+    pub(in crate::engine) fn has_repair_jobs(&self) -> bool {
         self.copies
             .values()
-            .any(|job| !matches!(job.reason, Reason::Sync(_)))
+            .any(|job| !matches!(job.reason, Reason::Resync(_)))
     }
 
-    /// A member left: copies need it no more, as target or source.
-    pub(in crate::engine) fn copies_without(
+    /// Removes a replica that left the in-sync set from all copy jobs, as a target and as a source.
+    pub(in crate::engine) fn remove_from_copies(
         &mut self,
         now: Time,
         replica: ReplicaId,
         bit: u16,
         out: &mut Vec<Command<P>>,
     ) {
-        let mend = Reason::Mend(replica);
+        let read_repair = Reason::ReadRepair(replica);
         let ids: Vec<u64> = self.copies.keys().copied().collect();
         for id in ids {
             let Some(job) = self.copies.get_mut(&id) else {
                 continue;
             };
             job.targets &= !bit;
-            if job.reason == mend && job.stage != Stage::Writing {
+            if job.reason == read_repair && job.stage != Stage::Writing {
                 self.copies.remove(&id);
                 self.unlock(now, Holder::Copy(id), out);
             } else if job.stage == Stage::Reading && job.source == Some(replica) {
@@ -456,15 +472,15 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Drops the copies made for a replica whose resync ended. Its connection is closed before, so that
-    /// none of them can arrive late.
+    /// Drops the copy jobs of an aborted resync. The caller closes the replica's connection first, so that
+    /// none of their writes can arrive late.
     pub(in crate::engine) fn drop_copies_for(
         &mut self,
         now: Time,
         replica: ReplicaId,
         out: &mut Vec<Command<P>>,
     ) {
-        let reason = Reason::Sync(replica);
+        let reason = Reason::Resync(replica);
         let ids: Vec<u64> = self
             .copies
             .iter()

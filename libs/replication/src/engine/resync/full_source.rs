@@ -1,12 +1,12 @@
-//! Resync from a member whose pool is full (R12, R15).
+//! Resync from an in-sync replica whose pool is full (R12, R15).
 //!
-//! A member without space normally loses its connection and is removed. When it may not be removed, writes wait, and
-//! the way out is to resync another replica that can take its place. For that the member stays connected as a source,
-//! and the writes that it refused are retried on the open connection.
+//! A replica without free space is normally disconnected and removed. If it cannot be removed, writes wait
+//! until another replica has been resynced and can replace it. For that, the full replica stays connected as
+//! the source, and the writes that it rejected are retried on the open connection.
 //!
-//! A refused write holds its range lock, so the resync has to pass it, and the source lacks it. Such a write is
-//! *deferred*: the target gets it again after every block under it has been copied. The lock is held until then, even
-//! if the source finds space meanwhile.
+//! A rejected write holds its range lock, so the resync has to bypass it although the source lacks its data.
+//! Such a write is *deferred*: the target gets it again after every block under it has been copied. The lock
+//! is held until then, even if the source finds space in the meantime.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,27 +18,27 @@ use crate::range::ByteRange;
 use crate::time::Time;
 use crate::wire::Kind;
 
-/// Time between attempts at a refused write.
+/// Interval between retries of a rejected write.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether a member that stays connected has refused a request for lack of space.
+/// Whether a replica that stays connected has rejected a request for lack of space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::engine) enum Space {
-    Unrefused,
-    /// Waits for the next attempt.
-    Refused,
-    /// The next attempt is in flight.
+pub(in crate::engine) enum NoSpaceRetry {
+    NotRejected,
+    /// The request waits for its next retry.
+    Rejected,
+    /// A retry is in flight.
     Retried,
 }
 
 impl<P: Clone> Engine<P> {
-    /// Keeps the connection of a member that refused the client write `op`, if it may not be removed and another
-    /// replica waits for a resync. Returns whether it did.
+    /// Keeps the connection of an in-sync replica that rejected the client write `op`, if it cannot be
+    /// removed and another replica waits for a resync. Returns whether the connection is kept.
     //= docs/replication.md#R15
     pub(in crate::engine) fn keep_full_source(&mut self, now: Time, replica: ReplicaId, op: OpId) -> bool {
-        let mut others = self.peers.iter().filter(|(id, _)| !self.is_member(**id));
-        let needed = others.any(|(_, peer)| peer.is_open() && self.can_sync(peer));
-        if !needed || !self.is_member(replica) || self.may_lose(now, replica) {
+        let mut others = self.peers.iter().filter(|(id, _)| !self.is_in_sync(**id));
+        let needed = others.any(|(_, peer)| peer.is_open() && self.can_resync(peer));
+        if !needed || !self.is_in_sync(replica) || self.can_remove(now, replica) {
             return false;
         }
         let Some(peer) = self.peers.get_mut(&replica) else {
@@ -53,13 +53,13 @@ impl<P: Clone> Engine<P> {
         ) {
             return false;
         }
-        (sent.space, sent.at) = (Space::Refused, now);
+        (sent.space, sent.at) = (NoSpaceRetry::Rejected, now);
         peer.full = true;
-        self.stirred = true;
+        self.needs_advance = true;
         true
     }
 
-    pub(in crate::engine) fn retry_refused_writes(
+    pub(in crate::engine) fn retry_rejected_writes(
         &mut self,
         now: Time,
         replica: ReplicaId,
@@ -71,8 +71,8 @@ impl<P: Clone> Engine<P> {
         let Some(link) = peer.link_id() else { return };
         let mut due = Vec::new();
         for (op, sent) in &mut peer.sent {
-            if sent.space == Space::Refused && now.since(sent.at) >= RETRY_INTERVAL {
-                (sent.space, sent.at) = (Space::Retried, now);
+            if sent.space == NoSpaceRetry::Rejected && now.since(sent.at) >= RETRY_INTERVAL {
+                (sent.space, sent.at) = (NoSpaceRetry::Retried, now);
                 due.push((*op, sent.clone()));
             }
         }
@@ -81,28 +81,32 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Each write that a connected member has refused, with that member's bit.
-    pub(in crate::engine) fn refused_writes(&self) -> BTreeSet<(IoId, u16)> {
-        let mut refused = BTreeSet::new();
+    /// Returns each write that a connected replica has rejected, with the mask bit of that replica.
+    pub(in crate::engine) fn rejected_writes(&self) -> BTreeSet<(IoId, u16)> {
+        let mut rejected = BTreeSet::new();
         for peer in self.peers.values().filter(|peer| peer.is_open()) {
-            for sent in peer.sent.values().filter(|sent| sent.space != Space::Unrefused) {
+            for sent in peer
+                .sent
+                .values()
+                .filter(|sent| sent.space != NoSpaceRetry::NotRejected)
+            {
                 if let Purpose::Io(io) = sent.purpose {
-                    refused.insert((io, peer.bit));
+                    rejected.insert((io, peer.bit));
                 }
             }
         }
-        refused
+        rejected
     }
 
-    /// Defers the refused writes that a copy to `target` has passed.
+    /// Defers the rejected writes that a copy of `range` to `target` has bypassed.
     //= docs/replication.md#R12
-    pub(in crate::engine) fn defer_refused_writes(&mut self, target: ReplicaId, range: ByteRange) {
-        let refused = self.refused_writes();
+    pub(in crate::engine) fn defer_rejected_writes(&mut self, target: ReplicaId, range: ByteRange) {
+        let rejected = self.rejected_writes();
         let Some(peer) = self.peers.get_mut(&target) else {
             return;
         };
-        let Some(sync) = &mut peer.sync else { return };
-        for (io, _) in refused {
+        let Some(resync) = &mut peer.resync else { return };
+        for (io, _) in rejected {
             let Some(state) = self.ios.get_mut(&io) else {
                 continue;
             };
@@ -110,23 +114,23 @@ impl<P: Clone> Engine<P> {
             if let Some(written) = written
                 && state.defer(peer.bit)
             {
-                // No checkpoint may vouch for blocks that are copied without the write.
-                sync.touched.set_range(written.blocks());
+                // A checkpoint must not clear blocks that were copied without this write.
+                resync.touched.set_range(written.blocks());
             }
         }
     }
 
-    /// Sends `target` the deferred writes under which nothing is left to copy.
+    /// Sends `target` the deferred writes whose blocks have all been copied.
     pub(in crate::engine) fn send_deferred_writes(
         &mut self,
         now: Time,
         target: ReplicaId,
         out: &mut Vec<Command<P>>,
     ) {
-        let Some(sync) = self.peers.get(&target).and_then(|peer| peer.sync.as_ref()) else {
+        let Some(resync) = self.peers.get(&target).and_then(|peer| peer.resync.as_ref()) else {
             return;
         };
-        let copied = |range: ByteRange| !sync.need.any(range.blocks());
+        let copied = |range: ByteRange| !resync.remaining.any(range.blocks());
         let mut due = Vec::new();
         for (io, state) in &mut self.ios {
             if state.deferred != 0 && state.range().is_some_and(copied) {
@@ -135,7 +139,7 @@ impl<P: Clone> Engine<P> {
             }
         }
         for (io, mut message) in due {
-            if defect!(RefusedWriteNotDeferred) {
+            if mutation!(RefusedWriteNotDeferred) {
                 message = crate::engine::message::Message::plain(Kind::Ping);
             }
             self.send(now, target, message, Purpose::Io(io), out);

@@ -1,14 +1,14 @@
-//! Bringing a replica that missed writes back into the in-sync set (R3, R9 to R13).
+//! Resync: returns a replica that missed writes to the in-sync set (R3, R9 to R13).
 //!
 //! ```text
-//!  Telling -> OwnMap -> MissedMap -> Handing -> Copying -> Draining -> Flushing -> Joining -> Proposed
-//!                       `---- live writes go to it too ------------------------------------------´
-//!                                                          `--- its acknowledgement is required -´
+//!  SendingView -> ReadingDirtyMap
+//!    -> ReadingOutOfSyncMap -> TransferringMaps -> Copying    the target also receives client writes
+//!    -> Draining -> Flushing -> Joining -> Proposed           its acknowledgement is also required
 //! ```
 //!
-//! Until the catalogue has added it, nothing is read from it (R13). Whatever goes wrong ends the attempt:
-//! its connection is closed, so that nothing of the attempt can reach its disk later, and the next one
-//! begins with what the maps say then, which is less.
+//! The target serves no reads until the catalogue has added it (R13). Any error aborts the attempt and closes
+//! the connection, so that no request of the attempt can reach the disk later. The next attempt starts from
+//! the maps, which no longer list the checkpointed blocks.
 
 pub(super) mod checkpoint;
 pub(super) mod copy;
@@ -30,27 +30,29 @@ use crate::body::Body;
 use crate::ids::{ConfigSeq, Milestone, OpId, ReplicaId};
 use crate::range::BLOCK;
 use crate::time::Time;
-use crate::volume_row::{Change, MemberState};
+use crate::volume_row::{Change, SyncState};
 use crate::wire::{DIRTY_MAP, Kind, Status, flags};
-use out_of_sync_maps::Hand;
+use out_of_sync_maps::MapTransfer;
 
-/// A replica that fails again soon waits this long before its next resync, doubling (case 18).
-const HOLD_FIRST: Duration = Duration::from_secs(10);
-const HOLD_LAST: Duration = Duration::from_mins(10);
-/// In sync for this long, it is no longer taken for flapping.
-const STEADY: Duration = Duration::from_mins(5);
+/// Initial delay before the next resync of a flapping replica. It doubles with each further failure.
+const MIN_RESYNC_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_RESYNC_BACKOFF: Duration = Duration::from_mins(10);
+/// The backoff is reset once a replica has been in sync for this long.
+const BACKOFF_RESET_AFTER: Duration = Duration::from_mins(5);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Stage {
-    /// It learns the view its requests will carry.
-    Telling,
-    /// Its own dirty map: writes nobody else may have (case 8).
-    OwnMap,
-    /// What the members know it missed.
-    MissedMap,
-    /// It is given the maps of replicas that stay absent (case 17).
-    Handing(Hand),
+    /// The target receives the view that the following requests carry.
+    SendingView,
+    /// Reads the target's dirty map, which covers unacknowledged writes that only the target may have.
+    ReadingDirtyMap,
+    /// Reads the target's out-of-sync map from an in-sync replica.
+    ReadingOutOfSyncMap,
+    /// Gives the target the out-of-sync maps of the other absent replicas, so that it can later be their
+    /// resync source.
+    TransferringMaps(MapTransfer),
     Copying,
-    /// Everything sent before its acknowledgement counted must have reached it.
+    /// Waits until the target has acknowledged all requests that were sent before its acknowledgement became
+    /// required.
     Draining {
         before: OpId,
     },
@@ -59,33 +61,34 @@ pub(super) enum Stage {
     Proposed,
 }
 
-/// A resync under way.
+/// The state of a running resync.
 #[derive(Debug)]
-pub(super) struct Sync {
+pub(super) struct Resync {
     pub(super) stage: Stage,
-    /// The member whose maps are used.
+    /// The in-sync replica whose maps are read.
     pub(super) source: Option<ReplicaId>,
     pub(super) tried: u16,
-    /// Blocks it still lacks.
-    pub(super) need: Bitmap,
+    /// Blocks that still have to be copied.
+    pub(super) remaining: Bitmap,
     pub(super) total: u64,
-    /// Blocks copied since the last checkpoint, and those a checkpoint's flush is under way for.
+    /// Blocks copied since the last checkpoint. They move to `flushing` while a checkpoint's flush is in
+    /// flight.
     pub(super) copied: Bitmap,
     pub(super) flushing: Option<Bitmap>,
     pub(super) since_checkpoint: u64,
-    /// Blocks written by clients after they were copied: the members' maps keep them.
+    /// Blocks that clients wrote after they were copied. They stay set in the out-of-sync maps.
     pub(super) touched: Bitmap,
-    /// Regions that are dirty on it.
+    /// Regions that are dirty on the target.
     pub(super) regions: Bitmap,
-    pub(super) hand: VecDeque<(ReplicaId, ConfigSeq)>,
-    /// Blocks that were data when the source was last asked: not worth another question.
+    pub(super) maps_to_transfer: VecDeque<(ReplicaId, ConfigSeq)>,
+    /// Blocks that held data at the last extent query. They are copied without another query.
     pub(super) data: Range<u64>,
-    /// What it was told when it was to store that it joins.
-    told: (ConfigSeq, Milestone),
+    /// The membership version and milestone that were sent to the target in the `Joining` stage.
+    sent_join_state: (ConfigSeq, Milestone),
 }
 
-impl Sync {
-    /// Its acknowledgement counts.
+impl Resync {
+    /// Returns whether the target's acknowledgement is required for writes to complete.
     pub(super) fn is_joint(&self) -> bool {
         matches!(
             self.stage,
@@ -93,57 +96,64 @@ impl Sync {
         )
     }
 
-    /// Clients' writes go to it.
+    /// Returns whether the target receives client writes.
     pub(super) fn mirrors(&self) -> bool {
-        !matches!(self.stage, Stage::Telling | Stage::OwnMap)
+        !matches!(self.stage, Stage::SendingView | Stage::ReadingDirtyMap)
     }
 }
 
 impl<P> Peer<P> {
-    /// It failed: the next resync waits, longer each time, unless it had been steady.
-    pub(super) fn hold_back(&mut self, now: Time) {
-        if self.joined.is_some_and(|joined| now.since(joined) > STEADY) {
-            self.hold = Duration::ZERO;
+    /// Delays the next resync after a failure. The delay grows with each failure, unless the replica had been
+    /// stable.
+    pub(super) fn back_off_resync(&mut self, now: Time) {
+        if self
+            .joined
+            .is_some_and(|joined| now.since(joined) > BACKOFF_RESET_AFTER)
+        {
+            self.resync_backoff = Duration::ZERO;
         }
-        self.sync_at = now + self.hold;
-        self.hold = if self.hold.is_zero() {
-            HOLD_FIRST
+        self.resync_at = now + self.resync_backoff;
+        self.resync_backoff = if self.resync_backoff.is_zero() {
+            MIN_RESYNC_BACKOFF
         } else {
-            (self.hold * 2).min(HOLD_LAST)
+            (self.resync_backoff * 2).min(MAX_RESYNC_BACKOFF)
         };
     }
 }
 
 impl<P: Clone> Engine<P> {
-    /// Running resyncs.
+    /// Returns the progress of the running resyncs.
     pub fn progress(&self) -> Vec<Progress> {
         let of = |(replica, peer): (&ReplicaId, &Peer<P>)| {
-            let sync = peer.sync.as_ref()?;
-            let left = sync.need.count() * BLOCK;
+            let resync = peer.resync.as_ref()?;
+            let remaining = resync.remaining.count() * BLOCK;
             Some(Progress {
                 replica: *replica,
-                total: sync.total,
-                done: sync.total.saturating_sub(left),
+                total: resync.total,
+                done: resync.total.saturating_sub(remaining),
             })
         };
         self.peers.iter().filter_map(of).collect()
     }
 
-    /// Begins a resync where one is due, and moves the running one on.
-    pub(super) fn tend_syncs(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        if self.phase != Phase::Active || !self.unequal.is_clear() {
+    /// Advances the running resync, or starts one that is due.
+    pub(super) fn poll_resyncs(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+        if self.phase != Phase::Active || !self.divergent.is_clear() {
             return;
         }
         let running = self
             .peers
             .iter()
-            .find(|(_, peer)| peer.sync.is_some())
+            .find(|(_, peer)| peer.resync.is_some())
             .map(|(replica, _)| *replica);
         match running {
-            Some(replica) => self.pump_sync(now, replica, out),
-            None if self.members().any(|(_, peer)| peer.is_open()) => {
+            Some(replica) => self.advance_resync(now, replica, out),
+            None if self.in_sync_peers().any(|(_, peer)| peer.is_open()) => {
                 let due = |replica: ReplicaId, peer: &Peer<P>| {
-                    !self.is_member(replica) && peer.is_open() && peer.sync_at <= now && self.can_sync(peer)
+                    !self.is_in_sync(replica)
+                        && peer.is_open()
+                        && peer.resync_at <= now
+                        && self.can_resync(peer)
                 };
                 let next = self
                     .peers
@@ -151,64 +161,66 @@ impl<P: Clone> Engine<P> {
                     .find(|(replica, peer)| due(**replica, peer))
                     .map(|(id, _)| *id);
                 if let Some(replica) = next {
-                    self.begin_sync(now, replica, out);
+                    self.begin_resync(now, replica, out);
                 }
             }
             None => {}
         }
     }
 
-    /// Another history or too small a disk is for the operator to resolve.
-    pub(super) fn can_sync(&self, peer: &Peer<P>) -> bool {
+    /// Returns whether the replica can be resynced. The operator has to resolve a different lineage or an
+    /// undersized replica.
+    pub(super) fn can_resync(&self, peer: &Peer<P>) -> bool {
         let fits = |info: &crate::wire::payloads::Info| {
-            info.lineage == self.row.lineage && (info.size >= self.row.size || defect!(TooSmallJoins))
+            info.lineage == self.row.lineage && (info.size >= self.row.size || mutation!(TooSmallJoins))
         };
         peer.info.as_ref().is_some_and(fits)
     }
 
-    fn begin_sync(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
-        // What an attempt before has asked the members is no answer to what this one asks: it could be the map of another replica.
+    fn begin_resync(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+        // Discard the pending requests of earlier attempts. A late response could contain the map of another
+        // replica and be mistaken for a response to this attempt.
         //= docs/replication.md#R11
         for peer in self.peers.values_mut() {
-            let earlier = |sent: &Sent<P>| sent.purpose == Purpose::Sync(replica);
+            let earlier = |sent: &Sent<P>| sent.purpose == Purpose::Resync(replica);
             peer.sent
-                .retain(|_, sent| !earlier(sent) || defect!(AttemptsMixed));
+                .retain(|_, sent| !earlier(sent) || mutation!(AttemptsMixed));
         }
         let (blocks, regions) = (self.blocks(), self.regions());
-        let absent = |(id, member): (&ReplicaId, &crate::volume_row::Member)| match member.state {
-            MemberState::Stale {
+        let absent = |(id, member): (&ReplicaId, &crate::volume_row::ReplicaEntry)| match member.state {
+            SyncState::Stale {
                 since: Some(since), ..
             } if *id != replica => Some((*id, since)),
-            MemberState::Stale { .. } | MemberState::InSync => None,
+            SyncState::Stale { .. } | SyncState::InSync => None,
         };
-        let hand = self.row.replicas.iter().filter_map(absent).collect();
+        let transfer = self.row.replicas.iter().filter_map(absent).collect();
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        peer.sync = Some(Sync {
-            stage: Stage::Telling,
+        peer.resync = Some(Resync {
+            stage: Stage::SendingView,
             source: None,
             tried: 0,
-            need: Bitmap::new(blocks),
+            remaining: Bitmap::new(blocks),
             total: 0,
             copied: Bitmap::new(blocks),
             flushing: None,
             since_checkpoint: 0,
             touched: Bitmap::new(blocks),
             regions: Bitmap::new(regions),
-            hand,
+            maps_to_transfer: transfer,
             data: 0..0,
-            told: Default::default(),
+            sent_join_state: Default::default(),
         });
         let message = Message {
             body: Body::Bytes(crate::wire::payloads::Roster::default().encode()),
             ..Message::plain(Kind::StoreView)
         };
-        self.send(now, replica, message, Purpose::Sync(replica), out);
+        self.send(now, replica, message, Purpose::Resync(replica), out);
     }
 
-    /// A step of a resync was answered, by the returning replica or by a member.
-    pub(super) fn sync_answered(
+    /// Handles the response to a resync step, from the target or from an in-sync replica.
+    pub(super) fn on_resync_response(
         &mut self,
         now: Time,
         replica: ReplicaId,
@@ -217,62 +229,66 @@ impl<P: Clone> Engine<P> {
         bytes: &[u8],
         out: &mut Vec<Command<P>>,
     ) {
-        let Purpose::Sync(target) = sent.purpose else {
+        let Purpose::Resync(target) = sent.purpose else {
             return;
         };
-        let Some(sync) = self.peers.get_mut(&target).and_then(|peer| peer.sync.as_mut()) else {
+        let Some(resync) = self.peers.get_mut(&target).and_then(|peer| peer.resync.as_mut()) else {
             return;
         };
         let words = (sent.offset, bytes, status == Status::Ok);
-        match (sync.stage.clone(), sent.kind) {
-            (Stage::Telling, Kind::StoreView) => {
-                sync.stage = Stage::OwnMap;
-                self.ask_map(now, target, target, DIRTY_MAP, None, 0, out);
+        match (resync.stage.clone(), sent.kind) {
+            (Stage::SendingView, Kind::StoreView) => {
+                resync.stage = Stage::ReadingDirtyMap;
+                self.request_map(now, target, target, DIRTY_MAP, None, 0, out);
             }
-            (Stage::OwnMap, Kind::GetMap) if replica == target => self.own_words(now, target, words, out),
-            (Stage::MissedMap, Kind::GetMap) => self.missed_words(now, target, words, out),
-            (Stage::Handing(hand), _) => self.handed(now, target, &hand, words, out),
-            (_, Kind::Flush) if sync.flushing.is_some() => self.checkpointed(now, target, out),
-            (Stage::Flushing, kind) if kind == Kind::Flush || defect!(JoinUnflushed) => {
-                self.tell_joining(now, target, out);
+            (Stage::ReadingDirtyMap, Kind::GetMap) if replica == target => {
+                self.on_target_dirty_page(now, target, words, out)
+            }
+            (Stage::ReadingOutOfSyncMap, Kind::GetMap) => self.on_out_of_sync_page(now, target, words, out),
+            (Stage::TransferringMaps(transfer), _) => {
+                self.advance_map_transfer(now, target, &transfer, words, out)
+            }
+            (_, Kind::Flush) if resync.flushing.is_some() => self.finish_checkpoint(now, target, out),
+            (Stage::Flushing, kind) if kind == Kind::Flush || mutation!(JoinUnflushed) => {
+                self.send_join_view(now, target, out);
             }
             (Stage::Joining, Kind::StoreView) => {
-                sync.stage = Stage::Proposed;
-                self.stirred = true;
+                resync.stage = Stage::Proposed;
+                self.needs_advance = true;
             }
             _ => {}
         }
     }
 
-    fn pump_sync(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
+    fn advance_resync(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
         let Some(peer) = self.peers.get(&target) else {
             return;
         };
-        let Some(sync) = &peer.sync else { return };
-        match sync.stage {
-            Stage::Copying => self.pump_copies(now, target, out),
+        let Some(resync) = &peer.resync else { return };
+        match resync.stage {
+            Stage::Copying => self.schedule_resync_copies(now, target, out),
             Stage::Draining { before } => {
-                let mut owed = peer
+                let mut pending = peer
                     .sent
                     .iter()
-                    .filter(|(op, sent)| **op < before && sent.purpose.lasts());
-                if owed.next().is_none() || defect!(JoinUndrained) {
-                    if let Some(sync) = self.sync_of(target) {
-                        sync.stage = Stage::Flushing;
+                    .filter(|(op, sent)| **op < before && sent.purpose.survives_reconnect());
+                if pending.next().is_none() || mutation!(JoinUndrained) {
+                    if let Some(resync) = self.resync_mut(target) {
+                        resync.stage = Stage::Flushing;
                     }
-                    let kind = if defect!(JoinUnflushed) {
+                    let kind = if mutation!(JoinUnflushed) {
                         Kind::Ping
                     } else {
                         Kind::Flush
                     };
-                    self.send(now, target, Message::plain(kind), Purpose::Sync(target), out);
+                    self.send(now, target, Message::plain(kind), Purpose::Resync(target), out);
                 }
             }
             Stage::Proposed
-                if self.proposal.is_none() && self.refused_until.is_none_or(|until| until <= now) =>
+                if self.proposal.is_none() && self.propose_after.is_none_or(|until| until <= now) =>
             {
-                if sync.told != self.point() && !defect!(JoinsAsOfBefore) {
-                    return self.tell_joining(now, target, out);
+                if resync.sent_join_state != self.join_state() && !mutation!(JoinsAsOfBefore) {
+                    return self.send_join_view(now, target, out);
                 }
                 self.propose(
                     Change::Add {
@@ -284,60 +300,68 @@ impl<P: Clone> Engine<P> {
                     out,
                 );
             }
-            Stage::Telling
-            | Stage::OwnMap
-            | Stage::MissedMap
-            | Stage::Handing(_)
+            Stage::SendingView
+            | Stage::ReadingDirtyMap
+            | Stage::ReadingOutOfSyncMap
+            | Stage::TransferringMaps(_)
             | Stage::Flushing
             | Stage::Joining
             | Stage::Proposed => {}
         }
     }
 
-    /// What a replica has to store before it joins: the set as it will be, and how far the volume is.
-    fn point(&self) -> (ConfigSeq, Milestone) {
+    /// Returns the state that a replica must store before it joins: the current membership version and
+    /// milestone.
+    fn join_state(&self) -> (ConfigSeq, Milestone) {
         (self.row.view.config, self.milestones.last)
     }
 
-    /// It stores that it is a member before the catalogue is asked, and again if that has changed meanwhile: should everything
-    /// die then, nobody else may have what it has, and by an older view it would not be believed.
-    fn tell_joining(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
-        let point = self.point();
+    /// Has the target store that it is in sync. This happens before the addition is proposed, and again if
+    /// the join state has changed. After a crash the target may be the only replica with the latest writes,
+    /// and it would be rejected if it had stored an older view.
+    fn send_join_view(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
+        let state = self.join_state();
         let message = Message {
-            flags: flags::MEMBER | flags::WHOLE,
-            offset: point.1.0,
+            flags: flags::IN_SYNC | flags::AUTHORITATIVE,
+            offset: state.1.0,
             body: Body::Bytes(self.roster(Some(target)).encode()),
             ..Message::plain(Kind::StoreView)
         };
-        let Some(sync) = self.sync_of(target) else { return };
-        (sync.stage, sync.told) = (Stage::Joining, point);
-        self.send(now, target, message, Purpose::Sync(target), out);
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
+        (resync.stage, resync.sent_join_state) = (Stage::Joining, state);
+        self.send(now, target, message, Purpose::Resync(target), out);
     }
 
-    /// Everything is copied: from here on its acknowledgement counts, and once all sent before has
-    /// arrived it is flushed, so that what was flushed on the others is durable on it too.
+    /// Starts the joint phase after all blocks are copied. The target's acknowledgement is required from now
+    /// on. Once it has acknowledged all earlier requests it is flushed, so that data flushed on the other
+    /// replicas is durable on it too.
     //= docs/replication.md#R3
     pub(super) fn begin_joint(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
         if self.proposal.is_some() {
             return;
         }
         let before = OpId(self.next_op);
-        let Some(sync) = self.sync_of(target) else { return };
-        if sync.flushing.is_some() {
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
+        if resync.flushing.is_some() {
             return;
         }
-        sync.stage = Stage::Draining { before };
+        resync.stage = Stage::Draining { before };
         self.update_required();
         for io in self.pending_flushes() {
             self.send(now, target, Message::plain(Kind::Flush), Purpose::Io(io), out);
         }
-        self.stirred = true;
+        self.needs_advance = true;
     }
 
-    /// The catalogue added it. No flush before this covers it, and its dirty regions are now everyone's.
-    pub(super) fn joined(&mut self, now: Time, replica: ReplicaId) {
-        if !defect!(FlushesKept) {
-            self.tracker.forget_flushes();
+    /// Handles the addition of a replica to the in-sync set. Earlier flushes do not cover it, and its dirty
+    /// regions are now tracked for the whole set.
+    pub(super) fn on_joined(&mut self, now: Time, replica: ReplicaId) {
+        if !mutation!(FlushesKept) {
+            self.tracker.reset_flushes();
         }
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
@@ -345,53 +369,57 @@ impl<P: Clone> Engine<P> {
         peer.joined = Some(now);
         peer.timed_out = false;
         peer.dirty.get_or_insert_default();
-        if let Some(sync) = peer.sync.take() {
-            for region in sync.regions.iter() {
+        if let Some(resync) = peer.resync.take() {
+            for region in resync.regions.iter() {
                 self.tracker.mark(now, region);
             }
         }
     }
 
-    /// Ends an attempt. The connection is closed: a copy still under way must not reach the disk after
-    /// a later write that this replica does not get.
-    pub(super) fn abort_sync(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
+    /// Aborts a resync attempt and closes the connection. A copy still in flight must not reach the disk
+    /// after a later write that this replica does not receive.
+    pub(super) fn abort_resync(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        if peer.sync.take().is_none() {
+        if peer.resync.take().is_none() {
             return;
         }
-        peer.hold_back(now);
+        peer.back_off_resync(now);
         let fault = peer.fault;
         if let Some(fault) = fault
             .or(Some(crate::volume_row::EjectReason::Unreachable))
-            .filter(|_| peer.is_open() && !defect!(AttemptLeftOpen))
+            .filter(|_| peer.is_open() && !mutation!(AttemptLeftOpen))
         {
-            self.give_up_on(now, replica, fault, out);
+            self.disconnect_faulty(now, replica, fault, out);
         }
         self.drop_copies_for(now, replica, out);
         self.update_required();
         self.try_ack_all(now, out);
-        self.stirred = true;
+        self.needs_advance = true;
     }
 
-    /// A member whose maps were being read is gone.
-    pub(super) fn abort_syncs_from(&mut self, now: Time, source: ReplicaId, out: &mut Vec<Command<P>>) {
-        let reads = |sync: &Sync| {
-            sync.source == Some(source) && matches!(sync.stage, Stage::MissedMap | Stage::Handing(_))
+    /// Aborts the resyncs that were reading maps from the disconnected replica `source`.
+    pub(super) fn abort_resyncs_from(&mut self, now: Time, source: ReplicaId, out: &mut Vec<Command<P>>) {
+        let reads = |resync: &Resync| {
+            resync.source == Some(source)
+                && matches!(
+                    resync.stage,
+                    Stage::ReadingOutOfSyncMap | Stage::TransferringMaps(_)
+                )
         };
         let targets: Vec<ReplicaId> = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.sync.as_ref().is_some_and(reads))
+            .filter(|(_, peer)| peer.resync.as_ref().is_some_and(reads))
             .map(|(replica, _)| *replica)
             .collect();
         for target in targets {
-            self.abort_sync(now, target, out);
+            self.abort_resync(now, target, out);
         }
     }
 
-    pub(super) fn sync_of(&mut self, target: ReplicaId) -> Option<&mut Sync> {
-        self.peers.get_mut(&target).and_then(|peer| peer.sync.as_mut())
+    pub(super) fn resync_mut(&mut self, target: ReplicaId) -> Option<&mut Resync> {
+        self.peers.get_mut(&target).and_then(|peer| peer.resync.as_mut())
     }
 }

@@ -1,5 +1,5 @@
-//! What a returning replica missed, and what it is told of those that stay absent: maps on their way
-//! between replicas.
+//! Map transfers of a resync: reads the maps that list what the target lacks, and gives the target the
+//! out-of-sync maps of the other absent replicas.
 
 use super::Stage;
 use crate::bitmap::Bitmap;
@@ -9,11 +9,11 @@ use crate::engine::{Command, Engine};
 use crate::ids::{ConfigSeq, ReplicaId};
 use crate::range::BLOCK;
 use crate::time::Time;
-use crate::volume_row::MemberState;
+use crate::volume_row::SyncState;
 use crate::wire::{DIRTY_MAP, Kind};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::engine) enum Hand {
+pub(in crate::engine) enum MapTransfer {
     Next,
     Probe(ReplicaId, ConfigSeq),
     Begin(ReplicaId, ConfigSeq),
@@ -21,18 +21,18 @@ pub(in crate::engine) enum Hand {
     Put(ReplicaId, ConfigSeq, u64),
 }
 
-/// First word, words as bytes, and whether there was a map at all.
-pub(in crate::engine) type Words<'a> = (u64, &'a [u8], bool);
+/// A page of a map: the index of its first word, the words as bytes, and whether the map exists.
+pub(in crate::engine) type MapPage<'a> = (u64, &'a [u8], bool);
 
-/// Words of a map handed on at once: what one message can carry beside the config.
-const MAP_WORDS: u64 = (crate::wire::MAX_CONTROL as u64 / 8) - 1;
+/// Map words transferred per message: the maximum payload minus the membership version.
+const MAP_WORDS_PER_MESSAGE: u64 = (crate::wire::MAX_CONTROL as u64 / 8) - 1;
 
 impl<P: Clone> Engine<P> {
     #[expect(
         clippy::too_many_arguments,
-        reason = "names one page of one map at one replica"
+        reason = "the arguments identify one page of one map on one replica"
     )]
-    pub(in crate::engine) fn ask_map(
+    pub(in crate::engine) fn request_map(
         &mut self,
         now: Time,
         target: ReplicaId,
@@ -50,152 +50,173 @@ impl<P: Clone> Engine<P> {
             length: map,
             body,
         };
-        self.send(now, at, message, Purpose::Sync(target), out);
+        self.send(now, at, message, Purpose::Resync(target), out);
     }
 
     //= docs/replication.md#R11
-    pub(in crate::engine) fn own_words(
+    pub(in crate::engine) fn on_target_dirty_page(
         &mut self,
         now: Time,
         target: ReplicaId,
-        words: Words<'_>,
+        words: MapPage<'_>,
         out: &mut Vec<Command<P>>,
     ) {
         let total = self.regions().div_ceil(64);
-        let Some(sync) = self.sync_of(target) else { return };
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
         let (from, bytes, _) = words;
-        sync.regions.or_bytes(from, bytes);
+        resync.regions.or_bytes(from, bytes);
         let next = from + bytes.len() as u64 / 8;
         if next < total && !bytes.is_empty() {
-            return self.ask_map(now, target, target, DIRTY_MAP, None, next, out);
+            return self.request_map(now, target, target, DIRTY_MAP, None, next, out);
         }
-        if !defect!(OwnMapIgnored) {
-            sync.need = sync.regions.regions_to_blocks(sync.need.len());
+        if !mutation!(OwnMapIgnored) {
+            resync.remaining = resync.regions.regions_to_blocks(resync.remaining.len());
         }
-        sync.stage = Stage::MissedMap;
-        self.share_writes(now, target, out);
-        self.ask_missed(now, target, out);
+        resync.stage = Stage::ReadingOutOfSyncMap;
+        self.mirror_pending_writes(now, target, out);
+        self.request_out_of_sync_map(now, target, out);
     }
 
-    /// Asks a member what the replica missed; without anyone who knows, it gets everything.
+    /// Requests the target's out-of-sync map from an in-sync replica. If no replica has a valid map, the
+    /// resync copies the whole volume.
     //= docs/replication.md#R11
-    fn ask_missed(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
-        let since = self.since_of(target);
-        let tried = self.sync_of(target).map_or(0, |sync| sync.tried);
+    fn request_out_of_sync_map(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
+        let since = self.removed_at_config(target);
+        let tried = self.resync_mut(target).map_or(0, |resync| resync.tried);
         let source = self
-            .members()
+            .in_sync_peers()
             .find(|(_, peer)| peer.is_open() && tried & peer.bit == 0);
         let source = source.map(|(replica, peer)| (replica, peer.bit));
-        if !self.members().any(|(_, peer)| peer.is_open()) {
-            return self.abort_sync(now, target, out);
+        if !self.in_sync_peers().any(|(_, peer)| peer.is_open()) {
+            return self.abort_resync(now, target, out);
         }
-        let Some(sync) = self.sync_of(target) else { return };
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
         if let (Some(since), Some((source, bit))) = (since, source) {
-            sync.source = Some(source);
-            sync.tried |= bit;
-            return self.ask_map(now, target, source, target.0, Some(since), 0, out);
+            resync.source = Some(source);
+            resync.tried |= bit;
+            return self.request_map(now, target, source, target.0, Some(since), 0, out);
         }
-        sync.need = Bitmap::full(sync.need.len());
-        self.begin_handing(now, target, out);
+        resync.remaining = Bitmap::full(resync.remaining.len());
+        self.begin_map_transfer(now, target, out);
     }
 
-    /// The config that removed the replica, if its own superblock is not older than its last joining, nor than its removal.
-    fn since_of(&self, target: ReplicaId) -> Option<ConfigSeq> {
+    /// Returns the membership version that removed `target`, at which its out-of-sync map must start. Returns
+    /// `None` if a full resync is needed, for example because its superblock is older than its last join or
+    /// its removal.
+    fn removed_at_config(&self, target: ReplicaId) -> Option<ConfigSeq> {
         let member = self.row.replicas.get(&target)?;
-        if self.is_old_copy(target, member.milestone) {
+        if self.is_rolled_back(target, member.milestone) {
             return None;
         }
         let info = self.peers.get(&target)?.info.as_ref()?;
         match member.state {
-            MemberState::Stale { since, .. }
-                if defect!(OldCopyTrusted) || info.stored.config.next() >= member.joined? =>
+            SyncState::Stale { since, .. }
+                if mutation!(OldCopyTrusted) || info.stored.config.next() >= member.joined? =>
             {
                 since
             }
-            MemberState::Stale { .. } | MemberState::InSync => None,
+            SyncState::Stale { .. } | SyncState::InSync => None,
         }
     }
 
-    pub(in crate::engine) fn missed_words(
+    pub(in crate::engine) fn on_out_of_sync_page(
         &mut self,
         now: Time,
         target: ReplicaId,
-        words: Words<'_>,
+        words: MapPage<'_>,
         out: &mut Vec<Command<P>>,
     ) {
-        let (from, bytes, known) = words;
-        if !known {
-            return self.ask_missed(now, target, out);
+        let (from, bytes, map_exists) = words;
+        if !map_exists {
+            return self.request_out_of_sync_map(now, target, out);
         }
-        let since = self.since_of(target);
-        let Some(sync) = self.sync_of(target) else { return };
-        sync.need.or_bytes(from, bytes);
+        let since = self.removed_at_config(target);
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
+        resync.remaining.or_bytes(from, bytes);
         let next = from + bytes.len() as u64 / 8;
-        if next < sync.need.len().div_ceil(64) && !bytes.is_empty() {
-            let Some(source) = sync.source else { return };
-            return self.ask_map(now, target, source, target.0, since, next, out);
+        if next < resync.remaining.len().div_ceil(64) && !bytes.is_empty() {
+            let Some(source) = resync.source else { return };
+            return self.request_map(now, target, source, target.0, since, next, out);
         }
-        self.begin_handing(now, target, out);
+        self.begin_map_transfer(now, target, out);
     }
 
-    fn begin_handing(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
+    fn begin_map_transfer(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
         let source = self
-            .members()
+            .in_sync_peers()
             .find(|(_, peer)| peer.is_open())
             .map(|(replica, _)| replica);
-        let Some(sync) = self.sync_of(target) else { return };
-        sync.total = sync.need.count() * BLOCK;
-        sync.source = sync.source.or(source);
-        if sync.source.is_none() {
-            return self.abort_sync(now, target, out);
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
+        resync.total = resync.remaining.count() * BLOCK;
+        resync.source = resync.source.or(source);
+        if resync.source.is_none() {
+            return self.abort_resync(now, target, out);
         }
-        self.handed(now, target, &Hand::Next, (0, &[], true), out);
+        self.advance_map_transfer(now, target, &MapTransfer::Next, (0, &[], true), out);
     }
 
-    /// Gives the returning replica the maps of those that stay absent, so that it can take the place of
-    /// their source: first it begins to mark new writes, then it gets the old ones.
-    pub(in crate::engine) fn handed(
+    /// Advances the transfer of the other absent replicas' maps to the target, so that it can later be their
+    /// resync source. For each map, the target first starts recording new writes and then receives the
+    /// existing bits.
+    pub(in crate::engine) fn advance_map_transfer(
         &mut self,
         now: Time,
         target: ReplicaId,
-        hand: &Hand,
-        words: Words<'_>,
+        transfer: &MapTransfer,
+        words: MapPage<'_>,
         out: &mut Vec<Command<P>>,
     ) {
-        let (from, bytes, known) = words;
-        let Some(sync) = self.sync_of(target) else { return };
-        let Some(source) = sync.source else { return };
-        let blocks = sync.need.len();
-        let next = match hand {
-            Hand::Next => None,
-            Hand::Probe(absent, since) => known.then_some(Hand::Begin(*absent, *since)),
-            Hand::Begin(absent, since) => Some(Hand::Read(*absent, *since, 0)),
-            Hand::Read(absent, since, _) => known.then_some(Hand::Put(*absent, *since, from)),
-            Hand::Put(absent, since, page) => {
-                let next = page + MAP_WORDS;
-                (next < blocks.div_ceil(64)).then_some(Hand::Read(*absent, *since, next))
+        let (from, bytes, map_exists) = words;
+        let Some(resync) = self.resync_mut(target) else {
+            return;
+        };
+        let Some(source) = resync.source else { return };
+        let blocks = resync.remaining.len();
+        let next = match transfer {
+            MapTransfer::Next => None,
+            MapTransfer::Probe(absent, since) => map_exists.then_some(MapTransfer::Begin(*absent, *since)),
+            MapTransfer::Begin(absent, since) => Some(MapTransfer::Read(*absent, *since, 0)),
+            MapTransfer::Read(absent, since, _) => {
+                map_exists.then_some(MapTransfer::Put(*absent, *since, from))
+            }
+            MapTransfer::Put(absent, since, page) => {
+                let next = page + MAP_WORDS_PER_MESSAGE;
+                (next < blocks.div_ceil(64)).then_some(MapTransfer::Read(*absent, *since, next))
             }
         };
         let next = next.or_else(|| {
-            sync.hand
+            resync
+                .maps_to_transfer
                 .pop_front()
-                .filter(|_| !defect!(MapsNotHandedOn))
-                .map(|(absent, since)| Hand::Probe(absent, since))
+                .filter(|_| !mutation!(MapsNotHandedOn))
+                .map(|(absent, since)| MapTransfer::Probe(absent, since))
         });
         let Some(next) = next else {
-            sync.stage = Stage::Copying;
-            self.stirred = true;
+            resync.stage = Stage::Copying;
+            self.needs_advance = true;
             return;
         };
-        sync.stage = Stage::Handing(next.clone());
+        resync.stage = Stage::TransferringMaps(next.clone());
         match next {
-            Hand::Next => {}
-            Hand::Probe(absent, since) => self.ask_map(now, target, source, absent.0, Some(since), 0, out),
-            Hand::Read(absent, since, from) => {
-                self.ask_map(now, target, source, absent.0, Some(since), from, out);
+            MapTransfer::Next => {}
+            MapTransfer::Probe(absent, since) => {
+                self.request_map(now, target, source, absent.0, Some(since), 0, out)
             }
-            Hand::Begin(absent, since) => self.put_map(now, target, absent, since, (0, &[], true), out),
-            Hand::Put(absent, since, page) => {
+            MapTransfer::Read(absent, since, from) => {
+                self.request_map(now, target, source, absent.0, Some(since), from, out);
+            }
+            MapTransfer::Begin(absent, since) => {
+                self.put_map(now, target, absent, since, (0, &[], true), out)
+            }
+            MapTransfer::Put(absent, since, page) => {
                 self.put_map(now, target, absent, since, (page, bytes, true), out);
             }
         }
@@ -207,7 +228,7 @@ impl<P: Clone> Engine<P> {
         target: ReplicaId,
         absent: ReplicaId,
         since: ConfigSeq,
-        (from, words, _): Words<'_>,
+        (from, words, _): MapPage<'_>,
         out: &mut Vec<Command<P>>,
     ) {
         let mut body = since.0.to_le_bytes().to_vec();
@@ -219,6 +240,6 @@ impl<P: Clone> Engine<P> {
             length: absent.0,
             body: Body::Bytes(body),
         };
-        self.send(now, target, message, Purpose::Sync(target), out);
+        self.send(now, target, message, Purpose::Resync(target), out);
     }
 }

@@ -1,7 +1,7 @@
-//! What is to be made equal: unequal blocks, those somebody waits for first, and blocks a member could not
-//! read.
+//! Repair scheduling for divergent blocks and for blocks that a replica could not read. Blocks that a request
+//! waits for are repaired first.
 
-use super::copy::{COPIES, COPY_BLOCKS, Reason, Stage, overlaps_unequal, run_at};
+use super::copy::{COPY_BLOCKS, MAX_CONCURRENT_COPIES, Reason, Stage, overlaps_divergent, run_at};
 use crate::engine::io::Io;
 use crate::engine::{Command, Engine, FailReason, IoError, Phase};
 use crate::ids::{IoId, ReplicaId};
@@ -9,16 +9,16 @@ use crate::range::ByteRange;
 use crate::time::Time;
 
 impl<P: Clone> Engine<P> {
-    /// Keeps the repair of unequal blocks going: first those somebody waits for.
-    pub(in crate::engine) fn tend_copies(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        // An engine that stops repairs no more than what is still asked for.
+    /// Starts repair jobs for divergent blocks, first for those that a request waits for.
+    pub(in crate::engine) fn poll_repairs(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+        // A stopping engine continues to repair only while client requests are in flight.
         if self.phase != Phase::Active && !(self.phase_serves() && self.has_client_io()) {
             return;
         }
-        if self.nobody_is_right() {
+        if self.acked_writes_lost() {
             return self.fail(FailReason::CacheLost, out);
         }
-        self.drop_unequal_when_alone();
+        self.clear_divergent_when_alone();
         let stuck: Vec<u64> = self
             .copies
             .iter()
@@ -33,21 +33,21 @@ impl<P: Clone> Engine<P> {
             .values()
             .filter(|job| job.reason == Reason::Repair)
             .count();
-        while running < COPIES {
-            let Some(first) = self.next_unequal(now) else {
+        while running < MAX_CONCURRENT_COPIES {
+            let Some(first) = self.next_divergent_block(now) else {
                 break;
             };
-            let range = ByteRange::of_blocks(run_at(&self.unequal, first, COPY_BLOCKS), self.row.size);
+            let range = ByteRange::of_blocks(run_at(&self.divergent, first, COPY_BLOCKS), self.row.size);
             self.begin_copy(now, range, Reason::Repair, false, out);
             running += 1;
         }
-        if self.unequal.is_clear() && !self.unrepaired.is_empty() {
-            self.requeue_unrepaired(now, out);
+        if self.divergent.is_clear() && !self.awaiting_repair.is_empty() {
+            self.requeue_awaiting_repair(now, out);
         }
     }
 
-    /// The next block to repair that no copy has in hand.
-    fn next_unequal(&self, now: Time) -> Option<u64> {
+    /// Returns the next divergent block that no repair job covers.
+    fn next_divergent_block(&self, now: Time) -> Option<u64> {
         let free = |block: &u64| {
             let at = ByteRange::new(block * crate::range::BLOCK, 1);
             !self
@@ -55,51 +55,51 @@ impl<P: Clone> Engine<P> {
                 .values()
                 .any(|job| job.reason == Reason::Repair && job.range.overlaps(at))
         };
-        let urgent = self
-            .urgent
+        let priority = self
+            .priority_blocks
             .iter()
             .copied()
-            .filter(|block| self.unequal.get(*block))
+            .filter(|block| self.divergent.get(*block))
             .find(free);
-        urgent.or_else(|| self.unequal.iter().find(free).filter(|_| self.repair_at <= now))
+        priority.or_else(|| self.divergent.iter().find(free).filter(|_| self.repair_at <= now))
     }
 
-    /// Reads that waited for a repair try again.
-    pub(in crate::engine) fn requeue_unrepaired(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        let waiting: Vec<IoId> = self.unrepaired.drain(..).collect();
+    /// Restarts the requests that waited for a repair.
+    pub(in crate::engine) fn requeue_awaiting_repair(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+        let waiting: Vec<IoId> = self.awaiting_repair.drain(..).collect();
         for io in waiting {
             self.begin(now, io, out);
         }
     }
 
-    /// An unreadable range of a member is written again from another one, if there is one.
-    pub(in crate::engine) fn mend(
+    /// Rewrites a range that `replica` could not read from another in-sync replica, if there is one.
+    pub(in crate::engine) fn begin_read_repair(
         &mut self,
         now: Time,
         replica: ReplicaId,
         range: ByteRange,
         out: &mut Vec<Command<P>>,
     ) {
-        let reason = Reason::Mend(replica);
-        let known = self
+        let reason = Reason::ReadRepair(replica);
+        let covered = self
             .copies
             .values()
             .any(|job| job.reason == reason && job.range == range);
-        // Where members differ, only the repair knows who is right.
-        let known = known || overlaps_unequal(&self.unequal, range);
-        if !known && self.members().count() > 1 && self.copies.len() < 4 * COPIES {
+        // Leave divergent blocks to the repair, which determines the authoritative replica.
+        let covered = covered || overlaps_divergent(&self.divergent, range);
+        if !covered && self.in_sync_peers().count() > 1 && self.copies.len() < 4 * MAX_CONCURRENT_COPIES {
             self.begin_copy(now, range, reason, false, out);
         }
     }
 
-    /// Nobody can read these bytes: who waits for their repair is told.
-    pub(in crate::engine) fn fail_unrepaired(
+    /// Fails the reads that wait for the repair of `range`, which no replica can read.
+    pub(in crate::engine) fn fail_awaiting_repair(
         &mut self,
         now: Time,
         range: ByteRange,
         out: &mut Vec<Command<P>>,
     ) {
-        for io in std::mem::take(&mut self.unrepaired) {
+        for io in std::mem::take(&mut self.awaiting_repair) {
             if self
                 .ios
                 .get(&io)
@@ -108,11 +108,11 @@ impl<P: Clone> Engine<P> {
             {
                 self.finish(now, io, Err(IoError::Media), out);
             } else {
-                self.unrepaired.push_back(io);
+                self.awaiting_repair.push_back(io);
             }
         }
         range.blocks().for_each(|block| {
-            self.urgent.remove(&block);
+            self.priority_blocks.remove(&block);
         });
     }
 }

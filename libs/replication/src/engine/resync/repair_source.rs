@@ -1,15 +1,18 @@
-//! Which member is right where members may differ, and whom a copy is read from.
+//! Source selection: which replica is authoritative for divergent blocks, and which replica a copy job reads
+//! from.
 
-use super::copy::overlaps_unequal;
+use super::copy::overlaps_divergent;
 use crate::engine::{Command, Engine, Peer};
 use crate::ids::ReplicaId;
 use crate::range::ByteRange;
 use crate::time::Time;
 
 impl<P: Clone> Engine<P> {
-    /// The member that is right about unequal blocks. While it is only away, it is waited for; when it
-    /// left the set, another one takes its place: nothing unequal was ever shown (case 7). A living client
-    /// has acknowledgements only a member that kept its cache can honour.
+    /// Returns the authoritative replica for divergent blocks, or `None` while it is offline.
+    ///
+    /// If the source leaves the in-sync set, another replica replaces it. This is safe because no read has
+    /// returned divergent data. While a client holds acknowledgements for unflushed writes, only a replica
+    /// that kept its write cache qualifies.
     //= docs/replication.md#R8
     pub(in crate::engine) fn repair_source(
         &mut self,
@@ -19,9 +22,10 @@ impl<P: Clone> Engine<P> {
     ) -> Option<ReplicaId> {
         if !self.source.is_some_and(|source| self.is_usable(source, 0)) {
             self.source = self.best_source(0);
-            self.tell_source(now, out);
+            self.mark_source_authoritative(now, out);
         }
-        // A block it can't read is another's to tell; the rest stays its own.
+        // A block that the source cannot read comes from another replica. The source stays the same for all
+        // other blocks.
         self.source
             .filter(|source| self.is_usable(*source, failed))
             .or_else(|| self.best_source(failed))
@@ -30,59 +34,64 @@ impl<P: Clone> Engine<P> {
 
     fn is_usable(&self, replica: ReplicaId, failed: u16) -> bool {
         let peer = self.peers.get(&replica);
-        peer.is_some_and(|peer| self.is_member(replica) && self.may_repair_from(peer, failed))
+        peer.is_some_and(|peer| self.is_in_sync(replica) && self.may_repair_from(peer, failed))
     }
 
     fn best_source(&self, failed: u16) -> Option<ReplicaId> {
-        self.members()
+        self.in_sync_peers()
             .filter(|(_, peer)| self.may_repair_from(peer, failed))
-            .max_by_key(|(_, peer)| peer.worth())
+            .max_by_key(|(_, peer)| peer.source_rank())
             .map(|(replica, _)| replica)
     }
 
     pub(in crate::engine) fn may_repair_from(&self, peer: &Peer<P>, failed: u16) -> bool {
-        failed & peer.bit == 0 && self.honours(peer)
+        failed & peer.bit == 0 && self.has_acked_writes(peer)
     }
 
-    /// Whether a member has everything its client holds an acknowledgement for: from earlier epochs, if
-    /// the client is older than this engine, and from this one.
+    /// Returns whether the replica has every write that was acknowledged to the current client. For an
+    /// inherited client, this includes the writes of earlier epochs.
     //= docs/replication.md#R8
-    pub(in crate::engine) fn honours(&self, peer: &Peer<P>) -> bool {
-        defect!(AnyHonours) || (!peer.lost && (peer.is_right() || !self.guest_alive))
+    pub(in crate::engine) fn has_acked_writes(&self, peer: &Peer<P>) -> bool {
+        mutation!(AnyHonours) || (!peer.lost_writes && (peer.is_authoritative() || !self.inherited_client))
     }
 
-    /// Unequal blocks are left and no member could honour what the client was told about them.
+    /// Returns whether divergent blocks remain and no in-sync replica has all writes that were acknowledged
+    /// to the client.
     //= docs/replication.md#R8
-    pub(in crate::engine) fn nobody_is_right(&self) -> bool {
-        !self.unequal.is_clear()
-            && !self.members().any(|(_, peer)| self.honours(peer))
-            && !self.newcomer_is_right()
+    pub(in crate::engine) fn acked_writes_lost(&self) -> bool {
+        !self.divergent.is_clear()
+            && !self.in_sync_peers().any(|(_, peer)| self.has_acked_writes(peer))
+            && !self.joiner_has_acked_writes()
     }
 
-    /// A replica that the catalogue was asked to add has everything, and may be a member by now: its outcome is waited for (R3).
-    pub(in crate::engine) fn newcomer_is_right(&self) -> bool {
+    /// Returns whether a replica whose addition is pending has all acknowledged writes. It may already be in
+    /// sync, so the engine waits for the outcome (R3).
+    pub(in crate::engine) fn joiner_has_acked_writes(&self) -> bool {
         let proposed = self.proposal.as_ref().and_then(|proposal| proposal.adding);
         let peer = proposed.and_then(|replica| self.peers.get(&replica));
-        peer.is_some_and(|peer| self.honours(peer)) && !defect!(NewcomerIgnored)
+        peer.is_some_and(|peer| self.has_acked_writes(peer)) && !mutation!(NewcomerIgnored)
     }
 
-    /// A member may lack what was acknowledged: a flush would vouch for it.
+    /// Returns whether an in-sync replica may lack acknowledged writes. A flush would wrongly report them as
+    /// durable.
     //= docs/replication.md#R8
-    pub(in crate::engine) fn in_doubt(&self) -> bool {
-        !self.unequal.is_clear() && !self.members().all(|(_, peer)| peer.is_right())
+    pub(in crate::engine) fn has_unrepaired_loss(&self) -> bool {
+        !self.divergent.is_clear() && !self.in_sync_peers().all(|(_, peer)| peer.is_authoritative())
     }
 
     pub(in crate::engine) fn any_source(
         &self,
         range: ByteRange,
         failed: u16,
-        not: Option<ReplicaId>,
+        exclude: Option<ReplicaId>,
     ) -> Option<ReplicaId> {
-        // Copies for repair know their source; others stay off what may be wrong.
-        let right = |peer: &Peer<P>| peer.is_right() || !overlaps_unequal(&self.unequal, range);
-        self.members()
-            .filter(|(_, peer)| right(peer))
-            .filter(|(replica, peer)| peer.is_open() && failed & peer.bit == 0 && Some(*replica) != not)
+        // Repair jobs choose their own source. Other jobs must not read divergent blocks from a replica that
+        // lost writes.
+        let is_valid_source =
+            |peer: &Peer<P>| peer.is_authoritative() || !overlaps_divergent(&self.divergent, range);
+        self.in_sync_peers()
+            .filter(|(_, peer)| is_valid_source(peer))
+            .filter(|(replica, peer)| peer.is_open() && failed & peer.bit == 0 && Some(*replica) != exclude)
             .min_by_key(|(_, peer)| peer.sent.len())
             .map(|(replica, _)| replica)
     }

@@ -1,13 +1,13 @@
-//! Copies to a returning replica keep holes: what takes no space on the source takes none on the target.
+//! Sparse resync: a hole on the source stays a hole on the target.
 //!
-//! A copy of what is not known to be data asks the source first, under the lock it copies under, so that no
-//! write comes between the answer and what is made of it. It is then cut to what the answer begins with: a
-//! hole is sent as one, however long; data as ever. That a range *was* data is remembered and saves the next
-//! question; that it was a hole never is.
+//! Unless a range is known to hold data, the copy job first queries the source for its extents. It does so
+//! under its range lock, so no write can run between the query and the copy. The job is then shortened to the
+//! first run of the response: a hole of any length is sent as a discard, and data is copied as usual. A data
+//! range is cached to save the next query. A hole is never cached.
 //!
-//! Repairs (R8) copy what was just written and do not ask.
+//! Repairs (R8) copy recently written data and do not query extents.
 
-use super::copy::{COPIES, COPY_BLOCKS, Reason, run_at};
+use super::copy::{COPY_BLOCKS, MAX_CONCURRENT_COPIES, Reason, run_at};
 use crate::engine::io::locks::Holder;
 use crate::engine::{Command, Engine};
 use crate::extents::decode;
@@ -15,102 +15,112 @@ use crate::ids::ReplicaId;
 use crate::range::{BLOCK, ByteRange};
 use crate::time::Time;
 
-/// Blocks asked about, and zeroed, at once: 16 MiB. Writers wait for the answer, and for the hole to be made.
-const SURVEY_BLOCKS: u64 = 256;
+/// Maximum number of blocks that are queried or discarded at once (16 MiB). Writes to the range wait for the
+/// query and the discard.
+const EXTENT_QUERY_BLOCKS: u64 = 256;
 
 impl<P: Clone> Engine<P> {
-    /// Keeps the copies to a returning replica going, in order.
-    pub(in crate::engine) fn pump_copies(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
-        self.pass_stalled(now, target, out);
+    /// Starts copy jobs for the resync target, in ascending block order.
+    pub(in crate::engine) fn schedule_resync_copies(
+        &mut self,
+        now: Time,
+        target: ReplicaId,
+        out: &mut Vec<Command<P>>,
+    ) {
+        self.bypass_stalled_writes(now, target, out);
         loop {
-            let reason = Reason::Sync(target);
-            let own = self.copies.values().filter(|job| job.reason == reason);
-            let taken: Vec<ByteRange> = own.clone().map(|job| job.range).collect();
-            // Until the answer is there nobody knows where the next one begins.
-            let asking = own.clone().any(|job| job.asks);
-            if taken.len() >= COPIES || asking {
+            let reason = Reason::Resync(target);
+            let jobs = self.copies.values().filter(|job| job.reason == reason);
+            let taken: Vec<ByteRange> = jobs.clone().map(|job| job.range).collect();
+            // The start of the next job is unknown until the pending extent query has returned.
+            let query_pending = jobs.clone().any(|job| job.query_extents);
+            if taken.len() >= MAX_CONCURRENT_COPIES || query_pending {
                 return;
             }
-            let Some(sync) = self.sync_of(target) else { return };
+            let Some(resync) = self.resync_mut(target) else {
+                return;
+            };
             let from = taken.iter().map(|range| range.blocks().end).max().unwrap_or(0);
             let is_taken = |block: &u64| taken.iter().any(|range| range.blocks().contains(block));
-            let first = sync
-                .need
+            let first = resync
+                .remaining
                 .next_set(from)
-                .or_else(|| sync.need.iter().find(|block| !is_taken(block)));
+                .or_else(|| resync.remaining.iter().find(|block| !is_taken(block)));
             let Some(first) = first else {
                 if taken.is_empty() {
                     self.begin_joint(now, target, out);
                 }
                 return;
             };
-            let known = sync.data.contains(&first);
-            let longest = if known {
-                COPY_BLOCKS.min(sync.data.end - first)
+            let known_data = resync.data.contains(&first);
+            let max_len = if known_data {
+                COPY_BLOCKS.min(resync.data.end - first)
             } else {
-                SURVEY_BLOCKS
+                EXTENT_QUERY_BLOCKS
             };
-            let mut run = run_at(&sync.need, first, longest);
+            let mut run = run_at(&resync.remaining, first, max_len);
             run.end = run.clone().find(is_taken).unwrap_or(run.end);
             let range = ByteRange::of_blocks(run, self.row.size);
-            self.begin_copy(now, range, reason, !known, out);
+            self.begin_copy(now, range, reason, !known_data, out);
         }
     }
 
-    /// The source told what is a hole, or nothing that makes sense: then all is data.
+    /// Handles the source's response to an extent query. If the response is invalid, the whole range is
+    /// treated as data.
     //= docs/replication.md#G1
-    pub(in crate::engine) fn surveyed(
+    pub(in crate::engine) fn on_copy_extents(
         &mut self,
         now: Time,
         id: u64,
-        answer: &[u8],
+        response: &[u8],
         out: &mut Vec<Command<P>>,
     ) {
         let Some(job) = self.copies.get_mut(&id) else {
             return;
         };
-        job.asks = false;
+        job.query_extents = false;
         let reason = job.reason;
-        let (part, hole) = beginning(job.range, answer);
-        let most = if hole { part.len } else { COPY_BLOCKS * BLOCK };
-        let range = ByteRange::new(part.offset, part.len.min(most));
+        let (part, hole) = first_run(job.range, response);
+        let max_len = if hole { part.len } else { COPY_BLOCKS * BLOCK };
+        let range = ByteRange::new(part.offset, part.len.min(max_len));
         job.range = range;
-        if let Reason::Sync(target) = reason
-            && let Some(sync) = self.sync_of(target)
+        if let Reason::Resync(target) = reason
+            && let Some(resync) = self.resync_mut(target)
         {
-            sync.data = if hole { 0..0 } else { part.blocks() };
+            resync.data = if hole { 0..0 } else { part.blocks() };
         }
         let mut granted = Vec::new();
-        let held = if defect!(HoleUnheld) {
+        let locked = if mutation!(HoleUnheld) {
             ByteRange::new(range.offset, 0)
         } else {
             range
         };
-        self.locks.shrink(Holder::Copy(id), held, &mut granted);
+        self.locks.shrink(Holder::Copy(id), locked, &mut granted);
         self.begin_granted(now, granted, out);
         if hole {
             self.write_copy(now, id, None, out);
         } else {
             self.copy_locked(now, id, out);
         }
-        self.stirred = true;
+        self.needs_advance = true;
     }
 }
 
-/// What the range begins with, in whole blocks, and whether that is a hole. A block that is a hole in part is data.
-fn beginning(asked: ByteRange, answer: &[u8]) -> (ByteRange, bool) {
-    let extents = decode(answer, asked.len).unwrap_or_default();
+/// Returns the first run of the range in whole blocks, and whether it is a hole. A block that is only partly
+/// a hole counts as data.
+fn first_run(range: ByteRange, response: &[u8]) -> (ByteRange, bool) {
+    let extents = decode(response, range.len).unwrap_or_default();
     let Some(first) = extents.first() else {
-        return (asked, false);
+        return (range, false);
     };
     let same = extents.iter().take_while(|extent| extent.hole == first.hole);
-    let end = asked.offset + same.map(|extent| u64::from(extent.length)).sum::<u64>();
-    let whole = end - end % BLOCK;
-    let part = |end: u64| ByteRange::new(asked.offset, end.min(asked.end()).saturating_sub(asked.offset));
+    let end = range.offset + same.map(|extent| u64::from(extent.length)).sum::<u64>();
+    let aligned_end = end - end % BLOCK;
+    let part = |end: u64| ByteRange::new(range.offset, end.min(range.end()).saturating_sub(range.offset));
     match first.hole {
-        true if end >= asked.end() || defect!(HoleTooLong) => (asked, true),
-        true if whole > asked.offset => (part(whole), true),
-        true => (part(asked.offset + BLOCK), false),
+        true if end >= range.end() || mutation!(HoleTooLong) => (range, true),
+        true if aligned_end > range.offset => (part(aligned_end), true),
+        true => (part(range.offset + BLOCK), false),
         false => (part(end.next_multiple_of(BLOCK)), false),
     }
 }

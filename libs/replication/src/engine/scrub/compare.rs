@@ -1,9 +1,10 @@
-//! One look: every member is asked for digests of the same blocks under one lock, and the answers are compared.
+//! Scrub comparison: requests digests of the same range from every in-sync replica under one lock, and
+//! compares them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::{DOUBTS, PAUSE, Stage};
+use super::{MAX_RECHECKS, RETRY_BACKOFF, Stage};
 use crate::body::Body;
 use crate::digest::{self, Digests, Unit};
 use crate::engine::io::data_message;
@@ -18,127 +19,144 @@ use crate::time::Time;
 use crate::wire::Kind;
 
 impl<P: Clone> Engine<P> {
-    /// The look has its lock: every member is asked.
+    /// Requests the digests from every in-sync replica. The comparison holds its lock.
     pub(in crate::engine) fn scrub_locked(&mut self, now: Time, number: u64, out: &mut Vec<Command<P>>) {
         let Some(run) = &mut self.scrubs.run else { return };
-        let Stage::Looking(look) = &mut run.stage else {
+        let Stage::Comparing(comparison) = &mut run.stage else {
             return;
         };
-        if look.number != number {
+        if comparison.number != number {
             return;
         }
-        look.asked = Some(now);
-        let range = look.range;
-        let members: Vec<ReplicaId> = self.members().map(|(replica, _)| replica).collect();
+        comparison.sent_at = Some(now);
+        let range = comparison.range;
+        let members: Vec<ReplicaId> = self.in_sync_peers().map(|(replica, _)| replica).collect();
         for replica in members {
             let message = data_message(Kind::Digest, range, false, Body::None);
             self.send(now, replica, message, Purpose::Digest(number), out);
         }
     }
 
-    /// A member answered.
-    pub(in crate::engine) fn digested(&mut self, replica: ReplicaId, number: u64, answer: &[u8]) {
+    /// Records a replica's digest response.
+    pub(in crate::engine) fn on_digest_response(&mut self, replica: ReplicaId, number: u64, response: &[u8]) {
         let Some(run) = &mut self.scrubs.run else { return };
-        let Stage::Looking(look) = &mut run.stage else {
+        let Stage::Comparing(comparison) = &mut run.stage else {
             return;
         };
         //= docs/replication.md#C1
-        if look.number == number || defect!(ScrubOldAnswer) {
-            look.answers.insert(replica, digest::decode(answer, look.range));
+        if comparison.number == number || mutation!(ScrubOldAnswer) {
+            comparison
+                .responses
+                .insert(replica, digest::decode(response, comparison.range));
         }
     }
 
-    /// A member could not say: the volume has grown, and it has not heard of it yet, or has another idea of the range.
-    pub(in crate::engine) fn scrub_refused(&mut self, now: Time, number: u64, out: &mut Vec<Command<P>>) {
+    /// Handles a rejected digest request. The replica considers the range invalid, for example because it
+    /// does not yet know that the volume has grown.
+    pub(in crate::engine) fn on_digest_rejected(
+        &mut self,
+        now: Time,
+        number: u64,
+        out: &mut Vec<Command<P>>,
+    ) {
         let stage = self.scrubs.run.as_ref().map(|run| &run.stage);
-        if matches!(stage, Some(Stage::Looking(look)) if look.number == number) {
-            self.void_look(now, true, out);
+        if matches!(stage, Some(Stage::Comparing(comparison)) if comparison.number == number) {
+            self.abort_comparison(now, true, out);
         }
     }
 
-    /// A look that says nothing: its lock goes, and its answers will not count.
-    pub(super) fn void_look(&mut self, now: Time, slow: bool, out: &mut Vec<Command<P>>) {
+    /// Aborts the current comparison: releases its lock and ignores its responses. With `back_off`, also
+    /// delays the next one.
+    pub(super) fn abort_comparison(&mut self, now: Time, back_off: bool, out: &mut Vec<Command<P>>) {
         let Some(run) = &mut self.scrubs.run else { return };
-        let Stage::Looking(look) = &run.stage else { return };
-        let number = look.number;
-        run.stage = Stage::Resting;
-        if slow {
-            let (first, longest) = PAUSE;
-            run.pause = (run.pause * 2).clamp(first, longest);
-            run.next_at = now + run.pause;
+        let Stage::Comparing(comparison) = &run.stage else {
+            return;
+        };
+        let number = comparison.number;
+        run.stage = Stage::Idle;
+        if back_off {
+            let (min, max) = RETRY_BACKOFF;
+            run.backoff = (run.backoff * 2).clamp(min, max);
+            run.next_at = now + run.backoff;
         }
-        self.forget_look(now, number, out);
+        self.release_comparison(now, number, out);
     }
 
-    /// What is still asked of members concerns nobody: to be slow with it is no reason to be removed.
-    fn forget_look(&mut self, now: Time, number: u64, out: &mut Vec<Command<P>>) {
-        for peer in self.peers.values_mut().filter(|_| !defect!(ScrubOldAnswer)) {
+    /// Releases the lock of a comparison and drops its pending requests, so that a slow digest cannot cause a
+    /// removal.
+    fn release_comparison(&mut self, now: Time, number: u64, out: &mut Vec<Command<P>>) {
+        for peer in self.peers.values_mut().filter(|_| !mutation!(ScrubOldAnswer)) {
             peer.sent
                 .retain(|_, sent| sent.purpose != Purpose::Digest(number));
         }
         self.unlock(now, Holder::Scrub(number), out);
     }
 
-    /// Every member has answered.
-    pub(super) fn looked(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    /// Evaluates a comparison after every in-sync replica has responded.
+    pub(super) fn finish_comparison(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let busy = self.has_client_io();
-        let local = self.local.filter(|local| self.is_member(*local));
+        let local = self.local.filter(|local| self.is_in_sync(*local));
         let Some(run) = &mut self.scrubs.run else { return };
-        let preferred = run.ask.prefer.or(local);
-        let Stage::Looking(look) = &mut run.stage else {
+        let preferred = run.task.prefer.or(local);
+        let Stage::Comparing(comparison) = &mut run.stage else {
             return;
         };
-        let (range, number) = (look.range, look.number);
-        let all: Option<BTreeMap<ReplicaId, Digests>> = std::mem::take(&mut look.answers)
+        let (range, number) = (comparison.range, comparison.number);
+        let all: Option<BTreeMap<ReplicaId, Digests>> = std::mem::take(&mut comparison.responses)
             .into_iter()
             .map(|(replica, digests)| Some((replica, digests?)))
             .collect();
         let sectors = range.len <= BLOCK;
-        let whole = |digests: &Digests| digests.units.len() as u64 == range.len.div_ceil(digest::unit(range));
-        let Some(all) = all.filter(|all| !sectors || all.values().all(whole)) else {
-            return self.void_look(now, true, out);
+        let is_complete =
+            |digests: &Digests| digests.units.len() as u64 == range.len.div_ceil(digest::unit(range));
+        let Some(all) = all.filter(|all| !sectors || all.values().all(is_complete)) else {
+            return self.abort_comparison(now, true, out);
         };
         let read = all.values().map(|digests| digests.read).max().unwrap_or(0);
-        let told = all
+        let by_replica = all
             .into_iter()
             .map(|(replica, digests)| (replica, digests.units))
             .collect();
         let found = if sectors {
-            majority::findings(range, &told, preferred, &run.known)
+            majority::findings(range, &by_replica, preferred, &run.majorities)
         } else {
             Vec::new()
         };
         //= docs/replication.md#C2
-        if run.doubts < DOUBTS && found.iter().any(Finding::may_turn) && !defect!(ScrubHasty) {
-            run.doubts += 1;
-            return self.void_look(now, true, out);
+        if run.rechecks < MAX_RECHECKS
+            && found.iter().any(Finding::may_change_on_retry)
+            && !mutation!(ScrubHasty)
+        {
+            run.rechecks += 1;
+            return self.abort_comparison(now, true, out);
         }
-        run.stage = Stage::Resting;
-        run.pause = Duration::ZERO;
+        run.stage = Stage::Idle;
+        run.backoff = Duration::ZERO;
         //= docs/replication.md#C5
-        run.pace(now, u64::from(read), busy);
+        run.throttle(now, u64::from(read), busy);
         if sectors {
-            majority::learn(&mut run.known, range, &told, &found);
-            self.judged(found);
+            majority::record_majorities(&mut run.majorities, range, &by_replica, &found);
+            self.on_sectors_compared(found);
         } else {
-            run.next = compare(range, &told, &mut run.suspects).min(self.row.size);
+            run.next = compare(range, &by_replica, &mut run.suspects).min(self.row.size);
             if run.suspects.is_empty() {
                 run.cursor = run.next;
             }
         }
-        self.forget_look(now, number, out);
+        self.release_comparison(now, number, out);
     }
 }
 
-/// Appends the blocks of `range` that are not the same everywhere; answers where the shortest answer ends.
+/// Appends the blocks of `range` that differ or are unreadable to `suspects`. Returns the end offset of the
+/// shortest response.
 fn compare(
     range: ByteRange,
-    told: &BTreeMap<ReplicaId, Vec<Unit>>,
+    by_replica: &BTreeMap<ReplicaId, Vec<Unit>>,
     suspects: &mut VecDeque<ByteRange>,
 ) -> u64 {
-    let shortest = told.values().map(Vec::len).min().unwrap_or(0);
+    let shortest = by_replica.values().map(Vec::len).min().unwrap_or(0);
     for index in 0..shortest {
-        let mut units = told.values().filter_map(|units| units.get(index));
+        let mut units = by_replica.values().filter_map(|units| units.get(index));
         let first = units.next();
         let same = first != Some(&Unit::Unreadable) && units.all(|unit| Some(unit) == first);
         if !same {

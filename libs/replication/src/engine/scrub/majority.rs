@@ -1,4 +1,4 @@
-//! Which copy is right where copies differ: what most of them hold, and who tells.
+//! Majority vote of a scrub: determines the authoritative replica for each sector in which replicas differ.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,59 +8,61 @@ use crate::ids::ReplicaId;
 use crate::range::{ByteRange, SECTOR};
 use crate::scrub::Finding;
 
-/// What is told of one sector by those who could read it: by content, who.
+/// The replicas that could read a sector, grouped by its digest.
 type Groups = BTreeMap<Unit, Vec<ReplicaId>>;
 
-/// What most copies held of a sector when it was first looked at.
+/// The majority content of a sector at its first comparison.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::engine) struct Known {
+pub(in crate::engine) struct Majority {
     content: Unit,
-    agree: u8,
-    of: u8,
+    agreeing: u8,
+    readable: u8,
 }
 
-/// By the offsets of their sectors.
-pub(in crate::engine) type AllKnown = BTreeMap<u64, Known>;
+/// The recorded majorities, by sector offset.
+pub(in crate::engine) type Majorities = BTreeMap<u64, Majority>;
 
-/// Keeps what is certain of the places found in `range`, unless something was known before.
-pub(in crate::engine) fn learn(
-    known: &mut AllKnown,
+/// Records the majority content of each finding in `range` that has a clear majority. Keeps existing entries.
+pub(in crate::engine) fn record_majorities(
+    majorities: &mut Majorities,
     range: ByteRange,
-    told: &BTreeMap<ReplicaId, Vec<Unit>>,
+    digests: &BTreeMap<ReplicaId, Vec<Unit>>,
     found: &[Finding],
 ) {
-    for one in found.iter().filter(|one| one.is_certain()) {
-        let Some(units) = one.right.and_then(|right| told.get(&right)) else {
+    for finding in found.iter().filter(|finding| finding.has_majority()) {
+        let Some(units) = finding.authoritative.and_then(|source| digests.get(&source)) else {
             continue;
         };
-        for sector in one.range().units(SECTOR) {
+        for sector in finding.range().units(SECTOR) {
             let offset = sector * SECTOR;
             let index = usize::try_from((offset - range.offset) / SECTOR).unwrap_or(usize::MAX);
             if let Some(content) = units.get(index) {
-                known.entry(offset).or_insert(Known {
+                majorities.entry(offset).or_insert(Majority {
                     content: *content,
-                    agree: one.agree,
-                    of: one.of,
+                    agreeing: finding.agreeing,
+                    readable: finding.readable,
                 });
             }
         }
     }
 }
 
-/// The places where `told`, sector by sector of `range`, differs or can't be read; what is the same of neighbours is
-/// one place. `preferred` is the copy that reads are served from, if there is one. What is `known` is right for as long as
-/// some copy holds it, however many others have become something else.
+/// Returns the extents of `range` in which the per-sector `digests` differ or a replica cannot read. Adjacent
+/// sectors with the same result are merged.
+///
+/// `preferred` is the replica that wins a tie, normally the one that serves reads. Content recorded in
+/// `majorities` stays authoritative as long as any replica holds it, even if the others have changed.
 pub(in crate::engine) fn findings(
     range: ByteRange,
-    told: &BTreeMap<ReplicaId, Vec<Unit>>,
+    digests: &BTreeMap<ReplicaId, Vec<Unit>>,
     preferred: Option<ReplicaId>,
-    known: &AllKnown,
+    majorities: &Majorities,
 ) -> Vec<Finding> {
     let sectors = usize::try_from(range.len / SECTOR).unwrap_or(0);
     let mut found: Vec<Finding> = Vec::new();
     for sector in 0..sectors {
         let offset = range.offset + sector as u64 * SECTOR;
-        let Some(next) = judge(offset, sector, told, preferred, known.get(&offset)) else {
+        let Some(next) = vote(offset, sector, digests, preferred, majorities.get(&offset)) else {
             continue;
         };
         match found.last_mut() {
@@ -82,17 +84,17 @@ fn continues(last: &Finding, next: &Finding) -> bool {
             }
 }
 
-/// `None`: all are equal.
+/// Votes on one sector. Returns `None` if all replicas can read it and agree.
 //= docs/replication.md#C2
-fn judge(
+fn vote(
     offset: u64,
     sector: usize,
-    told: &BTreeMap<ReplicaId, Vec<Unit>>,
+    digests: &BTreeMap<ReplicaId, Vec<Unit>>,
     preferred: Option<ReplicaId>,
-    known: Option<&Known>,
+    recorded: Option<&Majority>,
 ) -> Option<Finding> {
     let (mut groups, mut unreadable) = (Groups::new(), Vec::new());
-    for (replica, units) in told {
+    for (replica, units) in digests {
         match units.get(sector) {
             Some(Unit::Unreadable) | None => unreadable.push(*replica),
             Some(unit) => groups.entry(*unit).or_default().push(*replica),
@@ -101,36 +103,47 @@ fn judge(
     if groups.len() < 2 && unreadable.is_empty() {
         return None;
     }
-    let of = groups.values().map(Vec::len).sum::<usize>();
-    let has = |group: &Vec<ReplicaId>| preferred.is_some_and(|one| group.contains(&one));
+    let readable = groups.values().map(Vec::len).sum::<usize>();
+    let has_preferred = |group: &Vec<ReplicaId>| preferred.is_some_and(|choice| group.contains(&choice));
     let count = |group: &Vec<ReplicaId>| {
-        if defect!(ScrubMinority) {
+        if mutation!(ScrubMinority) {
             usize::MAX - group.len()
         } else {
             group.len()
         }
     };
-    let kept = known.and_then(|known| Some((groups.get(&known.content)?, known)));
-    let most = groups
-        .values()
-        .max_by_key(|group| (count(group), has(group), Reverse(group.first().copied())));
-    let best = kept.map(|(group, _)| group).or(most);
-    let wrong = groups
+    let recorded_group = recorded.and_then(|recorded| Some((groups.get(&recorded.content)?, recorded)));
+    let largest = groups.values().max_by_key(|group| {
+        (
+            count(group),
+            has_preferred(group),
+            Reverse(group.first().copied()),
+        )
+    });
+    let best = recorded_group.map(|(group, _)| group).or(largest);
+    let mismatched = groups
         .values()
         .filter(|group| Some(*group) != best)
         .flatten()
         .copied()
         .collect();
-    let right = best.and_then(|group| preferred.filter(|_| has(group)).or(group.first().copied()));
-    let small = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
+    let authoritative = best.and_then(|group| {
+        preferred
+            .filter(|_| has_preferred(group))
+            .or(group.first().copied())
+    });
+    let saturating_u8 = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     Some(Finding {
         offset,
         length: SECTOR,
-        wrong,
+        mismatched,
         unreadable,
-        right,
-        agree: kept.map_or_else(|| small(best.map_or(0, Vec::len)), |(_, known)| known.agree),
-        of: kept.map_or_else(|| small(of), |(_, known)| known.of),
+        authoritative,
+        agreeing: recorded_group.map_or_else(
+            || saturating_u8(best.map_or(0, Vec::len)),
+            |(_, recorded)| recorded.agreeing,
+        ),
+        readable: recorded_group.map_or_else(|| saturating_u8(readable), |(_, recorded)| recorded.readable),
     })
 }
 
@@ -143,7 +156,7 @@ mod tests {
         ReplicaId(number)
     }
 
-    fn told(each: &[(u32, &[u8])]) -> BTreeMap<ReplicaId, Vec<Unit>> {
+    fn digests_of(each: &[(u32, &[u8])]) -> BTreeMap<ReplicaId, Vec<Unit>> {
         let unit = |byte: &u8| match byte {
             255 => Unit::Unreadable,
             byte => Unit::of(&[*byte]),
@@ -153,12 +166,12 @@ mod tests {
             .collect()
     }
 
-    fn one(each: &[(u32, &[u8])], preferred: Option<u32>) -> Finding {
+    fn single_finding(each: &[(u32, &[u8])], preferred: Option<u32>) -> Finding {
         let found = findings(
             ByteRange::new(SECTOR, SECTOR),
-            &told(each),
+            &digests_of(each),
             preferred.map(ReplicaId),
-            &AllKnown::new(),
+            &Majorities::new(),
         );
         assert_eq!(found.len(), 1, "{found:?}");
         assert_eq!(found[0].range(), ByteRange::new(SECTOR, SECTOR));
@@ -166,47 +179,62 @@ mod tests {
     }
 
     #[test]
-    fn what_most_hold_is_right_wherever_reads_go() {
-        let found = one(&[(1, &[7]), (2, &[8]), (3, &[8])], Some(1));
-        assert_eq!((found.right, found.wrong.clone()), (Some(id(2)), vec![id(1)]));
-        assert!(found.is_certain());
-        assert_eq!((found.agree, found.of), (2, 3));
-    }
-
-    #[test]
-    fn among_equals_the_copy_that_reads_are_served_from_and_else_the_lowest_number() {
-        let found = one(&[(1, &[7]), (2, &[8])], Some(2));
-        assert_eq!((found.right, found.wrong.clone()), (Some(id(2)), vec![id(1)]));
-        assert!(!found.is_certain());
-        let found = one(&[(1, &[7]), (2, &[8])], None);
-        assert_eq!((found.right, found.wrong.clone()), (Some(id(1)), vec![id(2)]));
-        let found = one(&[(1, &[7]), (2, &[8]), (3, &[9])], Some(3));
-        assert_eq!((found.right, found.wrong.len()), (Some(id(3)), 2));
-        assert!(!found.is_certain());
-    }
-
-    #[test]
-    fn who_cannot_read_has_no_say() {
-        let found = one(&[(1, &[255]), (2, &[8])], Some(1));
+    fn majority_wins_over_preferred_replica() {
+        let found = single_finding(&[(1, &[7]), (2, &[8]), (3, &[8])], Some(1));
         assert_eq!(
-            (found.right, found.unreadable.clone()),
+            (found.authoritative, found.mismatched.clone()),
             (Some(id(2)), vec![id(1)])
         );
-        assert!(found.wrong.is_empty());
-        assert!(!found.is_certain(), "it agrees with nobody");
-        assert!(!found.may_turn(), "of two there is no majority");
-        let found = one(&[(1, &[255]), (2, &[8]), (3, &[8])], Some(1));
-        assert!(found.is_certain());
-        let found = one(&[(1, &[255]), (2, &[255])], Some(1));
-        assert_eq!((found.right, found.unreadable.len()), (None, 2));
-        assert!(!found.is_certain());
+        assert!(found.has_majority());
+        assert_eq!((found.agreeing, found.readable), (2, 3));
     }
 
     #[test]
-    fn who_cannot_read_for_a_moment_may_have_the_say_later() {
-        for told in [[255, 255, 8], [255, 7, 8]] {
-            let [a, b, c] = &told;
-            let found = one(
+    fn tie_goes_to_preferred_replica_then_lowest_id() {
+        let found = single_finding(&[(1, &[7]), (2, &[8])], Some(2));
+        assert_eq!(
+            (found.authoritative, found.mismatched.clone()),
+            (Some(id(2)), vec![id(1)])
+        );
+        assert!(!found.has_majority());
+        let found = single_finding(&[(1, &[7]), (2, &[8])], None);
+        assert_eq!(
+            (found.authoritative, found.mismatched.clone()),
+            (Some(id(1)), vec![id(2)])
+        );
+        let found = single_finding(&[(1, &[7]), (2, &[8]), (3, &[9])], Some(3));
+        assert_eq!((found.authoritative, found.mismatched.len()), (Some(id(3)), 2));
+        assert!(!found.has_majority());
+    }
+
+    #[test]
+    fn unreadable_replica_does_not_vote() {
+        let found = single_finding(&[(1, &[255]), (2, &[8])], Some(1));
+        assert_eq!(
+            (found.authoritative, found.unreadable.clone()),
+            (Some(id(2)), vec![id(1)])
+        );
+        assert!(found.mismatched.is_empty());
+        assert!(
+            !found.has_majority(),
+            "a single readable replica is not a majority"
+        );
+        assert!(
+            !found.may_change_on_retry(),
+            "a retry cannot produce a majority among two replicas"
+        );
+        let found = single_finding(&[(1, &[255]), (2, &[8]), (3, &[8])], Some(1));
+        assert!(found.has_majority());
+        let found = single_finding(&[(1, &[255]), (2, &[255])], Some(1));
+        assert_eq!((found.authoritative, found.unreadable.len()), (None, 2));
+        assert!(!found.has_majority());
+    }
+
+    #[test]
+    fn unreadable_replicas_may_change_the_vote_on_retry() {
+        for contents in [[255, 255, 8], [255, 7, 8]] {
+            let [a, b, c] = &contents;
+            let found = single_finding(
                 &[
                     (1, std::slice::from_ref(a)),
                     (2, std::slice::from_ref(b)),
@@ -214,42 +242,42 @@ mod tests {
                 ],
                 Some(3),
             );
-            assert_eq!(found.right, Some(id(3)));
-            assert!(found.may_turn() && !found.is_certain());
+            assert_eq!(found.authoritative, Some(id(3)));
+            assert!(found.may_change_on_retry() && !found.has_majority());
         }
-        let found = one(&[(1, &[255]), (2, &[255]), (3, &[255])], Some(3));
-        assert!(!found.may_turn(), "there is nothing to copy");
+        let found = single_finding(&[(1, &[255]), (2, &[255]), (3, &[255])], Some(3));
+        assert!(!found.may_change_on_retry(), "no replica is readable");
     }
 
     #[test]
-    fn what_was_known_is_right_while_somebody_holds_it() {
+    fn recorded_majority_wins_while_a_replica_holds_it() {
         let range = ByteRange::new(SECTOR, SECTOR);
-        let mut known = AllKnown::new();
-        let first = told(&[(1, &[7]), (2, &[8]), (3, &[8])]);
-        let found = findings(range, &first, Some(id(1)), &known);
-        learn(&mut known, range, &first, &found);
-        // One of the two was brought up to date from the wrong one.
-        let then = told(&[(1, &[7]), (2, &[8]), (3, &[7])]);
-        let found = findings(range, &then, Some(id(1)), &known);
+        let mut majorities = Majorities::new();
+        let first = digests_of(&[(1, &[7]), (2, &[8]), (3, &[8])]);
+        let found = findings(range, &first, Some(id(1)), &majorities);
+        record_majorities(&mut majorities, range, &first, &found);
+        // One replica of the majority was resynced from the corrupt replica.
+        let then = digests_of(&[(1, &[7]), (2, &[8]), (3, &[7])]);
+        let found = findings(range, &then, Some(id(1)), &majorities);
         assert_eq!(
-            (found[0].right, found[0].wrong.as_slice()),
+            (found[0].authoritative, found[0].mismatched.as_slice()),
             (Some(id(2)), [id(1), id(3)].as_slice())
         );
-        assert!(found[0].is_certain());
-        // Nor is it learned anew.
-        learn(&mut known, range, &then, &found);
-        // Written since: nobody holds it.
-        let now = told(&[(1, &[9]), (2, &[9]), (3, &[7])]);
-        assert_eq!(findings(range, &now, None, &known)[0].wrong, [id(3)]);
+        assert!(found[0].has_majority());
+        // The recorded majority is not overwritten.
+        record_majorities(&mut majorities, range, &then, &found);
+        // After a write, no replica holds the recorded content, so the current majority wins.
+        let now = digests_of(&[(1, &[9]), (2, &[9]), (3, &[7])]);
+        assert_eq!(findings(range, &now, None, &majorities)[0].mismatched, [id(3)]);
     }
 
     #[test]
-    fn neighbours_of_one_kind_are_one_place() {
-        let told = told(&[(1, &[1, 2, 3, 4, 5, 6]), (2, &[1, 0, 0, 4, 255, 0])]);
-        let found = findings(ByteRange::new(0, 6 * SECTOR), &told, None, &AllKnown::new());
+    fn adjacent_sectors_with_same_result_are_merged() {
+        let digests = digests_of(&[(1, &[1, 2, 3, 4, 5, 6]), (2, &[1, 0, 0, 4, 255, 0])]);
+        let found = findings(ByteRange::new(0, 6 * SECTOR), &digests, None, &Majorities::new());
         let ranges: Vec<(u64, u64)> = found
             .iter()
-            .map(|one| (one.offset / SECTOR, one.length / SECTOR))
+            .map(|finding| (finding.offset / SECTOR, finding.length / SECTOR))
             .collect();
         assert_eq!(ranges, [(1, 2), (4, 1), (5, 1)]);
     }

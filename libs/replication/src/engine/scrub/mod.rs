@@ -1,21 +1,21 @@
-//! Comparing all copies, extent by extent, while the volume is used, and mending what differs.
+//! Online scrub: compares all replicas extent by extent and repairs mismatches.
 //!
 //! ```text
-//!                 all the same: the next extent, at its pace
+//!                 all match: next extent, rate limited
 //!             +------------------------------------------------+
 //!             v                                                |
-//!          Resting ---> Looking: blocks of an extent ----------+
-//!             ^  ^                     | some differ                  the catalogue has heard
+//!           Idle ---> Comparing: blocks of an extent ----------+
+//!             ^  ^                     | some differ                  catalogue has the findings
 //!             |  |                     v                              |
-//!             |  |         Looking: sectors of one such block ---> Telling ---> Mending
-//!             |  +---------------------+ all the same, or mended,               |
-//!             |                          or tried often enough ^                |
+//!             |  |       Comparing: sectors of one block ---> Reporting ---> Repairing
+//!             |  +---------------------+ all match, repaired,                   |
+//!             |                          or out of attempts    ^                |
 //!             |                                                +----------------+
-//!             +-- a member went, something may differ, the answers took too long: looked at again later
+//!             +-- replica offline, divergent blocks, or timeout: compared again later
 //! ```
 //!
-//! A look holds a lock that writers wait for and readers do not. Nothing is mended under it: that is a copy with a
-//! lock of its own. What was written between the two is equal everywhere, and copying it does no harm.
+//! A comparison holds a shared range lock, which blocks writes but not reads. A repair is a separate copy job
+//! with its own lock. Data written between the two is identical on all replicas, so copying it is harmless.
 
 mod compare;
 pub(super) mod majority;
@@ -30,81 +30,86 @@ use super::{Command, Engine, Phase};
 use crate::digest::{self, Digests};
 use crate::ids::{ReplicaId, ScrubRun, View};
 use crate::range::{BLOCK, ByteRange, SECTOR};
-use crate::scrub::{Finding, MOST_FOUND, ScrubAsk, ScrubEnd, ScrubReport};
+use crate::scrub::{Finding, MAX_FINDINGS, ScrubEnd, ScrubReport, ScrubTask};
 use crate::time::Time;
-use crate::volume_row::{Change, MemberState};
-use repair::small;
+use crate::volume_row::{Change, SyncState};
+use repair::saturating_u32;
 
-/// How long writers wait for a look at most. A disk that is busy reads 256 KiB in a tenth of it.
-pub const LOOK: Duration = Duration::from_secs(2);
-/// After a look without a result: the first pause and the longest.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
-/// How often the catalogue is told how far it is: so much is done again by the next engine.
-const REPORT_EVERY: Duration = Duration::from_secs(10);
-/// While clients wait for something the pace is this part of what it may be.
-const BUSY_PART: u32 = 4;
-/// How often a block is mended that goes on to differ.
-const TRIES: u32 = 3;
-/// How often a block is looked at again, each time after a longer pause, when copies that can't be read might turn what is
-/// taken for right.
-const DOUBTS: u32 = 3;
+/// Time limit for one comparison, during which writes to its range wait. A busy disk reads 256 KiB in a tenth
+/// of this time.
+pub const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
+/// The minimum and maximum delay after an inconclusive comparison.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
+/// Interval between progress reports to the catalogue. The next engine repeats at most this much work.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// The scrub rate is divided by this value while client requests are in flight.
+const BUSY_RATE_DIVISOR: u32 = 4;
+/// Maximum number of repair attempts for a block that keeps differing.
+const MAX_REPAIR_ATTEMPTS: u32 = 3;
+/// Maximum number of repeated comparisons of a block, with increasing delay, when unreadable replicas could
+/// change the majority.
+const MAX_RECHECKS: u32 = 3;
 
-/// How far a scrub is, for reports.
+/// The progress of a scrub, for status reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScrubStatus {
-    /// Which.
+    /// The number of the scrub.
     pub run: ScrubRun,
-    /// Everything before this offset is done.
+    /// The scrub is complete up to this offset.
     pub cursor: u64,
-    /// Why it does not go on, if so.
-    pub waits: Option<String>,
+    /// The reason why the scrub is paused, if it is.
+    pub wait_reason: Option<String>,
 }
 
 #[derive(Debug)]
-struct Look {
+struct Comparison {
     range: ByteRange,
-    /// Tells its answers from those to others.
+    /// Distinguishes the responses to this comparison from those to earlier ones.
     number: u64,
     view: View,
-    /// When it got its lock and asked.
-    asked: Option<Time>,
-    answers: BTreeMap<ReplicaId, Option<Digests>>,
+    /// The time at which the lock was granted and the requests were sent.
+    sent_at: Option<Time>,
+    responses: BTreeMap<ReplicaId, Option<Digests>>,
 }
 
 #[derive(Debug)]
 enum Stage {
-    Resting,
-    Looking(Look),
-    Telling,
-    Mending,
+    Idle,
+    Comparing(Comparison),
+    Reporting,
+    Repairing,
     Ending,
 }
 
-/// The block at hand, with what was found in it.
+/// The mismatched block that is being processed, with its findings.
 #[derive(Debug)]
-struct Case {
+struct MismatchedBlock {
     findings: Vec<Finding>,
-    told: bool,
-    /// To be mended next, by what the last look said; nothing: it is looked at again.
-    todo: Vec<Finding>,
-    tries: u32,
+    reported: bool,
+    /// The findings to repair next, from the latest comparison. If empty, the block is compared again.
+    to_repair: Vec<Finding>,
+    attempts: u32,
 }
 
-impl Case {
-    fn new(findings: Vec<Finding>, ask: ScrubAsk) -> Self {
+impl MismatchedBlock {
+    fn new(findings: Vec<Finding>, task: ScrubTask) -> Self {
         Self {
-            told: false,
-            todo: findings.iter().filter(|one| ask.mends(one)).cloned().collect(),
+            reported: false,
+            to_repair: findings
+                .iter()
+                .filter(|finding| task.should_repair(finding))
+                .cloned()
+                .collect(),
             findings,
-            tries: 0,
+            attempts: 0,
         }
     }
 }
 
-/// What keeps copies from being compared now.
+/// A condition that currently prevents comparing the replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Obstacle {
-    Unequal,
+    Divergent,
     Replica(ReplicaId),
     View,
     Snapshot,
@@ -112,49 +117,51 @@ enum Obstacle {
 
 #[derive(Debug)]
 struct Run {
-    ask: ScrubAsk,
+    task: ScrubTask,
     stage: Stage,
     cursor: u64,
-    /// Blocks that differ, and the cursor when they are done with.
+    /// Blocks whose digests differ. The cursor moves to `next` once all of them are processed.
     suspects: VecDeque<ByteRange>,
     next: u64,
-    case: Option<Case>,
-    /// Places in the block at hand that were dealt with, whatever became of them: they are no news.
-    settled: Vec<ByteRange>,
-    /// What is known to be right in it.
-    known: majority::AllKnown,
-    /// Looks at it that were not believed.
-    doubts: u32,
+    current_block: Option<MismatchedBlock>,
+    /// Extents of the current block that were already processed, repaired or not. They are not reported
+    /// again.
+    processed: Vec<ByteRange>,
+    /// The recorded majority content of the current block's sectors.
+    majorities: majority::Majorities,
+    /// Number of comparisons of the current block that were repeated because replicas were unreadable.
+    rechecks: u32,
     reports: u32,
     found: u32,
-    /// Outcomes not told yet.
-    mended: u32,
-    left: u32,
-    /// The report the catalogue has not answered yet.
-    open: Option<(u64, ScrubReport)>,
-    told: u64,
+    /// Numbers of repaired and unrepaired findings that have not been reported yet.
+    repaired: u32,
+    unrepaired: u32,
+    /// The report whose outcome is pending, with its proposal ID.
+    pending_report: Option<(u64, ScrubReport)>,
+    reported_cursor: u64,
     report_at: Time,
     next_at: Time,
-    pause: Duration,
+    backoff: Duration,
 }
 
-/// What an engine knows of scrubs.
+/// The scrub state of an engine.
 #[derive(Debug, Default)]
 pub(super) struct Scrubs {
-    asked: Option<ScrubAsk>,
+    requested: Option<ScrubTask>,
     run: Option<Run>,
-    /// This one came to its end.
+    /// The scrub that this engine has finished.
     ended: Option<ScrubRun>,
-    /// The catalogue refused this report: it has heard others, or wants none, and will say so.
-    refused: Option<(ScrubRun, u32)>,
-    looks: u64,
-    /// When there is something to do without any event.
+    /// The scrub and report number that the catalogue rejected. It has either recorded other reports or
+    /// cancelled the scrub, and will send an updated task.
+    rejected: Option<(ScrubRun, u32)>,
+    comparisons: u64,
+    /// The time at which the scrub next needs a timer tick.
     due: Option<Time>,
 }
 
 impl Scrubs {
-    pub(super) fn ask(&mut self, ask: Option<ScrubAsk>) {
-        self.asked = ask;
+    pub(super) fn set_task(&mut self, task: Option<ScrubTask>) {
+        self.requested = task;
     }
 
     pub(super) fn due(&self) -> Option<Time> {
@@ -167,216 +174,224 @@ impl Scrubs {
 }
 
 impl Run {
-    fn new(now: Time, ask: ScrubAsk) -> Self {
+    fn new(now: Time, task: ScrubTask) -> Self {
         Self {
-            ask,
-            stage: Stage::Resting,
-            cursor: ask.from - ask.from % BLOCK,
+            task,
+            stage: Stage::Idle,
+            cursor: task.from - task.from % BLOCK,
             suspects: VecDeque::new(),
-            next: ask.from,
-            case: None,
-            settled: Vec::new(),
-            known: majority::AllKnown::new(),
-            doubts: 0,
-            reports: ask.reports,
-            found: ask.found,
-            mended: 0,
-            left: 0,
-            open: None,
-            told: ask.from,
-            report_at: now + REPORT_EVERY,
+            next: task.from,
+            current_block: None,
+            processed: Vec::new(),
+            majorities: majority::Majorities::new(),
+            rechecks: 0,
+            reports: task.reports,
+            found: task.found,
+            repaired: 0,
+            unrepaired: 0,
+            pending_report: None,
+            reported_cursor: task.from,
+            report_at: now + REPORT_INTERVAL,
             next_at: now,
-            pause: Duration::ZERO,
+            backoff: Duration::ZERO,
         }
     }
 
-    /// A client writes there: what most copies held before is not what is right after.
-    fn outdated(&mut self, range: ByteRange) {
-        self.known
+    /// Forgets the recorded majorities in `range`, because a client write makes them obsolete.
+    fn invalidate(&mut self, range: ByteRange) {
+        self.majorities
             .retain(|offset, _| !range.overlaps(ByteRange::new(*offset, SECTOR)));
     }
 
-    /// The block at hand is done with.
-    fn close_case(&mut self) {
-        self.case = None;
-        self.settled.clear();
-        self.known.clear();
-        self.doubts = 0;
+    /// Finishes the current block.
+    fn finish_block(&mut self) {
+        self.current_block = None;
+        self.processed.clear();
+        self.majorities.clear();
+        self.rechecks = 0;
         self.suspects.pop_front();
         if self.suspects.is_empty() {
             self.cursor = self.next;
         }
     }
 
-    /// So many bytes were read: when as many again may be.
-    fn pace(&mut self, now: Time, read: u64, busy: bool) {
-        let nanos = u128::from(read) * 1_000_000_000 / u128::from(self.ask.rate.max(1));
-        let mut takes = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+    /// Applies the rate limit: delays the next comparison in proportion to the `read` bytes.
+    fn throttle(&mut self, now: Time, read: u64, busy: bool) {
+        let nanos = u128::from(read) * 1_000_000_000 / u128::from(self.task.rate.max(1));
+        let mut delay = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
         if busy {
-            takes = takes.saturating_mul(BUSY_PART);
+            delay = delay.saturating_mul(BUSY_RATE_DIVISOR);
         }
-        if !defect!(ScrubUnpaced) {
-            self.next_at = self.next_at.max(now) + takes;
+        if !mutation!(ScrubUnpaced) {
+            self.next_at = self.next_at.max(now) + delay;
         }
     }
 }
 
 impl<P: Clone> Engine<P> {
-    /// A client's write begins.
-    pub(super) fn scrub_outdated(&mut self, range: ByteRange) {
+    /// Notifies the scrub of a client write to `range`.
+    pub(super) fn invalidate_scrub_range(&mut self, range: ByteRange) {
         if let Some(run) = &mut self.scrubs.run {
-            run.outdated(range);
+            run.invalidate(range);
         }
     }
 
-    /// The scrub at hand and how far it is.
+    /// Returns the status of the running scrub.
     pub fn scrub(&self) -> Option<ScrubStatus> {
         let run = self.scrubs.run.as_ref()?;
         Some(ScrubStatus {
-            run: run.ask.run,
+            run: run.task.run,
             cursor: run.cursor,
-            waits: self.scrub_waits(),
+            wait_reason: self.scrub_wait_reason(),
         })
     }
 
-    /// Why it does not go on, in words.
-    fn scrub_waits(&self) -> Option<String> {
+    /// Returns a human-readable reason why the scrub is paused.
+    fn scrub_wait_reason(&self) -> Option<String> {
         Some(match self.scrub_obstacle()? {
-            Obstacle::Unequal => "its replicas are being made equal after an unclean end".to_owned(),
+            Obstacle::Divergent => "the replicas are being repaired after an unclean shutdown".to_owned(),
             Obstacle::Replica(replica) => {
                 let member = self.row.replicas.get(&replica);
                 let node = member.map_or("?", |member| member.node.as_str());
-                format!("replica {replica} on node {node} is not there or not in sync")
+                format!("replica {replica} on node {node} is offline or out of sync")
             }
-            Obstacle::View => "the set of replicas in sync is changing".to_owned(),
-            Obstacle::Snapshot => "a snapshot is being made".to_owned(),
+            Obstacle::View => "the in-sync set is changing".to_owned(),
+            Obstacle::Snapshot => "a snapshot is being created".to_owned(),
         })
     }
 
-    /// While there is one, a difference would say nothing.
+    /// Returns the condition that prevents a comparison, if any. While one exists, a mismatch would not
+    /// indicate corruption.
     //= docs/replication.md#C1
     fn scrub_obstacle(&self) -> Option<Obstacle> {
-        if !self.unequal.is_clear() && !defect!(ScrubUnequal) {
-            return Some(Obstacle::Unequal);
+        if !self.divergent.is_clear() && !mutation!(ScrubUnequal) {
+            return Some(Obstacle::Divergent);
         }
-        let there = |replica: &ReplicaId| {
+        let is_available = |replica: &ReplicaId| {
             let peer = self.peers.get(replica);
-            peer.is_some_and(|peer| peer.is_ready() && peer.is_right())
+            peer.is_some_and(|peer| peer.is_ready() && peer.is_authoritative())
         };
         let mut all = self.row.replicas.iter();
-        let lacking = all.find(|(id, member)| member.state != MemberState::InSync || !there(id));
-        if let Some((replica, _)) = lacking.filter(|_| !defect!(ScrubOfSome)) {
+        let unavailable = all.find(|(id, member)| member.state != SyncState::InSync || !is_available(id));
+        if let Some((replica, _)) = unavailable.filter(|_| !mutation!(ScrubOfSome)) {
             return Some(Obstacle::Replica(*replica));
         }
-        if self.gate || self.members().next().is_none() {
+        if self.awaiting_view || self.in_sync_peers().next().is_none() {
             return Some(Obstacle::View);
         }
         //= docs/replication.md#C3
-        if self.snapshots.holds_writes() && !defect!(ScrubUngated) {
+        if self.snapshots.holds_writes() && !mutation!(ScrubUngated) {
             return Some(Obstacle::Snapshot);
         }
         None
     }
 
-    /// Goes on with the scrub as far as it can.
-    pub(super) fn tend_scrub(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        let asked = self.scrubs.asked.filter(|_| self.phase == Phase::Active);
+    /// Advances the scrub as far as possible.
+    pub(super) fn poll_scrub(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+        let requested = self.scrubs.requested.filter(|_| self.phase == Phase::Active);
         if let Some(run) = &mut self.scrubs.run {
-            match asked.filter(|ask| ask.run == run.ask.run) {
-                Some(ask) => (run.ask.rate, run.ask.mend, run.ask.prefer) = (ask.rate, ask.mend, ask.prefer),
+            match requested.filter(|task| task.run == run.task.run) {
+                Some(task) => {
+                    (run.task.rate, run.task.repair, run.task.prefer) = (task.rate, task.repair, task.prefer)
+                }
                 None => self.drop_scrub(now, out),
             }
         }
-        if let Some(ask) = asked
+        if let Some(task) = requested
             && self.scrubs.run.is_none()
-            && self.scrubs.ended != Some(ask.run)
+            && self.scrubs.ended != Some(task.run)
             && self
                 .scrubs
-                .refused
-                .is_none_or(|(run, report)| run != ask.run || report < ask.reports)
+                .rejected
+                .is_none_or(|(run, report)| run != task.run || report < task.reports)
         {
-            self.scrubs.run = Some(Run::new(now, ask));
+            self.scrubs.run = Some(Run::new(now, task));
             out.push(Command::StateChanged);
         }
-        while self.scrub_moves(now, out) {}
+        while self.step_scrub(now, out) {}
         self.scrubs.due = self.scrub_due().filter(|due| *due > now);
     }
 
     fn scrub_due(&self) -> Option<Time> {
         let run = self.scrubs.run.as_ref()?;
         match &run.stage {
-            Stage::Looking(look) => look.asked.map(|asked| asked + LOOK),
-            Stage::Resting if self.scrub_obstacle().is_none() => Some(run.next_at),
-            Stage::Resting | Stage::Telling | Stage::Mending | Stage::Ending => None,
+            Stage::Comparing(comparison) => comparison.sent_at.map(|sent_at| sent_at + COMPARISON_TIMEOUT),
+            Stage::Idle if self.scrub_obstacle().is_none() => Some(run.next_at),
+            Stage::Idle | Stage::Reporting | Stage::Repairing | Stage::Ending => None,
         }
     }
 
-    /// Does what the present stage waits for, if it can be done now; whether there may be more.
-    fn scrub_moves(&mut self, now: Time, out: &mut Vec<Command<P>>) -> bool {
-        let disturbed = self.scrub_obstacle().is_some();
+    /// Performs the next step of the current stage, if possible. Returns whether it made progress.
+    fn step_scrub(&mut self, now: Time, out: &mut Vec<Command<P>>) -> bool {
+        let blocked = self.scrub_obstacle().is_some();
         let Some(run) = &self.scrubs.run else { return false };
         match &run.stage {
-            Stage::Looking(look) => {
-                let late = look.asked.is_some_and(|asked| now.since(asked) >= LOOK);
+            Stage::Comparing(comparison) => {
+                let late = comparison
+                    .sent_at
+                    .is_some_and(|sent_at| now.since(sent_at) >= COMPARISON_TIMEOUT);
                 //= docs/replication.md#C1
-                if disturbed || look.view != self.row.view {
-                    self.void_look(now, false, out);
+                if blocked || comparison.view != self.row.view {
+                    self.abort_comparison(now, false, out);
                     return true;
                 }
-                if late && !defect!(ScrubLockStays) {
-                    self.void_look(now, true, out);
+                if late && !mutation!(ScrubLockStays) {
+                    self.abort_comparison(now, true, out);
                     return true;
                 }
-                if self.members().all(|(id, _)| look.answers.contains_key(&id)) {
-                    self.looked(now, out);
+                if self
+                    .in_sync_peers()
+                    .all(|(id, _)| comparison.responses.contains_key(&id))
+                {
+                    self.finish_comparison(now, out);
                     return true;
                 }
                 false
             }
-            Stage::Mending => {
-                let mends = |reason: Reason| matches!(reason, Reason::Scrub { .. });
-                if self.copies.values().any(|job| mends(job.reason)) {
+            Stage::Repairing => {
+                let is_scrub_repair = |reason: Reason| matches!(reason, Reason::Scrub { .. });
+                if self.copies.values().any(|job| is_scrub_repair(job.reason)) {
                     return false;
                 }
-                self.scrub_stage(Stage::Resting);
+                self.set_scrub_stage(Stage::Idle);
                 true
             }
-            Stage::Resting => self.go_on(now, disturbed, out),
-            Stage::Telling | Stage::Ending => false,
+            Stage::Idle => self.next_scrub_action(now, blocked, out),
+            Stage::Reporting | Stage::Ending => false,
         }
     }
 
-    fn scrub_stage(&mut self, stage: Stage) {
+    fn set_scrub_stage(&mut self, stage: Stage) {
         if let Some(run) = &mut self.scrubs.run {
             run.stage = stage;
         }
     }
 
-    /// Chooses what is next.
-    fn go_on(&mut self, now: Time, disturbed: bool, out: &mut Vec<Command<P>>) -> bool {
+    /// Chooses and starts the next action of an idle scrub. Returns whether it made progress.
+    fn next_scrub_action(&mut self, now: Time, blocked: bool, out: &mut Vec<Command<P>>) -> bool {
         let size = self.row.size;
         let Some(run) = &mut self.scrubs.run else {
             return false;
         };
-        let news = run.cursor != run.told || run.mended + run.left > 0;
-        if run.open.is_none() && news && run.report_at <= now {
-            self.tell_scrub(now, Vec::new(), None, out);
+        let has_progress = run.cursor != run.reported_cursor || run.repaired + run.unrepaired > 0;
+        if run.pending_report.is_none() && has_progress && run.report_at <= now {
+            self.send_scrub_report(now, Vec::new(), None, out);
             return true;
         }
-        match &run.case {
+        match &run.current_block {
             //= docs/replication.md#C4
-            Some(case) if !case.told && !defect!(ScrubUntold) => {
-                if run.open.is_some() {
+            Some(block) if !block.reported && !mutation!(ScrubUntold) => {
+                if run.pending_report.is_some() {
                     return false;
                 }
-                let findings = case.findings.clone();
-                run.stage = Stage::Telling;
-                self.tell_scrub(now, findings, None, out);
+                let findings = block.findings.clone();
+                run.stage = Stage::Reporting;
+                self.send_scrub_report(now, findings, None, out);
                 return true;
             }
-            Some(case) if !run.ask.mend => {
-                run.left += small(case.findings.len());
-                run.close_case();
+            Some(block) if !run.task.repair => {
+                run.unrepaired += saturating_u32(block.findings.len());
+                run.finish_block();
                 return true;
             }
             _ => {}
@@ -384,33 +399,37 @@ impl<P: Clone> Engine<P> {
         if run.next_at > now {
             return false;
         }
-        let end = match &run.case {
-            None if run.found >= MOST_FOUND => Some(ScrubEnd::TooMuch),
+        let end = match &run.current_block {
+            None if run.found >= MAX_FINDINGS => Some(ScrubEnd::TooManyMismatches),
             None if run.suspects.is_empty() && run.cursor >= size => Some(ScrubEnd::Complete),
             _ => None,
         };
         if end.is_some() {
-            let idle = run.open.is_none();
+            let idle = run.pending_report.is_none();
             if idle {
                 run.stage = Stage::Ending;
-                self.tell_scrub(now, Vec::new(), end, out);
+                self.send_scrub_report(now, Vec::new(), end, out);
             }
             return idle;
         }
-        if disturbed {
+        if blocked {
             return false;
         }
-        self.begin_look_or_mend(now, out);
+        self.begin_comparison_or_repair(now, out);
         true
     }
 
-    fn begin_look_or_mend(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    fn begin_comparison_or_repair(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let size = self.row.size;
         let Some(run) = &mut self.scrubs.run else { return };
-        if run.case.as_ref().is_some_and(|case| !case.todo.is_empty()) {
-            return self.mend_case(now, out);
+        if run
+            .current_block
+            .as_ref()
+            .is_some_and(|block| !block.to_repair.is_empty())
+        {
+            return self.repair_current_block(now, out);
         }
-        // The end of a volume that has grown since may have been in the midst of a block.
+        // Align the cursor. If the volume has grown, its previous end may have been inside a block.
         run.cursor -= run.cursor % BLOCK;
         if run.suspects.is_empty() && size - run.cursor <= BLOCK {
             run.suspects
@@ -419,22 +438,22 @@ impl<P: Clone> Engine<P> {
         }
         let extent = ByteRange::new(run.cursor, (size - run.cursor).min(u64::from(digest::MAX_RANGE)));
         let range = run.suspects.front().copied().unwrap_or(extent);
-        self.scrubs.looks += 1;
-        let number = self.scrubs.looks;
-        self.scrub_stage(Stage::Looking(Look {
+        self.scrubs.comparisons += 1;
+        let number = self.scrubs.comparisons;
+        self.set_scrub_stage(Stage::Comparing(Comparison {
             range,
             number,
             view: self.row.view,
-            asked: None,
-            answers: BTreeMap::new(),
+            sent_at: None,
+            responses: BTreeMap::new(),
         }));
         //= docs/replication.md#C1
-        if defect!(ScrubUnlocked) || self.locks.acquire(Holder::Scrub(number), range, false) {
+        if mutation!(ScrubUnlocked) || self.locks.acquire(Holder::Scrub(number), range, false) {
             self.scrub_locked(now, number, out);
         }
     }
 
-    fn tell_scrub(
+    fn send_scrub_report(
         &mut self,
         now: Time,
         findings: Vec<Finding>,
@@ -446,35 +465,35 @@ impl<P: Clone> Engine<P> {
         let expect = self.epoch;
         let Some(run) = &mut self.scrubs.run else { return };
         let report = ScrubReport {
-            run: run.ask.run,
+            run: run.task.run,
             reports: run.reports,
             cursor: run.cursor,
             findings,
-            mended: std::mem::take(&mut run.mended),
-            left: std::mem::take(&mut run.left),
+            repaired: std::mem::take(&mut run.repaired),
+            unrepaired: std::mem::take(&mut run.unrepaired),
             end,
         };
-        run.told = run.cursor;
-        run.report_at = now + REPORT_EVERY;
-        run.open = Some((proposal, report.clone()));
+        run.reported_cursor = run.cursor;
+        run.report_at = now + REPORT_INTERVAL;
+        run.pending_report = Some((proposal, report.clone()));
         let change = Change::Scrubbed { expect, report };
         out.push(Command::Propose { proposal, change });
     }
 
-    /// The catalogue has heard a report, or knows better.
-    pub(super) fn scrub_decided(
+    /// Handles the catalogue's acceptance or rejection of a scrub report.
+    pub(super) fn on_scrub_outcome(
         &mut self,
         now: Time,
         proposal: u64,
-        refused: bool,
+        rejected: bool,
         out: &mut Vec<Command<P>>,
     ) {
         let Some(run) = &mut self.scrubs.run else { return };
-        let Some((_, report)) = run.open.take_if(|(id, _)| *id == proposal) else {
+        let Some((_, report)) = run.pending_report.take_if(|(id, _)| *id == proposal) else {
             return;
         };
-        if refused {
-            self.scrubs.refused = Some((report.run, report.reports));
+        if rejected {
+            self.scrubs.rejected = Some((report.run, report.reports));
             return self.drop_scrub(now, out);
         }
         run.reports = run.reports.saturating_add(1);
@@ -482,14 +501,14 @@ impl<P: Clone> Engine<P> {
             self.scrubs.ended = Some(report.run);
             return self.drop_scrub(now, out);
         }
-        if let (Stage::Telling, Some(case)) = (&run.stage, &mut run.case) {
-            case.told = true;
-            run.stage = Stage::Resting;
+        if let (Stage::Reporting, Some(block)) = (&run.stage, &mut run.current_block) {
+            block.reported = true;
+            run.stage = Stage::Idle;
         }
     }
 
     fn drop_scrub(&mut self, now: Time, out: &mut Vec<Command<P>>) {
-        self.void_look(now, false, out);
+        self.abort_comparison(now, false, out);
         self.scrubs.run = None;
         out.push(Command::StateChanged);
     }

@@ -1,81 +1,101 @@
-//! What differs is mended from where it is right, and looked at again.
+//! Scrub repair: overwrites mismatched extents from the authoritative replica and verifies the result.
 
-use super::{Case, Stage, TRIES};
-use crate::engine::resync::copy::{Reason, overlaps_unequal};
+use super::{MAX_REPAIR_ATTEMPTS, MismatchedBlock, Stage};
+use crate::engine::resync::copy::{Reason, overlaps_divergent};
 use crate::engine::{Command, Engine};
 use crate::ids::ReplicaId;
 use crate::range::{ByteRange, SECTOR};
-use crate::scrub::{Finding, MOST_FOUND};
+use crate::scrub::{Finding, MAX_FINDINGS};
 use crate::time::Time;
 
 impl<P: Clone> Engine<P> {
-    /// The sectors of a block were compared: for the first time, or after they were mended.
-    pub(super) fn judged(&mut self, found: Vec<Finding>) {
+    /// Handles the result of a per-sector comparison of a block, either the first one or the verification
+    /// after a repair.
+    pub(super) fn on_sectors_compared(&mut self, found: Vec<Finding>) {
         let Some(run) = &mut self.scrubs.run else { return };
-        let Some(case) = &mut run.case else {
+        let Some(block) = &mut run.current_block else {
             if found.is_empty() {
-                return run.close_case();
+                return run.finish_block();
             }
-            run.found = run.found.saturating_add(small(found.len()));
-            run.case = Some(Case::new(found, run.ask));
+            run.found = run.found.saturating_add(saturating_u32(found.len()));
+            run.current_block = Some(MismatchedBlock::new(found, run.task));
             return;
         };
         //= docs/replication.md#C3
-        let (still, new): (Vec<Finding>, Vec<Finding>) = found.into_iter().partition(|one| {
-            let mut known = case.findings.iter();
-            known.any(|known| known.range().overlaps(one.range()))
+        let (persisting, new): (Vec<Finding>, Vec<Finding>) = found.into_iter().partition(|finding| {
+            let mut previous = block.findings.iter();
+            previous.any(|previous| previous.range().overlaps(finding.range()))
         });
-        let differs = |one: &&Finding| still.iter().any(|still| still.range().overlaps(one.range()));
-        let left = small(case.findings.iter().filter(differs).count());
-        let left = if defect!(ScrubBlind) { 0 } else { left };
-        let known = |one: &Finding| {
-            let mut known = case.findings.iter();
-            known.find(|known| known.range().overlaps(one.range()))
+        let differs = |finding: &&Finding| {
+            persisting
+                .iter()
+                .any(|persisting| persisting.range().overlaps(finding.range()))
         };
-        let todo: Vec<Finding> = still.iter().filter(|one| run.ask.mends(one)).cloned().collect();
+        let unrepaired = saturating_u32(block.findings.iter().filter(differs).count());
+        let unrepaired = if mutation!(ScrubBlind) { 0 } else { unrepaired };
+        let previous = |finding: &Finding| {
+            let mut previous = block.findings.iter();
+            previous.find(|previous| previous.range().overlaps(finding.range()))
+        };
+        let to_repair: Vec<Finding> = persisting
+            .iter()
+            .filter(|finding| run.task.should_repair(finding))
+            .cloned()
+            .collect();
         //= docs/replication.md#C4
-        let retold = todo.iter().any(|one| {
-            known(one).is_some_and(|known| (known.right, &known.wrong) != (one.right, &one.wrong))
+        let vote_changed = to_repair.iter().any(|finding| {
+            previous(finding).is_some_and(|previous| {
+                (previous.authoritative, &previous.mismatched) != (finding.authoritative, &finding.mismatched)
+            })
         });
-        if left > 0 && case.tries < TRIES && !todo.is_empty() {
-            // Once more, by what is said now; and if that is something else, it is told first.
-            case.told &= !retold;
-            if retold {
-                run.mended += small(case.findings.len()).saturating_sub(left);
-                case.findings = still;
+        if unrepaired > 0 && block.attempts < MAX_REPAIR_ATTEMPTS && !to_repair.is_empty() {
+            // Retry with the latest result. If the vote has changed, report it before repairing.
+            block.reported &= !vote_changed;
+            if vote_changed {
+                run.repaired += saturating_u32(block.findings.len()).saturating_sub(unrepaired);
+                block.findings = persisting;
             }
-            case.todo = todo;
+            block.to_repair = to_repair;
             return;
         }
-        run.left += left;
-        run.mended += small(case.findings.len()).saturating_sub(left);
-        if !defect!(ScrubForgetful) {
-            run.settled.extend(case.findings.iter().map(Finding::range));
+        run.unrepaired += unrepaired;
+        run.repaired += saturating_u32(block.findings.len()).saturating_sub(unrepaired);
+        if !mutation!(ScrubForgetful) {
+            run.processed.extend(block.findings.iter().map(Finding::range));
         }
-        let new: Vec<Finding> = new.iter().flat_map(|one| outside(one, &run.settled)).collect();
+        let new: Vec<Finding> = new
+            .iter()
+            .flat_map(|finding| unprocessed_parts(finding, &run.processed))
+            .collect();
         if new.is_empty() {
-            return run.close_case();
+            return run.finish_block();
         }
-        if run.found >= MOST_FOUND {
-            // It ends before this block: nobody was told of what is new in it.
-            run.case = None;
+        if run.found >= MAX_FINDINGS {
+            // At the mismatch limit, the scrub ends before this block, because its new findings were not
+            // reported.
+            run.current_block = None;
             return;
         }
-        run.found = run.found.saturating_add(small(new.len()));
-        run.case = Some(Case::new(new, run.ask));
+        run.found = run.found.saturating_add(saturating_u32(new.len()));
+        run.current_block = Some(MismatchedBlock::new(new, run.task));
     }
 
-    /// Has the differing sectors of the block at hand copied from where they are right.
+    /// Starts copy jobs that repair the mismatched sectors of the current block from the authoritative
+    /// replica.
     //= docs/replication.md#C3
-    pub(super) fn mend_case(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+    pub(super) fn repair_current_block(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let Some(run) = &mut self.scrubs.run else { return };
-        let Some(case) = &mut run.case else { return };
-        case.tries += 1;
-        run.stage = Stage::Mending;
-        for finding in std::mem::take(&mut case.todo) {
-            let Some(source) = finding.right else { continue };
-            let wrong = finding.wrong.iter().chain(&finding.unreadable);
-            let targets = wrong
+        let Some(block) = &mut run.current_block else {
+            return;
+        };
+        block.attempts += 1;
+        run.stage = Stage::Repairing;
+        for finding in std::mem::take(&mut block.to_repair) {
+            let Some(source) = finding.authoritative else {
+                continue;
+            };
+            let damaged = finding.mismatched.iter().chain(&finding.unreadable);
+            let targets = damaged
                 .filter_map(|replica| self.peers.get(replica))
                 .fold(0, |mask, peer| mask | peer.bit);
             let reason = Reason::Scrub { source, targets };
@@ -83,7 +103,8 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// The one to copy from, if it still can be: not where it may lack what was acknowledged since.
+    /// Returns `source` if it is still a valid source for `range`. A replica that may have lost acknowledged
+    /// writes is not.
     //= docs/replication.md#C3
     pub(in crate::engine) fn scrub_source(
         &self,
@@ -92,32 +113,32 @@ impl<P: Clone> Engine<P> {
         failed: u16,
     ) -> Option<ReplicaId> {
         let peer = self.peers.get(&source)?;
-        let sound = peer.is_right() && !overlaps_unequal(&self.unequal, range);
-        let may = self.is_member(source) && peer.is_open() && failed & peer.bit == 0;
-        (may && (sound || defect!(ScrubFromDoubt))).then_some(source)
+        let intact = peer.is_authoritative() && !overlaps_divergent(&self.divergent, range);
+        let usable = self.is_in_sync(source) && peer.is_open() && failed & peer.bit == 0;
+        (usable && (intact || mutation!(ScrubFromDoubt))).then_some(source)
     }
 }
 
-/// What of a place is in none of `settled`.
-fn outside(one: &Finding, settled: &[ByteRange]) -> Vec<Finding> {
-    let mut left: Vec<Finding> = Vec::new();
-    let sectors = one.range().units(SECTOR);
+/// Returns the parts of `finding` that overlap none of the `processed` ranges.
+fn unprocessed_parts(finding: &Finding, processed: &[ByteRange]) -> Vec<Finding> {
+    let mut parts: Vec<Finding> = Vec::new();
+    let sectors = finding.range().units(SECTOR);
     for range in sectors.map(|sector| ByteRange::new(sector * SECTOR, SECTOR)) {
-        if settled.iter().any(|known| known.overlaps(range)) {
+        if processed.iter().any(|done| done.overlaps(range)) {
             continue;
         }
-        match left.last_mut().filter(|last| last.range().end() == range.offset) {
+        match parts.last_mut().filter(|last| last.range().end() == range.offset) {
             Some(last) => last.length += SECTOR,
-            None => left.push(Finding {
+            None => parts.push(Finding {
                 offset: range.offset,
                 length: SECTOR,
-                ..one.clone()
+                ..finding.clone()
             }),
         }
     }
-    left
+    parts
 }
 
-pub(super) fn small(count: usize) -> u32 {
+pub(super) fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }

@@ -1,57 +1,65 @@
-//! Devices of a driver that keeps them without an engine: nbd and ublk.
+//! Tests for nbd and ublk devices, which the kernel keeps while no engine runs.
 
 use super::*;
 
 const NBD: Access = Access {
     transport: TransportKind::Nbd,
     read_only: false,
-    guest: false,
+    secondary: false,
 };
 
-/// An nbd device that was connected to the engine of an epoch.
+/// Adds an nbd device that was last connected to the engine of `epoch`.
 fn nbd(facts: &mut Facts, device: Device, epoch: u64) {
     facts.device = device;
-    facts.waits = Some(TransportKind::Nbd);
+    facts.queueing_driver = Some(TransportKind::Nbd);
     facts.connection_epoch = Some(Epoch(epoch));
     facts.loop_read_only = Some(false);
 }
 
 #[test]
-fn an_nbd_device_goes_from_one_engine_to_the_next() {
+fn nbd_device_is_handed_to_the_next_engine() {
     let now = Instant::now();
-    let rest = Step::Rest(None);
+    let rest = Step::Wait(None);
     let spawn = Step::Spawn { epoch: Epoch(3) };
-    let cut = Step::TakeDown { force: true };
-    steps(
+    let force_remove = Step::TakeDown { force: true };
+    assert_steps(
         &facts(Goal::Serve(NBD), 3, 2, now),
         now,
         &[
-            ("nothing is there", |_, _| {}, spawn),
-            ("of the epoch before", |f, _| nbd(f, Device::Mounted, 2), spawn),
-            ("with an epoch in between", |f, _| nbd(f, Device::Mounted, 1), cut),
+            ("no engine and no device", |_, _| {}, spawn),
             (
-                "cut off, and still mounted",
+                "device from the previous epoch",
+                |f, _| nbd(f, Device::Mounted, 2),
+                spawn,
+            ),
+            (
+                "device skipped an epoch",
+                |f, _| nbd(f, Device::Mounted, 1),
+                force_remove,
+            ),
+            (
+                "device is fenced but still mounted",
                 |f, _| {
                     nbd(f, Device::Mounted, 2);
-                    f.cut_off = true;
+                    f.fenced = true;
                 },
-                cut,
+                force_remove,
             ),
             (
-                "of an epoch nobody knows",
+                "device from an unknown epoch",
                 |f, _| nbd(f, Device::Mounted, u64::MAX),
-                cut,
+                force_remove,
             ),
             (
-                "made read-only",
+                "device is read-only",
                 |f, _| {
                     nbd(f, Device::Mounted, 2);
                     f.loop_read_only = Some(true);
                 },
-                cut,
+                force_remove,
             ),
             (
-                "of the other transport",
+                "device uses another transport",
                 |f, _| {
                     f.device = Device::Mounted;
                     f.connection = true;
@@ -59,7 +67,7 @@ fn an_nbd_device_goes_from_one_engine_to_the_next() {
                 Step::DropConnection,
             ),
             (
-                "the engine does not serve yet",
+                "engine is not serving yet",
                 |f, _| {
                     nbd(f, Device::Mounted, 3);
                     f.engine = running(3, None);
@@ -67,7 +75,7 @@ fn an_nbd_device_goes_from_one_engine_to_the_next() {
                 rest,
             ),
             (
-                "it serves",
+                "engine is serving",
                 |f, _| {
                     nbd(f, Device::Mounted, 3);
                     (f.engine, f.ready) = (running(3, None), true);
@@ -75,12 +83,12 @@ fn an_nbd_device_goes_from_one_engine_to_the_next() {
                 Step::Attach,
             ),
             (
-                "it serves, and there is no device",
+                "engine is serving without a device",
                 |f, _| (f.engine, f.ready) = (running(3, None), true),
                 Step::Attach,
             ),
             (
-                "all is there",
+                "engine is serving and device is attached",
                 |f, _| {
                     nbd(f, Device::Attached, 3);
                     (f.engine, f.ready) = (running(3, None), true);
@@ -91,43 +99,47 @@ fn an_nbd_device_goes_from_one_engine_to_the_next() {
                 "the volume has grown",
                 |f, _| {
                     nbd(f, Device::Attached, 3);
-                    (f.engine, f.ready, f.device_behind) = (running(3, None), true, true);
+                    (f.engine, f.ready, f.needs_resize) = (running(3, None), true, true);
                 },
                 Step::Resize,
             ),
             (
-                "the volume has grown and I/O waits",
+                "the volume has grown while I/O is suspended",
                 |f, _| {
                     nbd(f, Device::Attached, 3);
-                    (f.engine, f.device_behind) = (running(3, None), true);
+                    (f.engine, f.needs_resize) = (running(3, None), true);
                 },
                 rest,
             ),
         ],
     );
-    steps(
+    assert_steps(
         &facts(Goal::Serve(FUSE), 3, 2, now),
         now,
-        &[("wanted by FUSE now", |f, _| nbd(f, Device::Mounted, 2), cut)],
+        &[(
+            "transport changed to FUSE",
+            |f, _| nbd(f, Device::Mounted, 2),
+            force_remove,
+        )],
     );
 }
 
 #[test]
-fn what_was_written_to_an_nbd_device_reaches_an_engine_before_it_goes() {
+fn nbd_device_is_flushed_to_an_engine_before_removal() {
     let now = Instant::now();
     let spawn = Step::Spawn { epoch: Epoch(3) };
     let without_engine: Case = ("no engine", |f, _| nbd(f, Device::Mounted, 2), spawn);
     let running_cases: [Case; 3] = [
         (
-            "it serves",
+            "engine is serving",
             |f, _| {
                 nbd(f, Device::Attached, 3);
                 (f.engine, f.ready) = (running(3, None), true);
             },
-            Step::WriteOut,
+            Step::Flush,
         ),
         (
-            "it is not connected",
+            "device is not connected",
             |f, _| {
                 nbd(f, Device::Mounted, 3);
                 (f.engine, f.ready) = (running(3, None), true);
@@ -135,22 +147,22 @@ fn what_was_written_to_an_nbd_device_reaches_an_engine_before_it_goes() {
             Step::Attach,
         ),
         (
-            "it is not connected and I/O waits",
+            "device is not connected and I/O is suspended",
             |f, _| {
                 nbd(f, Device::Mounted, 3);
                 f.engine = running(3, None);
             },
-            Step::Rest(None),
+            Step::Wait(None),
         ),
     ];
-    steps(&facts(Goal::Stop(NBD), 3, 2, now), now, &[without_engine]);
-    steps(&facts(Goal::Stop(NBD), 3, 2, now), now, &running_cases);
-    steps(&facts(Goal::Halt, 3, 2, now), now, &running_cases);
-    steps(
+    assert_steps(&facts(Goal::Stop(NBD), 3, 2, now), now, &[without_engine]);
+    assert_steps(&facts(Goal::Stop(NBD), 3, 2, now), now, &running_cases);
+    assert_steps(&facts(Goal::Halt, 3, 2, now), now, &running_cases);
+    assert_steps(
         &facts(Goal::Nothing, 3, 2, now),
         now,
         &[(
-            "not wanted any more",
+            "volume left the desired state",
             |f, _| nbd(f, Device::Mounted, 2),
             Step::TakeDown { force: true },
         )],
@@ -160,57 +172,61 @@ fn what_was_written_to_an_nbd_device_reaches_an_engine_before_it_goes() {
 const UBLK: Access = Access {
     transport: TransportKind::Ublk,
     read_only: false,
-    guest: false,
+    secondary: false,
 };
 
-/// A ublk device that the engine of an epoch had.
+/// Adds a ublk device that was last served by the engine of `epoch`.
 fn ublk(facts: &mut Facts, device: Device, epoch: u64) {
     nbd(facts, device, epoch);
-    facts.waits = Some(TransportKind::Ublk);
+    facts.queueing_driver = Some(TransportKind::Ublk);
 }
 
 #[test]
-fn a_ublk_device_is_there_before_its_engine_and_goes_to_the_next() {
+fn ublk_device_is_created_first_and_handed_to_the_next_engine() {
     let now = Instant::now();
-    let rest = Step::Rest(None);
+    let rest = Step::Wait(None);
     let spawn = Step::Spawn { epoch: Epoch(3) };
-    let cut = Step::TakeDown { force: true };
+    let force_remove = Step::TakeDown { force: true };
     let free = |f: &mut Facts, epoch| {
         ublk(f, Device::Mounted, epoch);
-        f.free = true;
+        f.ublk_prepared = true;
     };
-    steps(
+    assert_steps(
         &facts(Goal::Serve(UBLK), 3, 2, now),
         now,
         &[
-            ("nothing is there", |_, _| {}, Step::Mount),
-            ("it is being made", |f, _| f.device_busy = true, rest),
+            ("no engine and no device", |_, _| {}, Step::Mount),
+            ("device is being created", |f, _| f.device_busy = true, rest),
             (
-                "it could not be made just now",
+                "backoff after device creation failed",
                 |f, now| f.device_not_before = now + LONG_GRACE,
-                Step::Rest(Some(now + LONG_GRACE)),
+                Step::Wait(Some(now + LONG_GRACE)),
             ),
             (
-                "of the epoch before",
+                "device from the previous epoch",
                 |f, _| ublk(f, Device::Mounted, 2),
                 Step::Mount,
             ),
             (
-                "with an epoch in between",
+                "device skipped an epoch",
                 |f, _| ublk(f, Device::Mounted, 1),
-                cut,
+                force_remove,
             ),
             (
-                "made read-only",
+                "device is read-only",
                 |f, _| {
                     ublk(f, Device::Mounted, 2);
                     f.loop_read_only = Some(true);
                 },
-                cut,
+                force_remove,
             ),
-            ("of the other driver", |f, _| nbd(f, Device::Mounted, 2), cut),
             (
-                "its engine does not serve yet",
+                "device belongs to the nbd driver",
+                |f, _| nbd(f, Device::Mounted, 2),
+                force_remove,
+            ),
+            (
+                "engine is not serving yet",
                 |f, _| {
                     ublk(f, Device::Mounted, 3);
                     f.engine = running(3, None);
@@ -218,7 +234,7 @@ fn a_ublk_device_is_there_before_its_engine_and_goes_to_the_next() {
                 rest,
             ),
             (
-                "it serves",
+                "engine is serving",
                 |f, _| {
                     ublk(f, Device::Mounted, 3);
                     (f.engine, f.ready) = (running(3, None), true);
@@ -226,12 +242,12 @@ fn a_ublk_device_is_there_before_its_engine_and_goes_to_the_next() {
                 Step::Attach,
             ),
             (
-                "it serves, and the device is gone",
+                "engine is serving but its device was removed",
                 |f, _| (f.engine, f.ready) = (running(3, None), true),
                 Step::StopEngine,
             ),
             (
-                "all is there",
+                "engine is serving and device is attached",
                 |f, _| {
                     ublk(f, Device::Attached, 3);
                     (f.engine, f.ready) = (running(3, None), true);
@@ -242,7 +258,7 @@ fn a_ublk_device_is_there_before_its_engine_and_goes_to_the_next() {
                 "the volume has grown",
                 |f, _| {
                     ublk(f, Device::Attached, 3);
-                    (f.engine, f.ready, f.device_behind) = (running(3, None), true, true);
+                    (f.engine, f.ready, f.needs_resize) = (running(3, None), true, true);
                 },
                 Step::Resize,
             ),
@@ -250,30 +266,38 @@ fn a_ublk_device_is_there_before_its_engine_and_goes_to_the_next() {
     );
     let mut ready = facts(Goal::Serve(UBLK), 3, 2, now);
     free(&mut ready, 2);
-    steps(&ready, now, &[("it waits for this engine", |_, _| {}, spawn)]);
+    assert_steps(
+        &ready,
+        now,
+        &[("device is ready for a new engine", |_, _| {}, spawn)],
+    );
     let fuse = facts(Goal::Serve(FUSE), 3, 2, now);
-    steps(
+    assert_steps(
         &fuse,
         now,
-        &[("wanted by FUSE now", |f, _| ublk(f, Device::Mounted, 2), cut)],
+        &[(
+            "transport changed to FUSE",
+            |f, _| ublk(f, Device::Mounted, 2),
+            force_remove,
+        )],
     );
 }
 
 #[test]
-fn what_was_written_to_a_ublk_device_reaches_an_engine_before_it_goes() {
+fn ublk_device_is_flushed_to_an_engine_before_removal() {
     let now = Instant::now();
-    let waits: Case = ("no engine", |f, _| ublk(f, Device::Mounted, 2), Step::Mount);
+    let without_engine: Case = ("no engine", |f, _| ublk(f, Device::Mounted, 2), Step::Mount);
     let served: [Case; 2] = [
         (
-            "it serves",
+            "engine is serving",
             |f, _| {
                 ublk(f, Device::Attached, 3);
                 (f.engine, f.ready) = (running(3, None), true);
             },
-            Step::WriteOut,
+            Step::Flush,
         ),
         (
-            "it is not connected",
+            "device is not connected",
             |f, _| {
                 ublk(f, Device::Mounted, 3);
                 (f.engine, f.ready) = (running(3, None), true);
@@ -281,72 +305,81 @@ fn what_was_written_to_a_ublk_device_reaches_an_engine_before_it_goes() {
             Step::Attach,
         ),
     ];
-    steps(&facts(Goal::Stop(UBLK), 3, 2, now), now, &[waits]);
-    steps(&facts(Goal::Stop(UBLK), 3, 2, now), now, &served);
-    steps(&facts(Goal::Halt, 3, 2, now), now, &served);
-    let cut: Case = (
-        "not wanted any more",
+    assert_steps(&facts(Goal::Stop(UBLK), 3, 2, now), now, &[without_engine]);
+    assert_steps(&facts(Goal::Stop(UBLK), 3, 2, now), now, &served);
+    assert_steps(&facts(Goal::Halt, 3, 2, now), now, &served);
+    let force_remove: Case = (
+        "volume left the desired state",
         |f, _| ublk(f, Device::Mounted, 2),
         Step::TakeDown { force: true },
     );
-    steps(&facts(Goal::Nothing, 3, 2, now), now, &[cut]);
+    assert_steps(&facts(Goal::Nothing, 3, 2, now), now, &[force_remove]);
 }
 
-/// What is written out waits for an engine when the one it went to dies, and that engine for the device.
+/// If the engine crashes during writeback, the writeback waits for the next engine, which needs a device
+/// operation first. Writeback must therefore not block other steps.
 #[test]
-fn writing_out_holds_up_neither_the_next_engine_nor_force() {
+fn writeback_blocks_neither_engine_restart_nor_forced_removal() {
     let now = Instant::now();
     for (transport, to_recover) in [(NBD, Step::Spawn { epoch: Epoch(4) }), (UBLK, Step::Mount)] {
-        let of = |epoch, written| {
+        let facts_at = |epoch, written| {
             let mut facts = facts(Goal::Stop(transport), epoch, 3, now);
             nbd(&mut facts, Device::Attached, 3);
-            facts.waits = Some(transport.transport);
-            (facts.engine, facts.ready, facts.written) = (running(3, None), true, written);
+            facts.queueing_driver = Some(transport.transport);
+            (facts.engine, facts.ready, facts.flush) = (running(3, None), true, written);
             facts
         };
-        let dead = |f: &mut Facts| {
+        let crash_engine = |f: &mut Facts| {
             f.device = Device::Mounted;
             f.engine = Engine::Absent {
                 not_before: f.device_not_before,
             };
         };
-        let under_way = of(3, Written::UnderWay);
+        let in_progress = facts_at(3, FlushState::Flushing);
         assert_eq!(
-            next(&under_way, now),
-            Step::Rest(None),
-            "it takes as long as it takes"
+            next(&in_progress, now),
+            Step::Wait(None),
+            "writeback has no timeout"
         );
-        let mut unlinked = under_way.clone();
+        let mut unlinked = in_progress.clone();
         unlinked.device = Device::Mounted;
-        assert_eq!(next(&unlinked, now), Step::Attach, "its connections were lost");
-        let mut died = under_way.clone();
-        dead(&mut died);
-        assert_eq!(next(&died, now), Step::AskRestart { expect: Epoch(3) });
-        let mut restarted = of(4, Written::UnderWay);
-        dead(&mut restarted);
+        assert_eq!(
+            next(&unlinked, now),
+            Step::Attach,
+            "the device lost its connections"
+        );
+        let mut died = in_progress.clone();
+        crash_engine(&mut died);
+        assert_eq!(next(&died, now), Step::RequestRestart { expect: Epoch(3) });
+        let mut restarted = facts_at(4, FlushState::Flushing);
+        crash_engine(&mut restarted);
         assert_eq!(next(&restarted, now), to_recover);
 
-        let out = of(3, Written::Out);
-        assert_eq!(next(&out, now), Step::TakeDown { force: false });
-        let mut halts = out.clone();
+        let flushed = facts_at(3, FlushState::Flushed);
+        assert_eq!(next(&flushed, now), Step::TakeDown { force: false });
+        let mut halts = flushed.clone();
         halts.goal = Goal::Halt;
         assert_eq!(next(&halts, now), Step::TakeDown { force: false });
-        let mut later = out.clone();
-        dead(&mut later);
+        let mut later = flushed.clone();
+        crash_engine(&mut later);
         assert_eq!(
             next(&later, now),
-            Step::GiveBack,
-            "it was to an engine that is gone"
+            Step::ReleaseClaim,
+            "the writeback went to an engine that has exited"
         );
-        let mut wanted = out.clone();
+        let mut wanted = flushed.clone();
         wanted.goal = Goal::Serve(transport);
-        assert_eq!(next(&wanted, now), Step::GiveBack, "it is to stay after all");
+        assert_eq!(next(&wanted, now), Step::ReleaseClaim, "the stop was cancelled");
 
-        let mut forced = under_way.clone();
-        dead(&mut forced);
+        let mut forced = in_progress.clone();
+        crash_engine(&mut forced);
         forced.goal = Goal::Nothing;
         assert_eq!(next(&forced, now), Step::TakeDown { force: true });
-        forced.written = Written::Out;
-        assert_eq!(next(&forced, now), Step::GiveBack, "nobody may have it open");
+        forced.flush = FlushState::Flushed;
+        assert_eq!(
+            next(&forced, now),
+            Step::ReleaseClaim,
+            "the claim must be released before a forced removal"
+        );
     }
 }

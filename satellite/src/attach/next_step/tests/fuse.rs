@@ -1,16 +1,16 @@
-//! The FUSE mount and its loop device.
+//! Tests for the FUSE mount and its loop device.
 
 use super::*;
 
 #[test]
-fn to_serve_with_a_device() {
+fn serve_mounts_fuse_then_spawns_engine_then_attaches_loop_device() {
     let now = Instant::now();
-    let rest = Step::Rest(None);
-    steps(
+    let rest = Step::Wait(None);
+    assert_steps(
         &facts(SERVE_FUSE, 3, 2, now),
         now,
         &[
-            ("nothing is there", |_, _| {}, Step::Mount),
+            ("no engine and no device", |_, _| {}, Step::Mount),
             ("being mounted", |f, _| f.device_busy = true, rest),
             (
                 "mounted",
@@ -18,32 +18,32 @@ fn to_serve_with_a_device() {
                 Step::Spawn { epoch: Epoch(3) },
             ),
             (
-                "a dead mount",
+                "mount has no FUSE connection",
                 |f, _| f.device = Device::Attached,
                 Step::TakeDown { force: true },
             ),
             (
-                "a used epoch comes first",
+                "a used epoch is replaced first",
                 |f, _| (f.used, f.device) = (Epoch(3), Device::Attached),
-                Step::AskRestart { expect: Epoch(3) },
+                Step::RequestRestart { expect: Epoch(3) },
             ),
             (
-                "it serves",
+                "engine is serving",
                 |f, _| (f.engine, f.device, f.connection) = (running(3, None), Device::Mounted, true),
                 Step::Attach,
             ),
             (
-                "it has a device",
+                "engine is serving and device is attached",
                 |f, _| (f.engine, f.device, f.connection) = (running(3, None), Device::Attached, true),
                 rest,
             ),
             (
-                "its mount was taken away",
+                "the mount was removed under the engine",
                 |f, _| f.engine = running(3, None),
                 Step::StopEngine,
             ),
             (
-                "it does not serve yet",
+                "engine is not serving yet",
                 |f, _| {
                     f.engine = Engine::Running {
                         epoch: Epoch(3),
@@ -66,74 +66,74 @@ fn connected(facts: &mut Facts, last: Option<u64>) {
 }
 
 #[test]
-fn a_device_goes_on_only_when_nobody_else_had_the_volume() {
+fn device_is_reused_only_across_consecutive_epochs() {
     let now = Instant::now();
     let spawn = Step::Spawn { epoch: Epoch(7) };
     let mut facts = facts(SERVE_FUSE, 7, 5, now);
     connected(&mut facts, Some(5));
     let cases: &[Case] = &[
-        ("an epoch in between", |_, _| {}, Step::DropConnection),
+        ("device skipped an epoch", |_, _| {}, Step::DropConnection),
         (
-            "an engine of it still runs",
+            "the engine of the old epoch is still running",
             |f, _| f.engine = running(5, None),
             Step::StopEngine,
         ),
         (
-            "a device operation that waits for it",
+            "a device operation is blocked on the connection",
             |f, _| f.device_busy = true,
             Step::DropConnection,
         ),
         (
-            "dropped",
+            "connection was closed",
             |f, _| f.connection = false,
             Step::TakeDown { force: true },
         ),
         (
-            "taken down",
+            "device was removed",
             |f, _| (f.device, f.connection) = (Device::None, false),
             Step::Mount,
         ),
         (
-            "new",
+            "new mount",
             |f, _| (f.device, f.connection_epoch) = (Device::Mounted, None),
             Step::Spawn { epoch: Epoch(7) },
         ),
         (
-            "the next epoch",
+            "device from the previous epoch",
             |f, _| (f.used, f.connection_epoch) = (Epoch(6), Some(Epoch(6))),
             spawn,
         ),
         (
-            "no note of the epoch",
+            "epoch file is missing",
             |f, _| f.connection_epoch = Some(Epoch(0)),
             Step::DropConnection,
         ),
         (
-            "a note that could not be read",
+            "epoch file is unreadable",
             |f, _| f.connection_epoch = Some(Epoch(u64::MAX)),
             Step::DropConnection,
         ),
         (
-            "its mount is gone",
+            "the mount was removed",
             |f, _| (f.device, f.connection_epoch) = (Device::None, Some(Epoch(6))),
             Step::DropConnection,
         ),
     ];
-    steps(&facts, now, cases);
-    // To end it, what waits in it would be written first: the same.
+    assert_steps(&facts, now, cases);
+    // A graceful stop would write out the device's pending I/O first, so the same rule applies.
     facts.goal = Goal::Stop(FUSE);
-    steps(
+    assert_steps(
         &facts,
         now,
         &[
-            ("an epoch in between", |_, _| {}, Step::DropConnection),
+            ("device skipped an epoch", |_, _| {}, Step::DropConnection),
             (
-                "dropped",
+                "connection was closed",
                 |f, _| f.connection = false,
                 Step::TakeDown { force: true },
             ),
             (
-                "the next epoch",
+                "device from the previous epoch",
                 |f, _| (f.used, f.connection_epoch) = (Epoch(6), Some(Epoch(6))),
                 spawn,
             ),
@@ -142,56 +142,60 @@ fn a_device_goes_on_only_when_nobody_else_had_the_volume() {
 }
 
 #[test]
-fn a_device_goes_when_the_volume_is_attached_in_another_way() {
+fn device_is_removed_when_transport_or_access_mode_changes() {
     let now = Instant::now();
     let mut facts = facts(SERVE, 6, 5, now);
     connected(&mut facts, Some(5));
     facts.loop_read_only = Some(false);
     let no_connection: Case = (
-        "dropped",
+        "connection was closed",
         |f, _| f.connection = false,
         Step::TakeDown { force: true },
     );
     let serve: &[Case] = &[
         (
-            "an engine of the way before",
+            "the engine of the old attachment is still running",
             |f, _| f.engine = running(5, None),
             Step::StopEngine,
         ),
         (
-            "the new epoch comes first",
+            "a new epoch is requested first",
             |f, _| f.used = Epoch(6),
-            Step::AskRestart { expect: Epoch(6) },
+            Step::RequestRestart { expect: Epoch(6) },
         ),
-        ("what waits in it", |_, _| {}, Step::DropConnection),
+        ("pending I/O is failed", |_, _| {}, Step::DropConnection),
         no_connection,
     ];
     for access in [SOCKET, FUSE_READ_ONLY] {
         facts.goal = Goal::Serve(access);
-        steps(&facts, now, serve);
-        // Both at once: nothing could serve it.
+        assert_steps(&facts, now, serve);
+        // The access mode changed and a stop was requested: no engine could serve the pending I/O.
         facts.goal = Goal::Stop(access);
         let stop: &[Case] = &[
-            ("what waits in it", |_, _| {}, Step::DropConnection),
+            ("pending I/O is failed", |_, _| {}, Step::DropConnection),
             no_connection,
         ];
-        steps(&facts, now, stop);
+        assert_steps(&facts, now, stop);
     }
     facts.goal = SERVE;
-    let gone: &[Case] = &[(
-        "it is gone",
+    let removed: &[Case] = &[(
+        "device was removed",
         |f, _| (f.device, f.connection, f.loop_read_only) = (Device::None, false, None),
         Step::Spawn { epoch: Epoch(6) },
     )];
-    steps(&facts, now, gone);
+    assert_steps(&facts, now, removed);
     facts.goal = SERVE_FUSE;
     let same: &[Case] = &[
-        ("the same way", |_, _| {}, Step::Spawn { epoch: Epoch(6) }),
+        (
+            "same transport and access mode",
+            |_, _| {},
+            Step::Spawn { epoch: Epoch(6) },
+        ),
         (
             "no loop device yet",
             |f, _| (f.device, f.loop_read_only) = (Device::Mounted, None),
             Step::Spawn { epoch: Epoch(6) },
         ),
     ];
-    steps(&facts, now, same);
+    assert_steps(&facts, now, same);
 }

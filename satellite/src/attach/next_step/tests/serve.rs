@@ -1,13 +1,13 @@
-//! What is to run: engines and their epochs; and what is left alone.
+//! Tests for starting engines, for their epochs, and for states in which nothing may be changed.
 
 use super::*;
 
 #[test]
-fn to_serve() {
+fn serve_runs_one_engine_per_unused_epoch() {
     let now = Instant::now();
     let later = now + Duration::from_secs(5);
-    let rest = Step::Rest(None);
-    steps(
+    let rest = Step::Wait(None);
+    assert_steps(
         &facts(SERVE, 3, 2, now),
         now,
         &[
@@ -15,61 +15,61 @@ fn to_serve() {
             (
                 "a used epoch",
                 |f, _| f.used = Epoch(3),
-                Step::AskRestart { expect: Epoch(3) },
+                Step::RequestRestart { expect: Epoch(3) },
             ),
             (
-                "a note that cannot be read",
+                "epoch file is unreadable",
                 |f, _| f.used = Epoch(u64::MAX),
-                Step::AskRestart { expect: Epoch(3) },
+                Step::RequestRestart { expect: Epoch(3) },
             ),
             (
-                "asked already",
-                |f, _| (f.used, f.asking) = (Epoch(3), true),
+                "request is pending",
+                |f, _| (f.used, f.request_pending) = (Epoch(3), true),
                 rest,
             ),
             (
-                "refused just now",
-                |f, now| (f.used, f.ask_not_before) = (Epoch(3), now + Duration::from_secs(5)),
-                Step::Rest(Some(later)),
+                "backoff after a rejection",
+                |f, now| (f.used, f.request_not_before) = (Epoch(3), now + Duration::from_secs(5)),
+                Step::Wait(Some(later)),
             ),
             (
-                "died just now",
+                "backoff after a crash",
                 |f, now| {
                     f.engine = Engine::Absent {
                         not_before: now + Duration::from_secs(5),
                     }
                 },
-                Step::Rest(Some(later)),
+                Step::Wait(Some(later)),
             ),
             (
-                "another's volume",
+                "volume is attached on another node",
                 |f, _| f.row.as_mut().unwrap().owner = Some("k2".to_owned()),
                 rest,
             ),
             (
-                "nobody's volume",
+                "volume is not attached",
                 |f, _| f.row.as_mut().unwrap().owner = None,
                 rest,
             ),
             ("no row", |f, _| f.row = None, rest),
-            ("it runs", |f, _| f.engine = running(3, None), rest),
+            ("engine is running", |f, _| f.engine = running(3, None), rest),
             (
-                "it runs ahead of the row",
+                "engine's epoch is newer than the row",
                 |f, _| f.engine = running(4, None),
                 rest,
             ),
             (
-                "an older one runs",
+                "engine of an older epoch is running",
                 |f, _| f.engine = running(2, None),
                 Step::StopEngine,
             ),
             (
-                "an older one is told",
+                "older engine is stopping",
                 |f, now| f.engine = running(2, Some(now)),
-                Step::Rest(Some(now + SHORT_GRACE)),
+                Step::Wait(Some(now + SHORT_GRACE)),
             ),
             (
-                "an older one does not hear",
+                "older engine did not stop in time",
                 |f, now| f.engine = running(2, now.checked_sub(SHORT_GRACE)),
                 Step::Kill,
             ),
@@ -77,58 +77,58 @@ fn to_serve() {
     );
 }
 
-/// Neither an engine is ended nor anything taken away because the kernel could not be asked.
+/// A failed device lookup must not cause an engine to be stopped or a device to be removed.
 #[test]
-fn a_device_that_cannot_be_seen_is_looked_for_again() {
+fn failed_device_lookup_is_retried() {
     let now = Instant::now();
     let cases: &[Case] = &[
         ("no engine", |_, _| {}, Step::Find),
         ("an engine", |f, _| f.engine = running(3, None), Step::Find),
         (
-            "not at once",
+            "backoff before the retry",
             |f, now| f.device_not_before = now + LONG_GRACE,
-            Step::Rest(Some(now + LONG_GRACE)),
+            Step::Wait(Some(now + LONG_GRACE)),
         ),
     ];
     for goal in [SERVE, SERVE_FUSE, Goal::Stop(FUSE)] {
         let mut facts = facts(goal, 3, 2, now);
         facts.device = Device::Unknown;
-        steps(&facts, now, cases);
+        assert_steps(&facts, now, cases);
     }
     let cases: &[Case] = &[
         (
-            "the engine first",
+            "the engine is stopped first",
             |f, _| f.engine = running(3, None),
             Step::StopEngine,
         ),
         (
-            "what waits in it",
+            "then the FUSE connection is closed",
             |f, _| f.connection = true,
             Step::DropConnection,
         ),
-        ("then what is there", |_, _| {}, Step::Find),
+        ("then the device is looked up", |_, _| {}, Step::Find),
     ];
-    let mut leave = facts(Goal::Nothing, 3, 3, now);
-    leave.device = Device::Unknown;
-    steps(&leave, now, cases);
+    let mut cleanup = facts(Goal::Nothing, 3, 3, now);
+    cleanup.device = Device::Unknown;
+    assert_steps(&cleanup, now, cases);
     let cases: &[Case] = &[
         ("an engine", |f, _| f.engine = running(3, None), Step::Find),
-        ("no engine", |_, _| {}, Step::Rest(None)),
+        ("no engine", |_, _| {}, Step::Wait(None)),
     ];
-    leave.goal = Goal::Halt;
-    steps(&leave, now, cases);
+    cleanup.goal = Goal::Halt;
+    assert_steps(&cleanup, now, cases);
 }
 
 #[test]
-fn nothing_is_touched_before_it_is_known_what_is_wanted() {
+fn nothing_changes_until_the_desired_state_is_known() {
     let now = Instant::now();
-    steps(
+    assert_steps(
         &facts(Goal::Unknown, 3, 2, now),
         now,
         &[
-            ("no engine", |_, _| {}, Step::Rest(None)),
-            ("an engine", |f, _| f.engine = running(1, None), Step::Rest(None)),
-            ("a device", |f, _| f.device = Device::Attached, Step::Rest(None)),
+            ("no engine", |_, _| {}, Step::Wait(None)),
+            ("an engine", |f, _| f.engine = running(1, None), Step::Wait(None)),
+            ("a device", |f, _| f.device = Device::Attached, Step::Wait(None)),
         ],
     );
 }

@@ -1,4 +1,4 @@
-//! Events in, commands out.
+//! Tests of the forwarder's state machine: events in, commands out.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,25 +12,25 @@ use std::collections::BTreeMap;
 use stor_device::Buf;
 use stor_replication::ids::{Epoch, Lineage, Milestone, VolumeId};
 use stor_replication::range::ByteRange;
-use stor_replication::volume_row::{Member, MemberState};
+use stor_replication::volume_row::{ReplicaEntry, SyncState};
 
 use super::*;
 
 const A: ReplicaId = ReplicaId(1);
 const B: ReplicaId = ReplicaId(2);
 
-struct Rig {
+struct Harness {
     forwarder: Forwarder,
     now: Time,
     out: Vec<Command<Data>>,
 }
 
 fn row() -> VolumeRow {
-    let member = |node: &str| Member {
+    let member = |node: &str| ReplicaEntry {
         node: node.to_owned(),
         joined: Some(ConfigSeq(0)),
-        state: MemberState::InSync,
-        leaving: false,
+        state: SyncState::InSync,
+        pending_removal: false,
         milestone: Milestone(0),
     };
     VolumeRow {
@@ -50,7 +50,7 @@ fn row() -> VolumeRow {
     }
 }
 
-impl Rig {
+impl Harness {
     fn new() -> Self {
         let now = Time(Duration::from_secs(100));
         Self {
@@ -64,7 +64,8 @@ impl Rig {
         self.forwarder.step(self.now, event, &mut self.out);
     }
 
-    /// Lets time pass. It is woken as often as it asks for, and no more.
+    /// Advances the clock and delivers a tick at each deadline that the forwarder requests, and at no other
+    /// time.
     fn wait(&mut self, time: Duration) {
         let end = self.now + time;
         while self.forwarder.deadline() <= end {
@@ -74,7 +75,7 @@ impl Rig {
         self.now = end;
     }
 
-    /// The connection it asked for last.
+    /// Returns the most recently requested connection.
     fn dialled(&mut self) -> (ReplicaId, LinkId) {
         let mut commands = std::mem::take(&mut self.out).into_iter().rev();
         let dialled = commands.find_map(|command| match command {
@@ -84,7 +85,7 @@ impl Rig {
         dialled.unwrap()
     }
 
-    /// Kinds and numbers of what it sent.
+    /// Returns the kind and request ID of each sent message.
     fn sent(&mut self) -> Vec<(Kind, u64)> {
         let commands = std::mem::take(&mut self.out).into_iter();
         let sent = commands.filter_map(|command| match command {
@@ -94,13 +95,13 @@ impl Rig {
         sent.collect()
     }
 
-    fn answer(&mut self, at: (ReplicaId, LinkId), kind: Kind, op: u64, status: Status) {
-        self.hear(at, self.forwarder.header(kind, OpId(op)).reply(status));
+    fn reply(&mut self, at: (ReplicaId, LinkId), kind: Kind, op: u64, status: Status) {
+        self.receive(at, self.forwarder.header(kind, OpId(op)).reply(status));
     }
 
-    fn hear(&mut self, (replica, link): (ReplicaId, LinkId), header: Header) {
+    fn receive(&mut self, (replica, link): (ReplicaId, LinkId), header: Header) {
         let body = Body::None;
-        self.step(Event::Answer {
+        self.step(Event::Response {
             replica,
             link,
             header,
@@ -108,13 +109,13 @@ impl Rig {
         });
     }
 
-    /// Connects, and is let in.
+    /// Connects and has the primary accept the connection.
     fn open(&mut self) -> (ReplicaId, LinkId) {
         self.step(Event::Tick);
         let (replica, link) = self.dialled();
         self.step(Event::Connected { replica, link });
-        assert_eq!(self.sent().last().unwrap().0, Kind::Guest);
-        self.answer((replica, link), Kind::Guest, 1, Status::Ok);
+        assert_eq!(self.sent().last().unwrap().0, Kind::Secondary);
+        self.reply((replica, link), Kind::Secondary, 1, Status::Ok);
         (replica, link)
     }
 
@@ -131,90 +132,105 @@ impl Rig {
 }
 
 #[test]
-fn what_is_not_answered_is_sent_again_by_another_way_in_its_order() {
-    let mut rig = Rig::new();
-    rig.write(1, 4096);
-    assert_eq!(rig.forwarder.state(), State::Starting);
-    let first = rig.open();
-    assert_eq!(rig.forwarder.state(), State::Serving);
-    rig.write(2, 4096);
-    rig.write(3, 4096);
-    assert_eq!(rig.sent(), [(Kind::Write, 1), (Kind::Write, 2), (Kind::Write, 3)]);
-    rig.answer(first, Kind::Write, 2, Status::Ok);
-    rig.step(Event::Lost {
+fn unanswered_requests_are_resent_in_order_on_another_route() {
+    let mut harness = Harness::new();
+    harness.write(1, 4096);
+    assert_eq!(harness.forwarder.state(), State::Starting);
+    let first = harness.open();
+    assert_eq!(harness.forwarder.state(), State::Serving);
+    harness.write(2, 4096);
+    harness.write(3, 4096);
+    assert_eq!(
+        harness.sent(),
+        [(Kind::Write, 1), (Kind::Write, 2), (Kind::Write, 3)]
+    );
+    harness.reply(first, Kind::Write, 2, Status::Ok);
+    harness.step(Event::Lost {
         replica: first.0,
         link: first.1,
     });
-    assert!(matches!(rig.forwarder.state(), State::Suspended(why) if why.contains("k1")));
-    let second = rig.open();
-    assert_ne!(first.0, second.0, "by the other node");
-    assert_eq!(rig.sent(), [(Kind::Write, 1), (Kind::Write, 3)]);
-    // What still comes of the connection before is of no account.
-    rig.answer(first, Kind::Write, 1, Status::Ok);
+    assert!(matches!(harness.forwarder.state(), State::Suspended(reason) if reason.contains("k1")));
+    let second = harness.open();
+    assert_ne!(first.0, second.0, "the second connection uses the other node");
+    assert_eq!(harness.sent(), [(Kind::Write, 1), (Kind::Write, 3)]);
+    // A late reply on the previous connection is ignored.
+    harness.reply(first, Kind::Write, 1, Status::Ok);
     assert!(
-        !rig.out
+        !harness
+            .out
             .iter()
             .any(|command| matches!(command, Command::Complete { .. }))
     );
 }
 
 #[test]
-fn only_so_much_is_on_its_way() {
-    let mut rig = Rig::new();
-    let link = rig.open();
-    rig.out.clear();
+fn in_flight_bytes_are_limited() {
+    let mut harness = Harness::new();
+    let link = harness.open();
+    harness.out.clear();
     for io in 0..4 {
-        rig.write(io, MOST_BYTES);
+        harness.write(io, MAX_FORWARDED_BYTES);
     }
     assert_eq!(
-        rig.sent(),
+        harness.sent(),
         [(Kind::Write, 1)],
-        "one is let through, however large"
+        "one request is always sent, regardless of its size"
     );
-    rig.answer(link, Kind::Write, 1, Status::Ok);
-    assert_eq!(rig.sent(), [(Kind::Write, 2)]);
+    harness.reply(link, Kind::Write, 1, Status::Ok);
+    assert_eq!(harness.sent(), [(Kind::Write, 2)]);
 }
 
 #[test]
-fn one_that_is_silent_though_asked_is_left() {
-    let mut rig = Rig::new();
-    let link = rig.open();
-    rig.out.clear();
-    rig.wait(QUIET);
-    assert_eq!(rig.sent(), [(Kind::Ping, 0)]);
-    rig.answer(link, Kind::Ping, 0, Status::Ok);
-    rig.wait(SILENCE);
-    assert_eq!(rig.sent(), [(Kind::Ping, 0)], "a sign of life counts");
-    rig.wait(SILENCE);
-    assert!(rig.out.contains_disconnect(link.1));
+fn unanswered_keepalive_closes_the_connection() {
+    let mut harness = Harness::new();
+    let link = harness.open();
+    harness.out.clear();
+    harness.wait(KEEPALIVE_INTERVAL);
+    assert_eq!(harness.sent(), [(Kind::Ping, 0)]);
+    harness.reply(link, Kind::Ping, 0, Status::Ok);
+    harness.wait(RESPONSE_TIMEOUT);
+    assert_eq!(
+        harness.sent(),
+        [(Kind::Ping, 0)],
+        "a keepalive reply keeps the connection open"
+    );
+    harness.wait(RESPONSE_TIMEOUT);
+    assert!(harness.out.contains_disconnect(link.1));
 }
 
 #[test]
-fn a_sign_of_life_may_wait_behind_what_is_on_its_way() {
-    let mut rig = Rig::new();
-    let link = rig.open();
-    rig.write(1, MOST_BYTES);
-    rig.out.clear();
-    rig.wait(QUIET + SILENCE + Duration::from_secs(2));
-    assert_eq!(rig.sent(), [(Kind::Ping, 0)], "it is given the time that takes");
-    rig.wait(Duration::from_secs(3));
-    assert!(rig.out.contains_disconnect(link.1), "and no more");
+fn keepalive_timeout_grows_with_in_flight_bytes() {
+    let mut harness = Harness::new();
+    let link = harness.open();
+    harness.write(1, MAX_FORWARDED_BYTES);
+    harness.out.clear();
+    harness.wait(KEEPALIVE_INTERVAL + RESPONSE_TIMEOUT + Duration::from_secs(2));
+    assert_eq!(
+        harness.sent(),
+        [(Kind::Ping, 0)],
+        "the timeout allows for the in-flight data"
+    );
+    harness.wait(Duration::from_secs(3));
+    assert!(
+        harness.out.contains_disconnect(link.1),
+        "the extended timeout expires"
+    );
 }
 
 #[test]
-fn an_engine_that_ends_hears_what_is_known_here() {
-    let mut rig = Rig::new();
-    let link = rig.open();
-    rig.write(1, 4096);
-    rig.write(2, 4096);
-    rig.answer(link, Kind::Write, 1, Status::Ok);
-    rig.out.clear();
-    rig.hear(link, rig.forwarder.header(Kind::Ping, OpId(0)));
-    let told = rig.out.iter().find_map(|command| match command {
+fn ping_from_a_stopping_primary_confirms_received_replies() {
+    let mut harness = Harness::new();
+    let link = harness.open();
+    harness.write(1, 4096);
+    harness.write(2, 4096);
+    harness.reply(link, Kind::Write, 1, Status::Ok);
+    harness.out.clear();
+    harness.receive(link, harness.forwarder.header(Kind::Ping, OpId(0)));
+    let sent = harness.out.iter().find_map(|command| match command {
         Command::Send { header, .. } => Some((header.kind, header.view.config)),
         _ => None,
     });
-    assert_eq!(told, Some((Kind::Ping, ConfigSeq(2))));
+    assert_eq!(sent, Some((Kind::Ping, ConfigSeq(2))));
 }
 
 trait Commands {
@@ -229,78 +245,82 @@ impl Commands for Vec<Command<Data>> {
 }
 
 #[test]
-fn it_says_that_the_engine_waits_until_that_answers() {
-    let mut rig = Rig::new();
-    let (replica, link) = rig.open();
-    rig.write(1, 4096);
-    let mut header = rig.forwarder.header(Kind::Ping, OpId(0)).reply(Status::Ok);
+fn state_is_suspended_until_a_suspended_primary_replies() {
+    let mut harness = Harness::new();
+    let (replica, link) = harness.open();
+    harness.write(1, 4096);
+    let mut header = harness.forwarder.header(Kind::Ping, OpId(0)).reply(Status::Ok);
     header.length = 1;
     let body = Body::None;
-    rig.step(Event::Answer {
+    harness.step(Event::Response {
         replica,
         link,
         header,
         body,
     });
-    assert!(matches!(rig.forwarder.state(), State::Suspended(why) if why.contains("replicas")));
-    rig.answer((replica, link), Kind::Write, 1, Status::Ok);
-    assert_eq!(rig.forwarder.state(), State::Serving);
+    assert!(matches!(harness.forwarder.state(), State::Suspended(reason) if reason.contains("replicas")));
+    harness.reply((replica, link), Kind::Write, 1, Status::Ok);
+    assert_eq!(harness.forwarder.state(), State::Serving);
 }
 
 #[test]
-fn an_engine_with_a_successor_may_say_its_last_and_is_left() {
-    let mut rig = Rig::new();
-    let link = rig.open();
+fn superseded_primary_is_disconnected_after_the_drain_timeout() {
+    let mut harness = Harness::new();
+    let link = harness.open();
     let mut later = row();
     later.view.epoch = Epoch(4);
-    rig.step(Event::Row(later));
-    rig.out.clear();
-    rig.wait(Duration::from_secs(1));
-    assert!(!rig.out.contains_disconnect(link.1));
-    rig.answer(link, Kind::Ping, 0, Status::Ok);
-    rig.wait(LAST_ANSWERS);
-    assert!(rig.out.contains_disconnect(link.1));
+    harness.step(Event::Row(later));
+    harness.out.clear();
+    harness.wait(Duration::from_secs(1));
+    assert!(!harness.out.contains_disconnect(link.1));
+    harness.reply(link, Kind::Ping, 0, Status::Ok);
+    harness.wait(DRAIN_TIMEOUT);
+    assert!(harness.out.contains_disconnect(link.1));
 }
 
 #[test]
-fn when_it_is_to_serve_itself_it_sends_nothing_more_and_hands_on_what_is_open() {
-    let mut rig = Rig::new();
-    let link = rig.open();
+fn promotion_stops_forwarding_and_hands_over_pending_requests() {
+    let mut harness = Harness::new();
+    let link = harness.open();
     for io in 11..14 {
-        rig.write(io, 4096);
+        harness.write(io, 4096);
     }
-    rig.answer(link, Kind::Write, 1, Status::Ok);
-    rig.forwarder.leave();
-    rig.out.clear();
-    rig.write(14, 4096);
-    rig.step(Event::Lost {
+    harness.reply(link, Kind::Write, 1, Status::Ok);
+    harness.forwarder.stop_forwarding();
+    harness.out.clear();
+    harness.write(14, 4096);
+    harness.step(Event::Lost {
         replica: link.0,
         link: link.1,
     });
-    rig.wait(Duration::from_secs(5));
-    assert!(rig.forwarder.is_down());
-    assert!(rig.sent().is_empty());
-    let open: Vec<u64> = rig.forwarder.into_requests().map(|(io, _)| io.0).collect();
+    harness.wait(Duration::from_secs(5));
+    assert!(harness.forwarder.is_down());
+    assert!(harness.sent().is_empty());
+    let open: Vec<u64> = harness.forwarder.into_requests().map(|(io, _)| io.0).collect();
     assert_eq!(open, [12, 13, 14]);
 }
 
 #[test]
-fn it_ends_when_all_is_answered_and_flushed() {
-    let mut rig = Rig::new();
-    let link = rig.open();
-    rig.write(1, 4096);
-    rig.out.clear();
-    rig.step(Event::Stop);
-    assert_eq!(rig.sent(), [(Kind::Flush, 2)]);
-    rig.answer(link, Kind::Write, 1, Status::Ok);
-    assert_eq!(rig.forwarder.state(), State::Stopping);
-    rig.answer(link, Kind::Flush, 2, Status::Ok);
-    assert_eq!(rig.forwarder.state(), State::Stopped { clean: true });
-    assert_eq!(rig.sent(), [(Kind::Ping, 0)], "it has all answers");
-    // Or when nobody answers for long.
-    let mut rig = Rig::new();
-    rig.write(1, 4096);
-    rig.step(Event::Stop);
-    rig.wait(STOP_WITHIN + TICK);
-    assert_eq!(rig.forwarder.state(), State::Stopped { clean: false });
+fn stop_completes_when_all_requests_are_answered_and_flushed() {
+    let mut harness = Harness::new();
+    let link = harness.open();
+    harness.write(1, 4096);
+    harness.out.clear();
+    harness.step(Event::Stop);
+    assert_eq!(harness.sent(), [(Kind::Flush, 2)]);
+    harness.reply(link, Kind::Write, 1, Status::Ok);
+    assert_eq!(harness.forwarder.state(), State::Stopping);
+    harness.reply(link, Kind::Flush, 2, Status::Ok);
+    assert_eq!(harness.forwarder.state(), State::Stopped { clean: true });
+    assert_eq!(
+        harness.sent(),
+        [(Kind::Ping, 0)],
+        "a final ping confirms all replies"
+    );
+    // Without replies, the stop times out and is unclean.
+    let mut harness = Harness::new();
+    harness.write(1, 4096);
+    harness.step(Event::Stop);
+    harness.wait(STOP_TIMEOUT + TICK_INTERVAL);
+    assert_eq!(harness.forwarder.state(), State::Stopped { clean: false });
 }

@@ -1,0 +1,75 @@
+//! Wait reasons: a starting or suspended engine reports which replicas it waits for.
+
+use stor_replication::engine::State;
+
+use super::bench::{A, B, C, Rig, block, row};
+
+fn wait_reason(rig: &Rig) -> String {
+    rig.engine.wait_reason(rig.now).unwrap_or_default()
+}
+
+#[test]
+fn unclean_start_reports_offline_replica_and_remaining_time() {
+    let mut row = row(&[A, B], &[], 1);
+    row.clean_before = false;
+    let node = row.replicas[&B].node.clone();
+    let mut rig = Rig::new(row, false, None);
+    rig.offline.push(B);
+    rig.run(6000);
+    assert_eq!(
+        wait_reason(&rig),
+        format!("waiting up to 24 s for {node}: in sync, not reached since an unclean end")
+    );
+    rig.run(25_000);
+    assert!(
+        wait_reason(&rig).ends_with("about to go on without"),
+        "{}",
+        wait_reason(&rig)
+    );
+    rig.decide();
+    rig.run(100);
+    assert_eq!(
+        (rig.engine.state(rig.now), wait_reason(&rig)),
+        (State::Serving, String::new())
+    );
+}
+
+#[test]
+fn start_reports_that_the_only_in_sync_replica_is_unreachable() {
+    let mut rig = Rig::new(row(&[A], &[B], 1), false, None);
+    rig.offline.push(A);
+    rig.run(40_000);
+    assert!(
+        wait_reason(&rig).ends_with("the only replica in sync, not reached"),
+        "{}",
+        wait_reason(&rig)
+    );
+}
+
+#[test]
+fn start_reports_too_few_reachable_replicas() {
+    let mut rig = Rig::new(row(&[A, B, C], &[], 2), false, None);
+    rig.offline.extend([B, C]);
+    rig.run(40_000);
+    assert!(
+        wait_reason(&rig).ends_with("1 of 3 in sync can be reached, 2 must be"),
+        "{}",
+        wait_reason(&rig)
+    );
+}
+
+#[test]
+fn suspended_engine_reports_the_minimum_in_sync() {
+    let mut rig = Rig::new(row(&[A, B], &[], 2), false, None);
+    rig.run(1000);
+    rig.take_offline(B);
+    rig.write(1, block(0));
+    rig.run(5000);
+    match rig.engine.state(rig.now) {
+        State::Suspended(reason) => assert!(
+            reason.ends_with("without it 1 would be in sync, 2 must be"),
+            "{reason}"
+        ),
+        other => panic!("{other:?}"),
+    }
+}

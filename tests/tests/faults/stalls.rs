@@ -1,0 +1,116 @@
+//! Faults that stall a volume although no process crashes. The status reports each one, and each has a
+//! remedy.
+
+use anyhow::{Context as _, ensure};
+use stor_api::objects::{PoolChange, VolumeState};
+use stor_tests::cluster::{self, CLIENT, Cluster, POOL, machine_of};
+use stor_tests::network::{Cut, DATA_PORT, Network, Traffic};
+use stor_tests::volume::{self, Volume};
+use stor_tests::writer::{OnLoss, Writer};
+use stor_tests::{process, skip, wait};
+
+fn on_machines(name: &str, test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    if let Some(missing) = Network::missing() {
+        skip::skipped(name, &missing);
+        return Ok(());
+    }
+    cluster::with_machines(test)
+}
+
+#[test]
+fn blocked_data_port_is_reported_and_avoided_by_placement() -> anyhow::Result<()> {
+    on_machines("a blocked data port", |cluster| {
+        let network = cluster.network()?;
+        // Give the other nodes more replicas, so that the fault is the only reason not to choose s1.
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        for name in ["db2", "db3"] {
+            Volume::create(cluster, name, volume::SIZE, &["s2", "s3"])?;
+        }
+        network.cut(vec![Cut::between(CLIENT, &machine_of("s1"), Traffic::Data)])?;
+        volume.attach_socket()?;
+        let check = cluster.wait_check("REPLICA_UNREACHABLE")?;
+        let address = format!("{}:{DATA_PORT}", network.address(&machine_of("s1"))?);
+        let expected = format!("node {CLIENT} cannot connect to s1 at {address}: connection timed out");
+        ensure!(check.message.contains(&expected), "{check:?}");
+        let placed = cluster.run(cluster.client().create_volume(&volume::spec("db4", volume::SIZE)))?;
+        ensure!(
+            placed.replicas.iter().all(|replica| replica.node != "s1"),
+            "{placed:?}"
+        );
+
+        network.heal_all()?;
+        cluster.wait_healthy()?;
+        volume.detach(CLIENT)
+    })
+}
+
+#[test]
+fn replica_behind_link_that_drops_large_packets_is_ejected() -> anyhow::Result<()> {
+    on_machines("a link with a small MTU", |cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let medium = volume.attach_socket()?;
+        cluster
+            .network()?
+            .cut(vec![Cut::between(CLIENT, &machine_of("s1"), Traffic::LargeData)])?;
+        let history = volume.fill(&medium, 64)?;
+        volume.wait_membership("s1", false)?;
+        let check = cluster.wait_check("REPLICA_STALLED")?;
+        ensure!(check.remedy.contains("MTU"), "{check:?}");
+        cluster.network()?.heal_all()?;
+        volume.verify_and_detach(CLIENT, &medium, history)
+    })
+}
+
+#[test]
+fn volume_suspended_on_full_pool_can_be_moved() -> anyhow::Result<()> {
+    on_machines("a move off a full pool", |cluster| {
+        // The last in-sync replica runs out of space while it keeps an out-of-sync map for the other. The tag
+        // makes a third pool eligible.
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let tags = PoolChange {
+            tags: Some(vec!["for-db1".to_owned()]),
+            overprovision: None,
+        };
+        cluster.run(cluster.client().change_pool(POOL, "s3", &tags))?;
+        let medium = volume.attach_socket()?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        writer.wait_for(20)?;
+        cluster.fill_disk("s1")?;
+        cluster.fill_disk("s2")?;
+        let info = wait::that(wait::LONG, "writes have waited for space for too long", || {
+            let info = volume.get()?;
+            let overdue = info.reason.contains("I/O on") && info.reason.contains("is full");
+            Ok(if overdue { Ok(info) } else { Err(info.reason) })
+        })?;
+        ensure!(info.state == VolumeState::Suspended, "{info:?}");
+        let check = cluster.wait_check("WAITING_FOR_SPACE")?;
+        ensure!(check.remedy.contains("storctl replica move db1"), "{check:?}");
+
+        let last = info
+            .replicas
+            .iter()
+            .find(|replica| replica.in_sync)
+            .context("no replica is in sync")?;
+        let (code, _, stderr) = cluster.storctl(&["replica", "move", "db1", "--from", &last.node])?;
+        ensure!(code == 0, "{stderr}");
+        writer.wait_for(200)?;
+        cluster.free_disk("s1")?;
+        cluster.free_disk("s2")?;
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+    })
+}
+
+#[test]
+fn hung_engine_is_reported() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        volume.attach_socket()?;
+        let engine = volume.engine(CLIENT)?;
+        process::pause(engine, &cluster.dir())?;
+        cluster.wait_check("ENGINE_UNRESPONSIVE")?;
+        ensure!(volume.get()?.state == VolumeState::Suspended);
+        process::resume(engine, &cluster.dir())?;
+        cluster.wait_healthy()?;
+        volume.detach(CLIENT)
+    })
+}

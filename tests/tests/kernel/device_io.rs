@@ -1,0 +1,55 @@
+//! Less common cases for nbd and ublk devices: zeroing, read-only attachment and engine failure.
+
+use std::fs::File;
+use std::io::Write as _;
+
+use anyhow::ensure;
+use stor_api::objects::{AttachmentSpec, AttachmentState};
+use stor_tests::clients::run_ok;
+use stor_tests::cluster::{CLIENT, Cluster};
+use stor_tests::volume::{self, SIZE, Volume};
+use stor_tests::wait;
+use stor_tests::writer::{OnLoss, Writer};
+
+use super::device::{Driver, NODES};
+
+pub(crate) fn check_failure_zeroing_and_read_only(driver: Driver, cluster: &Cluster) -> anyhow::Result<()> {
+    let volume = Volume::create(cluster, "db1", SIZE, &NODES)?;
+    failed_attachment_detaches_without_force(driver, cluster, volume)?;
+
+    let device = volume.attach(CLIENT, driver.transport(), false)?.device;
+    run_ok("blkdiscard", &["--zeroout", "--force", &device])?;
+    volume.detach(CLIENT)?;
+
+    let spec = AttachmentSpec {
+        read_only: true,
+        ..volume::attachment_spec(CLIENT, driver.transport(), false)
+    };
+    cluster.run(cluster.client().attach(volume.name, &spec))?;
+    let device = volume.wait_attached(CLIENT)?.device;
+    let written = File::options()
+        .write(true)
+        .open(&device)
+        .and_then(|mut file| file.write_all(&[1; 4096]));
+    ensure!(written.is_err(), "read-only device {device} accepted a write");
+    run_ok("cmp", &["--bytes", &SIZE.to_string(), &device, "/dev/zero"])?;
+    driver.detach_and_verify(volume, &device)
+}
+
+/// A failed attachment can be detached without force, although its engine rejects even the final flush of the
+/// device.
+fn failed_attachment_detaches_without_force(
+    driver: Driver,
+    cluster: &Cluster,
+    volume: Volume<'_>,
+) -> anyhow::Result<()> {
+    let medium = volume.medium(&volume.attach(CLIENT, driver.transport(), false)?)?;
+    let writer = Writer::start(&medium, OnLoss::End)?;
+    writer.wait_for(100)?;
+    cluster.restart_engine_and_replicas(volume, &NODES)?;
+    writer.wait_disconnected()?;
+    wait::until(wait::LONG, "the attachment is in the failed state", || {
+        Ok(volume.attachment(CLIENT)?.state == AttachmentState::Failed)
+    })?;
+    volume.detach(CLIENT)
+}
