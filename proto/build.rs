@@ -1,4 +1,4 @@
-//! Turns the `.proto` files into Rust; `protox` parses them, so that no `protoc` is needed.
+//! Code generation from the `.proto` files. `protox` parses them, so `protoc` is not needed.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [

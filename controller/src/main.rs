@@ -174,7 +174,7 @@ impl Commands {
     fn check(self) -> anyhow::Result<()> {
         match self {
             Self::Init { identity, .. } | Self::Join { identity, .. } => {
-                drop(identity.into_setup()?.addresses()?)
+                drop(identity.into_setup()?.addresses()?);
             }
             Self::Run { network, .. } => Addresses::from(network).check()?,
         }

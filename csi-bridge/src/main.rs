@@ -147,7 +147,7 @@ fn url(text: &str) -> Result<String, SetupError> {
         urls: vec![text.to_owned()],
         token_file: None,
         ca_file: None,
-        timeout: REQUEST,
+        timeout: API_REQUEST_TIMEOUT,
     })?;
     Ok(text.to_owned())
 }

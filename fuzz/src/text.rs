@@ -29,7 +29,7 @@ pub(crate) fn sizes_and_names(input: &[u8]) {
         stor_input::property::parse_list(&decoded).err(),
     ];
     for error in errors.into_iter().flatten() {
-        short(&error.to_string(), input);
+        assert_bounded(&error.to_string(), input);
     }
     for kind in [Kind::Node, Kind::Pool, Kind::Class, Kind::Volume] {
         match name::check(kind, &text) {

@@ -4,15 +4,15 @@ mod features;
 
 pub use features::Features;
 
-/// Largest message of a satellite's session, in bytes, either way: what a node should hold and what it does are told whole every
-/// time. Room for some 100,000 replicas, or 500,000 copies of snapshots.
-pub const LARGEST_SESSION_MESSAGE: usize = 64 << 20;
+/// Maximum size of a satellite session message in either direction, in bytes. The desired state and the
+/// status are sent in full every time. The limit allows about 100,000 replicas, or 500,000 snapshot replicas.
+pub const MAX_SESSION_MESSAGE_BYTES: usize = 64 << 20;
 
-/// Below so many free bytes a pool counts as full, for its node and for the controllers: enough for the metadata that the replicas
-/// in it still have to write, too little for another one.
-pub const FULL_BELOW: u64 = 16 << 20;
+/// Nodes and controllers treat a pool as full when it has fewer free bytes than this. The reserve is enough
+/// for the metadata that existing replicas still have to write, but not for a new replica.
+pub const MIN_POOL_FREE_BYTES: u64 = 16 << 20;
 
-/// Controller to controller.
+/// The protocol between controllers.
 #[allow(
     missing_docs,
     clippy::pedantic,
@@ -25,7 +25,7 @@ pub mod peer {
     tonic::include_proto!("stor.peer.v1");
 }
 
-/// Satellite to controller.
+/// The protocol between a satellite and the controller.
 #[allow(
     missing_docs,
     clippy::pedantic,
@@ -38,7 +38,7 @@ pub mod satellite {
     tonic::include_proto!("stor.satellite.v1");
 }
 
-/// Joining the cluster.
+/// Enrollment of nodes and controllers in the cluster.
 #[allow(
     missing_docs,
     clippy::pedantic,
@@ -51,7 +51,7 @@ pub mod trust {
     tonic::include_proto!("stor.trust.v1");
 }
 
-/// A satellite to who mounts volumes on its node.
+/// The satellite's local API, for processes that mount volumes on its node.
 #[allow(
     missing_docs,
     clippy::pedantic,
@@ -64,7 +64,7 @@ pub mod local {
     tonic::include_proto!("stor.local.v1");
 }
 
-/// Kubernetes to storage drivers: <https://github.com/container-storage-interface/spec>.
+/// The Container Storage Interface: <https://github.com/container-storage-interface/spec>.
 #[allow(
     missing_docs,
     clippy::pedantic,

@@ -10,7 +10,7 @@
 //! engines therefore connect to such a node, which relays messages between them. The messages are those of
 //! the replication protocol, with a different meaning for a few fields
 //! ([`stor_replication::wire::Kind::Secondary`]). A secondary resends unanswered requests, through another relay
-//! if necessary, and a resent request is not executed twice (docs/replication.md, H5).
+//! if necessary, and a resent request is not executed twice (docs/dev/replication.md, H5).
 
 use std::time::Duration;
 

@@ -288,7 +288,7 @@ async fn status_is_sent_on_every_change_and_heartbeat() {
     }
     let mut connection = {
         drop(connection);
-        let mut connection = fake_controller::accept_session(&mut incoming).await;
+        let mut connection = accept_session(&mut incoming).await;
         connection.welcome(&[], 50).await;
         connection
     };

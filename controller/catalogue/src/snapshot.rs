@@ -154,7 +154,7 @@ impl Snapshot {
     /// Whether a snapshot replica must be rebuilt for a volume replica that has none. The snapshot must be
     /// ready and have a complete snapshot replica as a source, and the volume replica must be in sync and not
     /// pending removal.
-    //= docs/replication.md#S6
+    //= docs/dev/replication.md#S6
     pub fn needs_rebuild(&self, volume: &Volume, replica: ReplicaId) -> bool {
         let (Some(member), Some(location)) =
             (volume.row.replicas.get(&replica), volume.locations.get(&replica))
@@ -179,7 +179,7 @@ impl Snapshot {
 
     /// Whether a snapshot replica can be deleted without loss: the volume has no replica in its pool, and
     /// every remaining or planned replica of the volume has its own snapshot replica.
-    //= docs/replication.md#S7
+    //= docs/dev/replication.md#S7
     pub fn is_surplus(&self, volume: &Volume, snap_replica: &SnapshotReplica) -> bool {
         let locations = || {
             let replicas = volume.row.replicas.iter();

@@ -241,35 +241,35 @@ impl RequestGenerator {
             0 => self.bytes(),
             1 => self.arbitrary_json(3).into_bytes(),
             2 => {
-                let mut text = self.from_schema("", schema, 4).into_bytes();
+                let mut text = self.value_for_schema("", schema, 4).into_bytes();
                 text.truncate(self.random.below(text.len() as u64 + 1) as usize);
                 text
             }
             3 => {
-                let mut text = self.from_schema("", schema, 4).into_bytes();
+                let mut text = self.value_for_schema("", schema, 4).into_bytes();
                 let at = self.random.below(text.len() as u64) as usize;
                 text[at] ^= 1 << self.random.below(8);
                 text
             }
-            _ => self.from_schema("", schema, 4).into_bytes(),
+            _ => self.value_for_schema("", schema, 4).into_bytes(),
         }
     }
 
     /// Generates JSON for `field` that matches the schema or nearly matches it.
-    fn from_schema(&mut self, field: &str, schema: &Value, depth: u32) -> String {
+    fn value_for_schema(&mut self, field: &str, schema: &Value, depth: u32) -> String {
         if depth == 0 || self.random.once_in(25) {
             return self.arbitrary_json(depth);
         }
         if let Some(name) = schema["$ref"].as_str() {
             let named = self.schemas[name.rsplit('/').next().unwrap()].clone();
-            return self.from_schema(field, &named, depth);
+            return self.value_for_schema(field, &named, depth);
         }
         if let Some(values) = schema["enum"].as_array() {
             return self.random.one_of(values).to_string();
         }
         if let Some(choices) = schema["oneOf"].as_array() {
             let choice = self.random.one_of(choices).clone();
-            return self.from_schema(field, &choice, depth);
+            return self.value_for_schema(field, &choice, depth);
         }
         let has_type = |kind: &str| {
             schema["type"] == kind
@@ -281,7 +281,7 @@ impl RequestGenerator {
             self.object(schema, depth)
         } else if has_type("array") {
             let items: Vec<String> = (0..self.random.below(3))
-                .map(|_| self.from_schema(field, &schema["items"], depth - 1))
+                .map(|_| self.value_for_schema(field, &schema["items"], depth - 1))
                 .collect();
             format!("[{}]", items.join(","))
         } else if has_type("string") {
@@ -314,7 +314,7 @@ impl RequestGenerator {
             if (is_required && !self.random.once_in(25)) || (!is_required && self.random.once_in(6)) {
                 members.push(format!(
                     "\"{name}\":{}",
-                    self.from_schema(name, property, depth - 1)
+                    self.value_for_schema(name, property, depth - 1)
                 ));
             }
         }

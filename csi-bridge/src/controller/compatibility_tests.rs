@@ -1,4 +1,4 @@
-//! The class parameters of release 0.1.0. See `docs/compatibility.md`.
+//! The class parameters of release 0.1.0. See `docs/dev/compatibility.md`.
 
 use std::collections::HashMap;
 

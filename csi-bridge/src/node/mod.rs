@@ -103,7 +103,7 @@ impl Node {
             match self.unmounts.unmount(volume, &stale, until).await {
                 Ok(()) => tracing::warn!(volume, %path, "removed a stale mount of the volume"),
                 Err(failure) => {
-                    tracing::warn!(volume, %path, failure = failure.message(), "cannot remove a stale mount of the volume")
+                    tracing::warn!(volume, %path, failure = failure.message(), "cannot remove a stale mount of the volume");
                 }
             }
         }

@@ -118,7 +118,7 @@ impl Node {
         let mounted = mounts::at(at).map_err(|error| mount_table_error(&error))?;
         match mounted {
             Some(existing) if existing.device == device.number => {
-                self.expand_filesystem(volume, &device, at, until).await?
+                self.expand_filesystem(volume, &device, at, until).await?;
             }
             // A block volume, either published or only staged.
             _ if is_device(at, device.number) || at.is_dir() && mounted.is_none() => {}

@@ -137,7 +137,7 @@ impl Keyring {
     /// that the replica was already opened for, a token of any age is valid: the engine keeps running for as
     /// long as the volume is attached, and no controller may be available to renew the token. The replica's
     /// state machine rejects older epochs (R5).
-    //= docs/replication.md#R14
+    //= docs/dev/replication.md#R14
     pub fn verify(
         &self,
         token: &[u8],
@@ -183,7 +183,7 @@ impl Keyring {
     /// Verifies the token that allows a secondary attachment to forward requests to the volume's engine. The
     /// token's age is not checked: the engine knows its secondary attachments and disconnects one that has
     /// been detached.
-    //= docs/replication.md#R14
+    //= docs/dev/replication.md#R14
     pub fn verify_secondary(
         &self,
         token: &[u8],

@@ -4,7 +4,7 @@
 //! function of [`volume_row`], the [`wire`] format and the on-disk [`metadata_format`]. It has no I/O, clock
 //! or async runtime: a driver calls `step(now, event, &mut commands)` and executes the commands. The
 //! simulation and the daemons run the same code. The rules (R1 to R16, S1 to S7, G1 to G3, C1 to C5) are in
-//! `docs/replication.md`.
+//! `docs/dev/replication.md`.
 
 // Must be declared first, because the other modules use its macro.
 #[macro_use]

@@ -34,7 +34,7 @@ impl ScrubTask {
     /// Returns whether a finding should be repaired. Without a majority, any replica may be the only correct
     /// one, so nothing is overwritten until the operator chooses a replica. Overwriting only unreadable data
     /// is always safe.
-    //= docs/replication.md#C2
+    //= docs/dev/replication.md#C2
     pub fn should_repair(&self, found: &Finding) -> bool {
         let chosen_by_operator = self.prefer.is_some() && found.authoritative == self.prefer;
         let is_safe = found.has_majority() || found.mismatched.is_empty() || mutation!(ScrubGuesses);

@@ -86,7 +86,7 @@ pub enum RebuildError<S, T> {
 
 /// Returns whether a snapshot replica may be deleted from a pool that its volume replica has left. `staying`
 /// has one entry per remaining replica, which is true if that replica has its own snapshot replica.
-//= docs/replication.md#S7
+//= docs/dev/replication.md#S7
 pub fn all_replicas_have_snapshot(staying: impl IntoIterator<Item = bool>) -> bool {
     let mut staying = staying.into_iter().peekable();
     mutation!(LastCopyGoes) || (staying.peek().is_some() && staying.all(|holds| holds))
@@ -152,7 +152,7 @@ impl SnapshotRebuild {
 
     /// Performs the next step. After an error, the next call repeats the step. After a failed flush, it
     /// restarts the whole rebuild.
-    //= docs/replication.md#S6
+    //= docs/dev/replication.md#S6
     pub fn step<S, T>(
         &mut self,
         source: &mut S,

@@ -452,7 +452,7 @@ pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Rejection> 
                     reason: *reason,
                 };
                 member.milestone = *milestone;
-                //= docs/replication.md#G2
+                //= docs/dev/replication.md#G2
                 if member.pending_removal {
                     next.replicas.remove(replica);
                 }
@@ -465,7 +465,7 @@ pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Rejection> 
         Change::Add { expect, member, size } => {
             expect_view(row, *expect)?;
             let replica = *member;
-            //= docs/replication.md#G3
+            //= docs/dev/replication.md#G3
             if size.is_some_and(|size| size < row.size) {
                 return Err(Rejection::TooSmall { replica });
             }
@@ -480,7 +480,7 @@ pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Rejection> 
             next.view.config = row.view.config.next();
             member.joined = Some(next.view.config);
         }
-        //= docs/replication.md#S4
+        //= docs/dev/replication.md#S4
         Change::SnapshotReady {
             expect,
             snapshot,
@@ -542,7 +542,7 @@ fn add_replica(next: &mut VolumeRow, replica: ReplicaId, node: &str) -> Result<(
 /// An out-of-sync replica is deleted immediately. So is an in-sync replica of a cleanly detached volume,
 /// because all in-sync replicas are then identical and durable. In all other cases only the engine knows
 /// whether the remaining replicas have all writes.
-//= docs/replication.md#G2
+//= docs/dev/replication.md#G2
 fn request_removal(row: &VolumeRow, next: &mut VolumeRow, replica: ReplicaId) -> Result<(), Rejection> {
     let member = next
         .replicas

@@ -199,7 +199,7 @@ impl Node {
             Event::Command(command) => match *command {
                 Command::Remove(remove) => self.storage.remove_orphans(remove),
                 Command::FindChanges(find, response_sender) => {
-                    self.storage.find_changes(&find, response_sender)
+                    self.storage.find_changes(&find, response_sender);
                 }
                 Command::Quarantine if self.quarantined => {}
                 Command::Quarantine => {

@@ -335,7 +335,7 @@ fn can_reuse_device(facts: &Facts, access: Access, row: &VolumeRow) -> bool {
         // The device's users have lost writes. Some kernels would still allow it to be reconnected.
         (_, true) if facts.fenced => false,
         // A shared attachment expects concurrent writers, so its device stays valid.
-        //= docs/replication.md#H6
+        //= docs/dev/replication.md#H6
         (_, true) if facts.device_attachment == Some(facts.attachment) => true,
         (_, true) if facts.device_attachment.is_some() && Mutation::DeviceOutlives.is_on() => true,
         // If there was an epoch in between, another node may have written to the volume.

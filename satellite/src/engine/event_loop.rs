@@ -311,7 +311,7 @@ impl EventLoop {
 
     /// Publishes a larger volume size. New NBD clients see it, and the kernel rereads it for FUSE. Connected
     /// NBD clients do not see it, because the protocol has no resize notification.
-    //= docs/replication.md#G3
+    //= docs/dev/replication.md#G3
     fn publish_size(&mut self) {
         let size = self.engine.row().size;
         if size <= self.export.size {
@@ -376,7 +376,7 @@ impl EventLoop {
                 link, header, body, ..
             } => {
                 if let Some(channel) = self.links.get_mut(&link.0).and_then(|link| link.channel.as_mut()) {
-                    //= docs/replication.md#R14
+                    //= docs/dev/replication.md#R14
                     let body = match header.kind {
                         Kind::Open | Kind::Secondary => {
                             Body::Bytes(self.config.attach_token.bytes().to_vec())

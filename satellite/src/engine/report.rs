@@ -12,7 +12,7 @@ use crate::engine_control::{
 impl EventLoop {
     /// Returns the catalogue revision whose list of secondaries is enforced: no request of a removed
     /// secondary is in flight here, and earlier engines are fenced. Returns 0 if that is not yet guaranteed.
-    //= docs/replication.md#H7
+    //= docs/dev/replication.md#H7
     fn secondaries_revision(&self, now: Time) -> u64 {
         let fenced = matches!(self.engine, Role::Primary(_))
             && matches!(

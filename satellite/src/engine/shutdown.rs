@@ -18,7 +18,7 @@ const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 impl EventLoop {
     /// Waits until every secondary has confirmed its replies. Otherwise it would resend the requests to the
     /// next primary, which would execute them again and overwrite newer data.
-    //= docs/replication.md#H2
+    //= docs/dev/replication.md#H2
     pub(super) fn wait_for_confirmations(&mut self) {
         let until = now() + CONFIRMATION_TIMEOUT;
         while self.forwarding.has_unconfirmed_replies() && now() < until {

@@ -51,7 +51,7 @@ impl Authorizer {
 
     /// Verifies the attach token of an Open from `node`. `fenced` is the highest epoch that the replica has
     /// seen.
-    //= docs/replication.md#R14
+    //= docs/dev/replication.md#R14
     pub(super) fn check(
         &self,
         node: &str,

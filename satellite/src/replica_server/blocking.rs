@@ -253,7 +253,7 @@ impl Loop<'_> {
     }
 
     /// Handles an Open for a resync. If the replica was in sync, its data is cloned first.
-    //= docs/replication.md#R13
+    //= docs/dev/replication.md#R13
     pub(super) fn open_for_resync(&mut self, conn: ConnId, header: Header, authorised: Authorised) {
         let key = (header.volume, header.replica);
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
@@ -299,7 +299,7 @@ impl Loop<'_> {
     }
 
     /// Starts growing a replica's files if the desired size is larger than the current size.
-    //= docs/replication.md#G3
+    //= docs/dev/replication.md#G3
     pub(super) fn grow_if_wanted(&mut self, key: Key) {
         let (Some(spec), Some(Slot::Served(served))) = (self.wanted.get(&key), self.slots.get_mut(&key))
         else {

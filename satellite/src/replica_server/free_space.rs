@@ -38,7 +38,7 @@ impl SpaceChecks {
 
 impl Loop<'_> {
     /// Starts a free space check of a replica's pool, unless one is running or has just finished.
-    //= docs/replication.md#R15
+    //= docs/dev/replication.md#R15
     pub(super) fn check_free_space(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
@@ -68,7 +68,7 @@ impl Loop<'_> {
             Ok(_) => {}
             // The agent also monitors the pool and reports its errors.
             Err(error) => {
-                tracing::debug!(pool = %pool.display(), %error, "cannot check the pool's free space")
+                tracing::debug!(pool = %pool.display(), %error, "cannot check the pool's free space");
             }
         }
         self.space_checks.end(pool, now());

@@ -14,7 +14,7 @@ use crate::pool::backing::ReplicaStore;
 
 /// Durably grows a replica's files from the size `from` to `spec.size` bytes. May block, so do not call it on
 /// the data thread.
-//= docs/replication.md#G3
+//= docs/dev/replication.md#G3
 pub(super) fn grow(spec: &ReplicaSpec, from: u64) -> io::Result<()> {
     if let ReplicaStore::Thin(store) = &spec.store {
         thin::grow(spec, store).map_err(io::Error::other)?;

@@ -268,7 +268,7 @@ fn open_existing(path: &Path) -> Result<DataFile, OpenError> {
 /// The kernel releases the lock with the last reference to the open file, and each in-flight request holds a
 /// reference. A killed satellite therefore keeps the lock until its last write has finished. Once the lock is
 /// acquired, no old write can reach the disk after a new fence (R4).
-//= docs/replication.md#R4
+//= docs/dev/replication.md#R4
 fn lock_exclusive(file: &OwnedFd, path: &Path) -> Result<(), OpenError> {
     match rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(()),

@@ -123,7 +123,7 @@ impl CloneState {
     /// Returns the next action and records that it has started. `in_sync` is the replica's state according to
     /// its superblock. `opening` means that an engine is waiting to open the replica for a resync. The first
     /// such open ends the replica's consistent state.
-    //= docs/replication.md#R13
+    //= docs/dev/replication.md#R13
     pub(super) fn next(&mut self, in_sync: bool, opening: bool) -> Next {
         if self.busy {
             return Next::Wait;

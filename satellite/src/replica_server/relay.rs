@@ -82,7 +82,7 @@ impl Loop<'_> {
         }
     }
 
-    //= docs/replication.md#R14
+    //= docs/dev/replication.md#R14
     fn register_primary(&mut self, conn: ConnId, header: Header, token: &[u8]) {
         if self.is_bound(conn) {
             return self.drop_conn(conn, "relay request on a replica connection");
@@ -117,7 +117,7 @@ impl Loop<'_> {
         self.push(conn, &header.reply(Status::Ok), Body::None);
     }
 
-    //= docs/replication.md#R14
+    //= docs/dev/replication.md#R14
     fn register_secondary(&mut self, conn: ConnId, header: Header, token: &[u8]) {
         if self.is_bound(conn) {
             return self.drop_conn(conn, "relay request on a replica connection");

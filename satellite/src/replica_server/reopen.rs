@@ -61,7 +61,7 @@ impl Backoff {
 
 impl Loop<'_> {
     /// Performs the next retry step for a replica whose disk failed.
-    //= docs/replication.md#R15
+    //= docs/dev/replication.md#R15
     pub(super) fn retry_failed_disk(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;

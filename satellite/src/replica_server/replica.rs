@@ -326,10 +326,10 @@ impl Served {
             DiskAction::Extents { range } => self.range_queries.push_back((op, range, RangeQuery::Extents)),
             DiskAction::Digest { range } => self.range_queries.push_back((op, range, RangeQuery::Digests)),
             DiskAction::MaySnapshot(snapshot) => {
-                self.snapshots.push_back((op, snapshot, SnapshotAction::Check))
+                self.snapshots.push_back((op, snapshot, SnapshotAction::Check));
             }
             DiskAction::Snapshot(snapshot) => {
-                self.snapshots.push_back((op, snapshot, SnapshotAction::Create))
+                self.snapshots.push_back((op, snapshot, SnapshotAction::Create));
             }
             DiskAction::Flush => {
                 let token = tokens.token(Work::Sync { op, flush: true });

@@ -79,7 +79,7 @@ impl Loop<'_> {
         self.spawn_snapshot_read(conn, header, move || read_range(&content, header.kind, range));
     }
 
-    //= docs/replication.md#R14
+    //= docs/dev/replication.md#R14
     fn open_snapshot(&mut self, conn: ConnId, header: Header, payload: &[u8]) {
         let Some((id, token)) = payload.split_first_chunk::<{ SNAPSHOT_ID as usize }>() else {
             return self.push(conn, &header.reply(Status::Invalid), Body::None);

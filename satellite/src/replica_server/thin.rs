@@ -119,7 +119,7 @@ pub(super) fn check_snapshot(
 /// Creates the snapshot with a single command, because writes wait for it and for the snapshots of other
 /// replicas, which LVM creates one after another. LVM makes the kernel flush in-flight I/O, and makes the
 /// snapshot durable.
-//= docs/replication.md#S2
+//= docs/dev/replication.md#S2
 pub(super) fn create_snapshot(
     store: &ThinStore,
     volume: VolumeId,

@@ -102,7 +102,7 @@ fn unnamed_file(directory: &Path) -> io::Result<File> {
 
 /// Creates a snapshot replica, replacing the result of an earlier attempt. Afterwards it is complete and
 /// durable, started as copy-on-write, or absent. `size` is the replica's size in bytes.
-//= docs/replication.md#S2
+//= docs/dev/replication.md#S2
 pub(crate) fn take(
     data: &Path,
     snapshot: &Path,

@@ -1,4 +1,4 @@
-//! Exhaustive model checker for the replication protocol on one block. See `docs/model.md`.
+//! Exhaustive model checker for the replication protocol on one block. See `docs/dev/model.md`.
 //!
 //! A [`State`](state::State) is the complete system state, and a [`Step`](protocol::Step) is one transition.
 //! Each module lists the enabled steps of its kind and applies them. The code that applies a step does not

@@ -1,6 +1,6 @@
 //! The protocol rules that the model can disable individually.
 
-/// A rule of `docs/replication.md`, or a part of one. [`Rule::entry`] gives its id.
+/// A rule of `docs/dev/replication.md`, or a part of one. [`Rule::entry`] gives its id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum Rule {
@@ -127,8 +127,8 @@ pub enum Rule {
 /// The description of a rule for the generated tables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RuleEntry {
-    /// The rule's id in `docs/replication.md`. The ids S (snapshots) and H (switchovers) are also explained
-    /// in `docs/model.md`.
+    /// The rule's id in `docs/dev/replication.md`. The ids S (snapshots) and H (switchovers) are also explained
+    /// in `docs/dev/model.md`.
     pub id: &'static str,
     /// A one-line statement of the rule.
     pub description: &'static str,

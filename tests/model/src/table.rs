@@ -1,4 +1,4 @@
-//! Generator for the tables in `docs/model.md` and the counterexamples in `docs/histories.md`.
+//! Generator for the tables in `docs/dev/model.md` and the counterexamples in `docs/dev/generated/counterexamples.md`.
 
 use std::fmt::Write;
 
@@ -130,7 +130,7 @@ pub fn rules() -> (String, String) {
 
 const COUNTEREXAMPLES_HEADER: &str = "# Counterexamples\n\nFor each rule of [replication.md](replication.md), this page shows the shortest \
      trace that violates a property\nwhen only that rule is disabled. [The model checker](model.md) \
-     generates it:\n`cargo run --release -p stor-model -- table --write docs`.\n";
+     generates it:\n`cargo run --release -p stor-model -- table --write docs/dev`.\n";
 
 /// The result of a search with one rule disabled.
 #[derive(Clone, PartialEq, Eq, Debug)]

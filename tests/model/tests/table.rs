@@ -12,9 +12,9 @@ use stor_model::rules::Rule;
 use stor_model::scope::Scope;
 use stor_model::table::{NOT_MODELLED, RuleResult};
 
-const DOCUMENT: &str = include_str!("../../../docs/model.md");
-const COUNTEREXAMPLES: &str = include_str!("../../../docs/histories.md");
-const RULES: &str = include_str!("../../../docs/replication.md");
+const DOCUMENT: &str = include_str!("../../../docs/dev/model.md");
+const COUNTEREXAMPLES: &str = include_str!("../../../docs/dev/generated/counterexamples.md");
+const RULES: &str = include_str!("../../../docs/dev/replication.md");
 
 /// The descriptions of the property violations.
 const PROPERTIES: &[&str] = &[
@@ -41,11 +41,11 @@ fn line_of(rule: Rule) -> &'static str {
     let name = format!("(`{rule:?}`)");
     let found = table("rules").into_iter().find(|line| line.contains(&name));
     found.unwrap_or_else(|| {
-        panic!("{rule:?} has no row in docs/model.md; run `stor-model table --write docs`")
+        panic!("{rule:?} has no row in docs/dev/model.md; run `stor-model table --write docs/dev`")
     })
 }
 
-/// Returns the rule ids from the headings of `docs/replication.md`. An id is a letter and a number.
+/// Returns the rule ids from the headings of `docs/dev/replication.md`. An id is a letter and a number.
 fn ids() -> Vec<&'static str> {
     let headings = RULES.lines().filter_map(|line| line.strip_prefix("### "));
     let ids = headings.filter_map(|heading| Some(heading.split_once(". ")?.0));
@@ -76,7 +76,7 @@ fn every_rule_has_counterexample_or_explanation() {
     }
     assert!(
         ids().len() >= 31,
-        "too few rules found in docs/replication.md: {:?}",
+        "too few rules found in docs/dev/replication.md: {:?}",
         ids()
     );
     for id in ids() {
@@ -121,7 +121,7 @@ fn assert_counterexamples_match_docs(is_chosen: fn(&str) -> bool) {
         assert_eq!(result.line, line_of(rule));
         assert!(
             !result.counterexample.is_empty() && COUNTEREXAMPLES.contains(&result.counterexample),
-            "counterexample not found in docs/histories.md: {}",
+            "counterexample not found in docs/dev/generated/counterexamples.md: {}",
             result.counterexample
         );
     }
@@ -147,7 +147,7 @@ fn configurations_hold(is_chosen: fn(&str) -> bool) {
         );
         assert!(
             table("configurations").contains(&line.as_str()),
-            "row not found in docs/model.md: {line}"
+            "row not found in docs/dev/model.md: {line}"
         );
     }
 }

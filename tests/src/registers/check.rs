@@ -17,7 +17,7 @@
 //! A takeover of the volume limits that time: a write through the old engine takes effect before the new
 //! engine's first response (`fenced_at`), or never. Without this limit, a write that reached only one
 //! replica, which was disconnected during the takeover, could later replace newer writes and be accepted as a
-//! slow write. The rules in `docs/replication.md` imply the limit:
+//! slow write. The rules in `docs/dev/replication.md` imply the limit:
 //!
 //! * The new engine responds only after every in-sync replica has acknowledged the request, or granted a
 //!   lease, under its epoch (R1, R6). A replica does so only once its fence is durable and all older disk I/O

@@ -1,6 +1,6 @@
 //! Multi-attach: two nodes write to one volume. Whichever process between them crashes or is detached, no
 //! data is lost, and the clients on the other node notice only a pause.
-//= docs/replication.md#H5
+//= docs/dev/replication.md#H5
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -211,7 +211,7 @@ fn check_resent_write_is_applied_once(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// A forcibly detached node can still write until the primary engine learns of the detach, so it stays listed
 /// until then.
-//= docs/replication.md#H7
+//= docs/dev/replication.md#H7
 fn check_secondary_is_listed_until_fenced(cluster: &Cluster) -> anyhow::Result<()> {
     let volume = Volume::create(cluster, "cut", volume::SIZE, &["s1", "s2"])?;
     attach(cluster, volume, CLIENT)?;

@@ -225,7 +225,9 @@ async fn create(context: &Context, spec: &NodeSpec) -> Result<(), Failure> {
     let node = context.client.create_node(spec).await?;
     // Create a join token only for table output. Scripts request one separately if they need it.
     let line = match context.out.format {
-        Format::Table => start_command(&context.client, &node, port(&spec.address).unwrap_or(DATA_PORT)).await,
+        Format::Table => {
+            start_command(&context.client, &node, port(&spec.address).unwrap_or(DATA_PORT)).await
+        }
         Format::Json | Format::Yaml => Some(String::new()),
     };
     context.out.object(&node, |node| {

@@ -142,7 +142,7 @@ impl Apply<'_> {
 
     /// Handles the end of a secondary's engine. With `clean`, all of its requests were answered. Otherwise
     /// some may still be executed, and the node is listed as fenced until that is no longer possible.
-    //= docs/replication.md#H7
+    //= docs/dev/replication.md#H7
     pub(super) async fn secondary_stopped(
         &mut self,
         volume: &Volume,
@@ -194,7 +194,7 @@ impl Apply<'_> {
     }
 
     /// Promotes a secondary of a volume that has no primary. The new epoch fences the previous primary.
-    //= docs/replication.md#H4
+    //= docs/dev/replication.md#H4
     async fn promote_secondary(
         &mut self,
         volume: &Volume,

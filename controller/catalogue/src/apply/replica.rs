@@ -18,7 +18,7 @@ use crate::sql;
 
 /// Rejects a new replica while the existing ones have mismatched extents. The new replica would agree with
 /// its source, and the next scrub would treat that majority as correct even if the source was corrupt.
-//= docs/replication.md#C2
+//= docs/dev/replication.md#C2
 fn prevent_false_majority(volume: &Volume, version: u32) -> ApplyResult<()> {
     let Some(mismatch) = volume.describe_mismatches() else {
         return Ok(());
@@ -353,7 +353,7 @@ impl Apply<'_> {
     /// Sets the minimum number of in-sync replicas. Lowering it allows the engine to remove offline replicas
     /// and resume I/O (R16). It cannot be raised above the current number of in-sync replicas, because I/O
     /// would stop immediately.
-    //= docs/replication.md#R16
+    //= docs/dev/replication.md#R16
     pub(super) async fn set_min_in_sync(
         &mut self,
         name: &str,
@@ -391,7 +391,7 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    //= docs/replication.md#G3
+    //= docs/dev/replication.md#G3
     pub(super) async fn grow_volume(&mut self, id: VolumeId, size: u64, expect: Option<View>) -> ApplyResult {
         let volume = self.require_verified(id).await?;
         if volume.row.size >= size {

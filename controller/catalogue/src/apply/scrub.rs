@@ -126,7 +126,7 @@ impl Apply<'_> {
     }
 
     /// Validates an engine's scrub report before anything is changed. Each report is accepted only once.
-    //= docs/replication.md#C4
+    //= docs/dev/replication.md#C4
     pub(super) fn check_scrub(volume: &Volume, change: &Change) -> ApplyResult<()> {
         let Change::Scrubbed { report, .. } = change else {
             return Ok(());

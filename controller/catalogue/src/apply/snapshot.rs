@@ -292,7 +292,7 @@ impl Apply<'_> {
 
     /// Marks the snapshots of a group as ready once all are taken and no snapshot replica is still being
     /// copied.
-    //= docs/replication.md#S4
+    //= docs/dev/replication.md#S4
     pub(super) async fn complete_group(&mut self, group: Uuid) -> ApplyResult<()> {
         let group = snapshot::snapshots(self.conn, SnapshotFilter::Group(group)).await?;
         let has_phase = |snapshot: &Snapshot, phase| {

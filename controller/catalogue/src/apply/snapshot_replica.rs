@@ -226,7 +226,7 @@ impl Apply<'_> {
     /// Handles the snapshot replicas on a node or in a pool that is being abandoned. Without `force`, they
     /// cause a rejection. With `force`, their records are deleted, and a snapshot that has no other replica
     /// stays listed as failed.
-    //= docs/replication.md#S7
+    //= docs/dev/replication.md#S7
     pub(super) async fn abandon_snapshot_replicas(
         &mut self,
         object: &Object,

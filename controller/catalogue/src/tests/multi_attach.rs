@@ -1,5 +1,5 @@
-//= docs/replication.md#H4
-//= docs/replication.md#H7
+//= docs/dev/replication.md#H4
+//= docs/dev/replication.md#H7
 //! Tests of volumes that are attached on several nodes (multi-attach).
 
 use super::*;
@@ -205,7 +205,7 @@ async fn forget(c: &mut Catalogue, node: &str) -> Action {
     Action::ChangeSecondary {
         volume: id(1),
         node: node.into(),
-        number: c.volume("v1").await.cut_off[node].attachment.number,
+        number: c.volume("v1").await.fenced[node].attachment.number,
         change: SecondaryChange::Forget,
     }
 }
@@ -233,7 +233,7 @@ async fn fenced_secondary_is_listed_until_the_fence_is_confirmed() {
     let volume = c.volume("v1").await;
     assert!(volume.secondaries.is_empty());
     let listed: Vec<_> = volume
-        .cut_off
+        .fenced
         .iter()
         .map(|(node, fence)| (node.as_str(), fence.since))
         .collect();
@@ -260,7 +260,7 @@ async fn fenced_secondary_is_listed_until_the_fence_is_confirmed() {
     row(c.run(Action::Attach(exclusive)).await);
     let volume = c.volume("v1").await;
     assert!(volume.secondaries.is_empty());
-    assert_eq!(volume.cut_off.keys().collect::<Vec<_>>(), ["k1", "s1"]);
+    assert_eq!(volume.fenced.keys().collect::<Vec<_>>(), ["k1", "s1"]);
 }
 
 #[tokio::test]
@@ -280,7 +280,7 @@ async fn detach_still_applies_after_the_secondary_is_promoted() {
         let volume = c.volume("v1").await;
         if force {
             assert_eq!(volume.row.owner, None);
-            assert!(volume.cut_off.contains_key("s1"));
+            assert!(volume.fenced.contains_key("s1"));
         } else {
             assert_eq!(volume.row.owner.as_deref(), Some("s1"));
             assert!(volume.attachment.unwrap().detaching);
@@ -303,7 +303,7 @@ async fn forced_exclusive_attach_fences_all_other_attachments() {
     let volume = c.volume("v1").await;
     assert!(volume.secondaries.is_empty() && !volume.attachment.unwrap().shared);
     assert_eq!(
-        volume.cut_off.keys().collect::<Vec<_>>(),
+        volume.fenced.keys().collect::<Vec<_>>(),
         ["k1", "s2"],
         "both must stay listed until the new engine has started"
     );

@@ -180,7 +180,7 @@ async fn replaced_replica_stays_while_another_is_out_of_sync() {
     let mut modified = volume.row.clone();
     modified.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::InSync;
     assert_eq!(volume.replaced(&modified).len(), 1);
-    modified.replicas.get_mut(&ReplicaId(2)).unwrap().leaving = true;
+    modified.replicas.get_mut(&ReplicaId(2)).unwrap().pending_removal = true;
     assert_eq!(volume.replaced(&modified).len(), 0);
     row(c.run(add(1, 2)).await);
     assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, true));

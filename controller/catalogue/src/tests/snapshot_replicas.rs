@@ -1,5 +1,5 @@
-//= docs/replication.md#S6
-//= docs/replication.md#S7
+//= docs/dev/replication.md#S6
+//= docs/dev/replication.md#S7
 //! Tests of snapshot replicas: a missing one is rebuilt, and a surplus one is kept until every volume replica
 //! has its own.
 

@@ -38,7 +38,7 @@ impl Clones {
         for source in all {
             match (&source.clone, source.phase) {
                 (Some(spec), SnapshotPhase::Ready) if !source.clone_created => {
-                    create_volume(cluster, &source, spec).await?
+                    create_volume(cluster, &source, spec).await?;
                 }
                 // The deletion is rejected while a replica is still being created from the snapshot.
                 (_, SnapshotPhase::Ready) => remove(cluster, &source).await?,

@@ -50,7 +50,7 @@ pub(super) fn decide(volumes: &[Volume], observed: &Observations, leader_uptime:
 
 /// The revision up to which fencing is confirmed: no request of a node fenced at or before it can still be
 /// executed.
-//= docs/replication.md#H7
+//= docs/dev/replication.md#H7
 fn confirmed_fence_revision(volume: &Volume, observed: &Observations) -> u64 {
     let row = &volume.row;
     match &row.owner {

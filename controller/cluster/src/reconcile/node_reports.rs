@@ -21,7 +21,7 @@ pub(super) fn replicas(moving: &[PendingReplica], observed: &Observations) -> Ve
         match (replica.phase, report.state()) {
             (ReplicaPhase::Creating, ReplicaState::Ready) => ready.push((replica.volume, replica.replica)),
             (ReplicaPhase::Deleting, ReplicaState::Deleted) => {
-                deleted.push((replica.volume, replica.replica))
+                deleted.push((replica.volume, replica.replica));
             }
             _ => {}
         }

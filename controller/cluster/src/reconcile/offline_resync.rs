@@ -334,7 +334,7 @@ fn needs_fencing(volume: &Volume) -> bool {
 }
 
 /// Chooses the node that fences the previous engine. Prefers a node that is not itself fenced.
-//= docs/replication.md#H7
+//= docs/dev/replication.md#H7
 fn fencing_node(volume: &Volume, observed: &Observations) -> Option<String> {
     if !is_row_current(volume, observed) {
         return None;

@@ -108,7 +108,7 @@ fn replaced_and_full(volume: &Volume) -> impl Iterator<Item = ReplicaId> + '_ {
 
 /// Grows the volumes whose replicas have all reached the new size. An offline replica that is out of sync is
 /// exempt: it grows when it reconnects, before its resync.
-//= docs/replication.md#G3
+//= docs/dev/replication.md#G3
 pub(super) fn growing(volumes: &[Volume], observed: &Observations) -> Vec<Action> {
     let grown = |volume: &Volume, size: u64| {
         volume.row.replicas.iter().all(|(id, member)| {

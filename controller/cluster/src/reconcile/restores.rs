@@ -54,7 +54,7 @@ pub(super) async fn retry(
             Err(OperationError::Cluster(cluster_error)) => return Err(cluster_error),
             // The volume keeps waiting for its pool, and its status reports that.
             Err(error) => {
-                tracing::debug!(volume = volume.name, %error, "no other placement is possible for a stuck restore")
+                tracing::debug!(volume = volume.name, %error, "no other placement is possible for a stuck restore");
             }
         }
     }

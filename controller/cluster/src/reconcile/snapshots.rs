@@ -113,7 +113,7 @@ fn finished_copies(pending: &[Snapshot], observed: &Observations) -> Vec<Action>
             let (deleted, created) = by_node.entry(&copy.node).or_default();
             match (copy.phase, reported_state(snapshot, *replica, copy, observed)) {
                 (SnapshotReplicaPhase::Deleting, Some(SnapshotReplicaState::Deleted)) => {
-                    deleted.push((snapshot.id, *replica))
+                    deleted.push((snapshot.id, *replica));
                 }
                 // Until the snapshot is taken, only its engine reports completion.
                 (SnapshotReplicaPhase::Creating, Some(SnapshotReplicaState::Present))
@@ -194,7 +194,7 @@ fn reported_state(
 
 /// Whether every remaining replica has a snapshot replica that its node currently reports as present. Only
 /// then may a surplus snapshot replica be deleted.
-//= docs/replication.md#S7
+//= docs/dev/replication.md#S7
 fn remaining_are_present(snapshot: &Snapshot, volume: &Volume, observed: &Observations) -> bool {
     let staying = volume
         .row
@@ -214,7 +214,7 @@ fn remaining_are_present(snapshot: &Snapshot, volume: &Volume, observed: &Observ
 /// Returns the commands that give every replica of a volume its snapshot replicas, and that delete surplus
 /// ones. For each volume and pool, one snapshot is rebuilt at a time, oldest first. `uneven` holds ready
 /// snapshots in creation order.
-//= docs/replication.md#S6
+//= docs/dev/replication.md#S6
 pub(super) fn reconcile_replicas(
     uneven: &[Snapshot],
     volumes: &[Volume],

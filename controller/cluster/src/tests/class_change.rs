@@ -56,7 +56,7 @@ async fn class_change_updates_the_row_and_plans_replica_changes() {
     assert_eq!(c.run(change()).await, Ok(Outcome::Changed));
     assert_eq!(c.run(change()).await, Ok(Outcome::Unchanged));
     let volume = c.volume("v1").await;
-    assert_eq!(volume.wish, volume.wish.of_class("gold"));
+    assert_eq!(volume.spec, volume.spec.with_class("gold"));
     let found = load::class(&mut c.conn, "gold").await.unwrap().unwrap();
     assert_eq!(found.volumes, 1);
 

@@ -56,7 +56,10 @@ async fn rollback_keeps_old_replicas_until_new_ones_are_ready() {
     assert_eq!(desired_replicas(&mut c).await, old);
     assert!(c.desired("s1").await > before.0 && c.desired("s2").await > before.1);
     for (node, replica) in [("s1", 0), ("s2", 1), ("s1", 2), ("s2", 3)] {
-        assert_eq!(c.run(absent(node, 1, replica)).await, Ok(Outcome::Changed));
+        assert_eq!(
+            c.run(replica_removed(node, 1, replica)).await,
+            Ok(Outcome::Changed)
+        );
     }
     assert!(load::tombstones(&mut c.conn, None).await.unwrap().is_empty());
     let late = Action::UndoRollBack {
@@ -114,7 +117,7 @@ async fn undoing_a_rollback_restores_the_previous_state() {
     let half = [(0, false), (1, false), (2, true), (3, true), (4, true), (5, true)];
     assert_eq!(desired_replicas(&mut c).await, half);
     for (node, replica) in [("s1", 2), ("s2", 3), ("s1", 4), ("s2", 5)] {
-        c.run(absent(node, 1, replica)).await.unwrap();
+        c.run(replica_removed(node, 1, replica)).await.unwrap();
     }
     // Replica ids are not reused.
     let next = c.volume("v1").await.row.view.epoch.0;
@@ -125,7 +128,7 @@ async fn undoing_a_rollback_restores_the_previous_state() {
             .row
             .replicas
             .keys()
-            .propose_all(|replica| replica.0 > 5)
+            .all(|replica| replica.0 > 5)
     );
 }
 

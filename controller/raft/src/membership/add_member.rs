@@ -69,7 +69,7 @@ impl<A: Application> Node<A> {
                 Ok(Ok(_)) => break,
                 Ok(Err(error)) => {
                     self.wait_for_retry("adding the controller", error, deadline)
-                        .await?
+                        .await?;
                 }
                 Err(_) => {
                     return Err(MembershipError::Timeout {

@@ -1,4 +1,4 @@
-//! The JSON that release 0.1.0 sends to the leader in `x-stor-caller`. See `docs/compatibility.md`.
+//! The JSON that release 0.1.0 sends to the leader in `x-stor-caller`. See `docs/dev/compatibility.md`.
 
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 //!
 //! `/metrics` is public and covers the controller, the cluster's own nodes and pools, and object counts.
 //! `/api/v1/metrics` requires a token and covers each volume. Only the leader has the nodes' reports.
-//! docs/metrics.md lists all metrics, and a test checks that list.
+//! docs/reference/metrics.md lists all metrics, and a test checks that list.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -474,7 +474,7 @@ mod tests {
 
     #[test]
     fn documentation_lists_exactly_the_exported_metrics() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
         let text = std::fs::read_to_string(path).unwrap();
         let documented: BTreeSet<&str> = text
             .lines()

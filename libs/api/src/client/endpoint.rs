@@ -249,11 +249,16 @@ mod tests {
     #[test]
     fn token_and_ca_files_are_read_in_any_encoding() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let pem = stor_pki::CertificateAuthority::generate().unwrap().certificate_pem();
+        let pem = stor_pki::CertificateAuthority::generate()
+            .unwrap()
+            .certificate_pem();
         let der = stor_pki::certificate_from_pem(&pem).unwrap();
         for content in variants(&pem).into_iter().chain([der.to_vec()]) {
             std::fs::write(file.path(), content).unwrap();
-            assert_eq!(read_ca_certificates(file.path()).unwrap(), std::slice::from_ref(&der));
+            assert_eq!(
+                read_ca_certificates(file.path()).unwrap(),
+                std::slice::from_ref(&der)
+            );
         }
         let expected = AccessToken::of(stor_pki::fingerprint(&der), "name", "nonce").reveal();
         for content in variants(&format!("{expected}\n")) {

@@ -324,7 +324,10 @@ fn urls_are_validated() {
         let client = Client::new(&options).map_err(|e| e.to_string())?;
         Ok::<_, String>(client.urls()[0].clone())
     };
-    assert_eq!(parse("http://127.0.0.1:3370/"), Ok("http://127.0.0.1:3370".into()));
+    assert_eq!(
+        parse("http://127.0.0.1:3370/"),
+        Ok("http://127.0.0.1:3370".into())
+    );
     assert_eq!(parse("https://c1:3370"), Ok("https://c1:3370".into()));
     assert_eq!(parse("unix:/run/c1/api.sock"), Ok("unix:/run/c1/api.sock".into()));
     assert_eq!(parse("127.0.0.1:3370"), Ok("https://127.0.0.1:3370".into()));

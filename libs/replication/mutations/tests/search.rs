@@ -30,7 +30,7 @@ pub(crate) fn first_failing_seed(
                     if index > limit.load(Ordering::Relaxed) {
                         return;
                     }
-                    if let Some(failure) = simulation::run(*seed, false).wrong {
+                    if let Some(failure) = simulation::run(*seed, false).violation {
                         limit.fetch_min(index, Ordering::Relaxed);
                         found.lock().unwrap().push((index, *seed, failure));
                     }
@@ -48,7 +48,7 @@ pub(crate) fn first_failing_seed(
 /// * `STOR_MUTATION_SEEDS`: number of seeds to try per mutation (default 2000).
 /// * `STOR_MUTATION`: comma-separated mutations to run. The other rows of the table are kept.
 #[test]
-#[ignore = "slow; regenerates the mutation table in docs/replication.md"]
+#[ignore = "slow; regenerates the mutation table in docs/dev/replication.md"]
 #[expect(
     clippy::disallowed_methods,
     reason = "prints the elapsed time of each mutation as progress output"

@@ -1,4 +1,4 @@
-//! The mutation table in `docs/replication.md`: reads it, writes it, and checks that its rows are true.
+//! The mutation table in `docs/dev/replication.md`: reads it, writes it, and checks that its rows are true.
 
 use std::fmt::Write as _;
 use std::io::{Read as _, Seek as _};
@@ -24,7 +24,7 @@ pub(crate) struct Detection {
 }
 
 pub(crate) fn document() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../docs/replication.md")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../docs/dev/generated/mutations.md")
 }
 
 /// Parses the current rows of the table into cells.

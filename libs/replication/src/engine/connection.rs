@@ -87,7 +87,7 @@ impl<P: Clone> Engine<P> {
 
     /// Returns whether `replica` is out of sync and was smaller than the volume when it was opened. A replica
     /// reports its size only on open, so it has to be reopened.
-    //= docs/replication.md#G3
+    //= docs/dev/replication.md#G3
     fn is_undersized(&self, replica: ReplicaId) -> bool {
         let info = self.peers.get(&replica).and_then(|peer| peer.info.as_ref());
         let small = info.is_some_and(|info| info.lineage == self.row.lineage && info.size < self.row.size);
@@ -156,7 +156,7 @@ impl<P: Clone> Engine<P> {
             peer.info = Some(info.clone());
             peer.lost_writes = true;
         }
-        //= docs/replication.md#R9
+        //= docs/dev/replication.md#R9
         if cache_lost
             && (self.can_remove(now, replica)
                 || !self

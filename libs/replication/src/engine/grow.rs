@@ -8,7 +8,7 @@ use crate::time::Time;
 
 impl<P: Clone> Engine<P> {
     /// Handles a volume row whose size has increased.
-    //= docs/replication.md#G3
+    //= docs/dev/replication.md#G3
     pub(super) fn grow(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let (regions, blocks, size) = (self.regions(), self.blocks(), self.row.size);
         // If the old end was inside a block, the rest of that block is zero on all replicas and needs no

@@ -195,7 +195,7 @@ impl<P: Clone> Engine<P> {
         }
         match header.status {
             Status::Ok => {
-                //= docs/replication.md#R6
+                //= docs/dev/replication.md#R6
                 let lease_start = if mutation!(LeaseFromAnswer) { now } else { sent.at };
                 let margin = if mutation!(NoMargin) {
                     std::time::Duration::ZERO
@@ -296,7 +296,7 @@ impl<P: Clone> Engine<P> {
 
     /// Handles a rejected attach token. The engine reconnects later with the token that the driver has at
     /// that time.
-    //= docs/replication.md#R14
+    //= docs/dev/replication.md#R14
     fn on_token_rejected(
         &mut self,
         now: Time,
@@ -325,7 +325,7 @@ impl<P: Clone> Engine<P> {
     ) {
         // A different replica now listens at this address, which gives no information about the expected one.
         // Treat it as unreachable and not as faulty, because it may be the last replica with all writes.
-        //= docs/replication.md#R14
+        //= docs/dev/replication.md#R14
         if status == Status::WrongReplica && !mutation!(StrangerBelieved) {
             return self.disconnect(now, replica, out);
         }
@@ -349,7 +349,7 @@ impl<P: Clone> Engine<P> {
             && reason == EjectReason::DiskFailed
             && !mutation!(FailedTrusted)
         {
-            //= docs/replication.md#R15
+            //= docs/dev/replication.md#R15
             // Unflushed writes may be lost even if the disk reopens successfully, so invalidate the known
             // cache identity.
             peer.cache = Some(CacheId::default());

@@ -154,7 +154,7 @@ impl<P> Peer<P> {
     }
 
     /// Ranks the replica as a repair source. No loss ranks highest, followed by the oldest loss.
-    //= docs/replication.md#R8
+    //= docs/dev/replication.md#R8
     pub(super) fn source_rank(&self) -> Option<Reverse<Loss>> {
         if mutation!(AnySource) {
             return None;

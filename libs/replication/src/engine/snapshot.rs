@@ -197,7 +197,7 @@ impl<P: Clone> Engine<P> {
         if !proposed && !self.snapshots.is_requested(snapshot) {
             return self.end_snapshot(now, out);
         }
-        //= docs/replication.md#S5
+        //= docs/dev/replication.md#S5
         if late && (proposed || mutation!(SnapshotLate)) {
             // The catalogue's confirmation is pending. Writes do not have to wait for it.
             self.resume_writes(now, out);
@@ -231,7 +231,7 @@ impl<P: Clone> Engine<P> {
     }
 
     /// Returns whether the in-sync replicas may differ or may lack acknowledged writes.
-    //= docs/replication.md#S3
+    //= docs/dev/replication.md#S3
     fn may_differ(&self) -> bool {
         !mutation!(SnapshotUnequal)
             && (!self.divergent.is_clear() || self.in_sync_peers().any(|(_, peer)| !peer.is_authoritative()))
@@ -246,7 +246,7 @@ impl<P: Clone> Engine<P> {
 
     /// Returns whether something has changed since writes were quiesced that could make the snapshot replicas
     /// differ.
-    //= docs/replication.md#S4
+    //= docs/dev/replication.md#S4
     fn is_interrupted(&self) -> bool {
         let view_changed = self
             .snapshots
@@ -287,7 +287,7 @@ impl<P: Clone> Engine<P> {
                 }
                 false
             }
-            //= docs/replication.md#S1
+            //= docs/dev/replication.md#S1
             Stage::Draining if self.is_drained() || mutation!(SnapshotUndrained) => {
                 if mutation!(SnapshotUnflushed) {
                     self.snapshots.move_to(Stage::Holding);

@@ -110,7 +110,7 @@ impl<P: Clone> Engine<P> {
         for map in self.in_sync_peers().filter_map(|(_, peer)| peer.dirty.as_ref()) {
             dirty.or(map);
         }
-        //= docs/replication.md#R8
+        //= docs/dev/replication.md#R8
         if !dirty.is_clear() {
             let source = self.in_sync_peers().max_by_key(|(_, peer)| peer.source_rank());
             if self.inherited_client
@@ -142,7 +142,7 @@ impl<P: Clone> Engine<P> {
     /// Handles the lost write cache of a replica that cannot be removed (R16). As after an unclean shutdown,
     /// every region that is not known to be durable becomes divergent and is repaired from a replica that has
     /// the data.
-    //= docs/replication.md#R9
+    //= docs/dev/replication.md#R9
     pub(super) fn on_cache_lost(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         let mut regions = Bitmap::new(self.regions());
         for region in self.tracker.regions() {

@@ -44,7 +44,7 @@ impl<P: Clone> Engine<P> {
         match flush {
             // Also wait for a pending proposal. A replica that has just joined must be flushed and closed
             // with the others.
-            //= docs/replication.md#H2
+            //= docs/dev/replication.md#H2
             None if (self.has_client_io() && !mutation!(StopHasty))
                 || self.has_repair_jobs()
                 || self.proposal.is_some() => {}
@@ -55,7 +55,7 @@ impl<P: Clone> Engine<P> {
                     flush: Some(io),
                 };
             }
-            //= docs/replication.md#H3
+            //= docs/dev/replication.md#H3
             Some(io) if self.is_pending(io) && !mutation!(StopUnflushed) => {}
             Some(_) => {
                 let clean = self.divergent.is_clear();

@@ -212,7 +212,7 @@ impl<P: Clone> Replica<P> {
 
     /// Handles a permanent disk failure: records it in the superblock if that is still possible, and rejects
     /// all waiting writes.
-    //= docs/replication.md#R15
+    //= docs/dev/replication.md#R15
     fn fail(&mut self, out: &mut Vec<Command<P>>) {
         if !self.superblock.failed && !mutation!(FailureForgotten) {
             self.superblock.failed = true;
@@ -223,7 +223,7 @@ impl<P: Clone> Replica<P> {
 
     /// Writes the failure marker again, even if it is already stored. A successful write shows that the disk
     /// responds.
-    //= docs/replication.md#R15
+    //= docs/dev/replication.md#R15
     pub(super) fn store_failure(&mut self) {
         if self.superblock.failed {
             self.maps.resume();
@@ -296,7 +296,7 @@ impl<P: Clone> Replica<P> {
         // Only out-of-sync maps need new space. An in-sync replica that kept them could store no other
         // metadata, and so could not even serve reads. Without its map, the absent replica gets a full
         // resync. Close the connection, because the engine may be in the middle of reading the map.
-        //= docs/replication.md#R15
+        //= docs/dev/replication.md#R15
         let member = self.superblock.in_sync.contains(&self.id);
         if error == DiskError::NoSpace
             && member
@@ -307,7 +307,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    //= docs/replication.md#R7
+    //= docs/dev/replication.md#R7
     fn clean(&mut self, now: Time, conn: ConnId, header: &Header, regions: &[u8], out: &mut Vec<Command<P>>) {
         let mut from = Reader(regions);
         let listed: Vec<u64> = if regions.is_empty() {
@@ -339,7 +339,7 @@ impl<P: Clone> Replica<P> {
             self.maps.map_of(&self.superblock, request.0).filter(|_| exists)
         };
         match map {
-            //= docs/replication.md#R11
+            //= docs/dev/replication.md#R11
             None => reply(out, conn, header, Status::NoMap),
             Some(map) => {
                 let words = map.bytes(header.offset, MAX_CONTROL as usize / 8);
@@ -348,7 +348,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    //= docs/replication.md#R10
+    //= docs/dev/replication.md#R10
     fn clear_map(
         &mut self,
         now: Time,

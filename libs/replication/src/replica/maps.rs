@@ -107,7 +107,7 @@ impl Maps {
                 let (a, b) = copies(id_of_page)?;
                 let a = decode_copy(&a, id_of_page, volume, id);
                 let b = decode_copy(&b, id_of_page, volume, id);
-                //= docs/replication.md#R11
+                //= docs/dev/replication.md#R11
                 // If either copy is corrupt, set all bits of the page. The valid copy may be the older one,
                 // because the corruption may have happened after the write.
                 if (a == PageCopy::Corrupt || b == PageCopy::Corrupt) && !mutation!(DamagedIsClean) {
@@ -136,7 +136,7 @@ impl Maps {
                 out_of_sync.push(None);
                 continue;
             }
-            //= docs/replication.md#R10
+            //= docs/dev/replication.md#R10
             if !mutation!(MapWithoutDirty) {
                 bits.or(&dirty.regions_to_blocks(blocks));
             }
@@ -207,9 +207,9 @@ impl Maps {
 
     /// Records an upcoming write to `range`. Returns whether its dirty bits are durable, so that it may be
     /// submitted to the disk. Otherwise the next batch makes them durable.
-    //= docs/replication.md#R7
+    //= docs/dev/replication.md#R7
     pub(super) fn note_write(&mut self, range: ByteRange) -> bool {
-        //= docs/replication.md#R10
+        //= docs/dev/replication.md#R10
         for map in self
             .out_of_sync
             .iter_mut()
@@ -253,7 +253,7 @@ impl Maps {
 
     /// Creates and drops out-of-sync maps to match `roster`. Call this before the superblock's in-sync set is
     /// updated.
-    //= docs/replication.md#R10
+    //= docs/dev/replication.md#R10
     pub(super) fn apply_roster(&mut self, superblock: &mut Superblock, roster: &Roster) {
         for slot in 0..superblock.maps.len() {
             let kept = superblock

@@ -344,7 +344,7 @@ impl<P: Clone> Replica<P> {
         // exited. Attribute the lease to the engine whose view was stored last. Older leases had expired when
         // that engine got its promise, and a newer engine may have stored its fence while it still waited for
         // the lease.
-        //= docs/replication.md#R4
+        //= docs/dev/replication.md#R4
         let holder = if mutation!(LeaseOfTheFence) {
             superblock.fence
         } else {
@@ -396,7 +396,7 @@ impl<P: Clone> Replica<P> {
     }
 
     /// Returns whether a disk failure is durably recorded, so that the replica may be closed and reopened.
-    //= docs/replication.md#R15
+    //= docs/dev/replication.md#R15
     pub fn is_failure_stored(&self) -> bool {
         self.superblock.failed && self.maps.stored(self.maps.generation())
     }
@@ -437,7 +437,7 @@ impl<P: Clone> Replica<P> {
 
     /// Handles a larger backing store. The whole new range is set in the out-of-sync maps, because unknown
     /// data is never treated as clean.
-    //= docs/replication.md#G3
+    //= docs/dev/replication.md#G3
     fn grown(&mut self, size: u64) {
         let before = self.size();
         if size <= self.superblock.size || self.superblock.failed {
@@ -449,7 +449,7 @@ impl<P: Clone> Replica<P> {
     }
 
     /// Returns the size in bytes that is durably stored in the superblock.
-    //= docs/replication.md#G3
+    //= docs/dev/replication.md#G3
     pub fn size(&self) -> u64 {
         match self.growing {
             Some((before, generation)) if !self.maps.stored(generation) => before,
@@ -458,7 +458,7 @@ impl<P: Clone> Replica<P> {
     }
 
     fn request(&mut self, now: Time, conn: ConnId, header: Header, body: Body<P>, out: &mut Vec<Command<P>>) {
-        //= docs/replication.md#R14
+        //= docs/dev/replication.md#R14
         let other = header.volume != self.volume || header.replica != self.id;
         if header.is_reply() || (other && !mutation!(IdentityNotChecked)) {
             return reply(out, conn, &header, Status::WrongReplica);
@@ -480,7 +480,7 @@ impl<P: Clone> Replica<P> {
         if header.kind == Kind::StoreView {
             return self.store_view(now, conn, header, body.bytes(), out);
         }
-        //= docs/replication.md#R14
+        //= docs/dev/replication.md#R14
         if header.view != session.view && !mutation!(ViewNotChecked) {
             return reply(out, conn, &header, Status::WrongView);
         }

@@ -18,7 +18,7 @@ impl<P: Clone> Replica<P> {
         authorised: Authorised,
         out: &mut Vec<Command<P>>,
     ) {
-        //= docs/replication.md#R14
+        //= docs/dev/replication.md#R14
         if header.is_reply() || header.volume != self.volume || header.replica != self.id {
             return reply(out, conn, &header, Status::WrongReplica);
         }
@@ -28,14 +28,14 @@ impl<P: Clone> Replica<P> {
         if header.kind != Kind::Open || !covers {
             return reject_token(out, conn, &header, AttachTokenRejection::WrongEpoch);
         }
-        //= docs/replication.md#R5
+        //= docs/dev/replication.md#R5
         if header.view.epoch < self.superblock.fence && !mutation!(OlderEpochServed) {
             return self.reject_without_session(conn, &header, out);
         }
         if self.superblock.failed {
             return reply(out, conn, &header, Status::DiskFailed);
         }
-        //= docs/replication.md#R15
+        //= docs/dev/replication.md#R15
         if self.full && header.flags & flags::IN_SYNC == 0 && !mutation!(ResyncWithoutRoom) {
             out.push(Command::CheckFreeSpace);
             return reply(out, conn, &header, Status::NoSpace);
@@ -57,7 +57,7 @@ impl<P: Clone> Replica<P> {
             self.maps.touch_superblock();
         }
         if header.flags & flags::IN_SYNC == 0 {
-            //= docs/replication.md#R13
+            //= docs/dev/replication.md#R13
             // An out-of-sync replica misses later writes, so its in-sync set and its out-of-sync maps become
             // invalid.
             if !self.superblock.in_sync.is_empty() && !mutation!(ClaimKept) {
@@ -80,7 +80,7 @@ impl<P: Clone> Replica<P> {
     ///
     /// The marker is durable before the promise, and so before any further write is acknowledged. It survives
     /// an engine that crashes before the repair, and it shows which of two losses is older.
-    //= docs/replication.md#R8
+    //= docs/dev/replication.md#R8
     fn detect_cache_loss(&mut self, header: &Header) {
         if self.superblock.cache == self.cache {
             return;
@@ -110,7 +110,7 @@ impl<P: Clone> Replica<P> {
     }
 
     /// Gives the promise once the fence is durable, the disk is idle and older leases have expired.
-    //= docs/replication.md#R4
+    //= docs/dev/replication.md#R4
     pub(super) fn try_promise(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let Some(opening) = &mut self.opening else { return };
         let (holder, until) = self.lease;
@@ -179,7 +179,7 @@ impl<P: Clone> Replica<P> {
         self.superblock.view = header.view;
         self.superblock.in_sync = roster.in_sync;
         self.superblock.milestone = self.superblock.milestone.max(Milestone(header.offset));
-        //= docs/replication.md#R8
+        //= docs/dev/replication.md#R8
         if header.flags & flags::AUTHORITATIVE != 0 {
             self.superblock.loss = Loss::NONE;
         }

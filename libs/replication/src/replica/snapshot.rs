@@ -35,7 +35,7 @@ impl<P: Clone> Replica<P> {
     }
 
     /// Starts the queued snapshots once no write is in flight or waiting.
-    //= docs/replication.md#S2
+    //= docs/dev/replication.md#S2
     pub(super) fn begin_snapshots(&mut self, out: &mut Vec<Command<P>>) {
         if self.snapshots.is_empty() {
             return;

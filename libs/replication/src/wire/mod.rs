@@ -430,7 +430,7 @@ impl TryFrom<&[u8; HEADER]> for Framed {
 
 impl Framed {
     /// Verifies the payload against the checksum in the header, and returns the checksum.
-    //= docs/replication.md#R14
+    //= docs/dev/replication.md#R14
     pub fn check(&self, payload: &[u8]) -> Result<u32, WireError> {
         let (found, expected) = (crc32c(payload), self.payload_crc);
         if found == expected || mutation!(PayloadNotChecked) {

@@ -1,4 +1,4 @@
-//= docs/replication.md#C1
+//= docs/dev/replication.md#C1
 //! Scrub comparison: covers all replicas, blocks writes to the range, and runs only while the replicas are
 //! consistent.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#C2
+//= docs/dev/replication.md#C2
 //! Scrub majority vote: the majority is authoritative. Without a majority, the operator has to choose a
 //! replica.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#C3
+//= docs/dev/replication.md#C3
 //! Scrub repair: holds a range lock, copies from a replica with all acknowledged writes, is durable, and is
 //! verified.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#C4
+//= docs/dev/replication.md#C4
 //! Scrub reports: the catalogue records each finding exactly once, before it is repaired and before the
 //! cursor passes it.
 

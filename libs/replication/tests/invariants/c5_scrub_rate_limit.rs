@@ -1,4 +1,4 @@
-//= docs/replication.md#C5
+//= docs/dev/replication.md#C5
 //! Scrub rate limit: a scrub reads at most at the configured rate, and slower while client requests are in
 //! flight.
 

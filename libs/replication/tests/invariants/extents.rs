@@ -32,7 +32,7 @@ fn extent_query_is_served_by_one_replica() {
     );
 }
 
-//= docs/replication.md#R6
+//= docs/dev/replication.md#R6
 #[test]
 fn extent_query_waits_for_leases() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
@@ -59,7 +59,7 @@ fn extent_query_waits_for_leases() {
     );
 }
 
-//= docs/replication.md#R12
+//= docs/dev/replication.md#R12
 #[test]
 fn extent_query_and_overlapping_writes_exclude_each_other() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
@@ -86,7 +86,7 @@ fn extent_query_and_overlapping_writes_exclude_each_other() {
     assert!(rig.extents.contains_key(&2) && rig.is_done(3));
 }
 
-//= docs/replication.md#R8
+//= docs/dev/replication.md#R8
 #[test]
 fn divergent_blocks_are_never_reported_as_holes() {
     let mut rig = Rig::new(row(&[A, B], &[], 1), true, None);

@@ -1,4 +1,4 @@
-//= docs/replication.md#G1
+//= docs/dev/replication.md#G1
 //! Sparse resync: a copy job queries the source for holes under its range lock, and sends them as discards.
 
 use stor_replication::body::Body;

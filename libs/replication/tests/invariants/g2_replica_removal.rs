@@ -1,4 +1,4 @@
-//= docs/replication.md#G2
+//= docs/dev/replication.md#G2
 //! Planned replica removal: the engine proposes it once no block is divergent and the remaining replicas are
 //! online. The removal also deletes the replica from the volume.
 

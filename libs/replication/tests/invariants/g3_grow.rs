@@ -1,4 +1,4 @@
-//= docs/replication.md#G3
+//= docs/dev/replication.md#G3
 //! Volume growth: the replicas grow durably first, then the volume row, and then the engine.
 
 use stor_replication::bitmap::Bitmap;

@@ -1,6 +1,6 @@
-//= docs/replication.md#H1
-//= docs/replication.md#H2
-//= docs/replication.md#H3
+//= docs/dev/replication.md#H1
+//= docs/dev/replication.md#H2
+//= docs/dev/replication.md#H3
 //! Clean engine shutdown for a switchover: the next engine finds all acknowledged writes, and no write
 //! arrives later.
 

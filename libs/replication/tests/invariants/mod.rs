@@ -1,4 +1,4 @@
-//! Rule tests: one file per rule of `docs/replication.md`. Each file has a test that fails when its rule is
+//! Rule tests: one file per rule of `docs/dev/replication.md`. Each file has a test that fails when its rule is
 //! removed from the code. `steps.rs` checks the exact commands that individual events produce.
 #![allow(
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//= docs/replication.md#R10
+//= docs/dev/replication.md#R10
 //! Out-of-sync maps. The map of an absent replica starts as the dirty regions, records each write before the
 //! dirty bit is cleared, and is cleared only by a resync.
 
@@ -178,7 +178,7 @@ fn joining_replica_receives_the_maps_of_absent_replicas() {
     assert_eq!(rig.proposed.len(), 1);
 }
 
-//= docs/replication.md#R15
+//= docs/dev/replication.md#R15
 #[test]
 fn replica_drops_the_map_when_it_has_no_space() {
     let mut bench = Bench::new();

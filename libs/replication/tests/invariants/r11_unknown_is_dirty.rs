@@ -1,4 +1,4 @@
-//= docs/replication.md#R11
+//= docs/dev/replication.md#R11
 //! Resync scope: a returning replica gets the blocks in its out-of-sync map and in its own dirty map.
 //! Anything unknown is treated as dirty.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#R12
+//= docs/dev/replication.md#R12
 //! Range locks: overlapping writes are never in flight together, a read waits for an overlapping write, and a
 //! copy job excludes both.
 

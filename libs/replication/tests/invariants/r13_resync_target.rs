@@ -1,4 +1,4 @@
-//= docs/replication.md#R13
+//= docs/dev/replication.md#R13
 //! Resync targets: they serve no reads, and their superblock records that they are out of sync.
 
 use stor_replication::body::Body;

@@ -1,4 +1,4 @@
-//= docs/replication.md#R14
+//= docs/dev/replication.md#R14
 //! Message identity and authorization. A request has no effect if it names another volume, replica, epoch or
 //! membership version, arrives on an unopened connection, or lacks a valid attach token.
 

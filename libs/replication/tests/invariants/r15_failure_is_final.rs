@@ -1,4 +1,4 @@
-//= docs/replication.md#R15
+//= docs/dev/replication.md#R15
 //! Disk failures: a failed write or flush is never retried, and the replica stays failed until it is
 //! reopened.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#R16
+//= docs/dev/replication.md#R16
 //! Minimum in-sync count: I/O is suspended if the in-sync set would otherwise shrink below the minimum.
 
 use stor_replication::engine::State;

@@ -1,4 +1,4 @@
-//= docs/replication.md#R1
+//= docs/dev/replication.md#R1
 //! Acknowledgements: a write or flush completes only after every in-sync replica has acknowledged it.
 
 use stor_replication::engine::Request;

@@ -1,4 +1,4 @@
-//= docs/replication.md#R2
+//= docs/dev/replication.md#R2
 //! Removal before completion: writes complete without a replica only after the catalogue has removed it and a
 //! remaining replica has stored the new view.
 

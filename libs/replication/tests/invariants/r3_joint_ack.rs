@@ -1,4 +1,4 @@
-//= docs/replication.md#R3
+//= docs/dev/replication.md#R3
 //! Joint acknowledgement: from the proposal of an addition until its outcome is known, the joining replica
 //! must also acknowledge writes.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#R4
+//= docs/dev/replication.md#R4
 //! Fencing: a replica gives its promise only after the fence is durable, older I/O has drained, and the
 //! previous lease has expired.
 

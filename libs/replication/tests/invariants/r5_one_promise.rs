@@ -1,4 +1,4 @@
-//= docs/replication.md#R5
+//= docs/dev/replication.md#R5
 //! Engine takeover: replicas reject older epochs. A new engine needs one promise, and has unreachable
 //! replicas removed.
 

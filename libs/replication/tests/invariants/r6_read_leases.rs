@@ -1,4 +1,4 @@
-//= docs/replication.md#R6
+//= docs/dev/replication.md#R6
 //! Read leases: a read completes only if the leases of all in-sync replicas are valid at the time of
 //! completion.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#R7
+//= docs/dev/replication.md#R7
 //! Dirty map: a region's dirty bit is durable before the first write to the region reaches the disk.
 
 use stor_replication::body::Body;

@@ -1,4 +1,4 @@
-//= docs/replication.md#R8
+//= docs/dev/replication.md#R8
 //! Crash repair: after an unclean shutdown, divergent blocks are repaired before a read returns them. A
 //! replica that lost its write cache is not preferred as the source.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#R9
+//= docs/dev/replication.md#R9
 //! Lost write cache: an in-sync replica that reconnects with a different cache identity has lost its
 //! unflushed writes.
 

@@ -30,7 +30,7 @@ fn removal(rig: &Rig) -> Option<(Vec<(ReplicaId, EjectReason)>, Milestone)> {
     }
 }
 
-//= docs/replication.md#R11
+//= docs/dev/replication.md#R11
 #[test]
 fn in_sync_replica_with_outdated_milestone_is_never_read() {
     for roles in [[A, B], [B, A]] {
@@ -63,7 +63,7 @@ fn in_sync_replica_with_outdated_milestone_is_never_read() {
     }
 }
 
-//= docs/replication.md#R11
+//= docs/dev/replication.md#R11
 #[test]
 fn replica_one_milestone_behind_is_not_rolled_back() {
     // The previous engine crashed after only B had stored the latest milestone.
@@ -78,7 +78,7 @@ fn replica_one_milestone_behind_is_not_rolled_back() {
     );
 }
 
-//= docs/replication.md#R11
+//= docs/dev/replication.md#R11
 #[test]
 fn replica_that_reconnects_rolled_back_is_removed_and_fully_resynced() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
@@ -100,7 +100,7 @@ fn replica_that_reconnects_rolled_back_is_removed_and_fully_resynced() {
     assert_eq!(rig.engine.counters().resynced_bytes, SIZE);
 }
 
-//= docs/replication.md#R11
+//= docs/dev/replication.md#R11
 #[test]
 fn returning_replica_needs_the_milestone_of_its_removal() {
     for (reported, copied) in [(6, SIZE), (7, 0), (0, 0)] {
@@ -123,7 +123,7 @@ fn returning_replica_needs_the_milestone_of_its_removal() {
     }
 }
 
-//= docs/replication.md#R11
+//= docs/dev/replication.md#R11
 #[test]
 fn next_milestone_waits_until_all_replicas_stored_the_previous() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
@@ -146,7 +146,7 @@ fn next_milestone_waits_until_all_replicas_stored_the_previous() {
     assert_eq!(rig.milestones[&A], idle_milestone);
 }
 
-//= docs/replication.md#R11
+//= docs/dev/replication.md#R11
 #[test]
 fn replica_persists_and_reports_its_highest_milestone() {
     let mut bench = Bench::new();
@@ -177,7 +177,7 @@ fn replica_persists_and_reports_its_highest_milestone() {
     assert_eq!(reported, Some(9));
 }
 
-//= docs/replication.md#R11
+//= docs/dev/replication.md#R11
 #[test]
 fn rollback_before_clean_detach_is_detected_without_other_replicas() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
@@ -226,7 +226,7 @@ fn rollback_before_clean_detach_is_detected_without_other_replicas() {
     }
 }
 
-//= docs/replication.md#R11
+//= docs/dev/replication.md#R11
 #[test]
 fn region_stays_dirty_until_two_milestones_follow_its_flush() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
@@ -242,7 +242,7 @@ fn region_stays_dirty_until_two_milestones_follow_its_flush() {
     assert!(before_flush.is_older_than(rig.engine.min_milestone()));
 }
 
-//= docs/replication.md#R11
+//= docs/dev/replication.md#R11
 #[test]
 fn in_sync_replicas_adopt_higher_milestone_of_rejoining_replica() {
     let mut rig = Rig::new(row(&[A], &[B], 1), true, None);

@@ -1,11 +1,11 @@
-//! Traceability of the rules in `docs/replication.md`. Each rule has a description, an implementation and a
+//! Traceability of the rules in `docs/dev/replication.md`. Each rule has a description, an implementation and a
 //! test. Its section names the source locations and a test file, and both the code and the test cite the
 //! rule. No source file cites a rule that does not exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-const CITATION_PREFIX: &str = "//= docs/replication.md#";
+const CITATION_PREFIX: &str = "//= docs/dev/replication.md#";
 /// Minimum number of letters in the description of a rule.
 const MIN_DESCRIPTION_LETTERS: usize = 40;
 
@@ -20,7 +20,7 @@ fn root() -> &'static Path {
     // Two packages at different depths compile this file.
     let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     folders
-        .find(|folder| folder.join("docs/replication.md").exists())
+        .find(|folder| folder.join("docs/dev/replication.md").exists())
         .unwrap()
 }
 
@@ -30,7 +30,7 @@ fn load_corpus() -> Corpus {
         collect(&root().join(part), part, &mut sources);
     }
     Corpus {
-        document: std::fs::read_to_string(root().join("docs/replication.md")).unwrap(),
+        document: std::fs::read_to_string(root().join("docs/dev/replication.md")).unwrap(),
         sources,
     }
 }
@@ -201,8 +201,8 @@ fn each_kind_of_violation_is_detected() {
             "libs/replication/tests/invariants/mod.rs",
             "r1_all_members_ack",
         ),
-        ("H7", "controller/catalogue/src/tests/mod.rs", "guests"),
-        ("H6", "satellite/src/attach/next_step/tests.rs", "guest"),
+        ("H7", "controller/catalogue/src/tests/mod.rs", "multi_attach"),
+        ("H6", "satellite/src/attach/next_step/tests.rs", "secondary"),
     ] {
         let mut broken = intact.clone();
         let undeclared = broken.sources[parent].replace(&format!("mod {module};\n"), "");

@@ -1,4 +1,4 @@
-//= docs/replication.md#S1
+//= docs/dev/replication.md#S1
 //! Snapshot write barrier: new writes wait, writes in flight are drained, and all replicas are flushed before
 //! the snapshot is created.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#S2
+//= docs/dev/replication.md#S2
 //! Snapshot creation on a replica: it starts when no disk write is in flight, and the response follows its
 //! completion.
 

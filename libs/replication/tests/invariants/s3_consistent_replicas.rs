@@ -1,4 +1,4 @@
-//= docs/replication.md#S3
+//= docs/dev/replication.md#S3
 //! Snapshot consistency: no snapshot is created while blocks are divergent or an in-sync replica lacks
 //! acknowledged writes.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#S4
+//= docs/dev/replication.md#S4
 //! Snapshot atomicity: a snapshot is ready when every in-sync replica has created it in the same
 //! uninterrupted attempt and the catalogue has accepted it.
 

@@ -1,4 +1,4 @@
-//= docs/replication.md#S5
+//= docs/dev/replication.md#S5
 //! Quiesce timeout: writes wait for at most five seconds. A snapshot replica that is created after writes
 //! have resumed is invalid.
 

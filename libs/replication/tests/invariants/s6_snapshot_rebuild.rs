@@ -1,4 +1,4 @@
-//= docs/replication.md#S6
+//= docs/dev/replication.md#S6
 //! Snapshot rebuild: the target ends up identical to the source regardless of its previous content, and is
 //! published only once it is durable.
 

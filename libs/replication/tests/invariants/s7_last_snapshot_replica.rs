@@ -1,4 +1,4 @@
-//= docs/replication.md#S7
+//= docs/dev/replication.md#S7
 //! Retention of snapshot replicas: one that stays in a pool after its volume replica has left is deleted only
 //! when it is no longer needed.
 

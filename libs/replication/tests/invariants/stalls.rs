@@ -142,8 +142,8 @@ fn resync_from_full_replica(rig: &mut Rig, millis: u64) -> Vec<(ByteRange, Optio
     received
 }
 
-//= docs/replication.md#R12
-//= docs/replication.md#R15
+//= docs/dev/replication.md#R12
+//= docs/dev/replication.md#R15
 #[test]
 fn new_replica_replaces_last_replica_whose_pool_is_full() {
     let mut rig = Rig::serving(row(&[A], &[], 1));

@@ -113,7 +113,7 @@ impl World {
             Change::Add { .. } => self.trigger(Trigger::Addition),
             Change::Attach { .. } | Change::Restart { .. } => self.trigger(Trigger::Attach),
             Change::SnapshotReady { .. } | Change::SnapshotFailed { .. } => {
-                self.record_snapshot_result(change)
+                self.record_snapshot_result(change);
             }
             Change::Scrubbed { report, .. } => self.record_scrub_report(report),
             Change::Detach { .. }

@@ -240,7 +240,7 @@ impl World {
                 match header.kind {
                     Kind::Clean => self.trigger(Trigger::Clean),
                     Kind::StoreView if header.flags & flags::AUTHORITATIVE != 0 => {
-                        self.trigger(Trigger::Joining)
+                        self.trigger(Trigger::Joining);
                     }
                     _ => {}
                 }
@@ -304,10 +304,10 @@ impl World {
                 }
             }
             (_, Err(IoError::Media)) => {
-                self.violate(format!("op {op}: media error for a request that is not a read"))
+                self.violate(format!("op {op}: media error for a request that is not a read"));
             }
             (Request::Extents(_), Ok(_)) => {
-                self.violate(format!("op {op}: an extent query completed without extents"))
+                self.violate(format!("op {op}: an extent query completed without extents"));
             }
             (Request::Read(range), Ok(data)) => {
                 let blocks = data.map(|data| data.blocks).unwrap_or_default();

@@ -397,7 +397,7 @@ impl World {
             }
             Fault::DiskHang => disk.hangs_until = disk.hangs_until.max(now + length),
             Fault::TransientErrors => {
-                disk.transient_errors_until = disk.transient_errors_until.max(now + length.min(5 * SECOND))
+                disk.transient_errors_until = disk.transient_errors_until.max(now + length.min(5 * SECOND));
             }
             _ => {}
         }

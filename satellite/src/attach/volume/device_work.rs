@@ -246,10 +246,10 @@ impl VolumeTask {
         self.free = false;
         match found {
             Ok(ExistingDevice::Nbd { index, read_only }) => {
-                self.found_driver_device(TransportKind::Nbd, index, read_only)
+                self.found_driver_device(TransportKind::Nbd, index, read_only);
             }
             Ok(ExistingDevice::Ublk { index, read_only }) => {
-                self.found_driver_device(TransportKind::Ublk, index, read_only)
+                self.found_driver_device(TransportKind::Ublk, index, read_only);
             }
             Ok(ExistingDevice::Nothing) => {
                 self.device = Device::None;

@@ -60,7 +60,7 @@ pub(in crate::engine) struct ForwardingServer {
 
 impl ForwardingServer {
     /// Stops accepting requests.
-    //= docs/replication.md#H1
+    //= docs/dev/replication.md#H1
     pub(in crate::engine) fn close(&mut self) {
         self.closed = true;
     }
@@ -298,7 +298,7 @@ impl EventLoop {
     /// Handles a secondary's connect or reconnect. Requests from its earlier connection that have not started
     /// never will: the secondary sends nothing until this connection is accepted, and accepting it
     /// invalidates the earlier one.
-    //= docs/replication.md#H5
+    //= docs/dev/replication.md#H5
     fn on_secondary_connect(&mut self, relay: u64, header: &Header, node: &[u8]) {
         let known = self.forwarding.secondaries.get_mut(&header.view.epoch.0);
         let known = known.filter(|secondary| secondary.node.as_bytes() == node);
@@ -343,7 +343,7 @@ impl EventLoop {
             }
             RequestState::InFlight => return,
             // The secondary will resend the request to the next primary.
-            //= docs/replication.md#H1
+            //= docs/dev/replication.md#H1
             RequestState::New if closed => return,
             RequestState::New => {}
         }

@@ -34,7 +34,7 @@ impl EventLoop {
     }
 
     /// Completes a pending promotion once the old connection has closed or [`DRAIN_TIMEOUT`] has passed.
-    //= docs/replication.md#H4
+    //= docs/dev/replication.md#H4
     pub(in crate::engine) fn poll_promotion(&mut self) {
         let Role::Secondary(forwarder) = &self.engine else {
             return;

@@ -69,7 +69,7 @@ impl Secondary {
 
     /// Accepts a connection. Returns `false` for a stale attempt or an earlier process, whose message may
     /// have been delayed in the network.
-    //= docs/replication.md#H5
+    //= docs/dev/replication.md#H5
     pub(super) fn connect(&mut self, session: u64, attempt: OpId, route: Route) -> bool {
         if (session, attempt) <= self.connection && !Mutation::OldWordCounts.is_on() {
             return false;
@@ -225,7 +225,7 @@ mod tests {
         );
     }
 
-    //= docs/replication.md#H5
+    //= docs/dev/replication.md#H5
     #[test]
     fn h5_mutations_are_detected() {
         assert!(Mutation::OldWordCounts.fails(stale_connection_attempts_are_rejected));

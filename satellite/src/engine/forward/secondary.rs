@@ -379,7 +379,7 @@ impl Forwarder {
         }
         if !header.is_reply() {
             // A stopping primary asks for confirmation that all of its replies have arrived.
-            //= docs/replication.md#H2
+            //= docs/dev/replication.md#H2
             if let (Kind::Ping, Link::Open { replica, link, .. }) = (header.kind, self.link) {
                 self.ping(replica, link, out);
             }
@@ -419,7 +419,7 @@ impl Forwarder {
     }
 
     /// Sends queued requests up to the in-flight limits.
-    //= docs/replication.md#H5
+    //= docs/dev/replication.md#H5
     fn send(&mut self, out: &mut Vec<Command<Data>>) {
         let Link::Open { replica, link, .. } = self.link else {
             return;

@@ -130,7 +130,7 @@ impl ReportCache {
                 return Err(CommandError::Shared(Arc::clone(error)).into());
             }
             LastResult::Nothing | LastResult::Report { .. } | LastResult::Failure { .. } => {
-                *last = LastResult::Nothing
+                *last = LastResult::Nothing;
             }
         }
         let at = Instant::now();

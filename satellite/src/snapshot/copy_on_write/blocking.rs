@@ -60,7 +60,7 @@ pub(crate) fn scan_holes(data: &OwnedFd, from: u64, snapshot_path: &Path) -> io:
 
 /// Flushes a complete snapshot file and renames it to its final name. On failure the file is removed, because
 /// a file with the final name is assumed to be complete.
-//= docs/replication.md#S2
+//= docs/dev/replication.md#S2
 pub(crate) fn finalize(file: OwnedFd, path: &Path) -> io::Result<()> {
     let unfinished = replica_files::unfinished(path);
     let result = flush_and_rename(file, &unfinished, path);

@@ -251,7 +251,7 @@ fn name((volume, snapshot, replica): SnapshotReplicaKey) -> String {
     ThinStore::snapshot_name(volume, snapshot, replica)
 }
 
-//= docs/replication.md#S6
+//= docs/dev/replication.md#S6
 impl Target<Vec<u8>> for RebuildTarget {
     type Error = String;
 

@@ -1,4 +1,4 @@
-//! The JSON that release 0.1.0 stores in the column `volumes.former`. See `docs/compatibility.md`.
+//! The JSON that release 0.1.0 stores in the column `volumes.former`. See `docs/dev/compatibility.md`.
 
 use serde_json::Value;
 

@@ -14,7 +14,7 @@ use crate::wire::Kind;
 const CLEAN_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<P: Clone> Engine<P> {
-    //= docs/replication.md#R7
+    //= docs/dev/replication.md#R7
     pub(in crate::engine) fn poll_dirty_regions(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         if self.phase != Phase::Active || self.tracker.is_empty() || now < self.clean_at {
             return;

@@ -14,7 +14,7 @@ use crate::time::Time;
 impl<P: Clone> Engine<P> {
     /// Shortens the range to the prefix that is consistent on all in-sync replicas, and locks it. A range
     /// that starts in a divergent block is reported as data immediately.
-    //= docs/replication.md#R8
+    //= docs/dev/replication.md#R8
     pub(in crate::engine) fn begin_extents(
         &mut self,
         now: Time,

@@ -44,7 +44,7 @@ pub(in crate::engine) struct Locks {
 impl Locks {
     /// Requests a lock. Returns `true` if it is granted immediately. Otherwise a later [`Locks::release`]
     /// grants it.
-    //= docs/replication.md#R12
+    //= docs/dev/replication.md#R12
     pub(in crate::engine) fn acquire(&mut self, holder: Holder, range: ByteRange, exclusive: bool) -> bool {
         let lock = Lock {
             holder,
@@ -68,7 +68,7 @@ impl Locks {
 
     /// Grants the waiting lock of `holder` out of turn, ignoring the queue and all holders for which
     /// `ignored` is true. Returns `false` if any other granted lock conflicts or if `holder` is not waiting.
-    //= docs/replication.md#R12
+    //= docs/dev/replication.md#R12
     pub(in crate::engine) fn bypass(&mut self, holder: Holder, ignored: impl Fn(Holder) -> bool) -> bool {
         let Some(at) = self.waiting.iter().position(|lock| lock.holder == holder) else {
             return false;

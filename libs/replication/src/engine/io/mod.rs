@@ -135,7 +135,7 @@ impl<P: Clone> Engine<P> {
             }
             Phase::Active => None,
             Phase::Stopping { .. } if mutation!(StopOpen) => None,
-            //= docs/replication.md#H1
+            //= docs/dev/replication.md#H1
             Phase::Stopping { .. } | Phase::Stopped { .. } | Phase::Fenced => Some(IoError::Fenced),
             Phase::Failed(_) => Some(IoError::Failed),
         };
@@ -182,7 +182,7 @@ impl<P: Clone> Engine<P> {
         if let Request::Extents(range) = request.request {
             return self.begin_extents(now, io, range, out);
         }
-        //= docs/replication.md#R8
+        //= docs/dev/replication.md#R8
         if request.is_read() && overlaps_divergent(&self.divergent, range) && !mutation!(ReadUnrepaired) {
             self.priority_blocks.extend(range.blocks());
             self.awaiting_repair.push_back(io);
@@ -190,7 +190,7 @@ impl<P: Clone> Engine<P> {
             return;
         }
         let exclusive = !request.is_read();
-        //= docs/replication.md#S1
+        //= docs/dev/replication.md#S1
         if exclusive && self.snapshots.holds_writes() && !mutation!(SnapshotUngated) {
             return self.snapshots.hold(io);
         }
@@ -245,7 +245,7 @@ impl<P: Clone> Engine<P> {
 
     /// Sends the writes in flight to a replica that starts receiving client writes. Such a write may be
     /// waiting for an offline replica that this replica will replace. Resync copies can then bypass its lock.
-    //= docs/replication.md#R12
+    //= docs/dev/replication.md#R12
     pub(super) fn mirror_pending_writes(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         let bit = self.peers.get(&replica).map_or(0, |peer| peer.bit);
         let mut mirrored = Vec::new();
@@ -343,7 +343,7 @@ impl<P: Clone> Engine<P> {
 
     /// Completes a write or flush once every required replica has acknowledged it and the view is stored (R1,
     /// R2).
-    //= docs/replication.md#R1
+    //= docs/dev/replication.md#R1
     pub(super) fn try_ack(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         let Some(state) = self.ios.get_mut(&io) else {
             return;
@@ -354,7 +354,7 @@ impl<P: Clone> Engine<P> {
         if self.awaiting_view || !matches!(self.phase, Phase::Active | Phase::Stopping { .. }) {
             return;
         }
-        //= docs/replication.md#R9
+        //= docs/dev/replication.md#R9
         // An acknowledgement is valid only while the replica stays connected, or after its cache identity was
         // compared on reconnect.
         let disconnected = |peer: &Peer<P>| peer.bit & self.required != 0 && !peer.is_open();
@@ -384,7 +384,7 @@ impl<P: Clone> Engine<P> {
 
     /// Releases the lock of a completed write once every replica that it was sent to has acknowledged it.
     /// This includes a resync target, where a later write to the same range must not overtake it.
-    //= docs/replication.md#R12
+    //= docs/dev/replication.md#R12
     fn retire_when_done(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         if self.ios.get(&io).is_some_and(|state| {
             state.completed && (state.awaited & !state.acked == 0 || mutation!(LockFreedEarly))
@@ -482,7 +482,7 @@ impl<P: Clone> Engine<P> {
     ///
     /// Completing a write must mean that every replica has it in its current cache. Otherwise a replica whose
     /// loss is older, and which is preferred as the repair source, could lack the same write.
-    //= docs/replication.md#R9
+    //= docs/dev/replication.md#R9
     pub(super) fn resend_lost_writes(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         let bit = self.peers.get(&replica).map_or(0, |peer| peer.bit);
         let lost = |state: &Io<P>| !state.completed && state.range().is_some() && state.acked & bit != 0;

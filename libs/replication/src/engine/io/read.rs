@@ -13,7 +13,7 @@ use crate::time::{LEASE, Time};
 use crate::wire::Kind;
 
 impl<P: Clone> Engine<P> {
-    //= docs/replication.md#R13
+    //= docs/dev/replication.md#R13
     /// Sends a read to an in-sync replica: the local one if possible, otherwise the one with the fewest
     /// pending requests.
     pub(in crate::engine) fn issue_read(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
@@ -87,7 +87,7 @@ impl<P: Clone> Engine<P> {
 
     /// Completes a read that has its data if the leases of the whole in-sync set are valid. Otherwise queues
     /// it until they are renewed.
-    //= docs/replication.md#R6
+    //= docs/dev/replication.md#R6
     pub(in crate::engine) fn release_read(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         let hole = |io: &Io<P>| matches!(io.request, Request::Extents(_));
         let hole = mutation!(HoleUnleased) && self.ios.get(&io).is_some_and(hole);
@@ -148,7 +148,7 @@ impl<P: Clone> Engine<P> {
 
     /// Returns whether the leases of the whole in-sync set are valid. A replica whose addition is pending
     /// counts too, because it may already be in the set and a later engine could start from it alone (R3).
-    //= docs/replication.md#R6
+    //= docs/dev/replication.md#R6
     pub(in crate::engine) fn leases_valid(&self, now: Time) -> bool {
         let proposed = self.proposal.as_ref().and_then(|proposal| proposal.adding);
         let proposed = proposed.filter(|_| !mutation!(NoJointLease));

@@ -55,7 +55,7 @@ impl<P: Clone> Engine<P> {
 
     /// Recomputes the replicas that must acknowledge a write: the in-sync set (R1) and a joining replica
     /// (R3).
-    //= docs/replication.md#R3
+    //= docs/dev/replication.md#R3
     pub(super) fn update_required(&mut self) {
         let joining = self.joining();
         let offline = |peer: &Peer<P>| mutation!(AnswerBeforeRemoval) && peer.down_since().is_some();
@@ -124,7 +124,7 @@ impl<P: Clone> Engine<P> {
 
     /// Clears the lost-write marker of the chosen repair source. Its data is authoritative from now on, and
     /// the next engine must choose the same source.
-    //= docs/replication.md#R8
+    //= docs/dev/replication.md#R8
     pub(super) fn mark_source_authoritative(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let chosen = self.source.filter(|source| {
             self.peers
@@ -137,7 +137,7 @@ impl<P: Clone> Engine<P> {
     }
 
     /// Clears the lost-write markers of all in-sync replicas once no block is divergent.
-    //= docs/replication.md#R8
+    //= docs/dev/replication.md#R8
     pub(super) fn clear_loss_markers(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         if !self.phase_serves() || !self.divergent.is_clear() {
             return;
@@ -171,7 +171,7 @@ impl<P: Clone> Engine<P> {
 
     /// Handles an in-sync replica's confirmation that it stored the view. Writes may now complete under that
     /// view (R2).
-    //= docs/replication.md#R2
+    //= docs/dev/replication.md#R2
     pub(super) fn view_stored(
         &mut self,
         now: Time,
@@ -186,7 +186,7 @@ impl<P: Clone> Engine<P> {
     }
 
     /// Proposes the removal of in-sync replicas that are unreachable or faulty.
-    //= docs/replication.md#R2
+    //= docs/dev/replication.md#R2
     pub(super) fn remove_unreachable(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         if self.proposal.is_some() {
             return self.withdraw_removal(now, out);
@@ -208,7 +208,7 @@ impl<P: Clone> Engine<P> {
             return self.remove_marked_replicas(now, out);
         }
         let members = self.in_sync_peers().count();
-        //= docs/replication.md#R9
+        //= docs/dev/replication.md#R9
         let lost = |reason: &EjectReason| *reason == EjectReason::CacheLost;
         let permanent = |reason: &EjectReason| lost(reason) || *reason == EjectReason::DiskFailed;
         // Waiting cannot help: no replica can recover the writes that were acknowledged but not flushed.
@@ -218,7 +218,7 @@ impl<P: Clone> Engine<P> {
         {
             return self.fail(FailReason::CacheLost, out);
         }
-        //= docs/replication.md#R16
+        //= docs/dev/replication.md#R16
         let remaining = members - to_remove.len();
         let reachable = self
             .in_sync_peers()
@@ -278,7 +278,7 @@ impl<P: Clone> Engine<P> {
     /// Cancels a pending removal if its cause has disappeared or the remaining replicas are no longer
     /// available. Otherwise it could be committed at any later time, when the removed replica may be the last
     /// one with all writes.
-    //= docs/replication.md#R2
+    //= docs/dev/replication.md#R2
     fn withdraw_removal(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let removing = self
             .proposal
@@ -322,7 +322,7 @@ impl<P: Clone> Engine<P> {
     /// ones, and the replica to be removed may be the last that does. If none qualifies, they are all asked
     /// to store the view. A ping is not enough, because a process responds to pings even if its disk has
     /// failed.
-    //= docs/replication.md#R2
+    //= docs/dev/replication.md#R2
     pub(super) fn confirm_healthy_disk(
         &mut self,
         now: Time,
@@ -356,7 +356,7 @@ impl<P: Clone> Engine<P> {
 
     /// Returns whether the minimum in-sync count is still met without `replica` and without the replicas that
     /// are faulty or offline.
-    //= docs/replication.md#R16
+    //= docs/dev/replication.md#R16
     pub(super) fn can_remove(&self, now: Time, replica: ReplicaId) -> bool {
         let unusable = |peer: &Peer<P>| peer.failure(now).is_some() || peer.is_offline(now, self.grace());
         let stay = |(id, peer): &(ReplicaId, &Peer<P>)| *id != replica && !unusable(peer);
@@ -364,7 +364,7 @@ impl<P: Clone> Engine<P> {
     }
 
     /// Returns how long an in-sync replica may be offline before it is removed.
-    //= docs/replication.md#R5
+    //= docs/dev/replication.md#R5
     fn grace(&self) -> Duration {
         match self.phase {
             Phase::Starting { .. } if !self.row.clean_before && !mutation!(NoGrace) => START_GRACE,

@@ -13,7 +13,7 @@ use crate::volume_row::EjectReason;
 
 impl<P: Clone> Engine<P> {
     /// Proposes the removal of the replicas that are marked for it, if that is safe now.
-    //= docs/replication.md#G2
+    //= docs/dev/replication.md#G2
     pub(in crate::engine) fn remove_marked_replicas(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         if self.phase != Phase::Active || !self.divergent.is_clear() {
             return;

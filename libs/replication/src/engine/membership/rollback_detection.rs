@@ -61,7 +61,7 @@ impl<P: Clone> Engine<P> {
 
     /// Raises the milestones after the last flush of a clean shutdown. Returns whether every in-sync replica
     /// has stored them.
-    //= docs/replication.md#R11
+    //= docs/dev/replication.md#R11
     pub(in crate::engine) fn store_final_milestones(&mut self, now: Time, out: &mut Vec<Command<P>>) -> bool {
         if !std::mem::replace(&mut self.milestones.stopping, true) && !mutation!(NoFinalMilestone) {
             self.milestones.unsent = PAIR;
@@ -114,7 +114,7 @@ impl<P: Clone> Engine<P> {
 
     /// Returns whether `replica` reports a milestone below `required`, which means that its disk was rolled
     /// back.
-    //= docs/replication.md#R11
+    //= docs/dev/replication.md#R11
     pub(in crate::engine) fn is_rolled_back(&self, replica: ReplicaId, required: Milestone) -> bool {
         let reported = self.peers.get(&replica).map(|peer| peer.milestone);
         reported.is_some_and(|reported| reported.is_older_than(required)) && !mutation!(OldDiskTrusted)

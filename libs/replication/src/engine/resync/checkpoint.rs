@@ -74,7 +74,7 @@ impl<P: Clone> Engine<P> {
 
     /// Finishes a checkpoint after the target's flush. Clears the copied blocks from the out-of-sync maps of
     /// the in-sync replicas and from the target's dirty map, except for blocks written since their copy.
-    //= docs/replication.md#R10
+    //= docs/dev/replication.md#R10
     pub(in crate::engine) fn finish_checkpoint(
         &mut self,
         now: Time,
@@ -122,7 +122,7 @@ impl<P: Clone> Engine<P> {
                 self.send(now, *replica, message, Purpose::Ping, out);
             }
         }
-        //= docs/replication.md#R11
+        //= docs/dev/replication.md#R11
         // An offline in-sync replica may lack a write in flight, so its region must stay dirty on every
         // replica that has the write.
         let clean: Vec<u32> = clean

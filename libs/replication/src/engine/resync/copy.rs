@@ -140,7 +140,7 @@ impl<P: Clone> Engine<P> {
         let source = match reason {
             Reason::Repair => self.repair_source(now, failed, out),
             Reason::ReadRepair(replica) => self.any_source(range, failed, Some(replica)),
-            //= docs/replication.md#R12
+            //= docs/dev/replication.md#R12
             Reason::Resync(_) if mutation!(PassFromAnyone) => self.any_source(range, failed, None),
             Reason::Resync(_) => self.any_source(range, failed | self.missing_writes_mask(range), None),
             Reason::Scrub { source, .. } => self.scrub_source(source, range, failed),
@@ -194,7 +194,7 @@ impl<P: Clone> Engine<P> {
 
     /// Lets resync copies to `target` bypass the locks of writes that are stalled on offline or full
     /// replicas.
-    //= docs/replication.md#R12
+    //= docs/dev/replication.md#R12
     pub(in crate::engine) fn bypass_stalled_writes(
         &mut self,
         now: Time,
@@ -281,7 +281,7 @@ impl<P: Clone> Engine<P> {
         if !matches!(reason, Reason::Resync(_)) && !mutation!(CopyNotTracked) {
             self.tracker.begin(now, range);
         }
-        //= docs/replication.md#C3
+        //= docs/dev/replication.md#C3
         // A scrub repair must be durable. If a power loss undid it, crash repair (R8) could use the corrupt
         // data as its source.
         let fua = matches!(reason, Reason::Scrub { .. }) && !mutation!(ScrubUnflushed);
@@ -301,7 +301,7 @@ impl<P: Clone> Engine<P> {
 
     /// Removes a disconnected replica from the read repairs and scrub repairs that are writing to it, so that
     /// they do not hold their locks until it reconnects. A later read or scrub finds the problem again.
-    //= docs/replication.md#R12
+    //= docs/dev/replication.md#R12
     pub(in crate::engine) fn cancel_repairs_on(
         &mut self,
         now: Time,
@@ -348,7 +348,7 @@ impl<P: Clone> Engine<P> {
             return;
         };
         match job.reason {
-            //= docs/replication.md#R9
+            //= docs/dev/replication.md#R9
             Reason::Repair if job.invalidated => {}
             Reason::Repair => {
                 self.counters.repaired_bytes += job.range.len;

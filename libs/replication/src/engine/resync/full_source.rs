@@ -34,7 +34,7 @@ pub(in crate::engine) enum NoSpaceRetry {
 impl<P: Clone> Engine<P> {
     /// Keeps the connection of an in-sync replica that rejected the client write `op`, if it cannot be
     /// removed and another replica waits for a resync. Returns whether the connection is kept.
-    //= docs/replication.md#R15
+    //= docs/dev/replication.md#R15
     pub(in crate::engine) fn keep_full_source(&mut self, now: Time, replica: ReplicaId, op: OpId) -> bool {
         let mut others = self.peers.iter().filter(|(id, _)| !self.is_in_sync(**id));
         let needed = others.any(|(_, peer)| peer.is_open() && self.can_resync(peer));
@@ -99,7 +99,7 @@ impl<P: Clone> Engine<P> {
     }
 
     /// Defers the rejected writes that a copy of `range` to `target` has bypassed.
-    //= docs/replication.md#R12
+    //= docs/dev/replication.md#R12
     pub(in crate::engine) fn defer_rejected_writes(&mut self, target: ReplicaId, range: ByteRange) {
         let rejected = self.rejected_writes();
         let Some(peer) = self.peers.get_mut(&target) else {

@@ -180,7 +180,7 @@ impl<P: Clone> Engine<P> {
     fn begin_resync(&mut self, now: Time, replica: ReplicaId, out: &mut Vec<Command<P>>) {
         // Discard the pending requests of earlier attempts. A late response could contain the map of another
         // replica and be mistaken for a response to this attempt.
-        //= docs/replication.md#R11
+        //= docs/dev/replication.md#R11
         for peer in self.peers.values_mut() {
             let earlier = |sent: &Sent<P>| sent.purpose == Purpose::Resync(replica);
             peer.sent
@@ -242,11 +242,11 @@ impl<P: Clone> Engine<P> {
                 self.request_map(now, target, target, DIRTY_MAP, None, 0, out);
             }
             (Stage::ReadingDirtyMap, Kind::GetMap) if replica == target => {
-                self.on_target_dirty_page(now, target, words, out)
+                self.on_target_dirty_page(now, target, words, out);
             }
             (Stage::ReadingOutOfSyncMap, Kind::GetMap) => self.on_out_of_sync_page(now, target, words, out),
             (Stage::TransferringMaps(transfer), _) => {
-                self.advance_map_transfer(now, target, &transfer, words, out)
+                self.advance_map_transfer(now, target, &transfer, words, out);
             }
             (_, Kind::Flush) if resync.flushing.is_some() => self.finish_checkpoint(now, target, out),
             (Stage::Flushing, kind) if kind == Kind::Flush || mutation!(JoinUnflushed) => {
@@ -337,7 +337,7 @@ impl<P: Clone> Engine<P> {
     /// Starts the joint phase after all blocks are copied. The target's acknowledgement is required from now
     /// on. Once it has acknowledged all earlier requests it is flushed, so that data flushed on the other
     /// replicas is durable on it too.
-    //= docs/replication.md#R3
+    //= docs/dev/replication.md#R3
     pub(super) fn begin_joint(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
         if self.proposal.is_some() {
             return;

@@ -53,7 +53,7 @@ impl<P: Clone> Engine<P> {
         self.send(now, at, message, Purpose::Resync(target), out);
     }
 
-    //= docs/replication.md#R11
+    //= docs/dev/replication.md#R11
     pub(in crate::engine) fn on_target_dirty_page(
         &mut self,
         now: Time,
@@ -81,7 +81,7 @@ impl<P: Clone> Engine<P> {
 
     /// Requests the target's out-of-sync map from an in-sync replica. If no replica has a valid map, the
     /// resync copies the whole volume.
-    //= docs/replication.md#R11
+    //= docs/dev/replication.md#R11
     fn request_out_of_sync_map(&mut self, now: Time, target: ReplicaId, out: &mut Vec<Command<P>>) {
         let since = self.removed_at_config(target);
         let tried = self.resync_mut(target).map_or(0, |resync| resync.tried);
@@ -208,13 +208,13 @@ impl<P: Clone> Engine<P> {
         match next {
             MapTransfer::Next => {}
             MapTransfer::Probe(absent, since) => {
-                self.request_map(now, target, source, absent.0, Some(since), 0, out)
+                self.request_map(now, target, source, absent.0, Some(since), 0, out);
             }
             MapTransfer::Read(absent, since, from) => {
                 self.request_map(now, target, source, absent.0, Some(since), from, out);
             }
             MapTransfer::Begin(absent, since) => {
-                self.put_map(now, target, absent, since, (0, &[], true), out)
+                self.put_map(now, target, absent, since, (0, &[], true), out);
             }
             MapTransfer::Put(absent, since, page) => {
                 self.put_map(now, target, absent, since, (page, bytes, true), out);

@@ -13,7 +13,7 @@ impl<P: Clone> Engine<P> {
     /// If the source leaves the in-sync set, another replica replaces it. This is safe because no read has
     /// returned divergent data. While a client holds acknowledgements for unflushed writes, only a replica
     /// that kept its write cache qualifies.
-    //= docs/replication.md#R8
+    //= docs/dev/replication.md#R8
     pub(in crate::engine) fn repair_source(
         &mut self,
         now: Time,
@@ -50,14 +50,14 @@ impl<P: Clone> Engine<P> {
 
     /// Returns whether the replica has every write that was acknowledged to the current client. For an
     /// inherited client, this includes the writes of earlier epochs.
-    //= docs/replication.md#R8
+    //= docs/dev/replication.md#R8
     pub(in crate::engine) fn has_acked_writes(&self, peer: &Peer<P>) -> bool {
         mutation!(AnyHonours) || (!peer.lost_writes && (peer.is_authoritative() || !self.inherited_client))
     }
 
     /// Returns whether divergent blocks remain and no in-sync replica has all writes that were acknowledged
     /// to the client.
-    //= docs/replication.md#R8
+    //= docs/dev/replication.md#R8
     pub(in crate::engine) fn acked_writes_lost(&self) -> bool {
         !self.divergent.is_clear()
             && !self.in_sync_peers().any(|(_, peer)| self.has_acked_writes(peer))
@@ -74,7 +74,7 @@ impl<P: Clone> Engine<P> {
 
     /// Returns whether an in-sync replica may lack acknowledged writes. A flush would wrongly report them as
     /// durable.
-    //= docs/replication.md#R8
+    //= docs/dev/replication.md#R8
     pub(in crate::engine) fn has_unrepaired_loss(&self) -> bool {
         !self.divergent.is_clear() && !self.in_sync_peers().all(|(_, peer)| peer.is_authoritative())
     }

@@ -67,7 +67,7 @@ impl<P: Clone> Engine<P> {
 
     /// Handles the source's response to an extent query. If the response is invalid, the whole range is
     /// treated as data.
-    //= docs/replication.md#G1
+    //= docs/dev/replication.md#G1
     pub(in crate::engine) fn on_copy_extents(
         &mut self,
         now: Time,

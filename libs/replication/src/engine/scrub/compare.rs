@@ -43,7 +43,7 @@ impl<P: Clone> Engine<P> {
         let Stage::Comparing(comparison) = &mut run.stage else {
             return;
         };
-        //= docs/replication.md#C1
+        //= docs/dev/replication.md#C1
         if comparison.number == number || mutation!(ScrubOldAnswer) {
             comparison
                 .responses
@@ -122,7 +122,7 @@ impl<P: Clone> Engine<P> {
         } else {
             Vec::new()
         };
-        //= docs/replication.md#C2
+        //= docs/dev/replication.md#C2
         if run.rechecks < MAX_RECHECKS
             && found.iter().any(Finding::may_change_on_retry)
             && !mutation!(ScrubHasty)
@@ -132,7 +132,7 @@ impl<P: Clone> Engine<P> {
         }
         run.stage = Stage::Idle;
         run.backoff = Duration::ZERO;
-        //= docs/replication.md#C5
+        //= docs/dev/replication.md#C5
         run.throttle(now, u64::from(read), busy);
         if sectors {
             majority::record_majorities(&mut run.majorities, range, &by_replica, &found);

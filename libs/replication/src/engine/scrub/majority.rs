@@ -85,7 +85,7 @@ fn continues(last: &Finding, next: &Finding) -> bool {
 }
 
 /// Votes on one sector. Returns `None` if all replicas can read it and agree.
-//= docs/replication.md#C2
+//= docs/dev/replication.md#C2
 fn vote(
     offset: u64,
     sector: usize,

@@ -262,7 +262,7 @@ impl<P: Clone> Engine<P> {
 
     /// Returns the condition that prevents a comparison, if any. While one exists, a mismatch would not
     /// indicate corruption.
-    //= docs/replication.md#C1
+    //= docs/dev/replication.md#C1
     fn scrub_obstacle(&self) -> Option<Obstacle> {
         if !self.divergent.is_clear() && !mutation!(ScrubUnequal) {
             return Some(Obstacle::Divergent);
@@ -279,7 +279,7 @@ impl<P: Clone> Engine<P> {
         if self.awaiting_view || self.in_sync_peers().next().is_none() {
             return Some(Obstacle::View);
         }
-        //= docs/replication.md#C3
+        //= docs/dev/replication.md#C3
         if self.snapshots.holds_writes() && !mutation!(ScrubUngated) {
             return Some(Obstacle::Snapshot);
         }
@@ -292,7 +292,7 @@ impl<P: Clone> Engine<P> {
         if let Some(run) = &mut self.scrubs.run {
             match requested.filter(|task| task.run == run.task.run) {
                 Some(task) => {
-                    (run.task.rate, run.task.repair, run.task.prefer) = (task.rate, task.repair, task.prefer)
+                    (run.task.rate, run.task.repair, run.task.prefer) = (task.rate, task.repair, task.prefer);
                 }
                 None => self.drop_scrub(now, out),
             }
@@ -330,7 +330,7 @@ impl<P: Clone> Engine<P> {
                 let late = comparison
                     .sent_at
                     .is_some_and(|sent_at| now.since(sent_at) >= COMPARISON_TIMEOUT);
-                //= docs/replication.md#C1
+                //= docs/dev/replication.md#C1
                 if blocked || comparison.view != self.row.view {
                     self.abort_comparison(now, false, out);
                     return true;
@@ -379,7 +379,7 @@ impl<P: Clone> Engine<P> {
             return true;
         }
         match &run.current_block {
-            //= docs/replication.md#C4
+            //= docs/dev/replication.md#C4
             Some(block) if !block.reported && !mutation!(ScrubUntold) => {
                 if run.pending_report.is_some() {
                     return false;
@@ -447,7 +447,7 @@ impl<P: Clone> Engine<P> {
             sent_at: None,
             responses: BTreeMap::new(),
         }));
-        //= docs/replication.md#C1
+        //= docs/dev/replication.md#C1
         if mutation!(ScrubUnlocked) || self.locks.acquire(Holder::Scrub(number), range, false) {
             self.scrub_locked(now, number, out);
         }

@@ -21,7 +21,7 @@ impl<P: Clone> Engine<P> {
             run.current_block = Some(MismatchedBlock::new(found, run.task));
             return;
         };
-        //= docs/replication.md#C3
+        //= docs/dev/replication.md#C3
         let (persisting, new): (Vec<Finding>, Vec<Finding>) = found.into_iter().partition(|finding| {
             let mut previous = block.findings.iter();
             previous.any(|previous| previous.range().overlaps(finding.range()))
@@ -42,7 +42,7 @@ impl<P: Clone> Engine<P> {
             .filter(|finding| run.task.should_repair(finding))
             .cloned()
             .collect();
-        //= docs/replication.md#C4
+        //= docs/dev/replication.md#C4
         let vote_changed = to_repair.iter().any(|finding| {
             previous(finding).is_some_and(|previous| {
                 (previous.authoritative, &previous.mismatched) != (finding.authoritative, &finding.mismatched)
@@ -82,7 +82,7 @@ impl<P: Clone> Engine<P> {
 
     /// Starts copy jobs that repair the mismatched sectors of the current block from the authoritative
     /// replica.
-    //= docs/replication.md#C3
+    //= docs/dev/replication.md#C3
     pub(super) fn repair_current_block(&mut self, now: Time, out: &mut Vec<Command<P>>) {
         let Some(run) = &mut self.scrubs.run else { return };
         let Some(block) = &mut run.current_block else {
@@ -105,7 +105,7 @@ impl<P: Clone> Engine<P> {
 
     /// Returns `source` if it is still a valid source for `range`. A replica that may have lost acknowledged
     /// writes is not.
-    //= docs/replication.md#C3
+    //= docs/dev/replication.md#C3
     pub(in crate::engine) fn scrub_source(
         &self,
         source: ReplicaId,

@@ -1,4 +1,4 @@
-//= docs/replication.md#H6
+//= docs/dev/replication.md#H6
 //! Tests for secondary attachments and their promotion to primary.
 
 use super::*;
