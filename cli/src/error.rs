@@ -132,7 +132,7 @@ impl From<Error> for Failure {
                     .help(
                         "start the controllers that are down, or repair the network between them. If their \
                          addresses have changed, restart them with `stor-controller run --seed \
-                         NEW-PEER-ADDRESS-OF-ANOTHER` (see \"Changing addresses\" in docs/operations.md). \
+                         NEW-PEER-ADDRESS-OF-ANOTHER` (see \"Changing addresses\" in docs/admin/controllers.md). \
                          Attached volumes keep working in the meantime",
                     )
             }

@@ -175,7 +175,7 @@ impl Failure {
         .remedy(format!(
             "start the controllers that are down ({names}) or repair the network between them; if they \
              have new addresses, restart them with `stor-controller run --seed NEW-PEER-ADDRESS-OF-ANOTHER` \
-             (\"Changing addresses\" in docs/operations.md); attached volumes keep working in the meantime"
+             (\"Changing addresses\" in docs/admin/controllers.md); attached volumes keep working in the meantime"
         ))
         .outcome(Outcome::NotDone)
     }

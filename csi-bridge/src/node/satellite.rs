@@ -61,7 +61,7 @@ impl Satellite {
         }
     }
 
-    fn into_reply<T>(&self, response: Result<tonic::Response<T>, Status>) -> Result<T, Status> {
+    fn check_response<T>(&self, response: Result<tonic::Response<T>, Status>) -> Result<T, Status> {
         match response {
             Ok(response) => Ok(response.into_inner()),
             Err(status)
@@ -80,13 +80,13 @@ impl Satellite {
     /// Returns the name of the satellite's node.
     pub(super) async fn node(&self) -> Result<String, Status> {
         let response = self.client.clone().node(local::NodeRequest {}).await;
-        Ok(self.into_reply(response)?.node)
+        Ok(self.check_response(response)?.node)
     }
 
     async fn query_device(&self, volume: &str) -> Result<local::DeviceReply, Status> {
         let volume = volume.to_owned();
         let response = self.client.clone().device(local::DeviceRequest { volume }).await;
-        self.into_reply(response)
+        self.check_response(response)
     }
 
     /// Waits until the volume serves I/O, and returns its device.
@@ -148,14 +148,14 @@ impl Satellite {
     pub(super) async fn is_blank(&self, volume: &str) -> Result<bool, Status> {
         let volume = volume.to_owned();
         let response = self.client.clone().blank(local::BlankRequest { volume }).await;
-        Ok(self.into_reply(response)?.blank)
+        Ok(self.check_response(response)?.blank)
     }
 
     /// Marks the volume as used, so that it is never formatted again.
     pub(super) async fn mark_used(&self, volume: &str) -> Result<(), Status> {
         let volume = volume.to_owned();
         let response = self.client.clone().r#use(local::UseRequest { volume }).await;
-        self.into_reply(response).map(drop)
+        self.check_response(response).map(drop)
     }
 }
 

@@ -94,7 +94,7 @@ fn without(rule: &str, scope: Option<&str>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Writes the generated tables to `model.md` and the counterexamples to `histories.md` in the directory
+/// Writes the generated tables to `model.md` and the counterexamples to `generated/counterexamples.md` in the directory
 /// `docs`.
 fn write(docs: &Path) -> ExitCode {
     let file = docs.join("model.md");
@@ -108,7 +108,10 @@ fn write(docs: &Path) -> ExitCode {
     let Some(text) = text else {
         return fail(&format!("cannot find the table markers in {}", file.display()));
     };
-    for (file, text) in [(file, text), (docs.join("histories.md"), counterexamples)] {
+    for (file, text) in [
+        (file, text),
+        (docs.join("generated/counterexamples.md"), counterexamples),
+    ] {
         if let Err(error) = std::fs::write(&file, text) {
             return fail(&format!("cannot write {}: {error}", file.display()));
         }

@@ -128,8 +128,8 @@ pub fn rules() -> (String, String) {
     (table, counterexamples)
 }
 
-const COUNTEREXAMPLES_HEADER: &str = "# Counterexamples\n\nFor each rule of [replication.md](replication.md), this page shows the shortest \
-     trace that violates a property\nwhen only that rule is disabled. [The model checker](model.md) \
+const COUNTEREXAMPLES_HEADER: &str = "# Counterexamples\n\nFor each rule of [replication.md](../replication.md), this page shows the shortest \
+     trace that violates a property\nwhen only that rule is disabled. [The model checker](../model.md) \
      generates it:\n`cargo run --release -p stor-model -- table --write docs/dev`.\n";
 
 /// The result of a search with one rule disabled.

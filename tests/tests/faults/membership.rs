@@ -1,5 +1,5 @@
 //! Controller membership changes: adding, permanently losing, replacing and removing controllers, and
-//! transferring leadership. Each uses the commands in docs/operations.md, while a volume is written and the
+//! transferring leadership. Each uses the commands in docs/admin/controllers.md, while a volume is written and the
 //! catalogue changes.
 
 use std::fs;
