@@ -270,7 +270,7 @@ async fn nothing_is_created_in_an_unmounted_pool_directory() {
         .await;
     let status = wait_for_replica(&mut connection, proto::ReplicaState::Failed).await;
     assert!(
-        status.error.contains("is its file system mounted?"),
+        status.error.contains("check that its file system is mounted"),
         "{}",
         status.error
     );

@@ -579,12 +579,12 @@ fn engine_reports_invalid_token_and_waits_for_valid_one() {
     let expired = storage.attach_token(Epoch(1), hour);
     let mut engine = Engine::start_with(dir.path(), &storage, storage.row(), expired);
     for (token, expected_reason) in [
-        (AttachToken::default(), "there is none"),
+        (AttachToken::default(), "no token was presented"),
         (
             storage.attach_token(Epoch(2), Duration::ZERO),
-            "it is for another epoch",
+            "the token is for a different epoch",
         ),
-        (storage.attach_token(Epoch(1), hour), "it has expired"),
+        (storage.attach_token(Epoch(1), hour), "the token has expired"),
     ] {
         engine.renew_token(token);
         while engine
@@ -597,10 +597,7 @@ fn engine_reports_invalid_token_and_waits_for_valid_one() {
         let report = engine.report.clone().unwrap();
         assert_eq!(report.state, State::Starting, "{report:?}");
         // The reason comes from the replica that responded first.
-        assert!(
-            report.reason.contains("refuses the right to this epoch"),
-            "{report:?}"
-        );
+        assert!(report.reason.contains("rejects the attach token"), "{report:?}");
     }
     let after: Vec<_> = storage.specs.iter().map(superblock).collect();
     assert!(before == after, "a rejected Open changed a superblock");
@@ -620,7 +617,7 @@ fn peer_counts_as_reachable_before_tls_handshake_completes() {
     let mut engine = Engine::start_with(dir.path(), &storage, storage.row(), expired);
     let is_rejected = |engine: &Engine| {
         let report = engine.report.as_ref();
-        report.is_some_and(|report| report.reason.contains("refuses the right to this epoch"))
+        report.is_some_and(|report| report.reason.contains("rejects the attach token"))
     };
     while !is_rejected(&engine) {
         engine.receive();
@@ -636,7 +633,7 @@ fn peer_counts_as_reachable_before_tls_handshake_completes() {
     engine.set_replica_address(storage.servers[0].address());
     engine.renew_token(storage.attach_token(Epoch(2), Duration::ZERO));
     let reason = |engine: &Engine| engine.report.as_ref().unwrap().reason.clone();
-    while !reason(&engine).contains("it is for another epoch") {
+    while !reason(&engine).contains("the token is for a different epoch") {
         engine.receive();
         assert!(is_rejected(&engine), "{:?}", engine.report);
     }
@@ -678,7 +675,10 @@ fn running_engine_survives_ca_rotation() {
         .unwrap();
     wait_for("the new certificate to be read", || {
         let log = std::fs::read_to_string(dir.path().join("engine.log")).unwrap();
-        (log.matches("new connections show the certificate").count() == 2).then_some(())
+        (log.matches("loaded the node's certificate for new connections")
+            .count()
+            == 2)
+            .then_some(())
     });
     for (trust, spec) in storage.trusts.iter().zip(&storage.specs) {
         trust

@@ -8,7 +8,7 @@
 //!  propose ──► openraft ──► log.db (fsync) ──► other nodes
 //!                 │ committed
 //!                 ▼
-//!              Machine ──► catalogue.db (one transaction per batch, `last_applied` inside) ──► reader()
+//!           StateMachine ──► catalogue.db (one transaction per batch, `last_applied` inside) ──► reader()
 //! ```
 //!
 //! Guarantees:

@@ -247,7 +247,7 @@ async fn changes_are_recorded_in_the_audit_log() {
         ("token ci", "register-node s1", "done"),
         ("administrator on c1", "add-token s1", "done"),
         ("node s1", "join s1", "done"),
-        ("token ci", "delete-node s2", "refused: there is no node s2"),
+        ("token ci", "delete-node s2", "refused: node s2 not found"),
         ("token ci", "transfer leadership to controller c2", "begun"),
     ];
     let last = entries.len() - expected.len();

@@ -220,7 +220,7 @@ async fn ca_rotation_is_rejected_while_a_controller_is_offline() {
     controllers.pop().unwrap().running.stop().await;
     let error = controllers[0].client().succeed_authority().await.unwrap_err();
     assert!(
-        error.to_string().contains("controller c3 does not answer"),
+        error.to_string().contains("controller c3 does not respond"),
         "{error}"
     );
     for controller in &controllers {

@@ -91,7 +91,7 @@ async fn call(address: &str, connector: &Connector, path: &str) -> Result<(), St
 /// Returns true if the call was rejected because of the caller's role.
 fn is_denied(result: &Result<(), Status>) -> bool {
     result.as_ref().is_err_and(|status| {
-        status.code() == Code::PermissionDenied && status.message().starts_with("this is for a ")
+        status.code() == Code::PermissionDenied && status.message().starts_with("permission denied: only a ")
     })
 }
 

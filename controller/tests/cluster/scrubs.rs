@@ -51,7 +51,7 @@ async fn volume_overdue_for_a_scrub_is_scrubbed_automatically() {
         !started().await.is_empty()
     })
     .await;
-    assert_eq!(started().await, ["A scrub of volume old began, as it is due."]);
+    assert_eq!(started().await, ["A scrub of volume old started as scheduled."]);
     let scrub = client.volume("old").await.unwrap().scrub.unwrap();
     assert!(scrub.scheduled, "{scrub:?}");
     for controller in controllers {

@@ -367,7 +367,7 @@ async fn offline_resync_runs_and_yields_to_a_user_attach() {
             .unwrap()
             .work
             .iter()
-            .any(|line| line.contains("up to date"))
+            .any(|line| line.contains("is resyncing its replicas"))
     );
     until("the resync ends automatically", async || !resyncing()).await;
     until("the volume is cleanly detached", async || {

@@ -116,7 +116,10 @@ async fn tenants_cannot_see_each_others_objects() {
     ));
     for name in ["volume-alpha", "own"] {
         let error = b.create_volume(&sized(name, GIB)).await.unwrap_err();
-        assert!(error.to_string().contains("the name is taken"), "{error}");
+        assert!(
+            error.to_string().contains("the name is already in use"),
+            "{error}"
+        );
     }
     // A tenant's volume cannot be attached on another tenant's node, even by an admin. A tenant can attach
     // only on its own nodes.

@@ -180,7 +180,7 @@ async fn rejections_state_their_reason() {
             assert_eq!(problem.code(), "no-placement");
             assert_eq!(
                 problem.title,
-                "volume db1 can't be placed: 2 of 3 replicas possible"
+                "cannot place volume db1: only 2 of 3 replicas can be placed"
             );
             let reasons: Vec<(&str, &str)> = problem
                 .placement
@@ -191,8 +191,8 @@ async fn rejections_state_their_reason() {
                 reasons,
                 [
                     ("k1", "the node is diskless"),
-                    ("s1", "it could hold one, but not enough others can"),
-                    ("s2", "it could hold one, but not enough others can"),
+                    ("s1", "eligible, but there are not enough other eligible nodes"),
+                    ("s2", "eligible, but there are not enough other eligible nodes"),
                 ]
             );
         }
@@ -407,7 +407,7 @@ async fn offline_node_is_reported_and_does_not_block_forced_detach() {
     client.detach("db1", "k1", false).await.unwrap();
     let waiting = client.volume("db1").await.unwrap().attachments;
     assert!(
-        waiting[0].reason.contains("with force at once"),
+        waiting[0].reason.contains("immediately with --force"),
         "the engine may still be serving I/O: {waiting:?}"
     );
     let work = client.status().await.unwrap().work;
@@ -542,7 +542,7 @@ async fn forced_delete_leaves_a_tombstone_for_the_offline_node() {
         .unwrap();
     assert_eq!(
         plan.steps,
-        ["leave the replica on node s2 behind (pool sp01, 4.0 KiB) until the node is back"]
+        ["leave the replica on node s2 (pool sp01, 4.0 KiB) to be removed when the node reconnects"]
     );
 
     client.delete_volume("db1", true).await.unwrap();

@@ -84,7 +84,10 @@ async fn epoch_is_not_reused_while_controllers_are_offline() {
     *world.catalogue.offline.lock().unwrap() = true;
     world.kill();
     let status = world.wait_for_state(EngineState::Starting, 1).await;
-    assert!(status.reason.contains("the engine died"), "{status:?}");
+    assert!(
+        status.reason.contains("the engine exited unexpectedly"),
+        "{status:?}"
+    );
     world.wait_for_exit().await;
     // A new agent has only the state on disk, which records that the epoch was used.
     world.restart_agent().await;

@@ -55,7 +55,7 @@ async fn join_token_is_single_use_and_bound_to_one_name() {
     // The node retries because the response was lost.
     assert_eq!(c.run(join("t1", "node", "s1", "k")).await, Ok(Outcome::Unchanged));
     let stolen = c.run(join("t1", "node", "s1", "another")).await.unwrap_err();
-    assert!(stolen.to_string().contains("used already"), "{stolen}");
+    assert!(stolen.to_string().contains("has already been used"), "{stolen}");
     assert_eq!(key_of(&mut c, "node", "s1").await.as_deref(), Some("k"));
     // With a new token, another machine can take over the node's name.
     c.run(token("t3", "node", "s1")).await.unwrap();
@@ -88,7 +88,7 @@ async fn expired_join_token_is_rejected() {
         let index = c.index + 1;
         let rejected = apply(&mut c.conn, index, &command).await.unwrap().unwrap_err();
         assert!(
-            rejected.to_string().contains("was good until 2025-12-31"),
+            rejected.to_string().contains("expired at 2025-12-31"),
             "{rejected}"
         );
     }
@@ -230,7 +230,11 @@ async fn only_the_most_recently_prepared_ca_can_be_activated() {
         "preparing a CA must not change the trusted CAs"
     );
     let late = c.run(Action::RotateCa(rotation("B", "A"))).await.unwrap_err();
-    assert!(late.to_string().contains("began after this"), "{late}");
+    assert!(
+        late.to_string()
+            .contains("another rotation was started after this"),
+        "{late}"
+    );
     c.run(Action::RotateCa(rotation("C", "A"))).await.unwrap();
     assert_eq!(trusted_cas(&mut c).await, ["C (C by A)", "A"]);
     assert_eq!(ca::next(&mut c.conn).await.unwrap(), None);

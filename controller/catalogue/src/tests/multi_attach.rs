@@ -321,7 +321,7 @@ async fn attached_node_and_volume_cannot_be_deleted() {
     row(c.run(Action::Attach(shared("k2", 1))).await);
     let rejected = c.run(k2()).await.unwrap_err();
     assert!(
-        rejected.to_string().contains("volume v1 is attached there"),
+        rejected.to_string().contains("volume v1 is attached on it"),
         "{rejected}"
     );
     // Draining a node affects only its replicas. Volumes that are attached on the node stay attached.

@@ -64,7 +64,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
     let rejected = c.run(Action::CreatePool(other_dir)).await.unwrap_err();
     assert_eq!(
         rejected.to_string(),
-        "pool sp01 on s1 exists already and differs: its directory is /pools/s1"
+        "pool sp01 on s1 already exists: its directory is /pools/s1"
     );
     let same_dir = StoredPoolSpec {
         name: "sp02".into(),
@@ -73,7 +73,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
     let rejected = c.run(Action::CreatePool(same_dir)).await.unwrap_err();
     assert_eq!(
         rejected.to_string(),
-        "pool sp01 on s1 exists already and differs: it has the directory /pools/s1"
+        "pool sp01 on s1 already exists: it uses directory /pools/s1"
     );
     for dir in ["/pools/s1/inner", "/pools"] {
         let nested = StoredPoolSpec {
@@ -84,7 +84,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
         let rejected = c.run(Action::CreatePool(nested)).await.unwrap_err();
         assert_eq!(
             rejected.to_string(),
-            "node s1 has pool sp01 in /pools/s1, and one pool can't be inside another; give a directory beside it"
+            "node s1 has pool sp01 in /pools/s1, and pools cannot be nested; choose a directory outside it"
         );
     }
     let beside = StoredPoolSpec {
@@ -97,7 +97,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
         .unwrap();
     assert_eq!(allowed, Ok(Outcome::Created));
     let diskless = c.run(Action::CreatePool(pool_spec("k1"))).await.unwrap_err();
-    assert_eq!(diskless.to_string(), "node k1 is diskless and can't have pools");
+    assert_eq!(diskless.to_string(), "node k1 is diskless and cannot have pools");
     assert!(matches!(
         c.run(Action::CreatePool(pool_spec("s9"))).await,
         Err(Rejected::NotFound { .. })
@@ -117,7 +117,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
     let rejected = c.run(Action::CreateVolume(larger)).await.unwrap_err();
     assert_eq!(
         rejected.to_string(),
-        "volume v1 exists already and differs: its size is 10.0 GiB (10737418240 bytes)"
+        "volume v1 already exists: its size is 10.0 GiB (10737418240 bytes)"
     );
 
     let class = |replicas, transport: Option<&str>| {
@@ -176,7 +176,7 @@ async fn stale_placement_is_rejected() {
     let rejected = c.run(tight(2)).await.unwrap_err();
     assert_eq!(
         rejected.to_string(),
-        "the placement is out of date: pool sp01 on s1 was promised to others"
+        "the placement is out of date: the capacity of pool sp01 on s1 was provisioned for other volumes"
     );
 }
 
@@ -230,7 +230,7 @@ async fn objects_in_use_cannot_be_deleted() {
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
     assert_eq!(
         c.run(delete_node("k1")).await.unwrap_err().to_string(),
-        "node k1 is in use: volume v1 is attached there"
+        "node k1 is in use: volume v1 is attached on it"
     );
     let delete = || Action::DeleteVolume {
         name: "v1".into(),

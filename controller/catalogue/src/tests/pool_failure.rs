@@ -78,7 +78,7 @@ async fn lost_replica_can_be_rebuilt_in_its_replaced_pool() {
     let Err(Rejected::InUse { by, .. }) = c.run(replace("s2", 5, false)).await else {
         panic!("replacing the pool on s2 must be rejected: it holds the only replicas");
     };
-    assert_eq!(by, "it holds the last good copy of volume v1, snapshot v1@a");
+    assert_eq!(by, "it holds the last good replica of volume v1, snapshot v1@a");
 }
 
 #[tokio::test]
@@ -136,5 +136,5 @@ async fn replica_on_offline_node_does_not_count_as_good() {
     let Err(Rejected::InUse { by, .. }) = c.run(replace("s1", 4, false)).await else {
         panic!("replacing the pool on s1 must be rejected: s2 may never reconnect");
     };
-    assert_eq!(by, "it holds the last good copy of volume v1, snapshot v1@a");
+    assert_eq!(by, "it holds the last good replica of volume v1, snapshot v1@a");
 }

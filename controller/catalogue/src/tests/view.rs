@@ -326,7 +326,7 @@ async fn attached_volumes_per_node_are_limited() {
     let rejected = c.run(attach_k1(3, 0, false)).await.unwrap_err();
     assert_eq!(
         rejected.to_string(),
-        "node k1 has 2 volumes, and 2 is the most it may have"
+        "node k1 has reached its volume limit: 2 volumes attached, limit 2"
     );
     assert_eq!(
         c.run(attach_k1(1, 1, false)).await,

@@ -23,8 +23,12 @@ pub(crate) struct Detection {
     pub(crate) seed: Option<(u64, String)>,
 }
 
-pub(crate) fn document() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../docs/dev/generated/mutations.md")
+fn root() -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../..")
+}
+
+fn document() -> PathBuf {
+    root().join("docs/dev/generated/mutations.md")
 }
 
 /// Parses the current rows of the table into cells.
@@ -91,7 +95,7 @@ fn row(mutation: Mutation, detection: &Detection) -> String {
 /// runs.
 fn summarize(failure: &str) -> String {
     let text = failure.replace(['|', '\n', '`'], " ");
-    let end = [": long gone", "; known", ": Value", "; row"]
+    let end = ["; known", ": Value", "; row"]
         .iter()
         .filter_map(|end| text.find(end))
         .min();
@@ -201,14 +205,14 @@ fn sources(folder: &Path) -> String {
 #[test]
 fn each_rule_has_a_mutation() {
     let text = std::fs::read_to_string(document()).unwrap();
-    let headings = text.lines().filter_map(|line| line.strip_prefix("### "));
+    let protocol = std::fs::read_to_string(root().join("docs/dev/replication.md")).unwrap();
+    let headings = protocol.lines().filter_map(|line| line.strip_prefix("### "));
     let ids = headings.filter_map(|heading| Some(heading.split_once(". ")?.0));
     // Mutations of rules that other crates implement are listed after the table. A test in that crate must
     // enable each of them.
     let (_, after_table) = text.split_once(END).expect("end marker of the mutation table");
-    let root = document().with_file_name("..");
     let tests: String = ["satellite", "controller", "tests"]
-        .map(|part| sources(&root.join(part)))
+        .map(|part| sources(&root().join(part)))
         .concat();
     let has_external_mutation = |id: &str| {
         let prefix = format!("| {id} `");

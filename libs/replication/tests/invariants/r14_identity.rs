@@ -152,7 +152,7 @@ fn replica_that_rejects_the_token_is_retried_before_removal() {
     assert_eq!(rig.engine.state(rig.now), State::Starting);
     let description = rig.engine.token_rejections();
     assert!(
-        description.contains("replica 2 on node n2 refuses the right"),
+        description.contains("replica 2 on node n2 rejects the attach token"),
         "{description}"
     );
     rig.run(1500);

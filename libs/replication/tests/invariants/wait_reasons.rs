@@ -18,11 +18,11 @@ fn unclean_start_reports_offline_replica_and_remaining_time() {
     rig.run(6000);
     assert_eq!(
         wait_reason(&rig),
-        format!("waiting up to 24 s for {node}: in sync, not reached since an unclean end")
+        format!("waiting up to 24 s for {node}: in sync but unreachable after an unclean shutdown")
     );
     rig.run(25_000);
     assert!(
-        wait_reason(&rig).ends_with("about to go on without"),
+        wait_reason(&rig).ends_with("removal from the in-sync set is pending"),
         "{}",
         wait_reason(&rig)
     );
@@ -40,7 +40,7 @@ fn start_reports_that_the_only_in_sync_replica_is_unreachable() {
     rig.offline.push(A);
     rig.run(40_000);
     assert!(
-        wait_reason(&rig).ends_with("the only replica in sync, not reached"),
+        wait_reason(&rig).ends_with("the only in-sync replica is unreachable"),
         "{}",
         wait_reason(&rig)
     );
@@ -52,7 +52,7 @@ fn start_reports_too_few_reachable_replicas() {
     rig.offline.extend([B, C]);
     rig.run(40_000);
     assert!(
-        wait_reason(&rig).ends_with("1 of 3 in sync can be reached, 2 must be"),
+        wait_reason(&rig).ends_with("1 of 3 in-sync replicas are reachable, 2 required"),
         "{}",
         wait_reason(&rig)
     );
@@ -67,7 +67,7 @@ fn suspended_engine_reports_the_minimum_in_sync() {
     rig.run(5000);
     match rig.engine.state(rig.now) {
         State::Suspended(reason) => assert!(
-            reason.ends_with("without it 1 would be in sync, 2 must be"),
+            reason.ends_with("removing it would leave 1 in sync, below the minimum of 2"),
             "{reason}"
         ),
         other => panic!("{other:?}"),

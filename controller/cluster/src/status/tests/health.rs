@@ -91,7 +91,7 @@ fn remedy_matches_the_replica_fault() {
     let mut cluster = Cluster::new();
     assert_eq!(
         remedy(&volume(), &cluster.without("s2")),
-        "bring s2 back; what is missing is copied by itself"
+        "bring s2 back online; missing data is resynced automatically"
     );
     let mut full = volume();
     full.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::Stale {
@@ -99,17 +99,18 @@ fn remedy_matches_the_replica_fault() {
         reason: EjectReason::NoSpace,
     };
     let hint = remedy(&full, &cluster.observations());
-    assert!(hint.starts_with("make room in pool sp01 on s2"), "{hint}");
+    assert!(hint.starts_with("free space in pool sp01 on s2"), "{hint}");
 
     let report = &mut cluster.s2.replicas[0];
     report.state = Reported::Failed.into();
     report.error = "both copies of the superblock are damaged".into();
     let hint = remedy(&volume(), &cluster.observations());
-    assert!(hint.starts_with("look at pool sp01 on node s2"), "{hint}");
+    assert!(hint.starts_with("check pool sp01 on node s2"), "{hint}");
     cluster.s2.replicas[0].unrecoverable = true;
     let command = "storctl replica remove db1 --id 1, then storctl replica add db1";
     let hint = remedy(&volume(), &cluster.observations());
-    assert!(hint.contains(command) && !hint.contains("bring"), "{hint}");
+    assert!(hint.contains(command), "{hint}");
+    assert!(!hint.contains("bring") && !hint.contains("restore"), "{hint}");
     let actual = status::volume(&volume(), &cluster.observations());
     assert!(
         actual.replicas[1].reason.contains(command),
@@ -125,10 +126,7 @@ fn remedy_matches_the_replica_fault() {
     let actual = status(&last, &cluster.observations(), Vec::new());
     let text = format!("{:?}", actual.checks);
     assert!(!text.contains("replica remove"), "{text}");
-    assert!(
-        text.contains("bring back the files of the replica on s2"),
-        "{text}"
-    );
+    assert!(text.contains("restore the files of the replica on s2"), "{text}");
 }
 
 #[test]
@@ -160,9 +158,12 @@ fn remedy_for_volume_suspended_by_full_pool_is_freeing_space() {
             .remedy
     };
     let offline = remedy("waits for replica 1 on node s2 (unreachable): no other replica has all writes");
-    assert_eq!(offline, "bring the named nodes back; I/O goes on by itself");
+    assert_eq!(
+        offline,
+        "bring the listed nodes back online; I/O resumes automatically"
+    );
     let full = remedy("waits for replica 1 on node s2 (no-space): no other replica has all writes");
-    assert!(full.starts_with("make room in pool sp01 on s2: "), "{full}");
+    assert!(full.starts_with("free space in pool sp01 on s2: "), "{full}");
 }
 
 #[test]
@@ -183,7 +184,7 @@ fn work_in_progress_is_listed_one_item_per_line() {
     assert_eq!(
         status(&resyncing, &cluster.observations(), Vec::new()).work,
         [
-            "volume db1: node s1 brings its replicas up to date",
+            "volume db1: node s1 is resyncing its replicas",
             "volume db1: replica on s2 50.0 % in sync, 1.0 MiB left",
         ]
     );
@@ -304,6 +305,6 @@ fn tombstones_are_reported_until_removed() {
     );
     assert_eq!(
         status.checks[1].message,
-        "pool sp01 on s2 still has 1 replica that is not wanted any more: removed when the node is back"
+        "pool sp01 on s2 still has 1 replica that is no longer needed: cleanup resumes when the node is back online"
     );
 }

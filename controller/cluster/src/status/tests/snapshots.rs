@@ -80,12 +80,12 @@ fn blocked_drain_reports_what_blocks_it() {
     };
     assert_eq!(obstacle(&cluster, &[]), None, "the drain is in progress");
     cluster.s2.snapshots = vec![SnapshotReplicaStatus {
-        error: "s1 can't read it".into(),
+        error: "s1 cannot read it".into(),
         ..replica_report(SnapshotReplicaState::Failed)
     }];
     assert_eq!(
         obstacle(&cluster, &[]).unwrap(),
-        "node s1 is to be emptied, and can't let go of the copy of snapshot db1@a (none can be made on s2: s1 can't read it)"
+        "cannot evacuate node s1: it still holds snapshot db1@a (cannot rebuild it on s2: s1 cannot read it)"
     );
     let stuck = Step {
         volume: "db1".into(),
@@ -95,7 +95,7 @@ fn blocked_drain_reports_what_blocks_it() {
     };
     let both = obstacle(&cluster, &[stuck]).unwrap();
     assert!(
-        both.contains("the replica of volume db1 (s3: is full); the copy of"),
+        both.contains("the replica of volume db1 (s3: is full); snapshot db1@a"),
         "{both}"
     );
 }
