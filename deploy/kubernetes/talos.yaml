@@ -1,4 +1,5 @@
-# Talos: drivers that turn volumes into devices, which no pod can load there. For every node that runs pods with volumes:
+# Talos machine configuration patch. It loads the kernel modules that expose volumes as block devices, because
+# pods cannot load modules on Talos. Apply it to every node that runs pods with Stor volumes:
 #
 #   talosctl patch machineconfig --nodes NODE,… --patch @deploy/kubernetes/talos.yaml
 machine:
