@@ -123,7 +123,7 @@ fn volumes_are_adopted_from_their_newest_replicas() -> anyhow::Result<()> {
                 &["volume", "adopt", volume.name, "--id", id, "--dry-run"],
             )?;
             ensure!(
-                plan.contains("copy everything anew to s1") == (volume.name != "intact"),
+                plan.contains("run a full resync to s1") == (volume.name != "intact"),
                 "{plan}"
             );
             storctl(cluster, &["volume", "adopt", volume.name, "--id", id])?;

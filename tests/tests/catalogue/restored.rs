@@ -282,7 +282,10 @@ fn satellites_reject_controllers_from_before_the_restore() -> anyhow::Result<()>
             target.to_str().unwrap(),
             "--yes",
         ])?;
-        ensure!(status == 4 && stderr.contains("answers"), "{status} {stderr}");
+        ensure!(
+            status == 4 && stderr.contains("the cluster of this backup is still running"),
+            "{status} {stderr}"
+        );
         ensure!(!target.exists(), "the rejected restore created its directory");
         cluster.kill(&CONTROLLERS)?;
         restore(cluster, &backup)?;
@@ -307,7 +310,11 @@ fn satellites_reject_controllers_from_before_the_restore() -> anyhow::Result<()>
         }
         cluster.start_again(&CONTROLLERS)?;
         wait::that(wait::LONG, "the satellites reject the old controllers", || {
-            let rejected = |node: &&str| cluster.log(node).contains("is not the one this node follows");
+            let rejected = |node: &&str| {
+                cluster
+                    .log(node)
+                    .contains("is not the one that this node follows")
+            };
             Ok(if STORAGE.iter().all(rejected) {
                 Ok(())
             } else {

@@ -127,10 +127,10 @@ fn unauthorized_clients_cannot_read_or_modify_replica() -> anyhow::Result<()> {
         );
         let log = cluster.log("s1");
         ensure!(
-            log.contains("an engine without a right to this replica was refused"),
+            log.contains("rejected an engine without a valid attach token for this replica"),
             "{log}"
         );
-        ensure!(log.contains("does not show a certificate of a node"), "{log}");
+        ensure!(log.contains("did not present a valid node certificate"), "{log}");
 
         // An unprivileged local user cannot connect to any socket: not the satellites' local API, the
         // engines' sockets or the controller's API socket.
@@ -233,7 +233,7 @@ fn satellites_restarted_long_after_controller_loss_keep_serving() -> anyhow::Res
         volume.detach(CLIENT)?;
         let reason = volume.check_not_served(CLIENT, Duration::from_secs(5))?;
         ensure!(
-            reason.contains("refuses the right to this epoch: it has expired"),
+            reason.contains("rejects the attach token: the token has expired"),
             "{reason}"
         );
         cluster.kill(&["s1", "s2"])?;

@@ -124,7 +124,7 @@ fn last_replica_blocks_pool_replace_and_recovers_with_its_disk() -> anyhow::Resu
         restart_without_disk(cluster, "s1")?;
         let (status, _, stderr) = cluster.storctl(&["pool", "replace", POOL, "--node", "s1", "--yes"])?;
         ensure!(
-            status == 4 && stderr.contains("last good copy of volume db1") && stderr.contains("--force"),
+            status == 4 && stderr.contains("last good replica of volume db1") && stderr.contains("--force"),
             "{status} {stderr}"
         );
         let pool = cluster.dir().join("s1/pool");

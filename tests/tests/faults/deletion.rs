@@ -68,7 +68,7 @@ fn forced_delete_lists_pending_cleanup_that_node_later_performs() -> anyhow::Res
         ensure!(exit == 7 && out.is_empty(), "exit status {exit}: {out}");
         ensure!(problem["exit_status"] == 7, "{problem}");
         ensure!(
-            problem["detail"] == "waits: node s2 is not connected",
+            problem["detail"] == "waiting: node s2 is not connected",
             "{problem}"
         );
         ensure!(
@@ -111,7 +111,7 @@ fn forced_delete_lists_pending_cleanup_that_node_later_performs() -> anyhow::Res
         cluster.start_again(&["s2"])?;
         wait::that(wait::LONG, "s2 has deleted its old replica", || {
             let (_, out, _) = cluster.storctl(&["node", "describe", "s2"])?;
-            Ok(if files.1.exists() || out.contains("To be removed") {
+            Ok(if files.1.exists() || out.contains("pending removal") {
                 Err(out)
             } else {
                 Ok(())
@@ -136,7 +136,7 @@ fn force_deleting_offline_node_drops_its_pending_cleanup() -> anyhow::Result<()>
         );
         let (exit, out, _) = storctl(cluster, &["volume", "delete", "db1", "--force", "--yes"])?;
         ensure!(
-            exit == 0 && out.contains("left behind"),
+            exit == 0 && out.contains("these replicas remain"),
             "exit status {exit}: {out}"
         );
         let (exit, _, stderr) = storctl(cluster, &["node", "delete", "s2"])?;

@@ -214,10 +214,7 @@ fn resize_completes_after_node_engine_and_leader_crash() -> anyhow::Result<()> {
             ensure!(fs::metadata(&data)?.len() == larger, "{}", data.display());
         }
         let (status, _, stderr) = cluster.storctl(&["volume", "resize", "db1", "1Mi"])?;
-        ensure!(
-            status != 0 && stderr.contains("can't be made smaller"),
-            "{stderr}"
-        );
+        ensure!(status != 0 && stderr.contains("cannot be shrunk"), "{stderr}");
         volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }

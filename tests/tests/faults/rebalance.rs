@@ -32,7 +32,10 @@ fn rebalance_fills_empty_node_across_controller_restart() -> anyhow::Result<()> 
         storctl(cluster, &["node", "undrain", "s3"])?;
         ensure!(planned()? == 2);
         let (status, _, stderr) = cluster.storctl(&["rebalance", "--max-moves", "0"])?;
-        ensure!(status != 0 && stderr.contains("allowed are 1 to 16"), "{stderr}");
+        ensure!(
+            status != 0 && stderr.contains("must be between 1 and 16"),
+            "{stderr}"
+        );
 
         let used = Volume::of(cluster, "v1");
         let medium = used.attach_socket()?;

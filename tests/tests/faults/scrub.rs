@@ -100,7 +100,10 @@ fn checks(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
 /// Whether `event` reports a mismatch on `node` in the block that contains `offset`.
 fn reports_mismatch(event: &Event, offset: u64, node: &str) -> bool {
     let extent = format!("{BLOCK} bytes at offset {}:", offset - offset % BLOCK as u64);
-    event.message.contains(&extent) && event.message.contains(&format!("on node {node} differs"))
+    let mismatched = event.message.split_once("mismatch on ");
+    let mismatched = mismatched.and_then(|(_, rest)| rest.split([',', ';']).next());
+    event.message.contains(&extent)
+        && mismatched.is_some_and(|replicas| replicas.ends_with(&format!("on node {node}")))
 }
 
 #[test]
@@ -222,7 +225,8 @@ fn unreadable_sector_is_repaired_from_intact_replica_and_reported() -> anyhow::R
         ensure!(
             matches!(events.as_slice(), [event] if event.kind == "scrub-unreadable"
                 && event.message.contains(&extent)
-                && event.message.contains("on node s2 can't read them; made equal to")),
+                && event.message.contains("unreadable on replica ")
+                && event.message.contains("on node s2; repairing from")),
             "{events:?}"
         );
         ensure!(checks(cluster)? == ["SCRUB_FOUND"], "{:?}", checks(cluster)?);
@@ -248,9 +252,9 @@ fn check_moves_are_blocked(cluster: &Cluster) -> anyhow::Result<()> {
         cluster.storctl(&["pool", "set", "sp01", "--node", "s3", "--tag", "for-db1"])?;
     ensure!(status == 0, "{stderr}");
     let (status, _, stderr) = cluster.storctl(&["replica", "move", "db1", "--from", "s1", "--to", "s3"])?;
-    ensure!(status == 4 && stderr.contains("differ in 1 place"), "{stderr}");
+    ensure!(status == 4 && stderr.contains("differ in 1 extent"), "{stderr}");
     let (_, stdout, stderr) = cluster.storctl(&["node", "drain", "s1", "--dry-run"])?;
-    ensure!(stdout.contains("differ in 1 place"), "{stdout}{stderr}");
+    ensure!(stdout.contains("differ in 1 extent"), "{stdout}{stderr}");
     Ok(())
 }
 
@@ -306,7 +310,7 @@ fn two_differing_replicas_are_kept_until_operator_prefers_one() -> anyhow::Resul
 
         let (status, _, stderr) = cluster.storctl(&[&scrub[..], &["--prefer", "s3"]].concat())?;
         ensure!(
-            status != 0 && stderr.contains("has no replica in sync"),
+            status != 0 && stderr.contains("has no in-sync replica"),
             "{stderr}"
         );
         let (status, stdout, stderr) = cluster.storctl(&[&scrub[..], &["--prefer", "s1"]].concat())?;
@@ -328,9 +332,9 @@ fn two_differing_replicas_are_kept_until_operator_prefers_one() -> anyhow::Resul
             "{events:?}"
         );
         ensure!(
-            events
-                .iter()
-                .all(|event| event.message.contains("can't be known")),
+            events.iter().all(|event| event
+                .message
+                .contains("no majority shows which replica is correct")),
             "{events:?}"
         );
         wait::until(wait::LONG, "the scrub's engine has exited", || {
@@ -416,7 +420,7 @@ fn cancelled_scrub_is_followed_by_a_new_run() -> anyhow::Result<()> {
         let run = start_scrub(cluster, volume, MIB, false)?;
         let (status, stdout, stderr) = cluster.storctl(&["volume", "scrub", "db1", "--cancel"])?;
         ensure!(
-            status == 0 && stdout.contains("ended by request"),
+            status == 0 && stdout.contains("cancelled after"),
             "{stdout}{stderr}"
         );
         ensure!(wait_finished(volume, run)?.state == ScrubState::Cancelled);

@@ -63,7 +63,10 @@ fn stopping_node_serves_remote_engines_until_they_have_drained() -> anyhow::Resu
         );
         for node in ["s1", "s2"] {
             let log = cluster.log(node);
-            ensure!(!log.contains("left as by a kill"), "{node}: {log}");
+            ensure!(
+                !log.contains("left as after an unclean shutdown"),
+                "{node}: {log}"
+            );
         }
         cluster.start_again(&["s1", "s2"])?;
         // The status reported before the shutdown remains visible for a while, so wait for a new epoch.

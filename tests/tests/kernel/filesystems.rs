@@ -265,7 +265,7 @@ fn grow_volume(
         "the attachment reports that the device cannot grow",
         || {
             let reason = volume.attachment(CLIENT)?.reason;
-            Ok(if reason.contains("attached anew") {
+            Ok(if reason.contains("until the volume is reattached") {
                 Ok(())
             } else {
                 Err(reason)

@@ -193,7 +193,7 @@ fn check_foreign_link_is_not_reported(cluster: &Cluster, foreign: &ForeignDevice
     wait::that(wait::LONG, "the attachment reports the conflicting link", || {
         let now = volume.attachment(CLIENT)?;
         ensure!(now.device.is_empty(), "{now:?}");
-        let reported = now.reason.contains("is not this volume's");
+        let reported = now.reason.contains("does not belong to this volume");
         Ok(if reported { Ok(()) } else { Err(now.reason) })
     })?;
     ensure!(fs::read_link(&name)? == foreign.device.path());

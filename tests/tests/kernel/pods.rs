@@ -115,7 +115,10 @@ fn grow(driver: Driver, app: &Pod<'_>, machine: &Pod<'_>) -> anyhow::Result<()> 
         .expand(2 * FILE_SYSTEM_BYTES)
         .err()
         .context("the device grew unexpectedly")?;
-    ensure!(format!("{error:?}").contains("attached anew"), "{error:?}");
+    ensure!(
+        format!("{error:?}").contains("attached again with the new size"),
+        "{error:?}"
+    );
     // Repeat the calls, as a restarted kubelet does.
     app.stage()?;
     app.publish()
@@ -189,7 +192,7 @@ fn check_cleaned_up(driver: Driver, kubernetes: &Kubernetes<'_>) -> anyhow::Resu
     );
     let log = fs::read_to_string(kubernetes.dir().join("log/controller.log"))?;
     ensure!(
-        !log.contains("cut off"),
+        !log.contains("fencing the node"),
         "the node was forcibly detached from a volume"
     );
     let cluster = kubernetes.cluster();

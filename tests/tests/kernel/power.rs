@@ -125,7 +125,7 @@ fn check_power_failure(driver: Driver, root: &Path) -> anyhow::Result<()> {
              for left in /sys/block/nbd*/backend /sys/block/ublkb* /dev/stor/db; do
                  if [ -e \"$left\" ]; then echo \"$left is left\"; exit 1; fi
              done
-             until said=$(storctl pool check 2>&1) && grep -q 'nothing is in the pools' <<<\"$said\"; do sleep 1; done",
+             until said=$(storctl pool check 2>&1) && grep -q 'no orphaned data found' <<<\"$said\"; do sleep 1; done",
         ),
     )?;
     vm.power_off()

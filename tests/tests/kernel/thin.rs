@@ -285,7 +285,7 @@ fn check_changed_disk_is_not_wiped(cluster: &Cluster, disk: &str, partition: &st
             result?;
             wait::that(wait::LONG, "the node rejects the disk", || {
                 let error = cluster.run(cluster.client().pool(POOL, "s3"))?.error;
-                let rejected = error.contains("when somebody was asked, it held something else");
+                let rejected = error.contains("its contents changed after the confirmation");
                 Ok(if rejected { Ok(()) } else { Err(error) })
             })?;
             storctl(cluster, &["pool", "delete", POOL, "--node", "s3", "--yes"])?;

@@ -66,8 +66,8 @@ fn scenario(cluster: &mut Cluster) -> anyhow::Result<()> {
     run_ok("wipefs", &["--all", second])?;
     cluster.start_again(&["s1"])?;
     storctl(cluster, &delete)?;
-    let message = wait_pending_cleanup(cluster, "beyond help")?;
-    ensure!(message.contains("1 of the disks"), "{message}");
+    let message = wait_pending_cleanup(cluster, "if the pool cannot be repaired")?;
+    ensure!(message.contains("missing 1 of its disks"), "{message}");
     println!("{message}");
     for line in ["vgreduce --removemissing --force vga", "vgremove vga"] {
         ensure!(message.contains(&format!("`{line}`")), "{message}");

@@ -49,7 +49,7 @@ pub(crate) fn check_suspended_device_is_resumed(
         // The write either waits for the replica or completes without it.
         open.write(102 * MIB, &[0x3c; 4096])?;
         open.flush()?;
-        wait_repair_event(cluster, &format!("had left {group}/{lv_name} suspended"))?;
+        wait_repair_event(cluster, &format!("command left {group}/{lv_name} suspended"))?;
         let state = run_ok(
             "dmsetup",
             &["info", "-c", "--noheadings", "-o", "suspended", &device],
@@ -108,7 +108,7 @@ pub(crate) fn check_interrupted_snapshot_is_repaired(
     open.flush()?;
     wait_repair_event(
         cluster,
-        &format!("while it made {group}/{stray} kept every other one from changing"),
+        &format!("while creating {group}/{stray} and blocked all changes"),
     )?;
     volume.wait_in_sync().map(drop)
 }

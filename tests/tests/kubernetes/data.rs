@@ -148,7 +148,7 @@ fn read_only_pod_sees_synced_data(kubernetes: &Kubernetes<'_>, kind: &'static st
         }
         Err(rejection) => {
             let rejection = format!("{rejection:?}");
-            ensure!(rejection.contains("writable once"), "{rejection}");
+            ensure!(rejection.contains("read-write once"), "{rejection}");
             restored.detach(0)?;
         }
     }

@@ -34,7 +34,7 @@ pub(super) fn readers_on_two_nodes(kubernetes: &Kubernetes<'_>) -> anyhow::Resul
         let rejection = stage_error(&claim.pending_pod(node, "early")?)?;
         ensure!(
             rejection.code() == Code::FailedPrecondition
-                && rejection.message().contains("use it writable once"),
+                && rejection.message().contains("use it read-write once"),
             "node {node}: {rejection:?}"
         );
     }
@@ -90,7 +90,7 @@ fn run(program: &str, arguments: &[&str], claim: &Claim<'_>) -> anyhow::Result<(
 /// Checks that staging fails with an error that tells the administrator to run `program` manually.
 fn check_needs_manual_repair(claim: &Claim<'_>, program: &str) -> anyhow::Result<()> {
     let rejection = stage_error(&claim.pending_pod(0, "app")?)?;
-    let remedy = format!("run {program} by hand");
+    let remedy = format!("run {program} manually");
     ensure!(
         rejection.code() == Code::FailedPrecondition && rejection.message().contains(&remedy),
         "{rejection:?}"

@@ -188,7 +188,7 @@ fn check_concurrent_calls_are_rejected(pod: &Pod<'_>) -> anyhow::Result<()> {
 }
 
 fn check_busy(rejection: &Status) -> anyhow::Result<()> {
-    let busy = rejection.code() == Code::Aborted && rejection.message().contains("still at work");
+    let busy = rejection.code() == Code::Aborted && rejection.message().contains("another operation on");
     ensure!(busy, "{rejection:?}");
     Ok(())
 }

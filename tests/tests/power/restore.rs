@@ -26,7 +26,7 @@ const FINAL_CHANGES: u64 = 4;
 /// all of them.
 const CRASH_POINTS_VAR: &str = "STOR_RESTORE_MOMENTS";
 /// The errors with which `run` rejects the directory of an incomplete `init --restore`.
-const INCOMPLETE_ERRORS: [&str; 2] = ["was not set up to the end", "is not initialised"];
+const INCOMPLETE_ERRORS: [&str; 2] = ["is incomplete; repeat the interrupted", "is not initialised"];
 const NODE: &str = "s1";
 
 /// Creates an API client that uses the local socket of the controller in `dir`.

@@ -83,7 +83,7 @@ const CASES: [(&str, Corruption, Expected); 9] = [
             let file = fs::File::options().write(true).open(data)?;
             Ok(file.set_len(SIZE / 2)?)
         },
-        Expected::Failed("cut off"),
+        Expected::Failed("the file was truncated"),
     ),
     (
         "no-data",
@@ -175,7 +175,7 @@ fn check_reported(cluster: &Cluster, name: &str, expected: &Expected) -> anyhow:
     }
     let log = cluster.log("s1");
     let line = log.lines().find(|line| {
-        line.contains("a page of the replica's metadata is damaged") && line.contains(page_kind)
+        line.contains("a page of the replica's metadata is corrupt") && line.contains(page_kind)
     });
     ensure!(line.is_some(), "the log of s1 does not report the corruption");
     Ok(())
@@ -248,7 +248,7 @@ fn corrupt_metadata_is_detected_and_loses_no_acknowledged_write() -> anyhow::Res
             let id = Volume::of(cluster, name).get()?.id;
             let lines = log.lines().filter(|line| line.contains(&id));
             let count = lines
-                .filter(|line| line.contains("replica can't be served"))
+                .filter(|line| line.contains("cannot serve the replica"))
                 .count();
             if count != 1 {
                 failures.push(format!(

@@ -40,7 +40,7 @@ fn pool_check_removes_orphans_when_confirmed_and_reports_failures() -> anyhow::R
         locked.lock()?;
         for _ in 0..2 {
             let (status, _, stderr) = check(&["--remove", "--yes"])?;
-            let reported = stderr.contains("r1.data in sp01 on s1: a process has it locked");
+            let reported = stderr.contains("r1.data in sp01 on s1: the file is locked by a process");
             ensure!(
                 status == 1 && reported && existing() == [true, false, false],
                 "{status} {stderr}"
@@ -54,7 +54,7 @@ fn pool_check_removes_orphans_when_confirmed_and_reports_failures() -> anyhow::R
         cluster.wait_node("s3", NodeState::Offline)?;
         let (status, _, stderr) = check(&[])?;
         ensure!(
-            status == 1 && stderr.contains("not checked: sp01 on s3"),
+            status == 1 && stderr.contains("cannot check these pools: sp01 on s3"),
             "{stderr}"
         );
         cluster.start_again(&["s3"])

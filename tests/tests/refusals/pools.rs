@@ -86,7 +86,7 @@ fn unsuitable_pool_directory_is_rejected_and_unchanged() -> anyhow::Result<()> {
         check_pool_rejected(cluster, &scratch.join("nowhere"), &["does not exist"])?;
         fs::write(scratch.join("file"), "a file")?;
         check_pool_rejected(cluster, &scratch.join("file"), &["not a directory"])?;
-        check_pool_rejected(cluster, Path::new("/etc"), &["of the system", "/srv/stor"])?;
+        check_pool_rejected(cluster, Path::new("/etc"), &["system directory", "/srv/stor"])?;
         for node in ["s1", "s2"] {
             let used = cluster.dir().join(node).join("pool");
             check_pool_rejected(cluster, &used, &["sp01", node])?;
@@ -318,7 +318,7 @@ fn writes_block_on_full_pool_and_resume_when_space_is_freed() -> anyhow::Result<
         fill_up(small)?;
         check_blocked_on_space(volume, &writer)?;
         let status = cluster.status()?.context("no controller responds")?;
-        let remedy = "make room in pool sp02 on s1";
+        let remedy = "free space in pool sp02 on s1";
         let is_reported =
             |check: &Check| check.code == "VOLUME_SUSPENDED" && check.remedy.starts_with(remedy);
         ensure!(status.checks.iter().any(is_reported), "{status:?}");

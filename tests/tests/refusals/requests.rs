@@ -86,11 +86,11 @@ fn bad_names() -> Vec<Request> {
 
 fn bad_sizes() -> Vec<Request> {
     let sizes = [
-        (json!(0), 422, "smallest is 1 MiB"),
-        (json!(1), 422, "smallest is 1 MiB"),
-        (json!((1 << 20) - 4096), 422, "smallest is 1 MiB"),
-        (json!((64_u64 << 40) + 1), 422, "largest 64 TiB"),
-        (json!(u64::MAX), 422, "largest 64 TiB"),
+        (json!(0), 422, "minimum is 1 MiB"),
+        (json!(1), 422, "minimum is 1 MiB"),
+        (json!((1 << 20) - 4096), 422, "minimum is 1 MiB"),
+        (json!((64_u64 << 40) + 1), 422, "maximum 64 TiB"),
+        (json!(u64::MAX), 422, "maximum 64 TiB"),
         (json!(-1), 422, "size_bytes"),
         (json!(1.5), 422, "size_bytes"),
         (json!("1Gi"), 422, "size_bytes"),
@@ -283,7 +283,7 @@ fn bad_bodies() -> Vec<Request> {
         (
             "{\"name\":\"bad\",\"size_bytes\":1048576,\"tags\":[\"x\",\"x\"]}",
             422,
-            "twice",
+            "duplicate tag",
         ),
     ];
     let mut requests: Vec<Request> = texts

@@ -145,13 +145,13 @@ fn add_and_remove_controller(cluster: &Cluster, dir: &str, peer: &str, api: &str
     let add = |name: &str| cluster.storctl(&[&["controller", "add", name], &common_args[..]].concat());
     let (exit, _, output) = add("c1")?;
     ensure!(
-        exit == 4 && output.contains("there is a controller c1"),
+        exit == 4 && output.contains("controller c1 already exists"),
         "exit status {exit}: {output}"
     );
     let (exit, output, stderr) = add("c4")?;
     println!("{output}{stderr}");
     ensure!(
-        exit == 0 && output.contains("has a vote"),
+        exit == 0 && output.contains("added as a voting member"),
         "exit status {exit}: {stderr}"
     );
     // Simulate an interruption just before the setup was marked as complete.
@@ -428,7 +428,7 @@ fn demo_location(cluster: &Cluster) -> anyhow::Result<String> {
         "quickstart reports that the cluster is running",
         || {
             let output = cluster.quickstart_output();
-            let is_up = output.contains("Ctrl-C stops the cluster");
+            let is_up = output.contains("Press Ctrl-C to stop the cluster");
             Ok(if is_up { Ok(output) } else { Err(output) })
         },
     )?;
@@ -459,7 +459,7 @@ fn conflicting_quickstart_is_rejected_without_side_effects() -> anyhow::Result<(
         let before: Vec<_> = daemons().map(|name| cluster.pid(name)).collect();
         let (exit, stderr) = run_failing_quickstart(cluster)?;
         ensure!(
-            exit == 4 && stderr.contains("already runs"),
+            exit == 4 && stderr.contains("already running"),
             "exit status {exit}: {stderr}"
         );
         let after: Vec<_> = daemons().map(|name| cluster.pid(name)).collect();

@@ -97,7 +97,7 @@ fn clone_that_cannot_be_placed_is_rolled_back() -> anyhow::Result<()> {
             "5",
         ])?;
         ensure!(
-            status == 1 && stderr.contains("can't be made of snapshot"),
+            status == 1 && stderr.contains("cannot create volume wide from snapshot"),
             "{status} {stderr}"
         );
         let spec = RestoreSpec {

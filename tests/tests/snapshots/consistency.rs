@@ -348,7 +348,8 @@ fn group_snapshot_succeeds_or_fails_atomically() -> anyhow::Result<()> {
         for volume in ["db1", "full1", "log1"] {
             let again = wait_for_outcome(cluster, volume, "again")?;
             ensure!(
-                again.state == SnapshotState::Failed && again.reason.contains("not enough room"),
+                again.state == SnapshotState::Failed
+                    && again.reason.contains("does not have enough free space"),
                 "{again:?}"
             );
         }

@@ -75,9 +75,9 @@ fn partial_snapshot_replica_is_discarded(cluster: &mut Cluster) -> anyhow::Resul
     let (status, stdout, stderr) = cluster.storctl(&["snapshot", "create", "db1@told"])?;
     ensure!(status == 0, "{status}: {stdout}{stderr}");
     for part in [
-        "no shared blocks in pool sp01 on s1 (",
+        "no reflink support in pool sp01 on s1 (",
         "sp01 on s2 (",
-        "all that is used is copied",
+        "all allocated data will be copied",
     ] {
         ensure!(stderr.contains(part), "{part:?} is not in {stderr:?}");
     }

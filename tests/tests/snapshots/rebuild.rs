@@ -232,7 +232,7 @@ fn snapshots_follow_moved_replica_and_last_one_is_preserved() -> anyhow::Result<
         compare_replicas(cluster, &snapshot)?;
         // Move the remaining replica, which holds the last snapshot replicas.
         let plan = ask(cluster, &["node", "drain", "s2", "--dry-run"])?;
-        ensure!(plan.contains("copy of snapshot db1@a on s2"), "{plan}");
+        ensure!(plan.contains("replica of snapshot db1@a on s2"), "{plan}");
         let (status, _, stderr) = cluster.storctl(&["pool", "delete", "sp01", "--node", "s2", "--yes"])?;
         ensure!(
             status != 0,
