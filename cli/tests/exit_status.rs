@@ -580,7 +580,10 @@ fn json_failure_is_one_document_on_standard_error() {
     assert!(usage.get("status").is_none(), "no request was sent: {usage}");
     assert_eq!(usage["remedy"], "try '--help'", "{usage}");
     let twice = document("node set s1 --property a=1 --property a=2 --output=json");
-    assert_eq!(twice["title"], "--property a is given more than once");
+    assert_eq!(
+        twice["title"],
+        "the property \"a\" is given more than once; give each key one value"
+    );
     let yaml = storctl(&fake.url, "volume create db1 0 -o yaml");
     assert!(
         err(&yaml).starts_with("type: urn:stor:problem:usage\n"),

@@ -325,7 +325,10 @@ async fn failed_pool_does_not_affect_other_pools() {
     let (state, text) = error(&Uuid::from_u128(2).to_string());
     assert_eq!(
         (state, text.as_str()),
-        (proto::ReplicaState::Failed, "this node has no pool unheard-of")
+        (
+            proto::ReplicaState::Failed,
+            "pool unheard-of not found on this node"
+        )
     );
     let pool = |name: &str| {
         status

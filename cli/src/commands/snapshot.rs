@@ -500,10 +500,10 @@ mod tests {
 
     #[test]
     fn list_and_describe_output() {
-        let ready = snapshot(SnapshotState::Ready, "1 of 2 replicas can show it");
+        let ready = snapshot(SnapshotState::Ready, "1 of 2 replicas have it available");
         let failed = snapshot(
             SnapshotState::Failed,
-            "the pool of the replica on node s2 has not enough room",
+            "the pool of the replica on node s2 does not have enough free space",
         );
         let mut copied = snapshot(SnapshotState::Creating, "");
         for (copy, done) in copied.copies.iter_mut().zip([9 << 30, 4 << 30]) {

@@ -532,7 +532,7 @@ async fn forced_delete_leaves_a_tombstone_for_the_offline_node() {
     })
     .await;
     let waiting = client.volume("db1").await.unwrap();
-    assert_eq!(waiting.reason, "waits: node s2 is not connected");
+    assert_eq!(waiting.reason, "waiting: node s2 is not connected");
     let plan = client
         .plan(&Wish::DeleteVolume {
             name: "db1",

@@ -135,7 +135,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
     assert_eq!(c.run(class(3, Some("fuse"))).await, Ok(Outcome::Created));
     for (other, difference) in [
         (class(2, Some("fuse")), "its number of replicas is 3"),
-        (class(3, None), "its transport is fuse"),
+        (class(3, None), "its `transport` setting is fuse"),
     ] {
         let rejected = c.run(other).await.unwrap_err().to_string();
         assert!(rejected.ends_with(difference), "{rejected}");

@@ -418,7 +418,7 @@ async fn tenant_snapshot_quota_is_enforced() {
         .await
         .unwrap_err()
         .to_string();
-    assert!(rejected.contains("2 of the 2 snapshots"), "{rejected}");
+    assert!(rejected.contains("2 of 2 snapshots used"), "{rejected}");
     assert_eq!(
         c.run(create_snapshots(2, "b", &[1])).await,
         Ok(Outcome::Unchanged)

@@ -12,16 +12,16 @@ fn address_update(address: &str) -> NodeUpdate {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn address_can_be_changed_and_must_be_a_host_without_port() {
+async fn address_can_be_changed_and_is_stored_without_port() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let mut spec = node("s1", NodeKind::Storage);
     spec.properties.insert("zone".into(), "a".into());
     let created = client.create_node(&spec).await.unwrap();
     for bad in [
-        "10.0.0.14:3371",
-        "[fd00::50]:3371",
-        "n4:3371",
+        "10.0.0.14:3371:3371",
+        "[fd00::50]:0",
+        "n4:65536",
         "0.0.0.0",
         "::",
         "",
@@ -58,6 +58,19 @@ async fn address_can_be_changed_and_must_be_a_host_without_port() {
             .unwrap(),
         changed
     );
+    for (name, address, host) in [
+        ("s4", "10.0.0.14:3371", "10.0.0.14"),
+        ("s5", "[fd00::50]:3371", "fd00::50"),
+        ("s6", "n4:3371", "n4"),
+    ] {
+        let spec = NodeSpec {
+            address: address.into(),
+            ..node(name, NodeKind::Storage)
+        };
+        assert_eq!(client.create_node(&spec).await.unwrap().address, host);
+        let updated = client.update_node("s1", &address_update(address)).await;
+        assert_eq!(updated.unwrap().address, host);
+    }
     for controller in controllers {
         controller.running.stop().await;
     }
