@@ -3,15 +3,16 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use stor_api::client::{Client, Options, Wish, default_url};
+use stor_api::client::{Client, Wish};
 use stor_api::objects::Plan;
 
+use crate::connection::Connection;
 use crate::error::Failure;
 use crate::global_options::Global;
 use crate::output::Output;
 
 /// Maximum duration of one API call, independent of how long the command waits for the operation to complete.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The API client, output settings and global options that every command receives.
 #[derive(Clone, Debug)]
@@ -28,14 +29,12 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) fn new(global: &Global) -> Result<Self, Failure> {
-        let options = options(global);
+    pub(crate) fn new(global: &Global, out: Output) -> Result<Self, Failure> {
+        let connection = Connection::resolve(&global.connection)?;
         Ok(Self {
-            client: Client::new(&options)?,
-            token_file: options.token_file,
-            out: Output {
-                format: global.output,
-            },
+            client: connection.client(global.timeout.min(CALL_TIMEOUT))?,
+            token_file: connection.cluster.token_file,
+            out,
             deadline: Instant::now() + global.timeout,
             timeout: global.timeout,
             dry_run: global.dry_run,
@@ -62,27 +61,5 @@ impl Context {
             self.out.plan(&Plan { steps, placement })?;
         }
         Ok(self.dry_run)
-    }
-}
-
-/// Builds the client options from flags and environment variables. Empty values are ignored, because an `env`
-/// file sets variables that its cluster does not need to empty strings.
-pub(crate) fn options(global: &Global) -> Options {
-    let mut urls: Vec<String> = global
-        .url
-        .iter()
-        .filter(|u| !u.trim().is_empty())
-        .cloned()
-        .collect();
-    let file = |given: &Option<String>| given.as_ref().filter(|f| !f.is_empty()).map(PathBuf::from);
-    let token_file = file(&global.token_file);
-    if urls.is_empty() {
-        urls.push(default_url(token_file.is_some()));
-    }
-    Options {
-        urls,
-        token_file,
-        ca_file: file(&global.ca_file),
-        timeout: global.timeout.min(CALL_TIMEOUT),
     }
 }

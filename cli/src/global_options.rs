@@ -1,4 +1,4 @@
-//! The options that every command accepts.
+//! The options that every command accepts. Each description fits on one line, because every help text has them.
 
 use std::time::Duration;
 
@@ -7,12 +7,14 @@ use clap::Args;
 use crate::output::Format;
 use crate::parse;
 
-/// Options that apply to every command.
-#[derive(Clone, Debug, Args)]
+/// The options that select a cluster and the credentials for it.
+#[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
-    /// Controller URL, https://HOST:PORT; if several are given, the next one is tried when one is unreachable
-    /// [default: the controller on this machine]
+pub(crate) struct ConnectionArgs {
+    /// Saved cluster to use instead of the current one
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(crate) context: Option<String>,
+    /// Controllers, as HOST:PORT or URL, comma-separated
     #[arg(
         long,
         global = true,
@@ -21,7 +23,7 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) url: Vec<String>,
-    /// File that contains an API token (see `storctl token create`)
+    /// File with an API token; - is standard input
     #[arg(
         long,
         global = true,
@@ -30,7 +32,7 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) token_file: Option<String>,
-    /// CA bundle for verifying the controllers; not needed with a token, which pins the CA of its cluster
+    /// CA bundle, if the token does not pin the CA
     #[arg(
         long,
         global = true,
@@ -39,7 +41,15 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) ca_file: Option<String>,
-    /// Output format; json and yaml print the REST API object
+}
+
+/// Options that apply to every command.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Global options")]
+pub(crate) struct Global {
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArgs,
+    /// Output format
     #[arg(
         short,
         long,
@@ -49,22 +59,22 @@ pub(crate) struct Global {
         value_name = "FORMAT"
     )]
     pub(crate) output: Format,
-    /// Disable colour output (same as setting NO_COLOR)
+    /// Disable colours, as NO_COLOR does
     #[arg(long, global = true)]
     pub(crate) no_color: bool,
-    /// Timeout for the whole command, such as 30s or 5m
+    /// Time limit for the whole command
     #[arg(long, global = true, value_parser = parse::duration, default_value = "2m", value_name = "TIME")]
     pub(crate) timeout: Duration,
-    /// Show what would be done, without changing anything
+    /// Show what would be done, and change nothing
     #[arg(long, global = true)]
     pub(crate) dry_run: bool,
     /// Do not ask for confirmation
     #[arg(short, long, global = true)]
     pub(crate) yes: bool,
-    /// Return once the request is accepted, without waiting for it to complete
+    /// Return once the request is accepted
     #[arg(long, global = true)]
     pub(crate) no_wait: bool,
     /// Print help
-    #[arg(short, long, global = true, action = clap::ArgAction::Help)]
+    #[arg(short, long, global = true, action = clap::ArgAction::HelpShort)]
     help: Option<bool>,
 }

@@ -6,10 +6,12 @@
 
 use std::process::ExitCode;
 
-use clap::CommandFactory as _;
+use clap::FromArgMatches as _;
 
 mod args;
+mod batch;
 mod commands;
+mod connection;
 mod context;
 mod duration;
 mod error;
@@ -18,19 +20,21 @@ mod output;
 mod parse;
 mod quickstart;
 mod wait;
+mod watch;
 
-use args::{Cli, Noun};
+use args::{Cli, ClusterNoun, Invocation, Noun};
 use context::Context;
 use error::Failure;
+use output::Output;
 
 fn main() -> ExitCode {
-    clap_complete::CompleteEnv::with_factory(Cli::command).complete();
-    let cli = match args::parse() {
-        Ok(cli) => cli,
+    clap_complete::CompleteEnv::with_factory(args::command).complete();
+    let invocation = match args::parse() {
+        Ok(invocation) => invocation,
         Err(result) => return result,
     };
-    let format = cli.global.output;
-    if cli.global.no_color {
+    let format = invocation.cli.global.output;
+    if invocation.cli.global.no_color {
         anstream::ColorChoice::Never.write_global();
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread()
@@ -43,7 +47,7 @@ fn main() -> ExitCode {
             return Failure::failed(format!("cannot start the async runtime: {error}")).report(format);
         }
     };
-    let result = runtime.block_on(run(cli));
+    let result = runtime.block_on(run(invocation));
     // A thread may be blocked in a system call on an unresponsive device. Exit without waiting for it.
     runtime.shutdown_background();
     match result {
@@ -52,24 +56,46 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(cli: Cli) -> Result<(), Failure> {
-    let global = cli.global;
-    match cli.noun {
-        Noun::Completion { shell } => commands::completion::print(shell),
-        Noun::Quickstart(args) => Box::pin(quickstart::run(&args, &global)).await,
-        Noun::Status => commands::status::run(&Context::new(&global)?).await,
-        Noun::Node { verb } => Box::pin(commands::node::run(&Context::new(&global)?, verb)).await,
-        Noun::Disk { verb } => commands::disk::run(&Context::new(&global)?, verb).await,
-        Noun::Pool { verb } => Box::pin(commands::pool::run(&Context::new(&global)?, verb)).await,
-        Noun::Class { verb } => Box::pin(commands::class::run(&Context::new(&global)?, verb)).await,
-        Noun::Snapshot { verb } => Box::pin(commands::snapshot::run(&Context::new(&global)?, verb)).await,
-        Noun::Volume { verb } => Box::pin(commands::volume::run(&Context::new(&global)?, verb)).await,
-        Noun::Replica { verb } => Box::pin(commands::replica::run(&Context::new(&global)?, verb)).await,
-        Noun::Rebalance(args) => Box::pin(commands::rebalance::run(&Context::new(&global)?, args)).await,
-        Noun::Controller { verb } => Box::pin(commands::controller::run(&Context::new(&global)?, verb)).await,
-        Noun::Tenant { verb } => commands::tenant::run(&Context::new(&global)?, verb).await,
-        Noun::Token { verb } => commands::token::run(&Context::new(&global)?, verb).await,
-        Noun::Audit { verb } => commands::token::audit(&Context::new(&global)?, verb).await,
-        Noun::Event { verb } => Box::pin(commands::event::run(&Context::new(&global)?, verb)).await,
+async fn run(invocation: Invocation) -> Result<(), Failure> {
+    let Cli { global, noun } = invocation.cli;
+    let out = Output::new(global.output).with_selection(invocation.selection);
+    let noun = match noun {
+        Noun::Completion { shell } => return commands::completion::print(shell),
+        Noun::Quickstart(args) => return Box::pin(quickstart::run(&args, &global)).await,
+        Noun::Login(args) => return commands::login::login(&global, &out, args).await,
+        Noun::Logout => return commands::login::logout(&global, &out),
+        Noun::Context { verb } => return commands::login::run(&global, &out, verb),
+        Noun::Version => return commands::about::version(&global, &out).await,
+        Noun::Man { directory } => return commands::about::man(&global, &out, &directory),
+        Noun::Cluster(noun) => *noun,
+    };
+    let context = Context::new(&global, out)?;
+    let Some(matches) = invocation.watched else {
+        return run_on_cluster(&context, noun).await;
+    };
+    watch::run(&context, async |context| {
+        let noun =
+            ClusterNoun::from_arg_matches(&matches).map_err(|error| Failure::failed(error.to_string()))?;
+        run_on_cluster(context, noun).await
+    })
+    .await
+}
+
+async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Failure> {
+    match noun {
+        ClusterNoun::Status => commands::status::run(context).await,
+        ClusterNoun::Node { verb } => Box::pin(commands::node::run(context, verb)).await,
+        ClusterNoun::Disk { verb } => commands::disk::run(context, verb).await,
+        ClusterNoun::Pool { verb } => Box::pin(commands::pool::run(context, verb)).await,
+        ClusterNoun::Class { verb } => Box::pin(commands::class::run(context, verb)).await,
+        ClusterNoun::Snapshot { verb } => Box::pin(commands::snapshot::run(context, verb)).await,
+        ClusterNoun::Volume { verb } => Box::pin(commands::volume::run(context, verb)).await,
+        ClusterNoun::Replica { verb } => Box::pin(commands::replica::run(context, verb)).await,
+        ClusterNoun::Rebalance(args) => Box::pin(commands::rebalance::run(context, args)).await,
+        ClusterNoun::Controller { verb } => Box::pin(commands::controller::run(context, verb)).await,
+        ClusterNoun::Tenant { verb } => commands::tenant::run(context, verb).await,
+        ClusterNoun::Token { verb } => commands::token::run(context, verb).await,
+        ClusterNoun::Audit { verb } => commands::token::audit(context, verb).await,
+        ClusterNoun::Event { verb } => Box::pin(commands::event::run(context, verb)).await,
     }
 }

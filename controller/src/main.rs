@@ -36,6 +36,9 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Commands {
     /// Create a new cluster with this controller as its only member
+    #[command(
+        after_help = "Example:\n  stor-controller init --name c1 --peer-listen 10.0.0.11 --api-listen 10.0.0.11"
+    )]
     Init {
         #[command(flatten)]
         storage: StorageArgs,
@@ -60,6 +63,9 @@ enum Commands {
         policy: PolicyArgs,
     },
     /// Join this controller to a cluster
+    #[command(
+        after_help = "Example:\n  stor-controller join --config /etc/stor/controller.toml --seed 10.0.0.11"
+    )]
     Join {
         #[command(flatten)]
         storage: StorageArgs,
@@ -80,6 +86,7 @@ enum Commands {
         policy: PolicyArgs,
     },
     /// Run a controller that was set up with init or join
+    #[command(after_help = "Example:\n  stor-controller run --config /etc/stor/controller.toml")]
     Run {
         #[command(flatten)]
         storage: StorageArgs,

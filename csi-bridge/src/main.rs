@@ -54,8 +54,12 @@ struct Cli {
 enum Command {
     /// Create, attach, expand, snapshot and delete volumes. Runs once per cluster, next to the Kubernetes
     /// sidecars.
+    #[command(
+        after_help = "Example:\n  stor-csi controller --url 10.0.0.11:3370 --tenant kc1 --token-file /etc/stor/token"
+    )]
     Controller(ControllerArgs),
     /// Mount volumes. Runs on every node, next to the satellite.
+    #[command(after_help = "Example:\n  stor-csi node --endpoint unix:///csi/csi.sock")]
     Node(NodeArgs),
 }
 

@@ -43,6 +43,7 @@ enum Command {
     /// SIGTERM stops the satellite and leaves attached volumes working; use it for upgrades. SIGINT (Ctrl-C)
     /// removes the volumes' devices first. The volumes stay attached, and their devices are re-created at the
     /// next start.
+    #[command(after_help = "Example:\n  stor-satellite run --config /etc/stor/satellite.toml")]
     Run(Run),
     /// Serve one attached volume. The agent starts this command; do not run it manually.
     #[command(hide = true)]

@@ -52,9 +52,9 @@ pub(crate) enum ClassVerb {
     },
     /// Delete a class; its volumes are not changed
     Delete {
-        /// Class name
-        #[arg(add = completion::classes(), value_parser = parse::existing)]
-        name: String,
+        /// Class names
+        #[arg(required = true, value_name = "NAME", add = completion::classes(), value_parser = parse::existing)]
+        names: Vec<String>,
     },
 }
 
@@ -96,23 +96,28 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             table,
         ),
         ClassVerb::Describe { name } => context.out.object(&context.client.class(&name).await?, describe),
-        ClassVerb::Delete { name } => {
-            if context.handle_dry_run(&Wish::DeleteClass { name: &name }).await? {
-                return Ok(());
-            }
-            if !context.yes {
-                let volumes = context.client.class(&name).await?.volumes;
-                let question =
-                    format!("Class {name} will be deleted. Its {volumes} volumes will not be changed.");
-                confirm(&question, &format!("storctl class delete {name}"))?;
-            }
-            context.client.delete_class(&name).await?;
-            context.out.done(
-                &Done::new("class", &name, "deleted"),
-                &format!("class {name} deleted"),
-            )
+        ClassVerb::Delete { names } => {
+            context
+                .for_each(&names, async |context, name| delete(context, name).await)
+                .await
         }
     }
+}
+
+async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
+    if context.handle_dry_run(&Wish::DeleteClass { name }).await? {
+        return Ok(());
+    }
+    if !context.yes {
+        let volumes = context.client.class(name).await?.volumes;
+        let question = format!("Class {name} will be deleted. Its {volumes} volumes will not be changed.");
+        confirm(&question, &format!("storctl class delete {name}"))?;
+    }
+    context.client.delete_class(name).await?;
+    context.out.done(
+        &Done::new("class", name, "deleted"),
+        &format!("class {name} deleted"),
+    )
 }
 
 fn replicas(class: &Class) -> String {

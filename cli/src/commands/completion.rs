@@ -6,9 +6,11 @@ use std::time::Duration;
 use clap::ValueEnum;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::Shells;
-use stor_api::client::{Client, Error, Filter, Options, default_url};
+use stor_api::client::{Client, Error, Filter};
 
+use crate::connection::Connection;
 use crate::error::Failure;
+use crate::global_options::ConnectionArgs;
 use crate::output;
 
 /// Timeout for fetching names. A shell that hangs on Tab is worse than one that offers no completions.
@@ -110,19 +112,22 @@ pub(crate) fn tokens() -> ArgValueCandidates {
     })
 }
 
-/// Fetches names from the cluster that the environment variables select. Returns no candidates if the request
+/// Fetches names from the cluster that the variables or the current context select. Returns no candidates if the request
 /// fails.
 fn fetch_candidates(query: impl AsyncFn(Client) -> Result<Vec<String>, Error>) -> Vec<CompletionCandidate> {
     let variable = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
-    let token = variable("STOR_TOKEN_FILE");
-    let urls = variable("STOR_URL").unwrap_or_else(|| default_url(token.is_some()));
-    let options = Options {
-        urls: urls.split(',').map(str::to_owned).collect(),
-        token_file: token.map(Into::into),
-        ca_file: variable("STOR_CA_FILE").map(Into::into),
-        timeout: COMPLETION_TIMEOUT,
+    let args = ConnectionArgs {
+        context: None,
+        url: variable("STOR_URL")
+            .unwrap_or_default()
+            .split(',')
+            .map(Into::into)
+            .collect(),
+        // Reading standard input would block the shell.
+        token_file: variable("STOR_TOKEN_FILE").filter(|path| path != "-"),
+        ca_file: variable("STOR_CA_FILE"),
     };
-    let Ok(client) = Client::new(&options) else {
+    let Ok(client) = Connection::resolve(&args).and_then(|found| found.client(COMPLETION_TIMEOUT)) else {
         return Vec::new();
     };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {

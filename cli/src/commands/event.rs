@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use stor_api::objects::{Event, Severity};
+use stor_input::text::printable;
 
 use crate::context::Context;
 use crate::error::Failure;
@@ -35,17 +36,22 @@ pub(crate) async fn run(context: &Context, verb: EventVerb) -> Result<(), Failur
     } else {
         DEFAULT_LIMIT
     });
-    let events = newest(context.client.events(0).await?, limit);
+    let mut events = context.client.events(0).await?;
+    let last = events.last().map_or(0, |event| event.seq);
+    events.retain(|event| context.out.selection.matches(event));
+    let events = newest(events, limit);
     if !follow {
         return context.out.list(events, "no events found", table);
     }
-    let last = events.last().map_or(0, |e| e.seq);
     for event in &events {
         print(&line(event, context.out.format)?)?;
     }
     let mut stream = context.client.follow_events(last);
     loop {
-        print(&line(&stream.next().await?, context.out.format)?)?;
+        let event = stream.next().await?;
+        if context.out.selection.matches(&event) {
+            print(&line(&event, context.out.format)?)?;
+        }
     }
 }
 
@@ -67,15 +73,15 @@ fn line(event: &Event, format: Format) -> Result<String, Failure> {
         Format::Yaml => serde_yaml_ng::to_string(event)
             .map(|yaml| format!("---\n{yaml}"))
             .map_err(|e| Failure::failed(format!("cannot encode the event as YAML: {e}"))),
-        Format::Table => {
+        Format::Table | Format::Name => {
             let (word, tone) = severity(event.severity);
             let time = short_time(&event.time);
             Ok(format!(
                 "{time}  {}  {:<22}  {:<16}  {}\n",
                 tone.paint(&format!("{word:<7}")),
                 event.kind,
-                event.object,
-                event.message
+                printable(&event.object),
+                printable(&event.message)
             ))
         }
     }

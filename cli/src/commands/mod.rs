@@ -1,11 +1,13 @@
 //! The subcommands of `storctl`, one module for each kind of object.
 
+pub(super) mod about;
 pub(super) mod class;
 pub(super) mod completion;
 pub(super) mod controller;
 pub(super) mod disk;
 pub(super) mod event;
 pub(super) mod join_token;
+pub(super) mod login;
 pub(super) mod node;
 pub(super) mod pool;
 pub(super) mod rebalance;

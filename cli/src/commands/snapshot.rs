@@ -45,6 +45,18 @@ pub(crate) enum SnapshotVerb {
         /// Show only the snapshots of this volume
         #[arg(long, add = completion::volumes(), value_parser = parse::existing)]
         volume: Option<String>,
+        /// The same as --volume
+        #[arg(value_name = "VOLUME", add = completion::volumes(), value_parser = parse::existing, conflicts_with = "volume")]
+        of: Option<String>,
+    },
+    /// Create a new volume from a snapshot; `volume create --from-snapshot` has more options
+    Restore {
+        /// Snapshot to restore
+        #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = existing)]
+        snapshot: Name,
+        /// Name of the new volume
+        #[arg(value_parser = parse::volume_name)]
+        name: String,
     },
     /// Show the details of a snapshot, including its replicas and their space usage
     Describe {
@@ -54,9 +66,9 @@ pub(crate) enum SnapshotVerb {
     },
     /// Delete a snapshot; volumes created from it are not affected
     Delete {
-        /// Snapshot to delete
-        #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = existing)]
-        snapshot: Name,
+        /// Snapshots to delete
+        #[arg(required = true, value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = existing)]
+        snapshots: Vec<Name>,
     },
     /// Roll a detached volume back to a snapshot; its current data is lost
     Rollback {
@@ -91,7 +103,9 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
     let client = &context.client;
     match verb {
         SnapshotVerb::Create { snapshots } => create(context, &snapshots).await,
-        SnapshotVerb::List { volume } => {
+        SnapshotVerb::Restore { snapshot, name } => volume::restore_snapshot(context, snapshot, name).await,
+        SnapshotVerb::List { volume, of } => {
+            let volume = volume.or(of);
             let empty_message = match &volume {
                 Some(volume) => format!("volume {} has no snapshots", client.volume(volume).await?.name),
                 None => {
@@ -111,7 +125,7 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
             let found = client.snapshot(&snapshot.volume, &snapshot.name).await?;
             context.out.object(&found, describe)
         }
-        SnapshotVerb::Delete { snapshot } => delete(context, &snapshot).await,
+        SnapshotVerb::Delete { snapshots } => context.for_each(&snapshots, delete).await,
         SnapshotVerb::Rollback {
             snapshot,
             undo: false,

@@ -3,6 +3,7 @@
 
 use stor_api::objects::{Check, ControllerRole, Health, Severity, Status};
 use stor_api::size;
+use stor_input::text::printable;
 
 use crate::commands::controller::role;
 use crate::context::Context;
@@ -106,7 +107,11 @@ fn health_check(text: &mut String, check: &Check) {
         Severity::Error => Tone::Bad,
     };
     let pad = " ".repeat(4 + LABEL_WIDTH);
-    text.extend([format!("{pad}{} {}\n", tone.paint(&check.code), check.message)]);
+    text.extend([format!(
+        "{pad}{} {}\n",
+        tone.paint(&check.code),
+        printable(&check.message)
+    )]);
     let total = check.objects.len();
     if total > 0 {
         let mut listed = check

@@ -69,9 +69,9 @@ pub(crate) enum TenantVerb {
     },
     /// Delete a tenant that has no volumes, snapshots or nodes, and revoke its tokens
     Delete {
-        /// Tenant name
-        #[arg(add = completion::tenants(), value_parser = parse::existing)]
-        name: String,
+        /// Tenant names
+        #[arg(required = true, value_name = "NAME", add = completion::tenants(), value_parser = parse::existing)]
+        names: Vec<String>,
     },
     /// Create an API token for a tenant and print it; the token is shown only once
     Token {
@@ -169,24 +169,10 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
                 .out
                 .object(&tenant, |tenant| format!("tenant {} updated\n", tenant.name))
         }
-        TenantVerb::Delete { name } => {
-            if context
-                .handle_dry_run(&Wish::DeleteTenant { name: &name })
-                .await?
-            {
-                return Ok(());
-            }
-            if !context.yes {
-                confirm(
-                    &format!("Tenant {name} will be deleted and its tokens revoked."),
-                    &format!("storctl tenant delete {name}"),
-                )?;
-            }
-            client.delete_tenant(&name).await?;
-            context.out.done(
-                &Done::new("tenant", &name, "deleted"),
-                &format!("tenant {name} deleted"),
-            )
+        TenantVerb::Delete { names } => {
+            context
+                .for_each(&names, async |context, name| delete(context, name).await)
+                .await
         }
         TenantVerb::Token {
             name,
@@ -205,6 +191,24 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
         }
         TenantVerb::JoinToken { name } => join_token(context, &name).await,
     }
+}
+
+async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
+    let client = &context.client;
+    if context.handle_dry_run(&Wish::DeleteTenant { name }).await? {
+        return Ok(());
+    }
+    if !context.yes {
+        confirm(
+            &format!("Tenant {name} will be deleted and its tokens revoked."),
+            &format!("storctl tenant delete {name}"),
+        )?;
+    }
+    client.delete_tenant(name).await?;
+    context.out.done(
+        &Done::new("tenant", name, "deleted"),
+        &format!("tenant {name} deleted"),
+    )
 }
 
 async fn join_token(context: &Context, name: &str) -> Result<(), Failure> {

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anstyle::{AnsiColor, Style};
 use serde::Serialize;
 use stor_api::objects::PlacementVerdict;
+use stor_input::text::printable;
 
 use super::table::{Cell, Column, Table, Tone};
 use super::{Format, json, yaml};
@@ -32,9 +33,9 @@ impl Failure {
     pub(crate) fn render(&self) -> String {
         let red = Style::new().bold().fg_color(Some(AnsiColor::Red.into()));
         let cyan = Style::new().bold().fg_color(Some(AnsiColor::Cyan.into()));
-        let mut text = format!("{red}error:{red:#} {}\n", self.title.trim_end());
+        let mut text = format!("{red}error:{red:#} {}\n", printable(self.title.trim_end()));
         for line in self.detail.lines() {
-            text.extend([format!("  {line}\n")]);
+            text.extend([format!("  {}\n", printable(line))]);
         }
         if !self.placement.is_empty() {
             text.push('\n');
@@ -44,7 +45,8 @@ impl Failure {
             text.push('\n');
         }
         if !self.help.is_empty() {
-            text.extend([format!("{cyan}help:{cyan:#} {}\n", self.help)]);
+            let lines: Vec<_> = self.help.lines().map(printable).collect();
+            text.extend([format!("{cyan}help:{cyan:#} {}\n", lines.join("\n"))]);
         }
         text
     }
@@ -69,7 +71,7 @@ impl Failure {
     /// Prints the failure to standard error in the requested format and returns the exit status.
     pub(crate) fn report(&self, format: Format) -> ExitCode {
         let text = match format {
-            Format::Table => self.render(),
+            Format::Table | Format::Name => self.render(),
             // Serializing the document cannot fail in practice; fall back to text if it does.
             Format::Json => json(&self.document()).map_or_else(|_| self.render(), |text| text + "\n"),
             Format::Yaml => yaml(&self.document()).unwrap_or_else(|_| self.render()),

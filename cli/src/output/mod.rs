@@ -2,16 +2,21 @@
 //! both.
 
 mod failure;
+pub(super) mod selection;
 pub(super) mod table;
 
 use std::io::{IsTerminal as _, Write as _};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use clap::ValueEnum;
 use serde::Serialize;
+use serde_json::Value;
 use stor_api::objects::{Page, Plan, Tombstone};
+use stor_input::text::printable;
 
 use crate::error::Failure;
 use failure::placement_table;
+use selection::Selection;
 use table::Table;
 
 /// Maximum number of plan steps printed before the plan is executed.
@@ -57,73 +62,134 @@ impl<'a> Done<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     /// Human-readable text.
+    #[value(alias = "wide")]
     Table,
     /// One JSON document.
     Json,
     /// One YAML document.
     Yaml,
+    /// The name of each object on its own line.
+    Name,
 }
 
 /// Prints command results in the selected format.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Output {
     pub(crate) format: Format,
+    pub(crate) selection: Selection,
+    /// Collects the results instead of printing them.
+    capture: Option<Arc<Mutex<Vec<String>>>>,
 }
 
 impl Output {
+    pub(crate) fn new(format: Format) -> Self {
+        Self {
+            format,
+            selection: Selection::default(),
+            capture: None,
+        }
+    }
+
+    pub(crate) fn with_selection(self, selection: Selection) -> Self {
+        Self { selection, ..self }
+    }
+
+    /// The same settings, with the results kept for [`Self::take_captured`] instead of printed.
+    pub(crate) fn captured(&self) -> Self {
+        Self {
+            capture: Some(Arc::default()),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the results that were captured, in order.
+    pub(crate) fn take_captured(&self) -> Vec<String> {
+        let take =
+            |capture: &Mutex<_>| std::mem::take(&mut *capture.lock().unwrap_or_else(PoisonError::into_inner));
+        self.capture.as_deref().map(take).unwrap_or_default()
+    }
+
+    fn emit(&self, text: String) -> Result<(), Failure> {
+        let Some(capture) = &self.capture else {
+            return print(&text);
+        };
+        capture.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+        Ok(())
+    }
+
     /// Prints one API object. `text` renders it for table output.
     pub(crate) fn object<T: Serialize>(
-        self,
+        &self,
         object: &T,
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
-        match self.format {
-            Format::Table => print(&text(object)),
-            Format::Json => print(&format!("{}\n", json(object)?)),
-            Format::Yaml => print(&yaml(object)?),
-        }
+        self.emit(match self.format {
+            Format::Table => text(object),
+            Format::Json => format!("{}\n", json(object)?),
+            Format::Yaml => yaml(object)?,
+            Format::Name => {
+                let names = names(&serde_json::to_value(object).unwrap_or_default());
+                names.unwrap_or_else(|| text(object))
+            }
+        })
     }
 
     /// Prints a list of API objects. JSON and YAML use the REST format `{"items": […]}`. If a table would be
     /// empty, `empty_message` goes to standard error, so that it does not affect scripts that count lines.
     pub(crate) fn list<T: Serialize>(
-        self,
-        items: Vec<T>,
+        &self,
+        mut items: Vec<T>,
         empty_message: &str,
         table: impl FnOnce(&[T]) -> Table,
     ) -> Result<(), Failure> {
-        if self.format != Format::Table {
-            return self.object(&Page { items, next: None }, |_| String::new());
-        }
-        let table = table(&items);
-        if table.is_empty() {
-            note(empty_message);
+        items.retain(|item| self.selection.matches(item));
+        if self.format == Format::Table && items.is_empty() {
+            let message = if self.selection.filters() {
+                "nothing matches the filters"
+            } else {
+                empty_message
+            };
+            if self.capture.is_some() {
+                return self.emit(format!("{message}\n"));
+            }
+            note(message);
             return Ok(());
         }
-        print(&table.render(width()))
+        self.object(&Page { items, next: None }, |page| {
+            let table = table(&page.items);
+            if self.selection.no_headers {
+                table.render(None).split_inclusive('\n').skip(1).collect()
+            } else {
+                table.render(width())
+            }
+        })
     }
 
     /// Prints a note to standard error, for table output only. Scripts find the same information in the
     /// document.
-    pub(crate) fn remark(self, text: &str) {
+    pub(crate) fn remark(&self, text: &str) {
         if self.format == Format::Table {
             note(&format!("note: {text}"));
         }
     }
 
     /// Prints the steps that are about to run, for table output only. Scripts get them with `--dry-run`.
-    pub(crate) fn announce(self, plan: &Plan) {
+    pub(crate) fn announce(&self, plan: &Plan) {
         if self.format == Format::Table {
             for step in preview_steps(&plan.steps) {
-                note(&format!("will {step}"));
+                note(&format!("will {}", printable(&step)));
             }
         }
     }
 
     /// Prints the result of a dry run.
-    pub(crate) fn plan(self, plan: &Plan) -> Result<(), Failure> {
+    pub(crate) fn plan(&self, plan: &Plan) -> Result<(), Failure> {
         self.object(plan, |plan| {
-            let steps: Vec<String> = plan.steps.iter().map(|step| format!("would {step}\n")).collect();
+            let steps: Vec<String> = plan
+                .steps
+                .iter()
+                .map(|step| format!("would {}\n", printable(step)))
+                .collect();
             let mut text = steps.concat();
             if text.is_empty() {
                 text.push_str("nothing would change\n");
@@ -135,11 +201,38 @@ impl Output {
         })
     }
 
+    /// Prints the result of a dry run that has one step.
+    pub(crate) fn step(&self, step: String) -> Result<(), Failure> {
+        self.plan(&Plan {
+            steps: vec![step],
+            placement: Vec::new(),
+        })
+    }
+
     /// Prints the outcome for an object that no longer exists or has no API response: `text` for table
     /// output, otherwise `done` as a document.
-    pub(crate) fn done(self, done: &Done<'_>, text: &str) -> Result<(), Failure> {
+    pub(crate) fn done(&self, done: &Done<'_>, text: &str) -> Result<(), Failure> {
         self.object(done, |_| format!("{text}\n"))
     }
+}
+
+/// The names of an object or of the items of a page, as other commands accept them. Returns `None` for objects
+/// that have no name, such as events and plans.
+fn names(object: &Value) -> Option<String> {
+    if let Some(items) = object.get("items").and_then(Value::as_array) {
+        let mut lines: Vec<String> = items.iter().map(names).collect::<Option<_>>()?;
+        // A pool is listed once for each node.
+        let mut seen = std::collections::BTreeSet::new();
+        lines.retain(|line| seen.insert(line.clone()));
+        return Some(lines.concat());
+    }
+    let field = |name: &str| object.get(name).and_then(Value::as_str);
+    let name = match (field("volume"), field("name").or(field("path")), field("node")) {
+        (Some(volume), Some(snapshot), _) => format!("{volume}@{snapshot}"),
+        (Some(volume), None, Some(node)) => format!("{volume}/{node}"),
+        (_, name, _) => name?.to_owned(),
+    };
+    Some(format!("{}\n", printable(&name)))
 }
 
 /// Serializes `object` as pretty-printed JSON.

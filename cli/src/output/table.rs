@@ -1,6 +1,7 @@
 //! Human-readable tables and field lists: aligned, without borders, with states in colour. The text always
 //! contains colour escape codes; the output stream strips them if it is not a terminal.
 
+use stor_input::text::printable;
 use tabled::builder::Builder;
 use tabled::settings::object::{Columns, Rows};
 use tabled::settings::{Alignment, Color, Padding, Style};
@@ -133,12 +134,10 @@ impl Table {
         }
     }
 
+    /// Adds a row. Its text is escaped, so that it cannot start a line or control the terminal.
     pub(crate) fn row<const N: usize>(&mut self, cells: [Cell; N]) {
-        self.rows.push(cells.into());
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+        let escaped = cells.map(|cell| Cell::new(printable(&cell.text), cell.tone));
+        self.rows.push(escaped.into());
     }
 
     /// Renders the table, with a newline after every line. If it is wider than `width`, the last column,
@@ -271,11 +270,11 @@ impl Fields {
         let mut text = String::new();
         for (name, value) in &self.fields {
             let label = format!("{name}:");
-            let mut lines = value.text.lines();
-            let first = value.tone.paint(lines.next().unwrap_or_default());
+            let mut lines = value.text.lines().map(printable);
+            let first = value.tone.paint(&lines.next().unwrap_or_default());
             text.extend([format!("{label:<width$} {first}\n")]);
             for line in lines {
-                text.extend([format!("{:<width$} {}\n", "", value.tone.paint(line))]);
+                text.extend([format!("{:<width$} {}\n", "", value.tone.paint(&line))]);
             }
         }
         text
@@ -294,6 +293,19 @@ fn normalize_lines(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn user_text_cannot_control_the_terminal() {
+        let mut table = Table::new(&[Column::left("CHANGE")]);
+        table.row(["x\u{1b}[2J\nLINE2\u{202e}".into()]);
+        let text = table.render(None);
+        assert_eq!(
+            text.lines().skip(1).collect::<Vec<_>>(),
+            [r"x\u{1b}[2J\nLINE2\u{202e}"]
+        );
+        let fields = Fields::default().field("Properties", "a=\u{2028}b").render();
+        assert!(fields.ends_with(" a=\\u{2028}b\n"), "{fields}");
+    }
 
     fn plain(text: &str) -> String {
         anstream::adapter::strip_str(text).to_string()

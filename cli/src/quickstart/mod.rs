@@ -71,9 +71,7 @@ pub(crate) async fn run(args: &QuickstartArgs, global: &Global) -> Result<(), Fa
     let mut stop = StopSignals::listen()?;
     let layout = Layout::acquire(&args.dir)?;
     let mut cluster = Cluster::prepare(layout, args.size, global)?;
-    let out = Output {
-        format: global.output,
-    };
+    let out = &Output::new(global.output);
     let result = tokio::select! {
         result = start_and_report(&mut cluster, args, out) => result,
         name = stop.recv() => Err(Failure::failed(format!("stopped by {name}"))),
@@ -105,7 +103,7 @@ pub(crate) async fn run(args: &QuickstartArgs, global: &Global) -> Result<(), Fa
 }
 
 /// Starts the cluster. With `--once`, also runs the smoke test.
-async fn start_and_report(cluster: &mut Cluster, args: &QuickstartArgs, out: Output) -> Result<(), Failure> {
+async fn start_and_report(cluster: &mut Cluster, args: &QuickstartArgs, out: &Output) -> Result<(), Failure> {
     let new = Box::pin(cluster.start()).await?;
     if args.once {
         return Box::pin(smoke_test::run(cluster, out)).await;

@@ -118,7 +118,21 @@ pub struct Filter {
 impl Client {
     /// Reads the token and CA files and validates the URLs. Does not connect.
     pub fn new(options: &Options) -> Result<Self, SetupError> {
-        let access = EndpointConfig::new(options)?;
+        let token = options
+            .token_file
+            .as_deref()
+            .map(endpoint::read_token)
+            .transpose()?;
+        Self::build(options, token.as_ref())
+    }
+
+    /// Like [`Self::new`], with a token that is not in a file. [`Options::token_file`] is ignored.
+    pub fn with_token(options: &Options, token: &stor_pki::AccessToken) -> Result<Self, SetupError> {
+        Self::build(options, Some(token))
+    }
+
+    fn build(options: &Options, token: Option<&stor_pki::AccessToken>) -> Result<Self, SetupError> {
+        let access = EndpointConfig::new(options, token)?;
         let mut client = Self {
             urls: Vec::new(),
             endpoints: Vec::new(),

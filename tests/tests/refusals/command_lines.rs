@@ -52,7 +52,7 @@ fn invalid_commands_fail_with_clear_error_and_exit_status() -> anyhow::Result<()
             (&["class", "describe", "nope"], 3, "nope"),
             (&["controller", "remove", "nope", "--yes"], 3, "nope"),
             (&["pigeon", "list"], 2, "pigeon"),
-            (&["--url", "nonsense", "status"], 2, "nonsense"),
+            (&["--url", "ftp://nonsense", "status"], 2, "nonsense"),
         ];
         let mut failures = Vec::new();
         for (args, status, expected) in table {

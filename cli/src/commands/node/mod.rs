@@ -28,7 +28,7 @@ pub(crate) enum NodeVerb {
         /// Node name
         #[arg(value_parser = parse::node_name)]
         name: String,
-        /// Host name or IP address at which other nodes reach this node, without a port
+        /// Host name or IP address at which other nodes reach this node; add :PORT if replicas are not served on 3371
         address: String,
         /// Register a diskless node, which attaches volumes but has no pools
         #[arg(long)]
@@ -56,7 +56,7 @@ pub(crate) enum NodeVerb {
         /// Set a property; `KEY=` removes it; repeatable
         #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property, required_unless_present = "address")]
         property: Vec<parse::PropertyList>,
-        /// New host name or IP address, without a port
+        /// New host name or IP address
         #[arg(long, value_name = "HOST")]
         address: Option<String>,
     },
@@ -68,9 +68,9 @@ pub(crate) enum NodeVerb {
     },
     /// Allow replicas to be placed on a node again
     Undrain {
-        /// Node name
-        #[arg(add = completion::nodes(), value_parser = parse::existing)]
-        name: String,
+        /// Node names
+        #[arg(required = true, value_name = "NAME", add = completion::nodes(), value_parser = parse::existing)]
+        names: Vec<String>,
     },
     /// Declare an offline node permanently lost and immediately rebuild its replicas on other nodes
     Lost {
@@ -86,9 +86,9 @@ pub(crate) enum NodeVerb {
     },
     /// Delete a node that has no pools and no attachments
     Delete {
-        /// Node name
-        #[arg(add = completion::nodes(), value_parser = parse::existing)]
-        name: String,
+        /// Node names
+        #[arg(required = true, value_name = "NAME", add = completion::nodes(), value_parser = parse::existing)]
+        names: Vec<String>,
         /// Delete a permanently lost node together with its empty pools and its pending cleanup of deleted
         /// volumes. Does not apply to a node that is online
         #[arg(long)]
@@ -158,30 +158,41 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
         }
         NodeVerb::Drain { name } => drain::evacuate(context, &name, drain::Evacuation::Drain).await,
         NodeVerb::Lost { name } => drain::evacuate(context, &name, drain::Evacuation::Lost).await,
-        NodeVerb::Undrain { name } => {
-            if context.handle_dry_run(&Wish::UndrainNode { name: &name }).await? {
-                return Ok(());
-            }
-            let node = client.undrain_node(&name).await?;
-            context.out.object(&node, |node| {
-                format!("node {} accepts replicas again\n", node.name)
-            })
+        NodeVerb::Undrain { names } => {
+            context
+                .for_each(&names, async |context, name| undrain(context, name).await)
+                .await
         }
         NodeVerb::Token { name } => join_token::create(context, MemberRole::Node, name).await,
-        NodeVerb::Delete { name, force } => {
-            if context
-                .handle_dry_run(&Wish::DeleteNode { name: &name, force })
-                .await?
-            {
-                return Ok(());
-            }
-            client.delete_node(&name, force).await?;
-            context.out.done(
-                &Done::new("node", &name, "deleted"),
-                &format!("node {name} deleted"),
-            )
+        NodeVerb::Delete { names, force } => {
+            context
+                .for_each(&names, async |context, name| delete(context, name, force).await)
+                .await
         }
     }
+}
+
+async fn undrain(context: &Context, name: &str) -> Result<(), Failure> {
+    let client = &context.client;
+    if context.handle_dry_run(&Wish::UndrainNode { name }).await? {
+        return Ok(());
+    }
+    let node = client.undrain_node(name).await?;
+    context.out.object(&node, |node| {
+        format!("node {} accepts replicas again\n", node.name)
+    })
+}
+
+async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failure> {
+    let client = &context.client;
+    if context.handle_dry_run(&Wish::DeleteNode { name, force }).await? {
+        return Ok(());
+    }
+    client.delete_node(name, force).await?;
+    context.out.done(
+        &Done::new("node", name, "deleted"),
+        &format!("node {name} deleted"),
+    )
 }
 
 async fn set(context: &Context, name: &str, update: &NodeUpdate) -> Result<(), Failure> {
@@ -228,7 +239,7 @@ async fn create(context: &Context, spec: &NodeSpec) -> Result<(), Failure> {
         Format::Table => {
             start_command(&context.client, &node, port(&spec.address).unwrap_or(DATA_PORT)).await
         }
-        Format::Json | Format::Yaml => Some(String::new()),
+        Format::Json | Format::Yaml | Format::Name => Some(String::new()),
     };
     context.out.object(&node, |node| {
         format!(

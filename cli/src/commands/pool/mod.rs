@@ -26,9 +26,9 @@ pub(crate) enum PoolVerb {
         /// Pool name; with --discover, the prefix of the pool names
         #[arg(value_parser = parse::pool_name, required_unless_present = "discover")]
         name: Option<String>,
-        /// Node on which to create the pool
-        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
-        node: String,
+        /// Nodes on which to create the pool, comma-separated or repeated
+        #[arg(long, required = true, value_delimiter = ',', add = completion::nodes(), value_parser = parse::existing)]
+        node: Vec<String>,
         #[command(flatten)]
         backing: Backing,
         /// Tag that volumes can require, such as nvme; repeatable
@@ -83,9 +83,9 @@ pub(crate) enum PoolVerb {
         /// Pool name
         #[arg(add = completion::pools(), value_parser = parse::existing)]
         name: String,
-        /// Node that has the pool
-        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
-        node: String,
+        /// Nodes from which to delete the pool, comma-separated or repeated
+        #[arg(long, required = true, value_delimiter = ',', add = completion::nodes(), value_parser = parse::existing)]
+        node: Vec<String>,
         /// Delete the pool even if it still holds replicas of deleted volumes; their data stays on the disk
         #[arg(long)]
         force: bool,
@@ -131,7 +131,7 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
             let discover = backing.discover;
             let spec = PoolSpec {
                 name: name.unwrap_or_default(),
-                node,
+                node: String::new(),
                 dir: backing.dir.unwrap_or_default(),
                 lvm_thin: backing.lvm_thin.unwrap_or_default(),
                 devices: backing.device,
@@ -141,10 +141,17 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
                 tags: tag,
                 overprovision: overprovision.unwrap_or(0.0),
             };
-            match discover {
-                Some(dir) => discover::run(context, &dir, &spec).await,
-                None => create(context, &spec).await,
-            }
+            let create_on = async |context: &Context, node: &String| {
+                let spec = PoolSpec {
+                    node: node.clone(),
+                    ..spec.clone()
+                };
+                match &discover {
+                    Some(dir) => discover::run(context, dir, &spec).await,
+                    None => create(context, &spec).await,
+                }
+            };
+            context.for_each(&node, create_on).await
         }
         PoolVerb::List => context.out.list(
             context.client.pools().await?,
@@ -189,7 +196,13 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
         }
         PoolVerb::Check { node, remove } => check::run(context, node, remove).await,
         PoolVerb::Replace(args) => replace::run(context, args).await,
-        PoolVerb::Delete { name, node, force } => delete(context, &name, &node, force).await,
+        PoolVerb::Delete { name, node, force } => {
+            context
+                .for_each(&node, async |context, node| {
+                    delete(context, &name, node, force).await
+                })
+                .await
+        }
     }
 }
 

@@ -42,9 +42,9 @@ pub(crate) enum TokenVerb {
     List,
     /// Revoke a token immediately
     Delete {
-        /// Token name
-        #[arg(add = completion::tokens(), value_parser = parse::existing)]
-        name: String,
+        /// Token names
+        #[arg(required = true, value_name = "NAME", add = completion::tokens(), value_parser = parse::existing)]
+        names: Vec<String>,
     },
 }
 
@@ -83,23 +83,29 @@ pub(crate) async fn run(context: &Context, verb: TokenVerb) -> Result<(), Failur
         TokenVerb::List => context
             .out
             .list(context.client.tokens().await?, "no tokens found", table),
-        TokenVerb::Delete { name } => {
-            if context.handle_dry_run(&Wish::DeleteToken { name: &name }).await? {
-                return Ok(());
-            }
-            if !context.yes {
-                confirm(
-                    &format!("Token {name} will be revoked. Clients that use it lose access immediately."),
-                    &format!("storctl token delete {name}"),
-                )?;
-            }
-            context.client.delete_token(&name).await?;
-            context.out.done(
-                &Done::new("token", &name, "deleted"),
-                &format!("token {name} deleted"),
-            )
+        TokenVerb::Delete { names } => {
+            context
+                .for_each(&names, async |context, name| delete(context, name).await)
+                .await
         }
     }
+}
+
+async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
+    if context.handle_dry_run(&Wish::DeleteToken { name }).await? {
+        return Ok(());
+    }
+    if !context.yes {
+        confirm(
+            &format!("Token {name} will be revoked. Clients that use it lose access immediately."),
+            &format!("storctl token delete {name}"),
+        )?;
+    }
+    context.client.delete_token(name).await?;
+    context.out.done(
+        &Done::new("token", name, "deleted"),
+        &format!("token {name} deleted"),
+    )
 }
 
 async fn create(
@@ -207,6 +213,7 @@ fn table(tokens: &[Token]) -> Table {
 pub(crate) async fn audit(context: &Context, verb: AuditVerb) -> Result<(), Failure> {
     let AuditVerb::List { limit } = verb;
     let mut entries = context.client.audit().await?;
+    entries.retain(|entry| context.out.selection.matches(entry));
     let excess = entries.len().saturating_sub(limit);
     if limit > 0 && excess > 0 {
         entries.drain(..excess);

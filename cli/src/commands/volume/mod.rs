@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use stor_api::client::{Client, Filter, Wish};
+use stor_api::client::{Client, Error, Filter, Wish};
 use stor_api::objects::{Replica, ReplicaState, RestoreSpec, Volume, VolumeSpec, VolumeState};
 use stor_api::size;
 
@@ -30,7 +30,16 @@ use attach::{AttachArgs, DetachArgs};
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeVerb {
     /// Create a volume
-    Create(CreateArgs),
+    Create(Box<CreateArgs>),
+    /// Create a volume from the current contents of another; `volume create --from-volume` has more options
+    Clone {
+        /// Volume to clone
+        #[arg(add = completion::volumes(), value_parser = parse::existing)]
+        source: String,
+        /// Name of the new volume
+        #[arg(value_parser = parse::volume_name)]
+        name: String,
+    },
     /// List volumes
     List {
         /// Show only volumes with a replica or an attachment on this node
@@ -42,15 +51,15 @@ pub(crate) enum VolumeVerb {
     },
     /// Show the details of a volume: replicas, attachments and I/O counters
     Describe {
-        /// Volume name
+        /// Volume name or id
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
     },
     /// Delete a volume and its data
     Delete {
-        /// Volume name
-        #[arg(add = completion::volumes(), value_parser = parse::existing)]
-        name: String,
+        /// Volume names
+        #[arg(required = true, value_name = "NAME", add = completion::volumes(), value_parser = parse::existing)]
+        names: Vec<String>,
         /// Delete immediately, without waiting for nodes that are offline or cannot remove their replicas.
         /// The name can be reused at once; remaining replicas are listed and removed when their nodes
         /// recover. If the volume is attached on such a node, that node is fenced
@@ -68,10 +77,10 @@ pub(crate) enum VolumeVerb {
         /// Volume name
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
-        /// New size, such as 20Gi or 1T; must not be smaller than the current size. Replaces the target of a
+        /// New size, such as 20Gi, or an increase, such as +5Gi; must not be smaller than the current size. Replaces the target of a
         /// pending resize
-        #[arg(value_parser = parse::volume_size, required_unless_present = "cancel")]
-        size: Option<VolumeSize>,
+        #[arg(value_parser = resize::NewSize::parse, required_unless_present = "cancel")]
+        size: Option<resize::NewSize>,
         /// Cancel a pending resize: the volume keeps its size
         #[arg(long, conflicts_with = "size")]
         cancel: bool,
@@ -91,7 +100,7 @@ pub(crate) enum VolumeVerb {
 }
 
 /// Arguments of `volume create`.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub(crate) struct CreateArgs {
     /// Volume name
     #[arg(value_parser = parse::volume_name)]
@@ -99,8 +108,11 @@ pub(crate) struct CreateArgs {
     /// Size, such as 10Gi, 500Mi or 1T; from 1Mi to 64Ti, rounded up to a multiple of 4096 bytes [default:
     /// the size of the source snapshot or volume]
     #[arg(value_parser = parse::volume_size, allow_negative_numbers = true,
-        required_unless_present_any = ["from_snapshot", "from_volume"])]
+        required_unless_present_any = ["size_flag", "from_snapshot", "from_volume"])]
     size: Option<VolumeSize>,
+    /// The size, as an option
+    #[arg(long = "size", value_name = "SIZE", value_parser = parse::volume_size, conflicts_with = "size")]
+    size_flag: Option<VolumeSize>,
     /// Create the volume from a snapshot, on the nodes that hold the snapshot; instant where the pool can
     /// share blocks
     #[arg(long, value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot::existing,
@@ -146,7 +158,7 @@ pub(crate) struct CreateArgs {
 pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failure> {
     let client = &context.client;
     match verb {
-        VolumeVerb::Create(args) => create(context, args).await,
+        VolumeVerb::Create(args) => create(context, *args).await,
         VolumeVerb::List { node, tenant } => {
             let empty_message = match (&node, &tenant) {
                 // Look up the node or tenant, so that a mistyped name is an error rather than an empty list.
@@ -168,7 +180,7 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
             };
             context.out.list(volumes, &empty_message, render::table)
         }
-        VolumeVerb::Describe { name } => context.out.object(&client.volume(&name).await?, render::describe),
+        VolumeVerb::Describe { name } => context.out.object(&find(client, &name).await?, render::describe),
         VolumeVerb::Resize {
             name,
             size: Some(size),
@@ -179,19 +191,67 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
         VolumeVerb::Unclaimed(args) => unclaimed::unclaimed(context, args).await,
         VolumeVerb::Scrub(args) => scrub::scrub(context, args).await,
         VolumeVerb::Delete {
-            name,
-            keep_snapshots: true,
-            ..
-        } => delete::delete_deferred(context, &name).await,
-        VolumeVerb::Delete {
-            name,
+            names,
             force,
             snapshots,
-            ..
-        } => delete::delete(context, &name, force, snapshots).await,
+            keep_snapshots,
+        } => {
+            let delete = async |context: &Context, name: &String| {
+                if keep_snapshots {
+                    delete::delete_deferred(context, name).await
+                } else {
+                    delete::delete(context, name, force, snapshots).await
+                }
+            };
+            context.for_each(&names, delete).await
+        }
+        VolumeVerb::Clone { source, name } => {
+            let from_volume = Some(source);
+            restore(
+                context,
+                CreateArgs {
+                    name,
+                    from_volume,
+                    ..CreateArgs::default()
+                },
+            )
+            .await
+        }
         VolumeVerb::Adopt(args) => adopt::adopt(context, args).await,
         VolumeVerb::Attach(args) => attach::attach(context, args).await,
         VolumeVerb::Detach(args) => attach::detach(context, args).await,
+    }
+}
+
+/// Creates the volume `name` from a snapshot, with the settings of the snapshot's volume.
+pub(crate) async fn restore_snapshot(
+    context: &Context,
+    from: snapshot::Name,
+    name: String,
+) -> Result<(), Failure> {
+    let from_snapshot = Some(from);
+    restore(
+        context,
+        CreateArgs {
+            name,
+            from_snapshot,
+            ..CreateArgs::default()
+        },
+    )
+    .await
+}
+
+/// Finds a volume by name or, since logs and directories use it, by id.
+async fn find(client: &Client, name: &str) -> Result<Volume, Failure> {
+    let is_id = name.len() == 36 && name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+    match client.volume(name).await {
+        Err(error @ Error::NotFound { .. }) if is_id => {
+            let mut volumes = client.volumes(&Filter::default()).await?.into_iter();
+            Ok(volumes
+                .find(|volume| volume.id.eq_ignore_ascii_case(name))
+                .ok_or(error)?)
+        }
+        result => Ok(result?),
     }
 }
 
@@ -245,7 +305,8 @@ fn created_from_message(volume: &Volume, source: &str, done: bool) -> String {
     )
 }
 
-async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
+async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> {
+    args.size = args.size.or(args.size_flag);
     let requested = match args.size {
         Some(requested) if args.from_snapshot.is_none() && args.from_volume.is_none() => requested,
         _ => return restore(context, args).await,

@@ -6,10 +6,35 @@ use stor_api::size;
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::parse::VolumeSize;
+use crate::parse::{self, VolumeSize};
 use crate::wait::{self, PollResult};
 
-pub(super) async fn resize(context: &Context, name: &str, wanted: VolumeSize) -> Result<(), Failure> {
+/// The size argument of `volume resize`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum NewSize {
+    Total(VolumeSize),
+    /// Bytes to add to the current size.
+    Increase(u64),
+}
+
+impl NewSize {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        match text.trim().strip_prefix('+') {
+            Some(increase) => size::parse(increase)
+                .map(Self::Increase)
+                .map_err(|error| error.to_string()),
+            None => parse::volume_size(text).map(Self::Total),
+        }
+    }
+}
+
+pub(super) async fn resize(context: &Context, name: &str, new_size: NewSize) -> Result<(), Failure> {
+    let before = context.client.volume(name).await?;
+    let wanted = match new_size {
+        NewSize::Total(total) => total,
+        NewSize::Increase(bytes) => parse::volume_size(&before.size_bytes.saturating_add(bytes).to_string())
+            .map_err(|error| Failure::new(Exit::Usage, error))?,
+    };
     let change = VolumeChange {
         size_bytes: Some(wanted.bytes),
         ..VolumeChange::default()
@@ -26,7 +51,6 @@ pub(super) async fn resize(context: &Context, name: &str, wanted: VolumeSize) ->
         change: &change,
     };
     // The API refuses a size below a pending target, so that a repeated request cannot undo a resize.
-    let before = context.client.volume(name).await?;
     let replaces = |target: &u64| (before.size_bytes..*target).contains(&wanted.bytes);
     if let Some(target) = before.growing_to_bytes.filter(replaces) {
         if context.handle_dry_run(&Wish::CancelResize { name }).await? {

@@ -133,7 +133,7 @@ impl Cluster {
     pub(crate) fn context(&self, limit: Duration) -> Context {
         Context {
             client: self.client.clone(),
-            out: Output { format: Format::Json },
+            out: Output::new(Format::Json),
             token_file: None,
             deadline: Instant::now() + limit,
             timeout: limit,

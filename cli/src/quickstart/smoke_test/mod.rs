@@ -38,8 +38,8 @@ const STEP_TIMEOUT: Duration = Duration::from_mins(4);
 const OPERATION_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Runs the smoke test.
-pub(crate) async fn run(cluster: &Cluster, out: Output) -> Result<(), Failure> {
-    let mut reporter = Reporter::new(out, cluster.layout().dir())?;
+pub(crate) async fn run(cluster: &Cluster, out: &Output) -> Result<(), Failure> {
+    let mut reporter = Reporter::new(out.clone(), cluster.layout().dir())?;
     let result = Box::pin(run_steps(cluster, &mut reporter)).await;
     reporter.end(result.is_ok())?;
     result

@@ -140,7 +140,7 @@ mod tests {
 
     fn silent() -> Reporter {
         Reporter {
-            out: Output { format: Format::Json },
+            out: Output::new(Format::Json),
             begin: Instant::now(),
             steps: Vec::new(),
         }

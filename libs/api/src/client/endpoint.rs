@@ -47,13 +47,12 @@ pub(super) struct EndpointConfig {
 }
 
 impl EndpointConfig {
-    /// Reads the token file and the CA file.
-    pub(super) fn new(options: &Options) -> Result<Self, SetupError> {
+    /// Reads the CA file.
+    pub(super) fn new(options: &Options, token: Option<&AccessToken>) -> Result<Self, SetupError> {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
         let mut pin = None;
-        if let Some(path) = &options.token_file {
-            let token = read_token(path)?;
+        if let Some(token) = token {
             let value = HeaderValue::from_str(&format!("Bearer {}", token.reveal()));
             // A token contains only ASCII letters, digits and hyphens, so it is always a valid header value.
             if let Ok(mut value) = value {
@@ -185,7 +184,7 @@ fn parse_url(raw_url: &str, url: &str) -> Result<reqwest::Url, SetupError> {
     Ok(parsed)
 }
 
-fn read_token(path: &Path) -> Result<AccessToken, SetupError> {
+pub(super) fn read_token(path: &Path) -> Result<AccessToken, SetupError> {
     let text = text::read(path).map_err(|source| SetupError::TokenFile {
         path: path.to_owned(),
         source,

@@ -1,22 +1,33 @@
 //! Top-level command-line definition and usage error reporting. Each object type (noun) defines its
 //! subcommands (verbs) in its own module.
 
+mod aliases;
+mod examples;
+#[cfg(test)]
+mod reference_tests;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum as _};
+use clap::parser::ValueSource;
+use clap::{
+    ArgMatches, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum as _,
+};
 
 use crate::commands::{
-    class, completion, controller, disk, event, node, pool, rebalance, replica, snapshot, tenant, token,
-    volume,
+    class, completion, controller, disk, event, login, node, pool, rebalance, replica, snapshot, tenant,
+    token, volume,
 };
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
 use crate::output::Format;
-use crate::quickstart;
+use crate::output::selection::Selection;
+use crate::{quickstart, watch};
 
-const AFTER_HELP: &str = "Exit status: 0 success, 1 failure, 2 usage, 3 not found, 4 conflict, 5 not authorised, 6 unreachable, \
-     7 timed out.\nSizes: 10Gi, 500Mi, 1T; a number without a unit is in bytes.\nStart a local test \
-     cluster:  storctl quickstart";
+const AFTER_HELP: &str = "\
+Exit status: 0 success, 1 failure, 2 usage, 3 not found, 4 conflict, 5 not authorised, 6 unreachable, 7 timed out.
+Sizes: 10Gi, 500Mi (powers of 1024) or 10G, 1T (powers of 1000); a number without a unit is in bytes.";
 
 /// Manage a Stor cluster.
 #[derive(Debug, Parser)]
@@ -39,6 +50,36 @@ pub(crate) struct Cli {
 pub(crate) enum Noun {
     /// Start a test cluster on this machine: 3 controllers, 3 storage nodes, 1 client node
     Quickstart(quickstart::QuickstartArgs),
+    /// Verify a token and save it with the cluster's address as the current context
+    Login(login::LoginArgs),
+    /// Delete the current context and its saved token
+    Logout,
+    /// Manage saved connections to clusters
+    Context {
+        #[command(subcommand)]
+        verb: login::ContextVerb,
+    },
+    #[command(flatten)]
+    Cluster(Box<ClusterNoun>),
+    /// Show the versions of storctl and the cluster
+    Version,
+    /// Write the man pages to a directory
+    Man {
+        /// Directory for the pages; it is created if necessary
+        #[arg(value_hint = clap::ValueHint::DirPath)]
+        directory: PathBuf,
+    },
+    /// Print a shell completion script
+    Completion {
+        /// Shell to generate the script for
+        #[arg(value_enum)]
+        shell: completion::Shell,
+    },
+}
+
+/// The commands that need a connection to a cluster.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterNoun {
     /// Show a cluster summary: health, nodes, pools, volumes and running operations
     Status,
     /// Manage nodes
@@ -103,23 +144,83 @@ pub(crate) enum Noun {
         #[command(subcommand)]
         verb: event::EventVerb,
     },
-    /// Print a shell completion script
-    Completion {
-        /// Shell to generate the script for
-        #[arg(value_enum)]
-        shell: completion::Shell,
-    },
+}
+
+/// The command definition with aliases and the options that all commands of one kind share.
+fn with_shared_options() -> Command {
+    aliases::add(Cli::command()).mut_subcommands(|noun| match noun.get_name().to_owned().as_str() {
+        "status" => watch::add_option(noun),
+        "context" => noun.mut_subcommand("list", |list| Selection::add_options("context", list)),
+        name => noun.mut_subcommands(|verb| match verb.get_name() {
+            "list" => watch::add_option(Selection::add_options(name, verb)),
+            "describe" => watch::add_option(verb),
+            _ => verb,
+        }),
+    })
+}
+
+/// The complete command definition.
+pub(crate) fn command() -> Command {
+    examples::add(with_shared_options(), "")
+}
+
+/// The command definition with the examples where a man page shows them.
+pub(crate) fn for_man_pages() -> Command {
+    examples::add_to_man_page(with_shared_options(), "")
+}
+
+/// A parsed command line.
+#[derive(Debug)]
+pub(crate) struct Invocation {
+    pub(crate) cli: Cli,
+    pub(crate) selection: Selection,
+    /// With `--watch`: the arguments, from which the command is built again for each refresh.
+    pub(crate) watched: Option<ArgMatches>,
+}
+
+impl Invocation {
+    fn parse(words: &[OsString]) -> Result<Self, clap::Error> {
+        let mut program = command();
+        let matches = program.try_get_matches_from_mut(words).or_else(|error| {
+            let rewrites = aliases::rewrites(&program, words).into_iter();
+            let mut results: Vec<_> = rewrites
+                .map(|words| command().try_get_matches_from(words))
+                .collect();
+            // If none parses, the first has the most helpful error.
+            results.sort_by_key(Result::is_err);
+            results.into_iter().next().unwrap_or(Err(error))
+        })?;
+        let mut cli = Cli::from_arg_matches(&matches)?;
+        let connection = &mut cli.global.connection;
+        if connection.context.is_some() {
+            // The variables describe another cluster than the one that was asked for.
+            let is_variable = |id| matches.value_source(id) == Some(ValueSource::EnvVariable);
+            connection.url.retain(|_| !is_variable("url"));
+            connection.token_file.take_if(|_| is_variable("token_file"));
+            connection.ca_file.take_if(|_| is_variable("ca_file"));
+        }
+        let (noun, noun_matches) = matches.subcommand().unwrap_or(("", &matches));
+        let (verb, leaf) = noun_matches.subcommand().unwrap_or(("", noun_matches));
+        let selection = (verb == "list").then(|| Selection::from_matches(noun, leaf));
+        let is_watched = matches!(leaf.try_get_one(watch::FLAG), Ok(Some(true)));
+        Ok(Self {
+            cli,
+            selection: selection.unwrap_or_default(),
+            watched: is_watched.then_some(matches),
+        })
+    }
 }
 
 /// Parses the command line. On a usage error or a request for help, prints clap's message and returns the
 /// exit status.
-pub(crate) fn parse() -> Result<Cli, ExitCode> {
-    let error = match Cli::try_parse() {
-        Ok(cli) => return Ok(cli),
-        Err(error) => usage(error, std::env::args_os()),
+pub(crate) fn parse() -> Result<Invocation, ExitCode> {
+    let words: Vec<OsString> = std::env::args_os().collect();
+    let error = match Invocation::parse(&words) {
+        Ok(invocation) => return Ok(invocation),
+        Err(error) => usage(error, words),
     };
     let format = requested_format(std::env::args().skip(1));
-    if error.use_stderr() && format != Format::Table {
+    if error.use_stderr() && matches!(format, Format::Json | Format::Yaml) {
         return Err(usage_failure(&error).report(format));
     }
     if error.print().is_err() {
@@ -169,16 +270,19 @@ fn usage_failure(error: &clap::Error) -> Failure {
 
 /// Produces the usage error again without reading environment variables. Clap treats values from the
 /// environment as given, and would show those options in the usage line as if they were required.
-fn usage(error: clap::Error, words: impl IntoIterator<Item = std::ffi::OsString>) -> clap::Error {
+fn usage(error: clap::Error, words: impl IntoIterator<Item = OsString>) -> clap::Error {
     if !error.use_stderr() {
         return error;
     }
     let without_env = ["url", "token_file", "ca_file"]
         .into_iter()
-        .fold(Cli::command(), |command, id| {
+        .fold(command(), |command, id| {
             command.mut_arg(id, |arg| arg.env(clap::builder::Resettable::Reset))
         });
-    without_env.try_get_matches_from(words).err().unwrap_or(error)
+    let again = without_env.try_get_matches_from(words).err();
+    again
+        .filter(|again| again.kind() == error.kind())
+        .unwrap_or(error)
 }
 
 #[cfg(test)]
@@ -187,7 +291,37 @@ mod tests {
 
     #[test]
     fn command_definition_is_valid() {
-        Cli::command().debug_assert();
+        command().debug_assert();
+    }
+
+    fn parsed(line: &str) -> Result<String, clap::Error> {
+        let words: Vec<OsString> = format!("storctl {line}").split(' ').map(Into::into).collect();
+        Ok(format!("{:?}", Invocation::parse(&words)?.cli.noun))
+    }
+
+    #[test]
+    fn aliases_mean_the_same_command() {
+        for (alias, command) in [
+            ("volume ls", "volume list"),
+            ("v l", "volume list"),
+            ("volume get", "volume list"),
+            ("get volumes", "volume list"),
+            ("-o name get events", "event list"),
+            ("ls classes", "class list"),
+            ("get volume db1", "volume describe db1"),
+            ("volume show db1", "volume describe db1"),
+            ("volume info db1", "volume describe db1"),
+            ("volume rm a b", "volume delete a b"),
+            ("delete volume a", "volume delete a"),
+            ("volume expand a 1Gi", "volume resize a 1Gi"),
+            ("node evacuate s1", "node drain s1"),
+            ("replica rm db1 --node s1", "replica remove db1 --node s1"),
+        ] {
+            assert_eq!(parsed(alias).unwrap(), parsed(command).unwrap(), "{alias}");
+        }
+        for line in ["volume rm", "get", "get status", "rm volume"] {
+            assert!(parsed(line).is_err(), "{line}");
+        }
     }
 
     #[test]
@@ -285,7 +419,7 @@ mod tests {
             "--url http://a:1 --url http://b:2 --token-file t --ca-file c -o yaml --no-color --timeout 5s node list",
         ] {
             let words = std::iter::once("storctl").chain(line.split(' '));
-            if let Err(error) = Cli::try_parse_from(words) {
+            if let Err(error) = command().try_get_matches_from(words) {
                 panic!("{line}: {error}");
             }
         }

@@ -1,0 +1,56 @@
+//! Commands that take several names.
+
+use serde_json::Value;
+use stor_api::objects::Page;
+
+use crate::context::Context;
+use crate::error::Failure;
+use crate::output::{Format, note};
+
+impl Context {
+    /// Runs `command` for each target in turn. A failure does not stop the later ones, and the first failure
+    /// sets the exit status.
+    ///
+    /// With one target, the output is that of `command`. With several, JSON and YAML output is one document,
+    /// `{"items": […]}`, with the results of the targets that succeeded.
+    pub(crate) async fn for_each<T>(
+        &self,
+        targets: &[T],
+        command: impl AsyncFn(&Self, &T) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        if let [target] = targets {
+            return command(self, target).await;
+        }
+        let is_document = matches!(self.out.format, Format::Json | Format::Yaml);
+        let mut each = self.clone();
+        if is_document {
+            each.out = self.out.captured();
+            each.out.format = Format::Json;
+        }
+        let mut failures = Vec::new();
+        for target in targets {
+            failures.extend(command(&each, target).await.err());
+        }
+        if is_document {
+            let results = each.out.take_captured();
+            let items: Vec<Value> = results
+                .iter()
+                .flat_map(|json| serde_json::from_str(json))
+                .collect();
+            self.out.object(&Page { items, next: None }, |_| String::new())?;
+        }
+        let mut failures = failures.into_iter();
+        let Some(mut first) = failures.next() else {
+            return Ok(());
+        };
+        for other in failures {
+            if is_document {
+                // Standard error also carries one document.
+                first.title = format!("{}; {}", first.title, other.title);
+            } else {
+                note(other.render().trim_end());
+            }
+        }
+        Err(first)
+    }
+}

@@ -1,0 +1,198 @@
+//! `storctl login`, `logout` and `context`: saved connections to clusters.
+
+use std::io::{IsTerminal as _, Write as _};
+
+use clap::{Args, Subcommand};
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use serde::Serialize;
+use stor_api::name::{self, Kind};
+use stor_pki::AccessToken;
+
+use crate::connection::saved::Contexts;
+use crate::connection::{Connection, parse_token};
+use crate::context::CALL_TIMEOUT;
+use crate::error::{Exit, Failure};
+use crate::global_options::Global;
+use crate::output::table::{Column, Table};
+use crate::output::{Done, Output, note};
+use crate::parse;
+
+/// Arguments of `storctl login`.
+#[derive(Debug, Args)]
+pub(crate) struct LoginArgs {
+    /// Addresses of the controllers, separated by commas [default: --url]
+    #[arg(value_name = "URL", value_delimiter = ',')]
+    controllers: Vec<String>,
+    /// Name of the context; an existing one is replaced [default: the host of the first address]
+    #[arg(long, value_parser = context_name)]
+    name: Option<String>,
+}
+
+/// Subcommands of `storctl context`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ContextVerb {
+    /// List the saved contexts
+    List,
+    /// Make a context the current one
+    Use {
+        /// Context name
+        #[arg(value_parser = parse::existing)]
+        name: String,
+    },
+    /// Delete a context and its saved token; the token itself is not revoked
+    Delete {
+        /// Context name
+        #[arg(value_parser = parse::existing)]
+        name: String,
+    },
+}
+
+/// The name becomes a file name, so it follows the rules for object names.
+fn context_name(text: &str) -> Result<String, String> {
+    name::check(Kind::Token, text).map_err(|_| format!("a name has {}", name::NAME_FORM))?;
+    Ok(text.to_owned())
+}
+
+fn default_name(url: &str) -> String {
+    let host = stor_input::address::host_and_port(stor_pki::host_and_port(url));
+    let name = host
+        .ok()
+        .and_then(|(host, _)| context_name(&host.to_ascii_lowercase()).ok());
+    name.unwrap_or_else(|| "default".to_owned())
+}
+
+/// Verifies the credentials and saves them as the current context.
+pub(crate) async fn login(global: &Global, out: &Output, args: LoginArgs) -> Result<(), Failure> {
+    let mut connection = Connection::from_args(&global.connection)?;
+    if !args.controllers.is_empty() {
+        connection.cluster.url = args.controllers;
+    }
+    let Some(url) = connection.cluster.url.first() else {
+        return Err(Failure::new(Exit::Usage, "no controller address given")
+            .help("run `storctl login HOST:3370 --token-file FILE`"));
+    };
+    let name = args.name.unwrap_or_else(|| default_name(url));
+    let needs_token = !url.starts_with("unix:");
+    if let Some(path) = connection.cluster.token_file.take() {
+        let source = path.display().to_string();
+        let text = stor_input::text::read(&path)
+            .map_err(|error| Failure::new(Exit::Usage, format!("cannot read {source}: {error}")))?;
+        connection.token = Some(parse_token(&text, &source)?);
+    } else if connection.token.is_none() && needs_token {
+        connection.token = Some(prompt_for_token()?);
+    }
+    // Every role may list classes.
+    connection
+        .client(global.timeout.min(CALL_TIMEOUT))?
+        .classes()
+        .await?;
+    let mut cluster = connection.cluster;
+    cluster.ca_file = cluster.ca_file.map(std::path::absolute).transpose()?;
+    if global.dry_run {
+        return out.step(format!("save context {name}"));
+    }
+    let token = connection.token.map(|token| token.reveal());
+    Contexts::load()?.insert(&name, cluster, token.as_deref())?;
+    out.done(
+        &Done::new("context", &name, "saved"),
+        &format!("logged in; the current context is {name}"),
+    )?;
+    warn_if_overridden(out);
+    Ok(())
+}
+
+fn warn_if_overridden(out: &Output) {
+    if std::env::var("STOR_URL").is_ok_and(|url| !url.trim().is_empty()) {
+        out.remark("STOR_URL is set and overrides the current context; unset it, or use --context");
+    }
+}
+
+/// Reads one line from standard input, without echo on a terminal.
+fn prompt_for_token() -> Result<AccessToken, Failure> {
+    let stdin = std::io::stdin();
+    let terminal = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
+    if let Some(settings) = &terminal {
+        let mut silent = settings.clone();
+        silent.local_modes.remove(LocalModes::ECHO);
+        tcsetattr(&stdin, OptionalActions::Now, &silent).map_err(std::io::Error::from)?;
+        write!(std::io::stderr(), "API token: ")?;
+    }
+    let mut line = String::new();
+    let read = stdin.read_line(&mut line);
+    if let Some(settings) = &terminal {
+        tcsetattr(&stdin, OptionalActions::Now, settings).map_err(std::io::Error::from)?;
+        note("");
+    }
+    read?;
+    parse_token(&line, "standard input").map_err(|failure| {
+        failure.help("pass --token-file FILE; an administrator creates a token with `storctl token create`")
+    })
+}
+
+/// Deletes the context that `--context` names, or the current one.
+pub(crate) fn logout(global: &Global, out: &Output) -> Result<(), Failure> {
+    let name = global.connection.context.clone().or(Contexts::load()?.current);
+    let name =
+        name.ok_or_else(|| Failure::new(Exit::NotFound, "not logged in: there is no current context"))?;
+    run(global, out, ContextVerb::Delete { name })
+}
+
+/// One row of `context list`.
+#[derive(Serialize)]
+struct Listed<'a> {
+    name: &'a str,
+    current: bool,
+    url: &'a [String],
+}
+
+/// Runs a `storctl context` subcommand.
+pub(crate) fn run(global: &Global, out: &Output, verb: ContextVerb) -> Result<(), Failure> {
+    let mut saved = Contexts::load()?;
+    match verb {
+        ContextVerb::List => {
+            let rows = saved.contexts.iter().map(|(name, cluster)| Listed {
+                name,
+                current: saved.current.as_ref() == Some(name),
+                url: &cluster.url,
+            });
+            out.list(
+                rows.collect(),
+                "no contexts found; add one with `storctl login URL`",
+                table,
+            )
+        }
+        ContextVerb::Use { name } => {
+            saved.get(&name)?;
+            if global.dry_run {
+                return out.step(format!("make {name} the current context"));
+            }
+            saved.current = Some(name.clone());
+            saved.store()?;
+            warn_if_overridden(out);
+            out.done(
+                &Done::new("context", &name, "current"),
+                &format!("the current context is {name}"),
+            )
+        }
+        ContextVerb::Delete { name } => {
+            saved.get(&name)?;
+            if global.dry_run {
+                return out.step(format!("delete context {name}"));
+            }
+            saved.remove(&name)?;
+            out.done(
+                &Done::new("context", &name, "deleted"),
+                &format!("context {name} deleted"),
+            )
+        }
+    }
+}
+
+fn table(contexts: &[Listed<'_>]) -> Table {
+    let mut table = Table::new(&[Column::left("NAME"), Column::left("CURRENT"), Column::left("URL")]);
+    for context in contexts {
+        let current = if context.current { "*" } else { "" };
+        table.row([context.name.into(), current.into(), context.url.join(",").into()]);
+    }
+    table
+}

@@ -1,0 +1,4 @@
+//! The programs as people use them: input in common spellings, saved contexts, filters and several names.
+
+mod configuration;
+mod storctl;
