@@ -2,5 +2,5 @@
 //! tests detect such bugs.
 
 stor_replication::own_mutations! {
-    GuestsOvertaken "H4: another node gets the volume while secondaries are waiting for promotion";
+    SecondariesOvertaken "H4: another node gets the volume while secondaries are waiting for promotion";
 }

@@ -205,7 +205,7 @@ fn interpret_e2fsck(device: &Path, output: &Output) -> Result<(), Status> {
     match output.status.code() {
         Some(0) => Ok(()),
         Some(1..4) => {
-            tracing::warn!(device = %device.display(), said = output_tail(output), "repaired errors in the file system");
+            tracing::warn!(device = %device.display(), output = output_tail(output), "repaired errors in the file system");
             Ok(())
         }
         Some(code) if code & 4 != 0 => Err(corruption::corruption_error(

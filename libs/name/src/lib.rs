@@ -309,7 +309,7 @@ mod tests {
     #[test]
     fn long_machine_name_maps_to_stable_unique_node_name() {
         let machine = |number: u8| {
-            let domain = "europe-west4-a.c.a-project-of-somebody.internal";
+            let domain = "europe-west4-a.c.a-project-of-the-team.internal";
             format!("kc1.gke-production-general-purpose-pool-1a2b3c4d-{number:04}.{domain}")
         };
         let node = of_machine(&machine(1));

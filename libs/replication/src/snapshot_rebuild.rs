@@ -89,7 +89,7 @@ pub enum RebuildError<S, T> {
 //= docs/dev/replication.md#S7
 pub fn all_replicas_have_snapshot(staying: impl IntoIterator<Item = bool>) -> bool {
     let mut staying = staying.into_iter().peekable();
-    mutation!(LastCopyGoes) || (staying.peek().is_some() && staying.all(|holds| holds))
+    mutation!(LastSnapshotReplicaRemoved) || (staying.peek().is_some() && staying.all(|holds| holds))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -169,10 +169,10 @@ impl SnapshotRebuild {
                 self.stage = Stage::Comparing { at: range.end() };
             }
             Stage::Comparing { .. } => {
-                if !mutation!(RecopyUnflushed)
+                if !mutation!(RebuildUnflushed)
                     && let Err(error) = target.flush()
                 {
-                    if !mutation!(RecopyFlushRetried) {
+                    if !mutation!(RebuildFlushRetried) {
                         self.stage = Stage::FlushFailed;
                         self.restart(target)?;
                     }
@@ -261,8 +261,8 @@ impl SnapshotRebuild {
 }
 
 fn block_action(expected: Digest, actual: Digest) -> BlockAction {
-    let assumed_equal = (mutation!(RecopyBelieves) && actual != Digest::Zero)
-        || (mutation!(RecopyHoles) && expected == Digest::Zero);
+    let assumed_equal = (mutation!(RebuildUnverified) && actual != Digest::Zero)
+        || (mutation!(RebuildHoles) && expected == Digest::Zero);
     if expected == actual || assumed_equal {
         BlockAction::Equal
     } else if expected == Digest::Zero {

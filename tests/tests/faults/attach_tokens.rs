@@ -13,7 +13,7 @@ use stor_replication::ids::{Epoch, Milestone, ReplicaId, VolumeId};
 use stor_replication::metadata_format::{Superblock, decode_superblock};
 use stor_replication::wire::{Header, Kind, Status, crc32c, flags};
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster};
-use stor_tests::stranger::{
+use stor_tests::raw_client::{
     self, RawDataClient, attach_token_of, connect_data_port, connect_sockets_unprivileged,
 };
 use stor_tests::volume::{self, Volume};
@@ -43,7 +43,7 @@ fn unauthorized_clients_cannot_read_or_modify_replica() -> anyhow::Result<()> {
             .context("no replica on s1")?;
         let header = |kind, epoch, flags| Header {
             flags,
-            ..stranger::header(kind, id, replica.id, epoch)
+            ..raw_client::header(kind, id, replica.id, epoch)
         };
         let (own, foreign) = (
             attach_token_of(&cluster.dir().join(CLIENT), &volume)?,

@@ -10,7 +10,7 @@ use stor_replication::ids::VolumeId;
 use stor_replication::wire::{Header, Kind, Status, flags};
 use stor_tests::cluster::{CLIENT, STORAGE};
 use stor_tests::kubernetes::{Access, Claim, Kubernetes, LineWriter};
-use stor_tests::stranger::{RawDataClient, attach_token_of, header};
+use stor_tests::raw_client::{RawDataClient, attach_token_of, header};
 use stor_tests::volume::Volume;
 use tonic::Code;
 

@@ -53,7 +53,7 @@ impl Apply<'_> {
             return self.add_secondary(volume, attach).await.map(Some);
         }
         // The volume has no primary at the moment, but a secondary is about to be promoted.
-        if volume.row.owner.is_none() && !attach.force && !Mutation::GuestsOvertaken.is_on() {
+        if volume.row.owner.is_none() && !attach.force && !Mutation::SecondariesOvertaken.is_on() {
             let node = holder.clone();
             return Err(view_rejected(volume, Rejection::Attached { node }).into());
         }

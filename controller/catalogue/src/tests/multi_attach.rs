@@ -162,7 +162,9 @@ async fn secondary_is_promoted_under_new_epoch_after_primary_detaches() {
 
 #[test]
 fn mutation_is_caught_by_a_test() {
-    assert!(Mutation::GuestsOvertaken.fails(secondary_is_promoted_under_new_epoch_after_primary_detaches));
+    assert!(
+        Mutation::SecondariesOvertaken.fails(secondary_is_promoted_under_new_epoch_after_primary_detaches)
+    );
 }
 
 fn offline_resync(node: &str, epoch: u64) -> Attach {

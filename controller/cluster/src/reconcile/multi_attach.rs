@@ -58,7 +58,7 @@ fn confirmed_fence_revision(volume: &Volume, observed: &Observations) -> u64 {
             .engine(owner, row.volume, row.view.epoch.0)
             .map_or(0, |engine| engine.secondaries_revision),
         // The last engine shut down cleanly, so no engine is running.
-        None if row.clean || Mutation::CutOffForgotten.is_on() => u64::MAX,
+        None if row.clean || Mutation::FencedNodeForgotten.is_on() => u64::MAX,
         // The last engine may keep running until another engine has started.
         None => 0,
     }
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn mutation_of_fence_rule_is_detected() {
-        assert!(Mutation::CutOffForgotten.fails(fenced_node_is_forgotten_once_primary_confirms));
+        assert!(Mutation::FencedNodeForgotten.fails(fenced_node_is_forgotten_once_primary_confirms));
     }
 
     #[test]

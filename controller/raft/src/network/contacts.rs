@@ -20,12 +20,12 @@ pub(crate) struct ContactTimes {
 
 impl Default for Contacts {
     fn default() -> Self {
-        let heard = ContactTimes {
+        let times = ContactTimes {
             members: BTreeMap::new(),
             leader: Instant::now(),
         };
         Self {
-            times: Arc::new(Mutex::new(heard)),
+            times: Arc::new(Mutex::new(times)),
         }
     }
 }

@@ -154,11 +154,11 @@ impl From<LogFileError> for OpenError {
             LogFileError::OtherNode {
                 path,
                 found,
-                expected: asked,
+                expected: configured,
             } => Self::OtherNode {
                 path,
                 found,
-                expected: asked,
+                expected: configured,
             },
         }
     }

@@ -144,7 +144,7 @@ impl<P: Clone> Engine<P> {
             return self.fail(FailReason::CatalogueBehind, out);
         }
         let member = self.is_in_sync(replica);
-        if member && !self.matches_catalogue(replica, &info) && !mutation!(MemberUnasked) {
+        if member && !self.matches_catalogue(replica, &info) && !mutation!(ReportedStateUnchecked) {
             return self.disconnect_faulty(now, replica, EjectReason::Disagrees, out);
         }
         let Some(peer) = self.peers.get_mut(&replica) else {

@@ -174,7 +174,7 @@ impl<P: Clone> Engine<P> {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        if (peer.link_id() != Some(link) && !mutation!(OldLinkAnswers))
+        if (peer.link_id() != Some(link) && !mutation!(OldLinkAckAccepted))
             || !header.is_reply()
             || header.volume != self.row.volume
         {
@@ -196,7 +196,7 @@ impl<P: Clone> Engine<P> {
         match header.status {
             Status::Ok => {
                 //= docs/dev/replication.md#R6
-                let lease_start = if mutation!(LeaseFromAnswer) { now } else { sent.at };
+                let lease_start = if mutation!(LeaseFromAck) { now } else { sent.at };
                 let margin = if mutation!(NoMargin) {
                     std::time::Duration::ZERO
                 } else {
@@ -326,7 +326,7 @@ impl<P: Clone> Engine<P> {
         // A different replica now listens at this address, which gives no information about the expected one.
         // Treat it as unreachable and not as faulty, because it may be the last replica with all writes.
         //= docs/dev/replication.md#R14
-        if status == Status::WrongReplica && !mutation!(StrangerBelieved) {
+        if status == Status::WrongReplica && !mutation!(UnknownReplicaTrusted) {
             return self.disconnect(now, replica, out);
         }
         let reason = match status {

@@ -227,13 +227,13 @@ impl<P: Clone> Engine<P> {
             .as_ref()
             .and_then(|attempt| attempt.quiesced_since);
         quiesced_since.is_some_and(|since| now.since(since) >= QUIESCE_TIMEOUT)
-            && !mutation!(SnapshotGateStays)
+            && !mutation!(SnapshotBarrierStays)
     }
 
     /// Returns whether the in-sync replicas may differ or may lack acknowledged writes.
     //= docs/dev/replication.md#S3
     fn may_differ(&self) -> bool {
-        !mutation!(SnapshotUnequal)
+        !mutation!(SnapshotDivergent)
             && (!self.divergent.is_clear() || self.in_sync_peers().any(|(_, peer)| !peer.is_authoritative()))
     }
 
@@ -489,7 +489,7 @@ impl<P: Clone> Engine<P> {
         }
         // Drop the pending snapshot requests, so that a slow snapshot cannot cause the removal of a replica.
         let of = |purpose: &Purpose| matches!(purpose, Purpose::MaySnapshot(_) | Purpose::Snapshot(_));
-        for peer in self.peers.values_mut().filter(|_| !mutation!(SnapshotOldAnswer)) {
+        for peer in self.peers.values_mut().filter(|_| !mutation!(SnapshotStaleAck)) {
             peer.sent.retain(|_, sent| !of(&sent.purpose));
         }
         self.needs_advance = true;
@@ -514,7 +514,7 @@ impl<P: Clone> Engine<P> {
 
 /// Returns whether a response with this purpose belongs to the current stage of `attempt`.
 fn is_expected_response(attempt: &Attempt, purpose: &Purpose) -> bool {
-    let is_current = |number: u64| number == attempt.number || mutation!(SnapshotOldAnswer);
+    let is_current = |number: u64| number == attempt.number || mutation!(SnapshotStaleAck);
     match (attempt.stage, purpose) {
         (Stage::Checking { .. }, Purpose::MaySnapshot(number))
         | (Stage::Taking, Purpose::Snapshot(number)) => is_current(*number),

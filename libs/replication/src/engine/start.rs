@@ -154,7 +154,7 @@ impl<P: Clone> Engine<P> {
         self.divergent.or(&regions.regions_to_blocks(self.blocks()));
         self.copies
             .values_mut()
-            .for_each(|job| job.invalidated = !mutation!(CopyNotVoided));
+            .for_each(|job| job.invalidated = !mutation!(CopyNotInvalidated));
         self.source = None;
         if !mutation!(WritesNotRecalled) {
             self.resend_lost_writes(now, replica, out);

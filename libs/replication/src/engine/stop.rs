@@ -45,7 +45,7 @@ impl<P: Clone> Engine<P> {
             // Also wait for a pending proposal. A replica that has just joined must be flushed and closed
             // with the others.
             //= docs/dev/replication.md#H2
-            None if (self.has_client_io() && !mutation!(StopHasty))
+            None if (self.has_client_io() && !mutation!(StopTooEarly))
                 || self.has_repair_jobs()
                 || self.proposal.is_some() => {}
             None => {

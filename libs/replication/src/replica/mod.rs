@@ -332,7 +332,7 @@ impl<P: Clone> Replica<P> {
             // to the engine (R9).
             superblock.failures = superblock
                 .failures
-                .saturating_add(u64::from(!mutation!(FailedLooksSound)));
+                .saturating_add(u64::from(!mutation!(FailedReportedHealthy)));
         }
         let cache = match superblock.failures {
             0 => cache,
@@ -345,7 +345,7 @@ impl<P: Clone> Replica<P> {
         // that engine got its promise, and a newer engine may have stored its fence while it still waited for
         // the lease.
         //= docs/dev/replication.md#R4
-        let holder = if mutation!(LeaseOfTheFence) {
+        let holder = if mutation!(FenceGrantsLease) {
             superblock.fence
         } else {
             superblock.view.epoch

@@ -24,7 +24,7 @@ impl<P: Clone> Replica<P> {
         }
         // An Open makes durable changes and fences other engines, so an unauthorized one must be rejected
         // first.
-        let covers = authorised.covers(self.volume, header.view.epoch) || mutation!(RightNotChecked);
+        let covers = authorised.covers(self.volume, header.view.epoch) || mutation!(AttachTokenNotChecked);
         if header.kind != Kind::Open || !covers {
             return reject_token(out, conn, &header, AttachTokenRejection::WrongEpoch);
         }
@@ -36,7 +36,7 @@ impl<P: Clone> Replica<P> {
             return reply(out, conn, &header, Status::DiskFailed);
         }
         //= docs/dev/replication.md#R15
-        if self.full && header.flags & flags::IN_SYNC == 0 && !mutation!(ResyncWithoutRoom) {
+        if self.full && header.flags & flags::IN_SYNC == 0 && !mutation!(ResyncWithoutSpace) {
             out.push(Command::CheckFreeSpace);
             return reply(out, conn, &header, Status::NoSpace);
         }
@@ -86,7 +86,7 @@ impl<P: Clone> Replica<P> {
             return;
         }
         self.superblock.cache = self.cache;
-        if !mutation!(DoubtForgotten) {
+        if !mutation!(LostWriteMarkerForgotten) {
             let op = if mutation!(LossesTie) { OpId(0) } else { header.op };
             self.superblock.loss = self.superblock.loss.max(Loss {
                 epoch: header.view.epoch,

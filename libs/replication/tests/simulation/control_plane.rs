@@ -330,14 +330,7 @@ impl World {
         self.no_engine_since = None;
         self.starting = Some(self.row.view.epoch);
         let (row, delay) = (self.row.clone(), self.rng.log_uniform(MS, 300 * MS));
-        self.after(
-            delay,
-            SimEvent::StartEngine {
-                node,
-                row,
-                guest: client,
-            },
-        );
+        self.after(delay, SimEvent::StartEngine { node, row, client });
     }
 
     /// Lowers the minimum in-sync count as an operator eventually would (R16). This applies when an offline

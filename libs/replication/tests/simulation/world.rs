@@ -58,7 +58,7 @@ pub(crate) enum SimEvent {
     StartEngine {
         node: usize,
         row: VolumeRow,
-        guest: Option<u64>,
+        client: Option<u64>,
     },
     Reboot(usize),
     StartSatellite(usize),
@@ -538,11 +538,7 @@ impl World {
             SimEvent::RetryProposal(engine, proposal) => self.send_proposal(engine, proposal),
             SimEvent::Outcome(engine, id, row, rejection) => self.deliver_outcome(engine, id, row, rejection),
             SimEvent::Row(engine, row) => self.engine_event(engine, engine::Event::Row(row)),
-            SimEvent::StartEngine {
-                node,
-                row,
-                guest: client,
-            } => self.start_engine(node, row, client),
+            SimEvent::StartEngine { node, row, client } => self.start_engine(node, row, client),
             SimEvent::Reboot(node) => self.reboot(node),
             SimEvent::StartSatellite(node) => self.start_satellite(node),
             SimEvent::ResumeEngine(engine) => self.resume_engine(engine),

@@ -71,7 +71,7 @@ impl Secondary {
     /// have been delayed in the network.
     //= docs/dev/replication.md#H5
     pub(super) fn connect(&mut self, session: u64, attempt: OpId, route: Route) -> bool {
-        if (session, attempt) <= self.connection && !Mutation::OldWordCounts.is_on() {
+        if (session, attempt) <= self.connection && !Mutation::StaleReportAccepted.is_on() {
             return false;
         }
         if session != self.connection.0 {
@@ -143,7 +143,7 @@ impl Secondary {
     pub(super) fn complete(&mut self, op: OpId, kind: Kind, status: Status) -> Option<Route> {
         self.running.remove(&op);
         // Reads are not cached: executing them again is harmless.
-        if matches!(kind, Kind::Write | Kind::Zero | Kind::Flush) && !Mutation::AnswersForgotten.is_on() {
+        if matches!(kind, Kind::Write | Kind::Zero | Kind::Flush) && !Mutation::RepliesForgotten.is_on() {
             self.done.insert(op, status);
         }
         if self.route.is_some() {
@@ -228,8 +228,8 @@ mod tests {
     //= docs/dev/replication.md#H5
     #[test]
     fn h5_mutations_are_detected() {
-        assert!(Mutation::OldWordCounts.fails(stale_connection_attempts_are_rejected));
-        assert!(Mutation::AnswersForgotten.fails(resent_requests_are_answered_without_executing_twice));
+        assert!(Mutation::StaleReportAccepted.fails(stale_connection_attempts_are_rejected));
+        assert!(Mutation::RepliesForgotten.fails(resent_requests_are_answered_without_executing_twice));
     }
 
     #[test]

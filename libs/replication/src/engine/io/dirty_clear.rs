@@ -25,7 +25,7 @@ impl<P: Clone> Engine<P> {
         }
         let (idle, needs_flush) = self.tracker.idle(now);
         let consistent = |region: &u64| {
-            mutation!(CleanUnequal)
+            mutation!(CleanDivergent)
                 || !self
                     .divergent
                     .any(ByteRange::new(region * REGION, REGION).blocks())

@@ -173,7 +173,7 @@ impl<P: Clone> Engine<P> {
     pub(super) fn begin(&mut self, now: Time, io: IoId, out: &mut Vec<Command<P>>) {
         let Some(request) = self.ios.get(&io) else { return };
         let Some(range) = request.range() else {
-            if io.0 < FIRST_INTERNAL_IO && self.has_unrepaired_loss() && !mutation!(FlushInDoubt) {
+            if io.0 < FIRST_INTERNAL_IO && self.has_unrepaired_loss() && !mutation!(FlushDespiteLostWrites) {
                 self.awaiting_repair.push_back(io);
                 return;
             }
@@ -191,7 +191,7 @@ impl<P: Clone> Engine<P> {
         }
         let exclusive = !request.is_read();
         //= docs/dev/replication.md#S1
-        if exclusive && self.snapshots.holds_writes() && !mutation!(SnapshotUngated) {
+        if exclusive && self.snapshots.holds_writes() && !mutation!(SnapshotWithoutBarrier) {
             return self.snapshots.hold(io);
         }
         if self.locks.acquire(Holder::Io(io), range, exclusive) {
@@ -234,7 +234,7 @@ impl<P: Clone> Engine<P> {
         for replica in targets {
             self.send(now, replica, message.clone(), Purpose::Io(io), out);
         }
-        if mutation!(AnswerWhenSent)
+        if mutation!(AckWhenSent)
             && let Some(state) = self.ios.get_mut(&io)
             && !matches!(state.request, Request::Flush)
         {
@@ -359,8 +359,8 @@ impl<P: Clone> Engine<P> {
         // compared on reconnect.
         let disconnected = |peer: &Peer<P>| peer.bit & self.required != 0 && !peer.is_open();
         let incomplete = state.acked & self.required != self.required
-            || (self.peers.values().any(disconnected) && !mutation!(AnswerOfTheUnheard));
-        let incomplete = incomplete && !(mutation!(AnswerAfterFirst) && state.acked & self.required != 0);
+            || (self.peers.values().any(disconnected) && !mutation!(DisconnectedAckAccepted));
+        let incomplete = incomplete && !(mutation!(AckAfterFirst) && state.acked & self.required != 0);
         let incomplete = incomplete
             && !(mutation!(FlushByOne) && matches!(state.request, Request::Flush) && state.acked != 0);
         if state.is_read() || !state.issued || incomplete {

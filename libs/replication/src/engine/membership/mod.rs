@@ -58,8 +58,8 @@ impl<P: Clone> Engine<P> {
     //= docs/dev/replication.md#R3
     pub(super) fn update_required(&mut self) {
         let joining = self.joining();
-        let offline = |peer: &Peer<P>| mutation!(AnswerBeforeRemoval) && peer.down_since().is_some();
-        let joins = |replica: ReplicaId| Some(replica) == joining && !mutation!(NoJointAnswer);
+        let offline = |peer: &Peer<P>| mutation!(AckBeforeRemoval) && peer.down_since().is_some();
+        let joins = |replica: ReplicaId| Some(replica) == joining && !mutation!(NoJointAck);
         self.required = self
             .peers
             .iter()
@@ -234,7 +234,7 @@ impl<P: Clone> Engine<P> {
             // The replicas to remove hold acknowledged writes that no remaining replica has. Wait, because
             // they may reconnect.
             let since = *self.removal_deferred_since.get_or_insert(now);
-            if now.since(since) < START_GRACE && !mutation!(LastRightGoes) {
+            if now.since(since) < START_GRACE && !mutation!(LastIntactRemoved) {
                 return;
             }
         }
@@ -247,7 +247,7 @@ impl<P: Clone> Engine<P> {
         }
         self.removal_deferred_since = None;
         self.propose_removal(now, to_remove, false, out);
-        if mutation!(AnswerBeforeRemoval) {
+        if mutation!(AckBeforeRemoval) {
             self.try_ack_all(now, out);
         }
     }
@@ -333,7 +333,7 @@ impl<P: Clone> Engine<P> {
             .in_sync_peers()
             .filter(|(replica, peer)| peer.is_open() && filter(*replica, peer))
             .map(|(replica, peer)| {
-                let last = if mutation!(MemoryVouches) {
+                let last = if mutation!(ConfirmedWithoutDisk) {
                     peer.last_response
                 } else {
                     peer.last_disk_ack
@@ -343,7 +343,7 @@ impl<P: Clone> Engine<P> {
                 (replica, confirmed, probe_pending)
             })
             .collect();
-        if open.iter().any(|(_, confirmed, _)| *confirmed) || mutation!(SilentVouches) {
+        if open.iter().any(|(_, confirmed, _)| *confirmed) || mutation!(SilentReplicaConfirms) {
             return true;
         }
         for (replica, _, probe_pending) in open {
@@ -446,7 +446,7 @@ impl<P: Clone> Engine<P> {
             .map(|(id, _)| *id)
             .collect();
         for replica in open {
-            if !mutation!(ViewNotTold) {
+            if !mutation!(ViewNotSent) {
                 self.send_view(now, replica, out);
             }
         }

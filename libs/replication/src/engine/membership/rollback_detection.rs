@@ -77,7 +77,7 @@ impl<P: Clone> Engine<P> {
         }
         let storing = |peer: &Peer<P>| peer.sent.values().any(|sent| sent.kind == Kind::StoreView);
         let ready = |(_, peer): (ReplicaId, &Peer<P>)| peer.is_ready() && !storing(peer);
-        if !self.in_sync_peers().all(ready) && !mutation!(MilestoneHasty) {
+        if !self.in_sync_peers().all(ready) && !mutation!(MilestoneTooEarly) {
             return false;
         }
         // After an operator has accepted older data, a replica may rejoin with a higher milestone than the
@@ -86,7 +86,7 @@ impl<P: Clone> Engine<P> {
         self.milestones.last = last;
         let lagging = self.in_sync_peers().filter(|(_, peer)| peer.milestone < last);
         let mut targets: Vec<ReplicaId> = lagging.map(|(replica, _)| replica).collect();
-        if targets.is_empty() || mutation!(MilestoneHasty) {
+        if targets.is_empty() || mutation!(MilestoneTooEarly) {
             if self.milestones.unsent == 0 {
                 return true;
             }
@@ -117,7 +117,7 @@ impl<P: Clone> Engine<P> {
     //= docs/dev/replication.md#R11
     pub(in crate::engine) fn is_rolled_back(&self, replica: ReplicaId, required: Milestone) -> bool {
         let reported = self.peers.get(&replica).map(|peer| peer.milestone);
-        reported.is_some_and(|reported| reported.is_older_than(required)) && !mutation!(OldDiskTrusted)
+        reported.is_some_and(|reported| reported.is_older_than(required)) && !mutation!(RolledBackDiskTrusted)
     }
 
     /// Rejects rolled-back in-sync replicas once all have promised, before any read or write. Returns whether

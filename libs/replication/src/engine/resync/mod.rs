@@ -287,7 +287,7 @@ impl<P: Clone> Engine<P> {
             Stage::Proposed
                 if self.proposal.is_none() && self.propose_after.is_none_or(|until| until <= now) =>
             {
-                if resync.sent_join_state != self.join_state() && !mutation!(JoinsAsOfBefore) {
+                if resync.sent_join_state != self.join_state() && !mutation!(JoinWithStaleState) {
                     return self.send_join_view(now, target, out);
                 }
                 self.propose(

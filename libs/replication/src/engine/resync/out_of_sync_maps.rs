@@ -115,7 +115,7 @@ impl<P: Clone> Engine<P> {
         let info = self.peers.get(&target)?.info.as_ref()?;
         match member.state {
             SyncState::Stale { since, .. }
-                if mutation!(OldCopyTrusted) || info.stored.config.next() >= member.joined? =>
+                if mutation!(RolledBackReplicaTrusted) || info.stored.config.next() >= member.joined? =>
             {
                 since
             }
@@ -196,7 +196,7 @@ impl<P: Clone> Engine<P> {
             resync
                 .maps_to_transfer
                 .pop_front()
-                .filter(|_| !mutation!(MapsNotHandedOn))
+                .filter(|_| !mutation!(MapsNotTransferred))
                 .map(|(absent, since)| MapTransfer::Probe(absent, since))
         });
         let Some(next) = next else {

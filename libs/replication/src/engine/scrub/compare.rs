@@ -44,7 +44,7 @@ impl<P: Clone> Engine<P> {
             return;
         };
         //= docs/dev/replication.md#C1
-        if comparison.number == number || mutation!(ScrubOldAnswer) {
+        if comparison.number == number || mutation!(ScrubStaleReply) {
             comparison
                 .responses
                 .insert(replica, digest::decode(response, comparison.range));
@@ -85,7 +85,7 @@ impl<P: Clone> Engine<P> {
     /// Releases the lock of a comparison and drops its pending requests, so that a slow digest cannot cause a
     /// removal.
     fn release_comparison(&mut self, now: Time, number: u64, out: &mut Vec<Command<P>>) {
-        for peer in self.peers.values_mut().filter(|_| !mutation!(ScrubOldAnswer)) {
+        for peer in self.peers.values_mut().filter(|_| !mutation!(ScrubStaleReply)) {
             peer.sent
                 .retain(|_, sent| sent.purpose != Purpose::Digest(number));
         }
@@ -125,7 +125,7 @@ impl<P: Clone> Engine<P> {
         //= docs/dev/replication.md#C2
         if run.rechecks < MAX_RECHECKS
             && found.iter().any(Finding::may_change_on_retry)
-            && !mutation!(ScrubHasty)
+            && !mutation!(ScrubAfterTransientError)
         {
             run.rechecks += 1;
             return self.abort_comparison(now, true, out);

@@ -222,7 +222,7 @@ impl Run {
         if busy {
             delay = delay.saturating_mul(BUSY_RATE_DIVISOR);
         }
-        if !mutation!(ScrubUnpaced) {
+        if !mutation!(ScrubUnthrottled) {
             self.next_at = self.next_at.max(now) + delay;
         }
     }
@@ -264,7 +264,7 @@ impl<P: Clone> Engine<P> {
     /// indicate corruption.
     //= docs/dev/replication.md#C1
     fn scrub_obstacle(&self) -> Option<Obstacle> {
-        if !self.divergent.is_clear() && !mutation!(ScrubUnequal) {
+        if !self.divergent.is_clear() && !mutation!(ScrubDivergent) {
             return Some(Obstacle::Divergent);
         }
         let is_available = |replica: &ReplicaId| {
@@ -380,7 +380,7 @@ impl<P: Clone> Engine<P> {
         }
         match &run.current_block {
             //= docs/dev/replication.md#C4
-            Some(block) if !block.reported && !mutation!(ScrubUntold) => {
+            Some(block) if !block.reported && !mutation!(ScrubUnreported) => {
                 if run.pending_report.is_some() {
                     return false;
                 }

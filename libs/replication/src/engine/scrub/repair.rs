@@ -115,7 +115,7 @@ impl<P: Clone> Engine<P> {
         let peer = self.peers.get(&source)?;
         let intact = peer.is_authoritative() && !overlaps_divergent(&self.divergent, range);
         let usable = self.is_in_sync(source) && peer.is_open() && failed & peer.bit == 0;
-        (usable && (intact || mutation!(ScrubFromDoubt))).then_some(source)
+        (usable && (intact || mutation!(ScrubFromLostWrites))).then_some(source)
     }
 }
 
