@@ -12,6 +12,12 @@ pub const MAX_SESSION_MESSAGE_BYTES: usize = 64 << 20;
 /// for the metadata that existing replicas still have to write, but not for a new replica.
 pub const MIN_POOL_FREE_BYTES: u64 = 16 << 20;
 
+/// Inclusive upper bounds of the buckets of a [`satellite::LatencyHistogram`], in microseconds. A last bucket
+/// counts the higher latencies. The bounds are part of the protocol and never change.
+pub const LATENCY_BOUNDS_US: [u64; 10] = [
+    100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 10_000_000,
+];
+
 /// The protocol between controllers.
 #[allow(
     missing_docs,

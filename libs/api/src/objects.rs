@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 mod enrollment;
+mod io;
 mod node;
 mod pool;
 mod snapshot;
@@ -14,6 +15,7 @@ mod token;
 mod volume;
 
 pub use enrollment::{Authority, AuthorityBehind, JoinToken, JoinTokenSpec, MemberRole, TokenRenewed};
+pub use io::{IoRates, IoReport, IoSample, NamedIo};
 pub use node::{
     Disk, Mount, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate, Transport,
 };

@@ -270,7 +270,7 @@ impl OfflineResync {
             self.idle.remove(&id);
             return false;
         }
-        let counters = engine.counters.unwrap_or_default();
+        let counters = engine.counters.clone().unwrap_or_default();
         let copied = (
             counters.resynced_bytes,
             counters.repaired_bytes,

@@ -400,7 +400,7 @@ fn attachment(
         state,
         reason,
         counters: engine
-            .and_then(|e| e.counters)
+            .and_then(|e| e.counters.as_ref())
             .map_or_else(Counters::default, |c| Counters {
                 reads: c.reads,
                 read_bytes: c.read_bytes,

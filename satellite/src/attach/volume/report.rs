@@ -253,5 +253,6 @@ fn counters(report: &Report) -> proto::EngineCounters {
         held_last_us: counters.held_last_us,
         held_longest_us: counters.held_longest_us,
         held_p99_us: counters.held_p99_us,
+        ..Default::default()
     }
 }

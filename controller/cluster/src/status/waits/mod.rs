@@ -116,8 +116,8 @@ fn pending(row: &row::Volume, observed: &Observations) -> Vec<Pending> {
     // An engine copies to one replica at a time and does repairs first, so any copied byte counts as progress
     // for all replicas.
     let engine = engine(row, observed);
-    let counters = engine.and_then(|engine| engine.counters).unwrap_or_default();
-    let copied = counters.resynced_bytes.wrapping_add(counters.repaired_bytes);
+    let counters = engine.and_then(|engine| engine.counters.as_ref());
+    let copied = counters.map_or(0, |c| c.resynced_bytes.wrapping_add(c.repaired_bytes));
     for (id, member) in &row.row.replicas {
         // An offline or failed replica is reported immediately by separate health checks.
         let creating = row

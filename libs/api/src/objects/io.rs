@@ -1,0 +1,61 @@
+//! Live I/O rates of volumes and nodes.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// I/O rates, averaged over the last few seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct IoRates {
+    /// Read requests per second.
+    pub read_iops: f64,
+    /// Write requests per second.
+    pub write_iops: f64,
+    /// Bytes read per second.
+    pub read_bytes_per_second: f64,
+    /// Bytes written per second.
+    pub write_bytes_per_second: f64,
+    /// Mean latency of a read. Absent if no read was measured.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub read_latency_seconds: Option<f64>,
+    /// Mean latency of a write. Absent if no write was measured.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub write_latency_seconds: Option<f64>,
+    /// Failed requests per second.
+    pub errors_per_second: f64,
+}
+
+/// The I/O rates at one time.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct IoSample {
+    /// When the sample was taken.
+    pub time: String,
+    /// The rates at that time.
+    pub rates: IoRates,
+}
+
+/// The I/O rates of one volume or node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NamedIo {
+    /// Name of the volume or node.
+    pub name: String,
+    /// Its current rates.
+    pub rates: IoRates,
+}
+
+/// Current and recent I/O of the volumes that the caller can see, or of one volume.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct IoReport {
+    /// Current rates, summed over the volumes.
+    pub total: IoRates,
+    /// The totals of about the last five minutes, evenly spaced and oldest first. A new leader starts with
+    /// an empty history.
+    pub history: Vec<IoSample>,
+    /// The attached volumes, highest IOPS first.
+    pub volumes: Vec<NamedIo>,
+    /// The nodes on which the volumes are attached, highest IOPS first.
+    pub nodes: Vec<NamedIo>,
+}
