@@ -1,6 +1,6 @@
 //! The error type of all commands: a title, a detail, a help line and the exit status that scripts branch on.
 
-use stor_api::client::{Error, SetupError};
+use stor_api::client::{Error, SetupError, Tried};
 use stor_api::objects::PlacementVerdict;
 use stor_api::problem::Problem;
 
@@ -104,7 +104,7 @@ impl From<Error> for Failure {
             }
             return failure;
         }
-        let tried = |tried: &[stor_api::client::Tried]| {
+        let tried = |tried: &[Tried]| {
             tried
                 .iter()
                 .map(|t| format!("{}: {}", t.url, t.outcome))
@@ -113,7 +113,7 @@ impl From<Error> for Failure {
         };
         match &error {
             Error::Unreachable { tried: list }
-                if list.iter().any(|attempt| attempt.outcome.contains("certificate")) =>
+                if list.iter().any(Tried::is_certificate_error) =>
             {
                 Self::new(exit, "cannot verify the TLS certificate of any controller")
                     .detail(tried(list))
@@ -151,10 +151,8 @@ impl From<Error> for Failure {
 }
 
 /// Whether any controller responded that it has no quorum.
-fn reports_no_quorum(tried: &[stor_api::client::Tried]) -> bool {
-    tried
-        .iter()
-        .any(|attempt| attempt.outcome.starts_with("no quorum"))
+fn reports_no_quorum(tried: &[Tried]) -> bool {
+    tried.iter().any(Tried::is_no_quorum)
 }
 
 impl From<SetupError> for Failure {

@@ -220,7 +220,7 @@ fn unreachable_controller_exits_with_6_and_names_the_url() {
 fn no_quorum_exits_with_6() {
     let mut no_quorum = problem(503);
     no_quorum.kind = "urn:stor:problem:no-quorum".into();
-    no_quorum.title = "no quorum: controller c1 cannot reach c2, c3".into();
+    no_quorum.title = "controller c1 cannot reach c2, c3".into();
     let fake = fake(vec![(503, serde_json::to_string(&no_quorum).unwrap())]);
     let output = storctl(&fake.url, "status --timeout 20s");
     assert_eq!(output.status.code(), Some(6), "{}", err(&output));

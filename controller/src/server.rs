@@ -130,7 +130,9 @@ impl StartError {
             Self::Api { .. }
                 | Self::Peer { .. }
                 | Self::Join(JoinError::Rejected { .. })
-                | Self::Identity(IdentityError::Join(stor_pki::JoinError::Rejected { .. }))
+                | Self::Identity(IdentityError::Join(
+                    stor_pki::JoinError::Rejected { .. } | stor_pki::JoinError::Address { .. }
+                ))
         )
     }
 }

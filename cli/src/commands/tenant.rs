@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use stor_api::client::Wish;
+use stor_api::client::{Filter, Wish};
 use stor_api::objects::{Tenant, TenantChange, TenantSpec, TokenRole, TokenSpec};
 use stor_api::size;
 
@@ -11,8 +11,8 @@ use crate::commands::completion;
 use crate::commands::token;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::table::{Column, Table};
-use crate::output::{Done, confirm};
+use crate::output::table::{Column, Fields, Table};
+use crate::output::{Done, Format, confirm};
 use crate::parse;
 
 /// Subcommands of `storctl tenant`.
@@ -39,7 +39,7 @@ pub(crate) enum TenantVerb {
     },
     /// List tenants with their usage and quotas
     List,
-    /// Show the usage and quotas of one tenant
+    /// Show the usage, quotas, nodes and volumes of one tenant
     Describe {
         /// Tenant name
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
@@ -137,12 +137,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
         TenantVerb::List => context
             .out
             .list(client.tenants().await?, "no tenants found", table),
-        TenantVerb::Describe { name } => {
-            let tenant = client.tenant(&name).await?;
-            context
-                .out
-                .object(&tenant, |tenant| table(std::slice::from_ref(tenant)).render(None))
-        }
+        TenantVerb::Describe { name } => describe(context, &name).await,
         TenantVerb::Set {
             name,
             pool,
@@ -235,31 +230,113 @@ fn table(tenants: &[Tenant]) -> Table {
         Column::left("POOLS"),
     ]);
     for tenant in tenants {
-        let usage = |used: String, quota: Option<String>| match quota {
-            Some(quota) => format!("{used} of {quota}"),
-            None => used,
-        };
-        let volumes = usage(
-            tenant.volumes.to_string(),
-            tenant.quota_volumes.map(|quota| quota.to_string()),
-        );
-        let pools = if tenant.pools.is_empty() {
-            "all".to_owned()
-        } else {
-            tenant.pools.join(" ")
-        };
+        let [volumes, size, snapshots] = usage(tenant);
         table.row([
             tenant.name.clone().into(),
             volumes.into(),
-            usage(size::format(tenant.bytes), tenant.quota_bytes.map(size::format)).into(),
-            usage(
-                tenant.snapshots.to_string(),
-                tenant.quota_snapshots.map(|quota| quota.to_string()),
-            )
-            .into(),
+            size.into(),
+            snapshots.into(),
             tenant.nodes.to_string().into(),
-            pools.into(),
+            pools(tenant).into(),
         ]);
     }
     table
+}
+
+/// Returns the usage of volumes, size and snapshots, each with its quota if there is one.
+fn usage(tenant: &Tenant) -> [String; 3] {
+    let of = |used: u64, quota: Option<u64>, format: fn(u64) -> String| match quota {
+        Some(quota) => format!("{} of {}", format(used), format(quota)),
+        None => format(used),
+    };
+    [
+        of(tenant.volumes, tenant.quota_volumes, |count| count.to_string()),
+        of(tenant.bytes, tenant.quota_bytes, size::format),
+        of(tenant.snapshots, tenant.quota_snapshots, |count| {
+            count.to_string()
+        }),
+    ]
+}
+
+fn pools(tenant: &Tenant) -> String {
+    if tenant.pools.is_empty() {
+        "all".to_owned()
+    } else {
+        tenant.pools.join(" ")
+    }
+}
+
+async fn describe(context: &Context, name: &str) -> Result<(), Failure> {
+    let tenant = context.client.tenant(name).await?;
+    let (mut nodes, mut volumes) = (Vec::new(), Vec::new());
+    // JSON and YAML contain only the tenant.
+    if !matches!(context.out.format, Format::Json | Format::Yaml) {
+        let all = context.client.nodes().await?.into_iter();
+        nodes.extend(
+            all.filter(|node| node.tenant.as_deref() == Some(name))
+                .map(|node| node.name),
+        );
+        let filter = Filter {
+            tenant: Some(name.to_owned()),
+            ..Filter::default()
+        };
+        let owned = context.client.volumes(&filter).await?.into_iter();
+        volumes.extend(owned.map(|volume| (volume.name, volume.size_bytes)));
+    }
+    context
+        .out
+        .object(&tenant, |tenant| details(tenant, &nodes, &volumes))
+}
+
+/// Renders a tenant with the names of its nodes, and the names and sizes of its volumes.
+fn details(tenant: &Tenant, nodes: &[String], volumes: &[(String, u64)]) -> String {
+    let [volume_count, size, snapshots] = usage(tenant);
+    let mut fields = Fields::default();
+    fields
+        .field("Name", tenant.name.as_str())
+        .field("Created", tenant.created.as_str())
+        .field("Pools", pools(tenant))
+        .field("Volumes", volume_count)
+        .field("Size", size)
+        .field("Snapshots", snapshots)
+        .field(
+            "Nodes",
+            if nodes.is_empty() {
+                "none".to_owned()
+            } else {
+                nodes.join(" ")
+            },
+        );
+    if volumes.is_empty() {
+        return fields.render();
+    }
+    let mut table = Table::new(&[Column::left("VOLUME"), Column::right("SIZE")]);
+    for (name, bytes) in volumes {
+        table.row([name.clone().into(), size::format(*bytes).into()]);
+    }
+    format!("{}\n{}", fields.render(), table.render(None))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn describe_output() {
+        let tenant = Tenant {
+            name: "team-a".into(),
+            pools: vec!["sp01".into()],
+            quota_bytes: Some(1 << 40),
+            quota_volumes: Some(10),
+            quota_snapshots: None,
+            bytes: 1 << 30,
+            volumes: 1,
+            snapshots: 3,
+            nodes: 2,
+            created: "2026-01-01T00:00:00.000Z".into(),
+            revision: 7,
+        };
+        let text = details(&tenant, &["k1".into(), "k2".into()], &[("db1".into(), 1 << 30)]);
+        insta::assert_snapshot!(anstream::adapter::strip_str(&text).to_string());
+    }
 }

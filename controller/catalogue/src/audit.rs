@@ -1,6 +1,7 @@
 //! The audit log: who changed what, and the outcome.
 
 use sqlx::SqliteConnection;
+use stor_input::text::printable;
 use stor_replication::ids::{SnapshotId, VolumeId};
 
 use crate::command::Action;
@@ -8,16 +9,27 @@ use crate::outcome::{Outcome, Reply};
 use crate::query::{Loading, from_columns, integer};
 use crate::sql;
 
-/// Maximum number of audit log entries that are kept. The controllers' own logs contain all of them.
+/// Number of changes that the audit log keeps at least. The controllers' own logs contain all of them.
 pub(super) const MAX_AUDIT_ENTRIES: u64 = 20_000;
 
-/// Maximum stored length of a change and of its outcome, in characters.
+/// Maximum number of denied requests that are kept in addition, so that they cannot displace changes.
+pub(super) const MAX_DENIAL_ENTRIES: u64 = 1_000;
+
+/// The name of the [`Action::Note`] that records a denied request. It is stored and must not change.
+pub const DENIED_REQUEST: &str = "denied-request";
+
+/// Maximum stored length of each text of an entry, in characters.
 const MAX_TEXT_CHARS: usize = 300;
+
+/// Returns a text as it is stored: safe to print on a terminal, and limited in length.
+pub(super) fn stored_text(text: &str) -> String {
+    printable(text).chars().take(MAX_TEXT_CHARS).collect()
+}
 
 /// An entry of the audit log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuditEntry {
-    /// Sequence number, which increases by one with each entry.
+    /// Sequence number, which increases by one with each entry. Expired denials leave gaps.
     pub seq: u64,
     /// Time of the change.
     pub time: String,
@@ -150,7 +162,7 @@ impl Summary {
 
     fn with(&self, subject: &str) -> String {
         let text = format!("{} {subject}", self.operation);
-        text.trim_end().chars().take(MAX_TEXT_CHARS).collect()
+        stored_text(text.trim_end_matches(' '))
     }
 
     /// The outcome of the action, as stored in the audit log.
@@ -160,7 +172,7 @@ impl Summary {
             Ok(_) => self.note_outcome.clone().unwrap_or_else(|| "done".to_owned()),
             Err(rejected) => format!("refused: {rejected}"),
         };
-        text.chars().take(MAX_TEXT_CHARS).collect()
+        stored_text(&text)
     }
 }
 

@@ -6,7 +6,7 @@
 //! below, and check for it where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = FAULT_RECOVERY;
+pub const NEWEST: u32 = DENIAL_RETENTION;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -20,3 +20,6 @@ pub const PERSISTENT_MISMATCHES: u32 = 2;
 /// A clean detach records its milestone. Replicas on a failed pool are rebuilt, a pending resize can be cancelled, a
 /// snapshot can be restored on other nodes, and a node's address can be changed.
 pub const FAULT_RECOVERY: u32 = 3;
+
+/// Denied requests have their own limit in the audit log, and do not displace changes.
+pub const DENIAL_RETENTION: u32 = 4;

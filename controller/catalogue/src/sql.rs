@@ -67,6 +67,10 @@ statements! {
     ADD_AUDIT = "INSERT INTO audit (seq, time, who, origin, request, change, outcome) \
         SELECT COALESCE(MAX(seq), 0) + 1, ?, ?, ?, ?, ?, ? FROM audit";
     TRIM_AUDIT = "DELETE FROM audit WHERE seq <= (SELECT MAX(seq) FROM audit) - ?";
+    TRIM_AUDIT_TO_COUNT = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit ORDER BY seq \
+        LIMIT MAX(0, (SELECT COUNT(*) FROM audit) - ?))";
+    TRIM_AUDIT_OF_CHANGE = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit WHERE change = ? \
+        ORDER BY seq DESC LIMIT -1 OFFSET ?)";
     AUDIT_AFTER = "SELECT seq, time, who, origin, request, change, outcome FROM audit WHERE seq > ? \
         ORDER BY seq LIMIT ?";
     IDENTITY_KEY = "SELECT key FROM identities WHERE role = ? AND name = ?";

@@ -14,6 +14,7 @@ mod auth;
 mod extract;
 mod handlers;
 mod limits;
+mod openapi;
 mod problem;
 mod response;
 mod runtime;
@@ -26,18 +27,19 @@ use std::sync::Arc;
 use axum::Router;
 use axum::http::Uri;
 use axum::middleware::from_fn_with_state;
-use axum::routing::any;
+use axum::routing::{any, post};
 use stor_cluster::cluster::Cluster;
 use tokio::runtime::Handle;
 
 pub use extract::{MAX_BODY, body};
 pub use handlers::backup::remove_temp_backups;
-pub use handlers::openapi;
+pub use openapi::openapi;
 pub use runtime::ApiRuntime;
 pub use server::leader_proxy::LeaderProxy;
 pub use server::listener::{ApiListener, listen, listen_local};
 
 use auth::authorize;
+use auth::denials::{self, DenialLog};
 use handlers::{leader_routes, local_routes};
 use problem::{method_not_allowed, no_such_path};
 use server::{identify, leader_proxy};
@@ -47,15 +49,18 @@ const LEADER_PATHS: &str = "/api/v1/{*rest}";
 
 /// Creates the leader proxy of a controller. Forwarded requests run on `runtime`.
 pub fn new_leader_proxy(cluster: Arc<Cluster>, runtime: Handle) -> LeaderProxy {
-    LeaderProxy::new(Arc::clone(&cluster), router(cluster), runtime)
+    let denials = DenialLog::start(Arc::clone(&cluster), &runtime);
+    let router = router(Arc::clone(&cluster), denials.clone());
+    LeaderProxy::new(cluster, router, denials, runtime)
 }
 
 /// Builds the router that handles requests on the leader.
-fn router(cluster: Arc<Cluster>) -> Router {
+fn router(cluster: Arc<Cluster>, denials: DenialLog) -> Router {
     let (router, document) = leader_routes().split_for_parts();
-    let authorizer = authorize::Authorizer::new(cluster, &document);
+    let authorizer = authorize::Authorizer::new(Arc::clone(&cluster), denials, &document);
     router
         .route_layer(from_fn_with_state(authorizer, authorize::check))
+        .route(denials::PEER_PATH, post(denials::receive).with_state(cluster))
         .fallback(async |uri: Uri| no_such_path(&uri))
         .method_not_allowed_fallback(method_not_allowed)
 }

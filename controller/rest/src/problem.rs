@@ -5,10 +5,12 @@ use axum::response::{IntoResponse, Response};
 use stor_api::objects::PlacementVerdict;
 use stor_api::problem::{CONTENT_TYPE, Problem};
 use stor_catalogue::Rejected;
-use stor_catalogue::outcome::Kind;
+use stor_catalogue::outcome::{Kind, Object};
 use stor_cluster::cluster::ClusterError;
 use stor_cluster::operations::{Explanation, OperationError};
 use stor_replication::volume_row::Rejection;
+
+use crate::auth::denials::Denied;
 
 /// Header that marks a response as retryable for the leader proxy. It is never sent to clients.
 pub(super) const OUTCOME_HEADER: &str = "x-stor-outcome";
@@ -39,6 +41,8 @@ impl Outcome {
 
 /// The problem code of [`Failure::not_found`].
 pub(super) const NOT_FOUND: &str = "not-found";
+/// The problem code for a volume that is attached on another node.
+pub(super) const ATTACHED: &str = "attached";
 /// Maximum length of a title, in characters. A title may quote long input from the request.
 const MAX_TITLE_CHARS: usize = 500;
 
@@ -47,6 +51,10 @@ const MAX_TITLE_CHARS: usize = 500;
 pub(super) struct Failure {
     problem: Box<Problem>,
     outcome: Option<Outcome>,
+    /// The object that was not found. It becomes an extension of the response.
+    missing: Option<Object>,
+    /// The authenticated caller whose request was denied.
+    actor: Option<String>,
 }
 
 impl Failure {
@@ -66,6 +74,8 @@ impl Failure {
                 placement: Vec::new(),
             }),
             outcome: None,
+            missing: None,
+            actor: None,
         }
     }
 
@@ -107,19 +117,39 @@ impl Failure {
         }
     }
 
-    pub(super) fn not_found(object: impl std::fmt::Display) -> Self {
-        let object = object.to_string();
-        let remedy = match object.split(' ').next() {
-            Some(
-                noun @ ("node" | "pool" | "class" | "volume" | "snapshot" | "controller" | "replica" | "disk"
-                | "token"),
-            ) => {
-                format!("run `storctl {noun} list` to see what exists")
+    /// Names the caller in the audit log entry of a denied request.
+    pub(super) fn denied_to(mut self, actor: String) -> Self {
+        self.actor = Some(actor);
+        self
+    }
+
+    pub(super) fn not_found(kind: Kind, name: impl AsRef<str>) -> Self {
+        let remedy = match kind {
+            Kind::Node
+            | Kind::Pool
+            | Kind::Class
+            | Kind::Volume
+            | Kind::Snapshot
+            | Kind::Controller
+            | Kind::Token => {
+                format!("run `storctl {} list` to see what exists", kind.word())
             }
-            Some("attachment") => "run `storctl volume list` to see where volumes are attached".to_owned(),
-            _ => String::new(),
+            Kind::Attachment => "run `storctl volume list` to see where volumes are attached".to_owned(),
+            Kind::Cluster | Kind::JoinToken | Kind::Tenant => String::new(),
         };
-        Self::new(StatusCode::NOT_FOUND, NOT_FOUND, format!("{object} not found")).remedy(remedy)
+        let object = Object::new(kind, name.as_ref());
+        let mut failure = Self::part_not_found(&object.to_string()).remedy(remedy);
+        failure.missing = Some(object);
+        failure
+    }
+
+    /// Like [`Failure::not_found`], for a part of an object such as a replica or a disk. It has no remedy.
+    pub(super) fn part_not_found(description: &str) -> Self {
+        Self::new(
+            StatusCode::NOT_FOUND,
+            NOT_FOUND,
+            format!("{description} not found"),
+        )
     }
 
     pub(super) fn conflict(code: &str, title: impl Into<String>) -> Self {
@@ -242,7 +272,11 @@ impl From<OperationError> for Failure {
         };
         match error {
             OperationError::Invalid(explanation) => Self::invalid(explanation),
-            OperationError::NotFound(object) => Self::not_found(object),
+            OperationError::NotFound(object) => Self::not_found(object.kind, object.name),
+            error @ OperationError::NoReplica { .. } => {
+                Self::new(StatusCode::NOT_FOUND, NOT_FOUND, error.to_string())
+                    .remedy("run `storctl replica list` to see what exists")
+            }
             OperationError::Smaller(title) => Self::new(StatusCode::UNPROCESSABLE_ENTITY, "smaller", title),
             OperationError::NoPlacement(explanation, verdicts) => {
                 explained(StatusCode::UNPROCESSABLE_ENTITY, "no-placement", explanation).placement(verdicts)
@@ -269,7 +303,7 @@ impl From<Rejected> for Failure {
     fn from(rejection: Rejected) -> Self {
         let title = rejection.to_string();
         match rejection {
-            Rejected::NotFound { object } => Self::not_found(object),
+            Rejected::NotFound { object } => Self::not_found(object.kind, object.name),
             Rejected::Exists { object, .. } => Self::conflict("exists", title).remedy(match object.kind {
                 Kind::Attachment => {
                     "detach the volume first, or attach it with the same options; --force restarts its \
@@ -341,7 +375,7 @@ impl From<Rejected> for Failure {
             Rejected::View {
                 rejection: Rejection::Attached { node },
                 ..
-            } => Self::conflict("attached", title)
+            } => Self::conflict(ATTACHED, title)
                 .because(format!("The volume is attached to node {node}."))
                 .remedy("detach it from that node, or attach with --force, which fences that node's engine"),
             Rejected::View {
@@ -374,7 +408,17 @@ impl From<Rejected> for Failure {
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN).then(|| Denied {
+            actor: self.actor,
+            reason: format!("{} {}", status.as_u16(), self.problem.code()),
+        });
         let mut response = (status, axum::Json(*self.problem)).into_response();
+        if let Some(denied) = denied {
+            response.extensions_mut().insert(denied);
+        }
+        if let Some(missing) = self.missing {
+            response.extensions_mut().insert(missing);
+        }
         response
             .headers_mut()
             .insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));

@@ -7,7 +7,7 @@ use axum::Router;
 use axum::response::IntoResponse;
 
 use super::problem::{Failure, OUTCOME_HEADER, Outcome};
-use super::{LEADER_PATHS, entry_routes, leader_routes, openapi};
+use super::{LEADER_PATHS, entry_routes, leader_routes};
 
 /// Returns the paths of a router. axum exposes them only in its `Debug` output; if that changes, the
 /// comparison fails.
@@ -40,7 +40,7 @@ fn error_after_a_change_reports_an_unknown_outcome() {
         classify(Failure::no_leader().after_change()),
         (504, Some(Outcome::Unknown))
     );
-    assert_eq!(classify(Failure::not_found("x").after_change()), (404, None));
+    assert_eq!(classify(Failure::part_not_found("x").after_change()), (404, None));
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn every_route_is_in_the_document() {
     let mut served = paths(&leader_router);
     served.extend(paths(&entry_routes()));
     assert!(served.remove(LEADER_PATHS), "{served:?}");
-    let document = openapi();
+    let document = super::openapi::generated();
     let documented_paths: BTreeSet<String> = document.paths.paths.keys().cloned().collect();
     assert_eq!(served, documented_paths);
 }

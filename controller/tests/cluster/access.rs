@@ -169,7 +169,11 @@ async fn token_pins_the_ca_and_revocation_applies_everywhere() {
     let (_other_root, others) = cluster(1).await;
     let foreign = token(&others[0].client(), "ci", TokenRole::Admin).await;
     let rejected = bearer(secure(&controllers[0]), &foreign).with_timeout(Duration::from_secs(5));
-    assert!(matches!(rejected.nodes().await, Err(Error::Unreachable { .. })));
+    let result = rejected.nodes().await;
+    assert!(
+        matches!(&result, Err(Error::Unreachable { tried }) if tried[0].is_certificate_error()),
+        "{result:?}"
+    );
     assert!(matches!(
         bearer(controllers[0].url(), &foreign).nodes().await,
         Err(Error::Unauthorized(_))

@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::controllers::{Controller, TEST_TIMEOUT, cluster, diskless, storage, until};
 use crate::dump::dump;
+use crate::openapi;
 use crate::random::Random;
 use crate::volumes::{on, spec};
 
@@ -392,6 +393,7 @@ async fn send(http: &reqwest::Client, url: &str, request: &Request) -> (StatusCo
         Err(error) => panic!("{label}: {error}"),
     };
     let status = response.status();
+    let path = response.url().path().to_owned();
     let kind = response.headers().get("content-type").cloned();
     let body = response
         .bytes()
@@ -399,6 +401,11 @@ async fn send(http: &reqwest::Client, url: &str, request: &Request) -> (StatusCo
         .unwrap_or_else(|error| panic!("{label}: {error}"));
     assert!(!status.is_server_error(), "{label}: {status} {body:?}");
     assert!(body.len() <= MAX_RESPONSE_BYTES, "{label}: {} bytes", body.len());
+    let content_type = kind.as_ref().map(|kind| kind.to_str().unwrap());
+    if let Err(error) = openapi::check_response(&request.method, &path, status.as_u16(), content_type, &body)
+    {
+        panic!("{label}: the response differs from the OpenAPI document: {error}");
+    }
     if !status.is_client_error() {
         return (status, true);
     }
@@ -473,6 +480,26 @@ async fn random_requests_cause_no_server_errors() {
     for controller in controllers {
         controller.running.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn documented_examples_are_accepted() {
+    let mut cluster = populated_cluster().await;
+    let controller = cluster.controllers.remove(0);
+    let examples = openapi::examples();
+    assert!(examples.len() > 4, "{examples:?}");
+    for (path, example) in examples {
+        let request = Request {
+            operation: String::new(),
+            method: "POST".into(),
+            path: path.replace("{volume}", "db1"),
+            body: example.to_string().into_bytes(),
+            if_match: None,
+        };
+        let (status, _) = send(&controller.http(), &controller.url(), &request).await;
+        assert!(status.is_success(), "{}: {status}", request.describe());
+    }
+    controller.running.stop().await;
 }
 
 async fn catalogue(controller: &Controller) -> String {

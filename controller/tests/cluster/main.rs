@@ -15,9 +15,12 @@ mod backup_restore;
 mod ca_rotation;
 mod callers;
 mod controllers;
+mod denials;
 #[path = "../../catalogue/src/tests/dump.rs"]
 mod dump;
 mod failover;
+mod messages;
+mod openapi;
 mod raft_snapshots;
 mod random;
 mod satellite;

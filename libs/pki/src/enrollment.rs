@@ -40,6 +40,12 @@ pub enum JoinError {
         /// The reason for the rejection.
         reason: String,
     },
+    /// A controller address is malformed.
+    #[error("invalid controller address {address:?}; expected HOST:PORT")]
+    Address {
+        /// The address as it was specified.
+        address: String,
+    },
     /// No leader responded in time.
     #[error("cannot reach any controller of the cluster ({})", errors.join("; "))]
     Unreachable {
@@ -146,6 +152,7 @@ fn unpack_membership(response: Response) -> (CertificateDer<'static>, TrustBundl
 }
 
 enum CallError {
+    Address(String),
     Rejected(String),
     Unreachable(Vec<String>),
 }
@@ -153,6 +160,7 @@ enum CallError {
 impl CallError {
     fn into_join_error(self, identity: &Identity) -> JoinError {
         match self {
+            Self::Address(address) => JoinError::Address { address },
             Self::Rejected(reason) => JoinError::Rejected {
                 identity: identity.clone(),
                 reason,
@@ -203,15 +211,9 @@ async fn call_leader(
             if !tried.insert(address.clone()) {
                 continue;
             }
-            let endpoint = match Endpoint::from_shared(format!("https://{}", crate::host_and_port(&address)))
-            {
-                Ok(endpoint) => endpoint.connect_timeout(CONNECT_TIMEOUT),
-                Err(error) => {
-                    return Err(CallError::Rejected(format!(
-                        "invalid controller address {address:?}: {error}"
-                    )));
-                }
-            };
+            let endpoint = Endpoint::from_shared(format!("https://{}", crate::host_and_port(&address)))
+                .map_err(|_| CallError::Address(address.clone()))?
+                .connect_timeout(CONNECT_TIMEOUT);
             let client = MembersClient::new(endpoint.connect_with_connector_lazy(connector.clone()));
             let until = deadline.min(Instant::now() + REQUEST_TIMEOUT);
             let status = match timeout_at(until, call.send(client)).await {

@@ -64,15 +64,24 @@ pub enum EnrollmentError {
 #[derive(Clone, Copy, Debug)]
 struct RejoinSchedule {
     at: Instant,
-    /// The delay that follows the next attempt.
+    /// The delay that follows the next attempt if it fails.
     backoff: Duration,
 }
 
 impl RejoinSchedule {
-    fn later(self, backoff: Duration) -> Self {
+    /// Returns the schedule when the node has no unused token.
+    fn idle(now: Instant) -> Self {
         Self {
-            at: Instant::now() + self.backoff,
-            backoff,
+            at: now + TOKEN_CHECK_INTERVAL,
+            backoff: REJOIN_BACKOFF,
+        }
+    }
+
+    /// Returns the schedule after a failed attempt.
+    fn failed(self, now: Instant) -> Self {
+        Self {
+            at: now + self.backoff,
+            backoff: (self.backoff * 2).min(TOKEN_CHECK_INTERVAL),
         }
     }
 }
@@ -214,17 +223,17 @@ impl CredentialFiles {
             return schedule;
         }
         let Some(token) = self.new_token(options) else {
-            return schedule.later(TOKEN_CHECK_INTERVAL);
+            return RejoinSchedule::idle(Instant::now());
         };
         let joined = match self.join(options, &token, JOIN_TIMEOUT).await {
             Ok(credentials) => trust.replace(credentials).map_err(EnrollmentError::from),
             Err(error) => Err(error),
         };
         match joined {
-            Ok(()) => schedule.later(TOKEN_CHECK_INTERVAL),
+            Ok(()) => RejoinSchedule::idle(Instant::now()),
             Err(error) => {
                 tracing::warn!(%error, "cannot rejoin the cluster; the node keeps its current certificate");
-                schedule.later((schedule.backoff * 2).min(TOKEN_CHECK_INTERVAL))
+                schedule.failed(Instant::now())
             }
         }
     }
@@ -370,5 +379,16 @@ mod tests {
         assert_eq!(*reported.borrow(), trust.trust_bundle().digest());
         let stored = Credentials::load(&files.identity).unwrap().unwrap();
         assert!(stored.trust_bundle().revoked.contains(&key));
+    }
+
+    #[test]
+    fn rejoin_backoff_restarts_after_an_idle_period() {
+        let now = Instant::now();
+        let mut schedule = RejoinSchedule::idle(now);
+        assert_eq!(schedule.at - now, TOKEN_CHECK_INTERVAL);
+        for seconds in [5, 10, 20, 40, 80, 160, 320, 640, 1280, 2560, 3600, 3600] {
+            schedule = schedule.failed(now);
+            assert_eq!((schedule.at - now).as_secs(), seconds);
+        }
     }
 }

@@ -98,8 +98,7 @@ impl SessionError {
     fn is_timeout(&self) -> bool {
         match self {
             Self::Timeout => true,
-            // A timeout reported by the connection itself: the HTTP/2 keepalive or the kernel.
-            Self::Rejected(status) => root_cause(status.as_ref()).contains("timed out"),
+            Self::Rejected(status) => is_connection_timeout(status.as_ref()),
             Self::Address { .. }
             | Self::Connect(_)
             | Self::NotLeader { .. }
@@ -109,6 +108,15 @@ impl SessionError {
             | Self::AgentShutdown => false,
         }
     }
+}
+
+/// Whether the connection itself reported a timeout: the HTTP/2 keepalive or the kernel.
+fn is_connection_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
+    let io = error.downcast_ref::<std::io::Error>();
+    let io = io.or_else(|| error.downcast_ref().and_then(h2::Error::get_io));
+    io.is_some_and(|io| io.kind() == std::io::ErrorKind::TimedOut)
+        || error.downcast_ref().is_some_and(hyper::Error::is_timeout)
+        || error.source().is_some_and(is_connection_timeout)
 }
 
 impl From<tonic::Status> for SessionError {
@@ -616,4 +624,20 @@ async fn send(
         .await
         .map_err(|_| SessionError::Timeout)?
         .map_err(|_| SessionError::Ended)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn only_a_timeout_of_the_connection_marks_a_controller_unresponsive() {
+        let is_timeout = |status| SessionError::from(status).is_timeout();
+        let from_kernel = |kind| tonic::Status::from_error(Box::new(io::Error::from(kind)));
+        assert!(is_timeout(from_kernel(io::ErrorKind::TimedOut)));
+        assert!(!is_timeout(from_kernel(io::ErrorKind::ConnectionReset)));
+        assert!(!is_timeout(tonic::Status::unavailable("the proposal timed out")));
+    }
 }

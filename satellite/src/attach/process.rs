@@ -168,8 +168,11 @@ pub fn spawn(
         }
         _ => {}
     }
-    let log = open_log(&paths.engine(volume).join("engine.log"))?;
-    let errors = log.try_clone().map_err(SpawnError::Fuse)?;
+    let path = paths.engine(volume).join("engine.log");
+    let log = open_log(&path)?;
+    let errors = log
+        .try_clone()
+        .map_err(|source| SpawnError::Log { path, source })?;
     let mut command = std::process::Command::new(program);
     command
         .arg0("stor-satellite")

@@ -45,16 +45,10 @@ pub(super) async fn adopt(context: &Context, args: AdoptArgs) -> Result<(), Fail
     }
     if force && !context.yes {
         let plan = context.client.plan(&request).await?;
-        let risks: Vec<&str> = plan
-            .steps
-            .iter()
-            .map(String::as_str)
-            .filter(|step| step.contains("risk "))
-            .collect();
         let question = format!(
-            "Volume {name} will be adopted from the replicas that have reported ({}). Data stored only on \
+            "Volume {name} will be adopted from the replicas that have reported:\n  {}\nData stored only on \
              other replicas will be lost.",
-            risks.join("; ")
+            plan.steps.join("\n  ")
         );
         confirm(&question, &format!("storctl volume adopt {name} --force"))?;
     }

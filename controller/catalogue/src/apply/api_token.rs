@@ -17,7 +17,7 @@ impl Apply<'_> {
             if found.id == new.id && found.secret == new.secret {
                 return Ok(Outcome::Unchanged);
             }
-            let difference = "its secret cannot be displayed again".to_owned();
+            let difference = "a token is shown only when it is created".to_owned();
             return Err(Rejected::Exists { object, difference }.into());
         }
         // Public IDs must be unique, even if the client chose the nonce that they are derived from.

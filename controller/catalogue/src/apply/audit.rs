@@ -1,9 +1,10 @@
 //! Writes the audit log entry of a command.
 
 use super::Apply;
-use crate::audit::{MAX_AUDIT_ENTRIES, Summary};
+use crate::audit::{DENIED_REQUEST, MAX_AUDIT_ENTRIES, MAX_DENIAL_ENTRIES, Summary, stored_text};
 use crate::command::Action;
 use crate::command::By;
+use crate::feature_version::DENIAL_RETENTION;
 use crate::outcome::{Outcome, Reply};
 use crate::query::integer;
 use crate::sql;
@@ -26,15 +27,34 @@ impl Apply<'_> {
         let change = summary.change(self.conn).await?;
         sqlx::query(sql::ADD_AUDIT)
             .bind(self.at)
-            .bind(&principal.actor)
-            .bind(&principal.origin)
-            .bind(&principal.request)
+            .bind(stored_text(&principal.actor))
+            .bind(stored_text(&principal.origin))
+            .bind(stored_text(&principal.request))
             .bind(change)
             .bind(summary.outcome(reply))
             .execute(&mut *self.conn)
             .await?;
-        sqlx::query(sql::TRIM_AUDIT)
-            .bind(integer(MAX_AUDIT_ENTRIES))
+        self.trim_audit(action).await
+    }
+
+    /// Removes the oldest entries. Denied requests have their own limit.
+    async fn trim_audit(&mut self, action: &Action) -> Result<(), sqlx::Error> {
+        if matches!(action, Action::Note { name, .. } if name == DENIED_REQUEST)
+            && self.feature_version >= DENIAL_RETENTION
+        {
+            sqlx::query(sql::TRIM_AUDIT_OF_CHANGE)
+                .bind(DENIED_REQUEST)
+                .bind(integer(MAX_DENIAL_ENTRIES))
+                .execute(&mut *self.conn)
+                .await?;
+        }
+        let (statement, limit) = if self.feature_version >= DENIAL_RETENTION {
+            (sql::TRIM_AUDIT_TO_COUNT, MAX_AUDIT_ENTRIES + MAX_DENIAL_ENTRIES)
+        } else {
+            (sql::TRIM_AUDIT, MAX_AUDIT_ENTRIES)
+        };
+        sqlx::query(statement)
+            .bind(integer(limit))
             .execute(&mut *self.conn)
             .await?;
         Ok(())

@@ -393,11 +393,7 @@ impl Apply<'_> {
         let all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await?;
         let live = all.iter().filter(|snapshot| snapshot.is_live()).count();
         if live > 0 {
-            let by = format!(
-                "it has {}; delete the snapshots first, use --snapshots to delete them with the volume, or \
-                 use --keep-snapshots to delete the volume after its last snapshot",
-                count(live as u64, "snapshot")
-            );
+            let by = format!("it has {}", count(live as u64, "snapshot"));
             let object = Object::new(Kind::Volume, &volume.name);
             return Err(Rejected::InUse { object, by }.into());
         }

@@ -20,6 +20,7 @@ use super::tenant::StoredTenantSpec;
 use super::*;
 use crate::feature_version::NEWEST;
 
+mod audit_log;
 mod clones;
 mod divergent_replicas;
 mod dump;

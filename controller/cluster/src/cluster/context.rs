@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use stor_catalogue::audit::DENIED_REQUEST;
 use stor_catalogue::command::By;
 use stor_catalogue::{Action, Reply};
 
@@ -52,6 +53,12 @@ impl Context {
     /// operation: a controller that has transferred its leadership can no longer write the record.
     pub async fn audit(&self, operation: &str) -> Result<(), ClusterError> {
         self.audit_outcome(operation, "begun".to_owned()).await
+    }
+
+    /// Records in the audit log that the principal's request was denied. The caller limits the rate.
+    pub async fn audit_denial(&self, reason: &str) -> Result<(), ClusterError> {
+        self.audit_outcome(DENIED_REQUEST, format!("denied: {reason}"))
+            .await
     }
 
     async fn audit_outcome(&self, operation: &str, outcome: String) -> Result<(), ClusterError> {

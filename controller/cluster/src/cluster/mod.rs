@@ -209,7 +209,8 @@ impl Cluster {
             Err(
                 error @ (ProposeError::OutcomeUnknown { .. }
                 | ProposeError::Stopped { .. }
-                | ProposeError::Encoding { .. }),
+                | ProposeError::Encoding { .. }
+                | ProposeError::Decoding { .. }),
             ) => Err(ClusterError::OutcomeUnknown(error.to_string())),
         }
     }

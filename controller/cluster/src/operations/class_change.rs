@@ -1,6 +1,7 @@
 //! Class change of a volume. It changes the rules first and then the replicas, with one command each. A
 //! repeated request continues with the remaining steps.
 
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Outcome, load, row};
 
 use super::lookup::require_volume;
@@ -23,7 +24,7 @@ pub(super) async fn change_class(
         let volume = require_volume(&mut view, name).await?;
         let found = load::class(view.rows(), class).await?;
         let rules = found
-            .ok_or_else(|| OperationError::NotFound(format!("class {class}")))?
+            .ok_or_else(|| OperationError::not_found(Kind::Class, class))?
             .spec;
         let min = min_in_sync(volume.spec.min_in_sync, usize::from(rules.replicas))?;
         let target = row::Volume {

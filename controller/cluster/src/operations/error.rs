@@ -2,6 +2,8 @@
 
 use stor_api::objects::PlacementVerdict;
 use stor_catalogue::Rejected;
+use stor_catalogue::outcome::{Kind, Object};
+use stor_replication::ids::ReplicaId;
 use thiserror::Error;
 
 use crate::cluster::ClusterError;
@@ -12,9 +14,17 @@ pub enum OperationError {
     /// The request is malformed.
     #[error("{0}")]
     Invalid(String),
-    /// The object, given as kind and name, does not exist or is not visible to the caller.
+    /// The object does not exist or is not visible to the caller.
     #[error("{0} not found")]
-    NotFound(String),
+    NotFound(Object),
+    /// The volume has no replica with this id.
+    #[error("replica {replica} of volume {volume} not found")]
+    NoReplica {
+        /// The volume's name.
+        volume: String,
+        /// The requested replica.
+        replica: ReplicaId,
+    },
     /// The new volume would be smaller than its source.
     #[error("{0}")]
     Smaller(String),
@@ -58,6 +68,10 @@ impl Explanation {
 }
 
 impl OperationError {
+    pub(super) fn not_found(kind: Kind, name: &str) -> Self {
+        Self::NotFound(Object::new(kind, name))
+    }
+
     pub(super) fn invalid(reason: impl std::fmt::Display) -> Self {
         Self::Invalid(reason.to_string())
     }

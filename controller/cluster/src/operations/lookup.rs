@@ -1,6 +1,7 @@
 //! Lookups by name. An object of another tenant is reported as missing.
 
 use stor_catalogue::command::{StoredClassSpec, StoredVolumeSpec};
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::{load, row, snapshot};
 
 use super::{OperationError, Result};
@@ -10,14 +11,14 @@ use crate::cluster::ReadView;
 pub async fn require_volume(view: &mut ReadView, name: &str) -> Result<row::Volume> {
     let found = load::volume_named(view.rows(), name).await?;
     let found = found.filter(|row| view.may_see(row.spec.tenant.as_ref()));
-    found.ok_or_else(|| OperationError::NotFound(format!("volume {name}")))
+    found.ok_or_else(|| OperationError::not_found(Kind::Volume, name))
 }
 
 /// Loads the snapshot `volume@name`, or fails with a not-found error.
 pub async fn require_snapshot(view: &mut ReadView, volume: &str, name: &str) -> Result<snapshot::Snapshot> {
     let found = snapshot::snapshot_named(view.rows(), volume, name).await?;
     let found = found.filter(|row| view.may_see(row.tenant.as_ref()));
-    found.ok_or_else(|| OperationError::NotFound(format!("snapshot {volume}@{name}")))
+    found.ok_or_else(|| OperationError::not_found(Kind::Snapshot, &format!("{volume}@{name}")))
 }
 
 /// Loads the class that a spec names, if it names one.
@@ -26,6 +27,6 @@ pub async fn class_of(view: &mut ReadView, spec: &StoredVolumeSpec) -> Result<Op
         return Ok(None);
     };
     let found = load::class(view.rows(), class).await?;
-    let found = found.ok_or_else(|| OperationError::NotFound(format!("class {class}")))?;
+    let found = found.ok_or_else(|| OperationError::not_found(Kind::Class, class))?;
     Ok(Some(found.spec))
 }

@@ -20,7 +20,7 @@ pub(super) async fn inventory(view: &mut ReadView) -> Result<Vec<placement::Node
 pub(super) fn visible(view: &ReadView, decisions: Vec<Decision>) -> Vec<PlacementVerdict> {
     decisions
         .into_iter()
-        .filter(|decision| view.tenant().is_none() || decision.reason != placement::CLOSED)
+        .filter(|decision| view.tenant().is_none() || !decision.closed_to_tenant)
         .map(|decision| PlacementVerdict {
             node: decision.node,
             pool: decision.pool,

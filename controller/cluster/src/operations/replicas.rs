@@ -2,6 +2,7 @@
 
 use stor_api::objects::{PlacementVerdict, Plan, ReplicaSpec};
 use stor_catalogue::command::Placement;
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Outcome, load, row};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::ReplicaEntry;
@@ -61,9 +62,10 @@ pub fn remove<'a>(ctx: &'a Context, name: &'a str, replica: ReplicaId, options: 
         let mut view = ctx.read_view().await?;
         let volume = require_volume(&mut view, name).await?;
         let Some(member) = volume.row.replicas.get(&replica) else {
-            return Err(OperationError::NotFound(format!(
-                "replica {replica} of volume {name}"
-            )));
+            return Err(OperationError::NoReplica {
+                volume: name.to_owned(),
+                replica,
+            });
         };
         if !options.force {
             reject_data_loss(&volume, &[replica], &view)?;
@@ -118,15 +120,15 @@ async fn place(
 ) -> Result<(Placement, Vec<PlacementVerdict>)> {
     let replaces = spec.replaces.map(ReplicaId);
     if let Some(old) = replaces.filter(|old| !volume.row.replicas.contains_key(old)) {
-        return Err(OperationError::NotFound(format!(
-            "replica {old} of volume {}",
-            volume.name
-        )));
+        return Err(OperationError::NoReplica {
+            volume: volume.name.clone(),
+            replica: old,
+        });
     }
     if let Some(node) = &spec.node
         && load::node(view.rows(), node).await?.is_none()
     {
-        return Err(OperationError::NotFound(format!("node {node}")));
+        return Err(OperationError::not_found(Kind::Node, node));
     }
     let class = match &volume.spec.class {
         Some(class) => load::class(view.rows(), class).await?.map(|class| class.spec),

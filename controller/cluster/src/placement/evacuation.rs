@@ -135,9 +135,14 @@ pub fn steps(
     let mut steps = Vec::new();
     let causes = Causes { evacuated, failures };
     for node in &mut nodes {
-        if evacuated.iter().any(|evacuated| evacuated.node == node.name) {
+        if let Some(evacuated) = evacuated.iter().find(|evacuated| evacuated.node == node.name) {
+            let state = if evacuated.lost {
+                "considered lost"
+            } else {
+                "being drained"
+            };
             node.excluded
-                .get_or_insert_with(|| "the node has been offline for too long".to_owned());
+                .get_or_insert_with(|| format!("the node is {state}"));
         }
     }
     for volume in volumes {

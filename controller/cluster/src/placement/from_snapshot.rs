@@ -71,6 +71,7 @@ pub fn place_from_snapshot(
                 node: location.node.clone(),
                 pool: location.pool.clone(),
                 chosen: false,
+                closed_to_tenant: false,
                 reason: format!("a temporary replica would exceed the limit of {MAX_REPLICAS} replicas"),
             });
             break;

@@ -68,9 +68,6 @@ pub struct PlacementSpec {
     pub avoid: BTreeSet<(String, String)>,
 }
 
-/// The rejection reason for a pool that the volume's tenant may not use.
-pub const CLOSED: &str = "the volume's tenant may not use the pool";
-
 /// A node as the planner sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
@@ -178,6 +175,8 @@ pub struct Decision {
     pub chosen: bool,
     /// The first rule that excluded the pool. Empty if it was chosen.
     pub reason: String,
+    /// Whether the pool was excluded because the volume's tenant may not use it.
+    pub closed_to_tenant: bool,
 }
 
 /// A successful placement.
@@ -226,6 +225,7 @@ pub fn place(spec: &PlacementSpec, nodes: &[Node]) -> Result<Placement, Rejectio
             pool: candidate.pool.name.clone(),
             chosen,
             reason,
+            closed_to_tenant: false,
         });
     }
     decisions.sort_by(|a, b| (&a.node, &a.pool).cmp(&(&b.node, &b.pool)));
@@ -254,19 +254,20 @@ fn admit_node<'a>(
     admitted: &mut Vec<Candidate<'a>>,
     decisions: &mut Vec<Decision>,
 ) {
-    let mut reject = |pool: &str, reason: String| {
+    let mut reject = |pool: Option<&Pool>, reason: String| {
         decisions.push(Decision {
             node: node.name.clone(),
-            pool: pool.into(),
+            pool: pool.map(|pool| pool.name.clone()).unwrap_or_default(),
+            closed_to_tenant: pool.is_some_and(|pool| is_closed(spec, pool)),
             chosen: false,
             reason,
         });
     };
     if node.diskless {
-        return reject("", "the node is diskless".into());
+        return reject(None, "the node is diskless".into());
     }
     if let Some(exclusion) = &node.excluded {
-        return reject("", exclusion.clone());
+        return reject(None, exclusion.clone());
     }
     let considered: Vec<&Pool> = node
         .pools
@@ -275,7 +276,7 @@ fn admit_node<'a>(
         .collect();
     if considered.is_empty() {
         return reject(
-            "",
+            None,
             match &spec.pool {
                 Some(name) => format!("the node has no pool {name}"),
                 None => "the node has no pool".into(),
@@ -292,7 +293,7 @@ fn admit_node<'a>(
                 limit,
                 fill: percent / STEP_PERCENT,
             }),
-            Err(reason) => reject(&pool.name, reason),
+            Err(reason) => reject(Some(pool), reason),
         }
     }
 }
@@ -303,15 +304,18 @@ pub fn provision_limit(capacity: u64, overprovision_milli: u64) -> u64 {
     u64::try_from(limit).unwrap_or(u64::MAX)
 }
 
+/// Whether the volume's tenant may not use the pool.
+fn is_closed(spec: &PlacementSpec, pool: &Pool) -> bool {
+    spec.tenant
+        .as_ref()
+        .is_some_and(|tenant| pool.closed_to.contains(tenant))
+}
+
 /// Checks the rules for one pool, in the order in which violations are reported. Returns the pool's
 /// provisioning limit and its fill level in percent.
 fn admit_pool(spec: &PlacementSpec, node: &Node, pool: &Pool) -> Result<(u64, u64), String> {
-    if spec
-        .tenant
-        .as_ref()
-        .is_some_and(|tenant| pool.closed_to.contains(tenant))
-    {
-        return Err(CLOSED.into());
+    if is_closed(spec, pool) {
+        return Err("the volume's tenant may not use the pool".into());
     }
     if let Some(tag) = spec.tags.iter().find(|tag| !pool.tags.contains(tag)) {
         return Err(format!("the pool does not have the tag {tag}"));

@@ -11,13 +11,15 @@ use stor_api::size;
 use stor_catalogue::row;
 use stor_catalogue::snapshot::Snapshot;
 use stor_proto::MIN_POOL_FREE_BYTES;
-use stor_replication::volume_row::EjectReason;
+use stor_proto::satellite::FaultKind;
+use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::{EjectReason, SyncState};
 
 use super::evacuation;
 use super::recovery;
 use super::scrubs;
 use super::summary;
-use super::volume::{NO_REBUILD_SOURCE, REPLACE_PREFIX};
+use super::volume::{engine, replacement};
 use crate::observed::Observations;
 use crate::placement::evacuation::Step;
 use crate::security::ca_rotation::Progress;
@@ -344,7 +346,19 @@ fn in_sync_nodes(volume: &Volume) -> String {
 }
 
 /// The remedy for a degraded volume, based on the state of each replica.
-fn degraded_remedy(volume: &Volume) -> String {
+fn degraded_remedy(row: &row::Volume, volume: &Volume, observed: &Observations) -> String {
+    let ran_out_of_space = |replica: &Replica| {
+        let member = row.row.replicas.get(&ReplicaId(replica.id));
+        member.is_some_and(|member| {
+            matches!(
+                member.state,
+                SyncState::Stale {
+                    reason: EjectReason::NoSpace,
+                    ..
+                }
+            )
+        })
+    };
     let mut remedies = Vec::new();
     let mut offline = Vec::new();
     for replica in volume
@@ -354,8 +368,8 @@ fn degraded_remedy(volume: &Volume) -> String {
     {
         match replica.state {
             ReplicaState::Offline => offline.push(replica.node.as_str()),
-            ReplicaState::Failed => remedies.push(failed_replica_remedy(replica)),
-            ReplicaState::Stale if replica.reason == EjectReason::NoSpace.to_string() => {
+            ReplicaState::Failed => remedies.push(failed_replica_remedy(row, replica, observed)),
+            ReplicaState::Stale if ran_out_of_space(replica) => {
                 remedies.push(free_space_remedy(replica));
             }
             ReplicaState::InSync
@@ -377,31 +391,38 @@ fn free_space_remedy(replica: &Replica) -> String {
     format!("free space in pool {pool} on {node}: enlarge it, or delete volumes or snapshots in it")
 }
 
-/// The remedy for a suspended volume, based on the reason that its engine reports for each replica.
-fn suspended_remedy(volume: &Volume) -> String {
-    let is_full = |replica: &&Replica| {
-        let pattern = format!("on node {} ({})", replica.node, EjectReason::NoSpace);
-        volume.reason.contains(&pattern)
-    };
-    let mut remedies: Vec<_> = volume
-        .replicas
-        .iter()
-        .filter(is_full)
-        .map(free_space_remedy)
-        .collect();
-    if remedies.is_empty() || remedies.len() < volume.reason.matches(" on node ").count() {
+/// The remedy for a suspended volume, based on the faults that its engine reports for the in-sync replicas.
+fn suspended_remedy(row: &row::Volume, volume: &Volume, observed: &Observations) -> String {
+    let faults = engine(row, observed).map_or(&[][..], |engine| &engine.faults);
+    let (mut remedies, mut offline) = (Vec::new(), false);
+    for replica in volume.replicas.iter().filter(|replica| replica.in_sync) {
+        let fault = faults.iter().find(|fault| fault.replica == replica.id);
+        match fault.map(stor_proto::satellite::ReplicaFault::kind) {
+            Some(FaultKind::NoSpace) => remedies.push(free_space_remedy(replica)),
+            Some(FaultKind::Slow) | None => {}
+            Some(_) => offline = true,
+        }
+    }
+    if offline {
         remedies.push("bring the listed nodes back online".to_owned());
+    } else if remedies.is_empty() {
+        // An older engine reports no faults.
+        remedies.push(
+            "bring the listed nodes back online, or free space in their pools if they are full".to_owned(),
+        );
     }
     remedies.push("I/O resumes automatically".to_owned());
     remedies.join("; ")
 }
 
 /// The remedy for a replica that its node cannot use.
-fn failed_replica_remedy(replica: &Replica) -> String {
-    if let Some((_, command)) = replica.reason.split_once(REPLACE_PREFIX) {
-        return format!("the replica's files are unusable; {REPLACE_PREFIX}{command}");
-    }
-    if replica.reason.ends_with(NO_REBUILD_SOURCE) {
+fn failed_replica_remedy(row: &row::Volume, replica: &Replica, observed: &Observations) -> String {
+    let id = ReplicaId(replica.id);
+    let report = observed.replica(&replica.node, row.row.volume, id);
+    if report.is_some_and(|report| report.unrecoverable) {
+        if let Some(commands) = replacement(row, id) {
+            return format!("the replica's files are unusable; {commands}");
+        }
         return format!(
             "restore the files of the replica on {}: mount its disk, or copy them from an intact source; \
              otherwise restore the volume from a snapshot or a backup",
@@ -423,7 +444,10 @@ fn volumes(rows: &[row::Volume], volumes: &[Volume], observed: &Observations) ->
             "bring an in-sync replica back online, on node {}",
             in_sync_nodes(volume)
         );
-        let (degraded, resume) = (degraded_remedy(volume), suspended_remedy(volume));
+        let (degraded, resume) = (
+            degraded_remedy(row, volume, observed),
+            suspended_remedy(row, volume, observed),
+        );
         let force = format!(
             "bring the listed nodes back online, or run storctl volume delete {} --force, which reports \
              the data that it leaves behind",
@@ -515,7 +539,7 @@ fn volumes(rows: &[row::Volume], volumes: &[Volume], observed: &Observations) ->
                     volume.name, replica.node, replica.reason
                 ),
                 format!("replica/{}/{}", volume.name, replica.node),
-                &failed_replica_remedy(replica),
+                &failed_replica_remedy(row, replica, observed),
             ));
         }
     }

@@ -106,7 +106,7 @@ fn scrub(row: &row::Volume, stored: &row_scrub::Scrub, observed: &Observations) 
 }
 
 /// Returns the reported status of the engine of the current epoch.
-fn engine<'a>(row: &row::Volume, observed: &'a Observations) -> Option<&'a EngineStatus> {
+pub(super) fn engine<'a>(row: &row::Volume, observed: &'a Observations) -> Option<&'a EngineStatus> {
     observed.engine(row.row.owner.as_deref()?, row.row.volume, row.row.view.epoch.0)
 }
 
@@ -143,7 +143,11 @@ fn replica(row: &row::Volume, id: ReplicaId, observed: &Observations) -> Option<
     } else if let Some(error) = report.and_then(failure) {
         let unrecoverable = report.is_some_and(|report| report.unrecoverable);
         let reason = if unrecoverable {
-            format!("{error}; {}", replacement_hint(row, id))
+            let hint = replacement(row, id);
+            format!(
+                "{error}; {}",
+                hint.as_deref().unwrap_or("no other replica has every write")
+            )
         } else {
             error
         };
@@ -206,22 +210,15 @@ pub(super) fn failure(report: &ReplicaStatus) -> Option<String> {
     }
 }
 
-/// Precedes the replacement command in the reason of an unrecoverable replica.
-pub(super) const REPLACE_PREFIX: &str = "replace it: ";
-/// Ends the reason of an unrecoverable replica when there is no other in-sync replica to rebuild it from.
-pub(super) const NO_REBUILD_SOURCE: &str = "no other replica has every write";
-
-/// Returns the remedy for an unrecoverable replica.
-fn replacement_hint(row: &row::Volume, id: ReplicaId) -> String {
-    let others = row.row.in_sync().filter(|other| *other != id).count();
-    if others == 0 {
-        return NO_REBUILD_SOURCE.to_owned();
-    }
+/// Returns the commands that replace an unrecoverable replica, or `None` if no other replica is in sync.
+pub(super) fn replacement(row: &row::Volume, id: ReplicaId) -> Option<String> {
     let name = &row.name;
-    format!(
-        "{REPLACE_PREFIX}storctl replica remove {name} --id {}, then storctl replica add {name}",
-        id.0
-    )
+    row.row.in_sync().any(|other| other != id).then(|| {
+        format!(
+            "replace it: storctl replica remove {name} --id {}, then storctl replica add {name}",
+            id.0
+        )
+    })
 }
 
 /// Returns the state of a volume and, if it is not healthy, the reason.
@@ -260,10 +257,10 @@ fn replica_health(row: &row::Volume, replicas: &[Replica], observed: &Observatio
     match row.phase {
         row::VolumePhase::Creating if row.unverified => {}
         row::VolumePhase::Creating => {
-            return (VolumeState::Creating, blocking_reason(replicas));
+            return (VolumeState::Creating, blocking_reason(replicas, observed));
         }
         row::VolumePhase::Deleting => {
-            return (VolumeState::Deleting, blocking_reason(replicas));
+            return (VolumeState::Deleting, blocking_reason(replicas, observed));
         }
         row::VolumePhase::Available if row.deletion_deferred && !row.unverified => {
             return (
@@ -318,16 +315,16 @@ fn replica_health(row: &row::Volume, replicas: &[Replica], observed: &Observatio
 }
 
 /// Describes which nodes block the creation or deletion of a volume, and why.
-fn blocking_reason(replicas: &[Replica]) -> String {
+fn blocking_reason(replicas: &[Replica], observed: &Observations) -> String {
     let reasons: Vec<String> = replicas
         .iter()
         .filter(|replica| !replica.reason.is_empty())
         .map(|replica| {
-            let prefix = format!("node {}", replica.node);
-            if replica.reason.starts_with(&prefix) {
-                replica.reason.clone()
+            if observed.online(&replica.node) {
+                format!("node {}: {}", replica.node, replica.reason)
             } else {
-                format!("{prefix}: {}", replica.reason)
+                // The reason is about the node, and names it.
+                replica.reason.clone()
             }
         })
         .collect();

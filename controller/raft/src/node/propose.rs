@@ -53,12 +53,15 @@ pub enum ProposeError {
         /// The size of the serialized command in bytes.
         size: usize,
     },
-    /// The command could not be encoded as JSON, or its reply could not be decoded. This is a bug in the
-    /// application.
-    #[error("cannot {operation}: {source}")]
+    /// The command could not be encoded as JSON, which is a bug in the application. Nothing was changed.
+    #[error("cannot encode the command: {source}")]
     Encoding {
-        /// The step that failed.
-        operation: &'static str,
+        /// The underlying error.
+        source: serde_json::Error,
+    },
+    /// The command was applied, but its reply could not be decoded. This is a bug in the application.
+    #[error("cannot decode the reply: {source}")]
+    Decoding {
         /// The underlying error.
         source: serde_json::Error,
     },
@@ -69,14 +72,14 @@ impl ProposeError {
     /// again unchanged.
     pub fn is_safe_to_retry(&self) -> bool {
         match self {
-            Self::NotLeader { .. } | Self::NoLeader { .. } | Self::TooLarge { .. } => true,
-            Self::OutcomeUnknown { .. } | Self::Stopped { .. } => false,
-            Self::Encoding { operation: doing, .. } => *doing == ENCODE,
+            Self::NotLeader { .. }
+            | Self::NoLeader { .. }
+            | Self::TooLarge { .. }
+            | Self::Encoding { .. } => true,
+            Self::OutcomeUnknown { .. } | Self::Stopped { .. } | Self::Decoding { .. } => false,
         }
     }
 }
-
-const ENCODE: &str = "encode the command";
 
 /// How to handle a `ForwardToLeader` error from openraft.
 pub(crate) enum Route {
@@ -100,10 +103,7 @@ impl<A: Application> Node<A> {
         command: A::Command,
         limit: Duration,
     ) -> Result<A::Reply, ProposeError> {
-        let body = serde_json::to_vec(&command).map_err(|source| ProposeError::Encoding {
-            operation: ENCODE,
-            source,
-        })?;
+        let body = serde_json::to_vec(&command).map_err(|source| ProposeError::Encoding { source })?;
         if body.len() > MAX_COMMAND_BYTES {
             return Err(ProposeError::TooLarge { size: body.len() });
         }
@@ -114,12 +114,8 @@ impl<A: Application> Node<A> {
             let result = tokio::time::timeout_at(deadline, writing).await;
             let error = match result {
                 Ok(Ok(response)) => {
-                    return serde_json::from_slice(&response.data.0).map_err(|source| {
-                        ProposeError::Encoding {
-                            operation: "decode the reply",
-                            source,
-                        }
-                    });
+                    return serde_json::from_slice(&response.data.0)
+                        .map_err(|source| ProposeError::Decoding { source });
                 }
                 Ok(Err(error)) => error,
                 Err(_) => return Err(unknown(format!("no majority acknowledged it within {limit:?}"))),

@@ -264,7 +264,11 @@ impl Cluster {
                 let leader = self.leader().await;
                 match self.members[&leader].node.propose(command.clone()).await {
                     Ok(reply) => return reply,
-                    Err(ProposeError::Encoding { .. } | ProposeError::TooLarge { .. }) => {
+                    Err(
+                        ProposeError::Encoding { .. }
+                        | ProposeError::Decoding { .. }
+                        | ProposeError::TooLarge { .. },
+                    ) => {
                         panic!("{command:?}")
                     }
                     Err(_) => {}

@@ -24,7 +24,7 @@ pub(crate) enum Peer {
     /// A TCP client that may send tokens: it uses TLS, runs on this machine, or plain HTTP is allowed.
     Remote(IpAddr),
     /// A client on another machine that uses plain HTTP although that is not allowed.
-    Plain,
+    Plain(IpAddr),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -136,6 +136,15 @@ pub(crate) fn is_public(path: &str) -> bool {
     )
 }
 
+/// Returns the origin of a request, as the audit log shows it.
+pub(crate) fn origin(peer: Option<Peer>) -> String {
+    match peer {
+        Some(Peer::Local) => "local socket".to_owned(),
+        Some(Peer::Remote(address) | Peer::Plain(address)) => address.to_string(),
+        None => "unknown".to_owned(),
+    }
+}
+
 /// Authenticates the sender of a request. `verify` checks the secret of a token and returns the token's id.
 pub(crate) async fn caller<F: Future<Output = Result<String, Response>>>(
     controller_name: &str,
@@ -143,12 +152,10 @@ pub(crate) async fn caller<F: Future<Output = Result<String, Response>>>(
     peer: Option<Peer>,
     headers: &HeaderMap,
 ) -> Result<Caller, Response> {
-    let (local, origin) = match peer {
-        Some(Peer::Local) => (true, "local socket".to_owned()),
-        Some(Peer::Remote(address)) => (false, address.to_string()),
-        Some(Peer::Plain) => return Err(tls_required().into_response()),
-        None => (false, "unknown".to_owned()),
-    };
+    if matches!(peer, Some(Peer::Plain(_))) {
+        return Err(tls_required().into_response());
+    }
+    let (local, origin) = (matches!(peer, Some(Peer::Local)), origin(peer));
     let principal = match headers.get(header::AUTHORIZATION) {
         None if local => Principal::Local(controller_name.to_owned()),
         None => return Err(challenge(missing_token())),

@@ -12,11 +12,14 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use stor_catalogue::api_token::{self, Role};
 use stor_catalogue::command::By;
+use stor_catalogue::outcome::Object;
 use stor_cluster::cluster::{Cluster, Context, now};
 use utoipa::openapi::path::{Operation, PathItem};
 
 use super::authenticate::{Caller, Principal, invalid_token, missing_token};
-use crate::problem::{Failure, shortened};
+use super::denials::{DenialLog, Denied, request_line};
+use super::ownership;
+use crate::problem::Failure;
 
 /// Operations that need no authentication: probes, metrics, the OpenAPI document and the CA certificate.
 pub(crate) const PUBLIC_OPERATIONS: [&str; 5] = [
@@ -249,7 +252,8 @@ pub(crate) async fn admit(
         "use a token with a sufficient role; an administrator can create one with `storctl token create \
          NAME --role {}`",
         min_role.word()
-    )))
+    ))
+    .denied_to(name))
 }
 
 /// Lists the operations of an OpenAPI path with their HTTP methods.
@@ -268,11 +272,16 @@ pub(crate) fn operations(path: &PathItem) -> impl Iterator<Item = (Method, &Oper
 #[derive(Clone, Debug)]
 pub(crate) struct Authorizer {
     cluster: Arc<Cluster>,
+    denials: DenialLog,
     requirements: Arc<BTreeMap<(String, String), Requirement>>,
 }
 
 impl Authorizer {
-    pub(crate) fn new(cluster: Arc<Cluster>, document: &utoipa::openapi::OpenApi) -> Self {
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        denials: DenialLog,
+        document: &utoipa::openapi::OpenApi,
+    ) -> Self {
         let mut requirements = BTreeMap::new();
         for (path, item) in &document.paths.paths {
             for (method, operation) in operations(item) {
@@ -282,6 +291,7 @@ impl Authorizer {
         }
         Self {
             cluster,
+            denials,
             requirements: Arc::new(requirements),
         }
     }
@@ -299,7 +309,7 @@ impl Authorizer {
 }
 
 /// Middleware that passes an authorized request to its handler. The caller is recorded as the principal of
-/// all changes that the request makes.
+/// all changes that the request makes. A denied request is recorded too.
 pub(crate) async fn check(
     State(authorizer): State<Authorizer>,
     matched: MatchedPath,
@@ -308,20 +318,46 @@ pub(crate) async fn check(
 ) -> Response {
     let caller = Caller::of_headers(request.headers());
     let requirement = authorizer.requirement(request.method(), matched.as_str());
-    let authorized = match admit(&authorizer.cluster, caller.as_ref(), requirement).await {
+    let admitted = admit(&authorizer.cluster, caller.as_ref(), requirement).await;
+    let origin = caller.map_or_else(String::new, |caller| caller.origin);
+    let line = request_line(request.method(), request.uri());
+    let Authorized { name, tenant } = match admitted {
         Ok(authorized) => authorized,
-        Err(failure) => return failure.into_response(),
+        Err(failure) => {
+            let response = failure.into_response();
+            if let Some(denied) = response.extensions().get::<Denied>() {
+                authorizer.denials.record(denied, origin, line);
+            }
+            return response;
+        }
     };
+    let changing_tenant = tenant.clone().filter(|_| !request.method().is_safe());
     let principal = By {
-        actor: authorized.name,
-        tenant: authorized.tenant,
-        origin: caller.map_or_else(String::new, |caller| caller.origin),
-        request: format!("{} {}", request.method(), shortened(request.uri().path())),
+        actor: name.clone(),
+        tenant,
+        origin: origin.clone(),
+        request: line.clone(),
     };
-    request
-        .extensions_mut()
-        .insert(Context::new(authorizer.cluster, principal));
-    next.run(request).await
+    let ctx = Context::new(Arc::clone(&authorizer.cluster), principal);
+    request.extensions_mut().insert(ctx);
+    let response = next.run(request).await;
+    let extensions = response.extensions();
+    let reason = match (
+        extensions.get::<Denied>(),
+        changing_tenant,
+        extensions.get::<Object>(),
+    ) {
+        (Some(denied), ..) => Some(denied.reason.clone()),
+        (None, Some(tenant), Some(missing)) => {
+            ownership::violation(&authorizer.cluster, &tenant, missing).await
+        }
+        _ => None,
+    };
+    if let Some(reason) = reason {
+        let actor = Some(name);
+        authorizer.denials.record(&Denied { actor, reason }, origin, line);
+    }
+    response
 }
 
 #[cfg(test)]
@@ -331,7 +367,7 @@ mod tests {
 
     #[test]
     fn role_table_names_only_existing_operations() {
-        let document = crate::openapi();
+        let document = crate::openapi::generated();
         let all: Vec<&str> = document
             .paths
             .paths
@@ -352,7 +388,7 @@ mod tests {
 
     #[test]
     fn public_paths_match_public_operations() {
-        let document = crate::openapi();
+        let document = crate::openapi::generated();
         for (path, item) in &document.paths.paths {
             for (_, operation) in operations(item) {
                 let name = operation.operation_id.as_deref().unwrap_or_default();

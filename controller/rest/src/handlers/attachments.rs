@@ -8,6 +8,7 @@ use stor_api::objects::{Attachment, AttachmentSpec, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{Attach, Probe, Purpose, SecondaryChange};
 use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::row::{Node, Volume, VolumePhase};
 use stor_catalogue::{Action, Outcome, Rejected};
 use stor_cluster::cluster::{Context, ReadView};
@@ -17,7 +18,7 @@ use stor_cluster::status;
 use stor_replication::volume_row::Rejection;
 
 use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams};
-use crate::problem::Failure;
+use crate::problem::{ATTACHED, Failure};
 use crate::response::{HandlerResult, created, no_content, object, paginate, plan};
 
 /// Transports for serving a volume, in order of preference.
@@ -104,7 +105,7 @@ fn show_attachment(row: &Volume, view: &ReadView, node: &str, status: StatusCode
 }
 
 fn not_attached(volume: &str, node: &str) -> Failure {
-    Failure::not_found(format!("attachment of volume {volume} on node {node}"))
+    Failure::not_found(Kind::Attachment, format!("of volume {volume} on node {node}"))
 }
 
 /// Start attaching a volume to a node.
@@ -145,7 +146,9 @@ pub(super) async fn create(
             }
         };
         if options.dry_run {
-            return dry_run(&mut view, &row, attach).await;
+            return dry_run(&mut view, &row, attach)
+                .await
+                .map_err(|failure| explain(failure, &row, &spec));
         }
         drop(view);
         match ctx.propose(Action::Attach(attach)).await? {
@@ -159,7 +162,7 @@ pub(super) async fn create(
                 rejection: Rejection::ViewChanged { .. },
                 ..
             }) => attempts += 1,
-            Err(rejection) => return Err(rejection.into()),
+            Err(rejection) => return Err(explain(rejection.into(), &row, &spec)),
         }
     }
     Err(Failure::conflict(
@@ -167,6 +170,23 @@ pub(super) async fn create(
         format!("the state of volume {name} keeps changing concurrently"),
     )
     .remedy("retry the request"))
+}
+
+/// Replaces the remedy if a shared attach failed because the volume is attached exclusively.
+fn explain(failure: Failure, row: &Volume, spec: &AttachmentSpec) -> Failure {
+    let is_exclusive = row
+        .attachment
+        .as_ref()
+        .is_some_and(|one| one.purpose == Purpose::User && !one.shared);
+    match &row.row.owner {
+        Some(owner) if failure.code() == ATTACHED && spec.shared && is_exclusive => failure
+            .because(format!("The attachment on node {owner} is exclusive."))
+            .remedy(format!(
+                "every attachment needs --shared, including the first: detach the volume from node {owner}, \
+                 and attach it there again with --shared"
+            )),
+        _ => failure,
+    }
 }
 
 /// Waits briefly for a volume that is being created, so that a client can create and attach without polling
@@ -212,7 +232,7 @@ async fn build_attach(
     let node = load::node(view.rows(), &spec.node)
         .await?
         .filter(|node| view.may_see(node.tenant.as_ref()))
-        .ok_or_else(|| Failure::not_found(format!("node {}", spec.node)))?;
+        .ok_or_else(|| Failure::not_found(Kind::Node, &spec.node))?;
     let is_secondary = row
         .attachment
         .as_ref()

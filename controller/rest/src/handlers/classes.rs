@@ -6,6 +6,7 @@ use stor_api::name;
 use stor_api::objects::{Class, ClassSpec, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::StoredClassSpec;
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::volume_create::check_replicas;
@@ -48,7 +49,7 @@ async fn show_class(ctx: &Context, name: &str, status: StatusCode) -> HandlerRes
     let mut view = ctx.read_view().await?;
     let row = load::class(view.rows(), name)
         .await?
-        .ok_or_else(|| Failure::not_found(format!("class {name}")))?;
+        .ok_or_else(|| Failure::not_found(Kind::Class, name))?;
     Ok(object(status, row.revision, &status::class(&row)))
 }
 

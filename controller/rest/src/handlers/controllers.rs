@@ -6,6 +6,7 @@ use axum::response::IntoResponse;
 use stor_api::objects::{Controller, ControllerRole, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
+use stor_catalogue::outcome::Kind;
 use stor_cluster::cluster::https;
 use stor_cluster::cluster::{Cluster, Context};
 use stor_raft::{MemberInfo, MembershipError};
@@ -60,7 +61,7 @@ async fn find(ctx: &Context, name: &str) -> Result<Controller, Failure> {
     controllers(ctx.cluster())
         .into_iter()
         .find(|controller| controller.name == name)
-        .ok_or_else(|| Failure::not_found(format!("controller {name}")))
+        .ok_or_else(|| Failure::not_found(Kind::Controller, name))
 }
 
 /// Get a controller.

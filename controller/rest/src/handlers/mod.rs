@@ -34,20 +34,11 @@ mod volumes;
 use std::sync::Arc;
 
 use stor_api::objects::Plan;
-use stor_api::problem::CONTENT_TYPE;
 use utoipa::OpenApi;
-use utoipa::openapi::RefOr;
-use utoipa::openapi::path::Operation;
-use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::auth::authorize;
 use crate::server::leader_proxy::LeaderProxy;
-
-/// Name of the security scheme in the OpenAPI document. Each operation lists its required roles under this
-/// name.
-const SECURITY_SCHEME: &str = "token";
 
 #[derive(OpenApi)]
 #[openapi(
@@ -134,35 +125,4 @@ pub(crate) fn local_routes() -> OpenApiRouter<Arc<LeaderProxy>> {
         .routes(routes!(probes::openapi))
         .routes(routes!(probes::authority))
         .routes(routes!(backup::download))
-}
-
-/// Returns the OpenAPI document of all routes on the API address.
-pub fn openapi() -> utoipa::openapi::OpenApi {
-    let mut document = leader_routes().into_openapi();
-    document.merge(local_routes().into_openapi());
-    for path in document.paths.paths.values_mut() {
-        let operations = [&mut path.get, &mut path.post, &mut path.patch, &mut path.delete];
-        for operation in operations.into_iter().flatten() {
-            set_problem_content_type(operation);
-            let name = operation.operation_id.as_deref().unwrap_or_default();
-            operation.security = authorize::documented_roles(name)
-                .map(|roles| vec![SecurityRequirement::new(SECURITY_SCHEME, roles)]);
-        }
-    }
-    let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
-    let components = document.components.get_or_insert_default();
-    components
-        .security_schemes
-        .insert(SECURITY_SCHEME.to_owned(), RefOr::T(bearer));
-    document
-}
-
-/// Sets the problem content type on an operation's error response, so that the handler attributes need not
-/// repeat it.
-fn set_problem_content_type(operation: &mut Operation) {
-    if let Some(RefOr::T(failed)) = operation.responses.responses.get_mut("default")
-        && let Some(content) = failed.content.shift_remove("application/json")
-    {
-        failed.content.insert(CONTENT_TYPE.to_owned(), content);
-    }
 }

@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use stor_api::objects::Node;
 use stor_api::problem::Problem;
 use stor_catalogue::command::EvacuationMode;
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{self, SnapshotFilter};
 use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
@@ -64,7 +65,7 @@ async fn evacuate(
     if options.dry_run {
         let mut view = ctx.read_view().await?;
         let found = load::node(view.rows(), &name).await?;
-        let node = found.ok_or_else(|| Failure::not_found(format!("node {name}")))?;
+        let node = found.ok_or_else(|| Failure::not_found(Kind::Node, &name))?;
         let lost = cause == EvacuationMode::Lost;
         let targets = [evacuation::EvacuatedNode {
             node: node.name,

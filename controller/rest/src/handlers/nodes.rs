@@ -9,6 +9,7 @@ use stor_api::objects::{Disk, Node, NodeKind, NodeSpec, NodeUpdate, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{self, StoredNodeSpec};
 use stor_catalogue::feature_version::FAULT_RECOVERY;
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::status;
@@ -58,7 +59,7 @@ pub(super) async fn show_node(ctx: &Context, name: &str, status: StatusCode) -> 
     let row = load::node(view.rows(), name)
         .await?
         .filter(|row| view.may_see(row.tenant.as_ref()))
-        .ok_or_else(|| Failure::not_found(format!("node {name}")))?;
+        .ok_or_else(|| Failure::not_found(Kind::Node, name))?;
     Ok(object(
         status,
         row.revision,
@@ -190,7 +191,7 @@ pub(super) async fn disks(
     if let Some(node) = &list.node
         && load::node(view.rows(), node).await?.is_none()
     {
-        return Err(Failure::not_found(format!("node {node}")));
+        return Err(Failure::not_found(Kind::Node, node));
     }
     let disks = status::disks(&view.observations, list.node.as_deref());
     Ok(paginate(disks, &list, |disk: &Disk| {

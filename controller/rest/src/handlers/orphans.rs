@@ -5,6 +5,7 @@ use axum::Extension;
 use stor_api::objects::{Mount, Orphan, OrphanRemoval, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::load;
+use stor_catalogue::outcome::Kind;
 use stor_cluster::cluster::Context;
 use stor_cluster::status;
 use stor_proto::satellite::{RemoveOrphans, from_controller};
@@ -51,7 +52,7 @@ async fn load_observations(
     if let Some(node) = &list.node
         && load::node(view.rows(), node).await?.is_none()
     {
-        return Err(Failure::not_found(format!("node {node}")));
+        return Err(Failure::not_found(Kind::Node, node));
     }
     Ok(view.end())
 }
@@ -76,7 +77,7 @@ pub(super) async fn remove(
     }
     let mut view = ctx.read_view().await?;
     if load::pool(view.rows(), &pool, &node).await?.is_none() {
-        return Err(Failure::not_found(format!("pool {pool} on {node}")));
+        return Err(Failure::not_found(Kind::Pool, format!("{pool} on {node}")));
     }
     let revision = load::node(view.rows(), &node).await?.map_or(0, |row| row.desired);
     let history = load::timeline(view.rows()).await?;

@@ -4,6 +4,7 @@
 use stor_api::objects::PoolSpec;
 use stor_catalogue::command::{Device, DiskIdentity, PoolKind, StoredPoolSpec, WipeConfirmation};
 use stor_catalogue::load;
+use stor_catalogue::outcome::Kind;
 use stor_cluster::cluster::Context;
 use stor_cluster::status;
 use stor_proto::satellite::Disk;
@@ -209,7 +210,7 @@ async fn devices(
     }
     let node = &spec.node;
     if load::node(view.rows(), node).await?.is_none() {
-        return Err(Failure::not_found(format!("node {node}")));
+        return Err(Failure::not_found(Kind::Node, node));
     }
     let observed = view.end();
     let Some(report) = observed.node(node) else {
@@ -225,7 +226,7 @@ async fn devices(
             let Some(disk) = report.disks.iter().find(|disk| disk.path == path) else {
                 let path: String = path.chars().take(200).collect();
                 return Err(
-                    Failure::not_found(format!("disk {path} on node {node}")).remedy(format!(
+                    Failure::part_not_found(&format!("disk {path} on node {node}")).remedy(format!(
                         "list the node's disks with `storctl disk list --node {node}`"
                     )),
                 );

@@ -7,6 +7,7 @@ use stor_api::objects::{Pool, PoolSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{PoolKind, StoredPoolSpec};
 use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Rejected, row};
 use stor_cluster::cluster::Context;
 use stor_cluster::observed::Observations;
@@ -37,7 +38,7 @@ pub(super) async fn replace(
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let row = load::pool(view.rows(), &name, &node).await?;
-    let row = row.ok_or_else(|| Failure::not_found(format!("pool {name} on {node}")))?;
+    let row = row.ok_or_else(|| Failure::not_found(Kind::Pool, format!("{name} on {node}")))?;
     require_failed(&row, &view.end())?;
     let spec = spec(&row, storage)?;
     let backing = pool_backing::resolve(&ctx, &spec, Disks::Current).await?;

@@ -6,6 +6,7 @@ use stor_api::name;
 use stor_api::objects::{Page, Pool, PoolChange, PoolSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{PoolKind, StoredPoolSpec};
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, load, row};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::status;
@@ -87,7 +88,7 @@ pub(super) async fn show_pool(ctx: &Context, name: &str, node: &str, status: Sta
     let row = load::pool(view.rows(), name, node)
         .await?
         .filter(|row| allowed.is_empty() || allowed.contains(&row.spec.name))
-        .ok_or_else(|| Failure::not_found(format!("pool {name} on {node}")))?;
+        .ok_or_else(|| Failure::not_found(Kind::Pool, format!("{name} on {node}")))?;
     let node_row = load::node(view.rows(), node).await?;
     Ok(object(
         status,

@@ -10,6 +10,7 @@ use stor_api::name;
 use stor_api::objects::{Page, Snapshot, SnapshotsSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::command::NewSnapshot;
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{self, MAX_GROUP_SIZE, SnapshotFilter};
 use stor_catalogue::{Action, Outcome, load};
 use stor_cluster::cluster::{Context, ReadView};
@@ -86,7 +87,7 @@ pub(super) async fn show_snapshot(
     let items = to_api(&mut view, std::slice::from_ref(&row)).await?;
     let one = items
         .first()
-        .ok_or_else(|| Failure::not_found(format!("snapshot {volume}@{name}")))?;
+        .ok_or_else(|| Failure::not_found(Kind::Snapshot, format!("{volume}@{name}")))?;
     Ok(object(status, row.revision, one))
 }
 

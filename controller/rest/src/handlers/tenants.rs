@@ -9,6 +9,7 @@ use stor_api::objects::{JoinToken, MemberRole, Page, Tenant, TenantChange, Tenan
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::command::NewToken;
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::tenant::{self, StoredTenantSpec};
 use stor_cluster::cluster::{Context, ReadView};
 
@@ -40,7 +41,7 @@ fn to_api(row: tenant::Tenant) -> Tenant {
 pub(super) async fn require_tenant(view: &mut ReadView, name: &str) -> Result<tenant::Tenant, Failure> {
     let found = tenant::tenant(view.rows(), name).await?;
     let found = found.filter(|row| view.may_see(Some(&row.spec.name)));
-    found.ok_or_else(|| Failure::not_found(format!("tenant {name}")))
+    found.ok_or_else(|| Failure::not_found(Kind::Tenant, name))
 }
 
 /// List tenants, sorted by name.

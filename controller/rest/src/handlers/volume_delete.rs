@@ -10,7 +10,7 @@ use axum::response::IntoResponse;
 use stor_api::objects::{Deletion, Page, Tombstone, Volume};
 use stor_api::problem::Problem;
 use stor_api::size;
-use stor_catalogue::command::ForcedDelete;
+use stor_catalogue::command::{ForcedDelete, Purpose};
 use stor_catalogue::load;
 use stor_catalogue::{Action, Rejected, row};
 use stor_cluster::cluster::{Context, ReadView};
@@ -56,8 +56,9 @@ pub(super) async fn delete(
         absent: no_data,
         force: None,
     };
+    let explain = |rejection| explain(rejection, !no_data && is_attached(&row));
     if options.dry_run {
-        view.check(&action).await??;
+        view.check(&action).await?.map_err(explain)?;
         let steps = row.row.replicas.values().map(|member| {
             let wait = if view.observations.online(&member.node) {
                 ""
@@ -69,12 +70,32 @@ pub(super) async fn delete(
         return Ok(plan(steps.collect(), Vec::new()));
     }
     drop(view);
-    ctx.propose(action).await??;
+    ctx.propose(action).await?.map_err(explain)?;
     // The volume may already be deleted.
     match show_volume(&ctx, &name, StatusCode::ACCEPTED).await {
         Err(failure) if failure.code() == NOT_FOUND => Ok(no_content()),
         response => response.map_err(Failure::after_change),
     }
+}
+
+/// Whether a user has attached the volume. A maintenance attachment does not prevent a deletion.
+fn is_attached(row: &row::Volume) -> bool {
+    let by_user = row
+        .attachment
+        .as_ref()
+        .is_none_or(|one| one.purpose != Purpose::Maintenance);
+    (row.row.owner.is_some() && by_user) || !row.secondaries.is_empty()
+}
+
+/// Converts the rejection of a deletion. Unless an attachment blocks it, only snapshots keep a volume in use.
+fn explain(rejection: Rejected, blocked_by_attachment: bool) -> Failure {
+    if blocked_by_attachment || !matches!(rejection, Rejected::InUse { .. }) {
+        return rejection.into();
+    }
+    Failure::from(rejection).remedy(
+        "delete the snapshots first, use --snapshots to delete them with the volume, or use \
+         --keep-snapshots to delete the volume after its last snapshot",
+    )
 }
 
 /// Delete a detached volume but keep its snapshots.
@@ -131,7 +152,9 @@ async fn force_delete(
             force: Some(forced(&row, &view)),
         };
         if options.dry_run {
-            view.check(&action).await??;
+            view.check(&action)
+                .await?
+                .map_err(|rejection| explain(rejection, false))?;
             return Ok(plan(steps(&row, &view), Vec::new()));
         }
         drop(view);
@@ -154,7 +177,7 @@ async fn force_delete(
                 rejection: Rejection::ViewChanged { .. },
                 ..
             }) => {}
-            Err(rejection) => return Err(rejection.into()),
+            Err(rejection) => return Err(explain(rejection, false)),
         }
     }
     Err(Failure::conflict(

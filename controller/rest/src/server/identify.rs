@@ -8,17 +8,20 @@ use axum::response::{IntoResponse, Response};
 use stor_pki::AccessToken;
 
 use super::leader_proxy::LeaderProxy;
-use crate::auth::authenticate::{Peer, caller, invalid_token_response, is_public};
+use crate::auth::authenticate::{Peer, caller, invalid_token_response, is_public, origin};
+use crate::auth::denials::{Denied, request_line};
 use crate::auth::token_cache::VerifyError;
 use crate::problem::Failure;
 
-/// Authenticates a request from its headers, before its body is read.
+/// Authenticates a request from its headers, before its body is read. Records the requests that this
+/// controller denies without the leader.
 pub(crate) async fn identify(
     State(proxy): State<Arc<LeaderProxy>>,
     mut request: Request,
     next: Next,
 ) -> Response {
     let peer = request.extensions().get::<Peer>().copied();
+    let (method, uri) = (request.method().clone(), request.uri().clone());
     let response = if is_public(request.uri().path()) {
         next.run(request).await
     } else {
@@ -38,6 +41,12 @@ pub(crate) async fn identify(
             Err(response) => response,
         }
     };
+    // Forwarding drops extensions, so a denial that the leader has recorded is not recorded again.
+    if let Some(denied) = response.extensions().get::<Denied>() {
+        proxy
+            .denials
+            .record(denied, origin(peer), request_line(&method, &uri));
+    }
     proxy.response_counts.count(response.status());
     response
 }

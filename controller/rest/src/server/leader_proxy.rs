@@ -20,6 +20,7 @@ use tower::ServiceExt;
 use super::response_counts::ResponseCounts;
 use super::watch;
 use crate::auth::authenticate::Caller;
+use crate::auth::denials::DenialLog;
 use crate::auth::token_cache::TokenCache;
 use crate::limits::admission::{self, AdmissionControl};
 use crate::limits::per_client::PerClientLimit;
@@ -56,6 +57,7 @@ pub struct LeaderProxy {
     /// Open watch streams for each token.
     pub(crate) watchers_per_client: PerClientLimit<String>,
     pub(crate) token_cache: TokenCache,
+    pub(crate) denials: DenialLog,
     pub(crate) admission: AdmissionControl,
     pub(crate) response_counts: ResponseCounts,
     /// The cached public metrics page and the time when it was built.
@@ -70,7 +72,7 @@ impl std::fmt::Debug for LeaderProxy {
 
 impl LeaderProxy {
     /// Creates the proxy for a cluster. Forwarded requests run on `runtime`.
-    pub(crate) fn new(cluster: Arc<Cluster>, router: Router, runtime: Handle) -> Self {
+    pub(crate) fn new(cluster: Arc<Cluster>, router: Router, denials: DenialLog, runtime: Handle) -> Self {
         Self {
             cluster,
             router,
@@ -78,6 +80,7 @@ impl LeaderProxy {
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
             watchers_per_client: PerClientLimit::default(),
             token_cache: TokenCache::default(),
+            denials,
             admission: AdmissionControl::default(),
             response_counts: ResponseCounts::default(),
             metrics: tokio::sync::Mutex::default(),

@@ -96,7 +96,7 @@ impl ApiListener {
             self.serve_http(SlowClientGuard::new(stream), peer).await;
         } else {
             let allowed = self.allow_plaintext || is_same_host(address, stream.local_addr()?.ip());
-            let peer = if allowed { peer } else { Peer::Plain };
+            let peer = if allowed { peer } else { Peer::Plain(address) };
             self.serve_http(SlowClientGuard::new(stream), peer).await;
         }
         Ok(())

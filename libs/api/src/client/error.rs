@@ -84,14 +84,34 @@ pub struct Tried {
     pub(super) unavailable: bool,
     /// A controller received the request, or the attempt timed out.
     pub(super) slow: bool,
+    cause: Cause,
+}
+
+/// The causes of a failed attempt that callers distinguish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Certificate,
+    NoQuorum,
+    Other,
 }
 
 impl Tried {
+    /// Whether the server's TLS certificate could not be verified.
+    pub fn is_certificate_error(&self) -> bool {
+        self.cause == Cause::Certificate
+    }
+
+    /// Whether the controller responded that the cluster has no quorum.
+    pub fn is_no_quorum(&self) -> bool {
+        self.cause == Cause::NoQuorum
+    }
+
     pub(super) fn timed_out(url: &str) -> Self {
         Self {
             url: url.to_owned(),
             outcome: "request timed out".to_owned(),
             unavailable: false,
+            cause: Cause::Other,
             slow: true,
         }
     }
@@ -103,6 +123,11 @@ impl Tried {
             outcome: root_cause(error),
             unavailable,
             slow: error.is_timeout(),
+            cause: if is_certificate_error(error) {
+                Cause::Certificate
+            } else {
+                Cause::Other
+            },
         }
     }
 
@@ -118,6 +143,7 @@ impl Tried {
             url: url.to_owned(),
             outcome,
             unavailable: no_quorum,
+            cause: if no_quorum { Cause::NoQuorum } else { Cause::Other },
             slow: true,
         }
     }
@@ -234,6 +260,20 @@ fn format_attempts(tried: &[Tried]) -> String {
         "the deadline passed before the first attempt".to_owned()
     } else {
         results.join("; ")
+    }
+}
+
+fn is_certificate_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    if let Some(tls) = error.downcast_ref::<rustls::Error>() {
+        return matches!(
+            tls,
+            rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented
+        );
+    }
+    // `source` of an I/O error skips the error that it wraps.
+    match error.downcast_ref().and_then(std::io::Error::get_ref) {
+        Some(wrapped) => is_certificate_error(wrapped),
+        None => error.source().is_some_and(is_certificate_error),
     }
 }
 

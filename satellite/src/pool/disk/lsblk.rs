@@ -36,6 +36,8 @@ pub struct Disk {
     pub identity: Identity,
     /// Whether the disk is rotational.
     pub rotational: bool,
+    /// Whether the disk is read-only.
+    pub read_only: bool,
     /// The reason why the disk cannot be used for a pool; `None` if it is free.
     pub in_use: Option<String>,
     /// Leftover data on a disk that is not in use. It can be wiped after confirmation.
@@ -54,9 +56,6 @@ pub enum Leftover {
     /// Unrecognized data.
     Data,
 }
-
-/// The [`Disk::in_use`] reason for a read-only disk.
-pub(in crate::pool) const READ_ONLY: &str = "is read-only";
 
 /// The `blkid` signature of an LVM physical volume.
 const LVM_SIGNATURE: &str = "LVM2_member";
@@ -198,6 +197,7 @@ fn disk(device: &Device, options: ScanOptions) -> Option<Disk> {
         // Filled in from sysfs when the disk is inspected.
         identity: Identity::default(),
         rotational: flag(&device.rota),
+        read_only: flag(&device.ro),
         in_use,
         leftover,
         fingerprint: None,
@@ -216,7 +216,7 @@ fn use_of(device: &Device) -> Option<(String, Option<Leftover>)> {
         return Some((reason, None));
     }
     if flag(&device.ro) {
-        return Some((READ_ONLY.to_owned(), None));
+        return Some(("is read-only".to_owned(), None));
     }
     match device.children.len() {
         0 => {}

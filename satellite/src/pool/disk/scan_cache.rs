@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use stor_host::mountinfo;
 
 use super::fingerprint::Fingerprint;
-use super::lsblk::{self, Disk, DiskError, LSBLK_TIMEOUT, READ_ONLY, ScanOptions};
+use super::lsblk::{self, Disk, DiskError, LSBLK_TIMEOUT, ScanOptions};
 use crate::pool::serial_executor::SerialExecutor;
 
 /// Maximum age of a cached scan.
@@ -145,8 +145,7 @@ impl Scan {
     /// Whether no disk was busy only briefly, for example because another process was scanning it.
     fn is_stable(&self) -> bool {
         let is_briefly_busy = |disk: &Disk| {
-            let reason = disk.in_use.as_deref().filter(|reason| *reason != READ_ONLY);
-            reason.is_some() && disk.leftover.is_none() && disk.fingerprint.is_some()
+            disk.in_use.is_some() && !disk.read_only && disk.leftover.is_none() && disk.fingerprint.is_some()
         };
         !self.disks.iter().any(is_briefly_busy)
     }
@@ -235,6 +234,7 @@ mod tests {
     struct FakeMachine {
         contents: Cell<u8>,
         in_use: RefCell<Option<String>>,
+        read_only: Cell<bool>,
         indicators: Cell<u8>,
         scans: Cell<u32>,
         /// The number of upcoming scans in which a write lands between `lsblk` and the fingerprint read.
@@ -272,6 +272,7 @@ mod tests {
                 serial: String::new(),
                 identity: Identity::default(),
                 rotational: false,
+                read_only: self.read_only.get(),
                 in_use: self.in_use.borrow().clone().or(reason),
                 leftover,
                 fingerprint: Some(self.current_fingerprint()),
@@ -299,7 +300,8 @@ mod tests {
         );
         machine.contents.set(2);
         assert_eq!(count_scans(&disks, &machine), 3, "the disk was written to");
-        *machine.in_use.borrow_mut() = Some(READ_ONLY.to_owned());
+        *machine.in_use.borrow_mut() = Some("any wording".to_owned());
+        machine.read_only.set(true);
         machine.contents.set(0);
         assert_eq!(
             count_scans(&disks, &machine),

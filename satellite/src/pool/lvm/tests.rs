@@ -201,6 +201,7 @@ pub(super) fn disk(in_use: Option<&str>, leftover: Option<Leftover>) -> Disk {
         serial: "S1".to_owned(),
         identity: Identity::default(),
         rotational: false,
+        read_only: false,
         in_use: in_use.map(str::to_owned),
         leftover,
         fingerprint: Some(test_fingerprint()),

@@ -144,10 +144,17 @@ fn pool_with_failed_cleanup_is_reported_without_catalogue_row() {
 
 #[test]
 fn remedy_for_volume_suspended_by_full_pool_is_freeing_space() {
-    let remedy = |reason: &str| {
+    use stor_proto::satellite::{FaultKind, ReplicaFault};
+    let remedy = |kind: Option<FaultKind>| {
+        let fault = |kind: FaultKind| ReplicaFault {
+            replica: 1,
+            kind: kind.into(),
+            ..ReplicaFault::default()
+        };
         let mut cluster = Cluster::new();
         cluster.k1.engines = vec![EngineStatus {
-            reason: reason.into(),
+            reason: "any wording".into(),
+            faults: kind.map(fault).into_iter().collect(),
             ..engine(EngineState::Suspended)
         }];
         let status = status(&volume(), &cluster.observations(), Vec::new());
@@ -157,12 +164,14 @@ fn remedy_for_volume_suspended_by_full_pool_is_freeing_space() {
             .unwrap()
             .remedy
     };
-    let offline = remedy("waits for replica 1 on node s2 (unreachable): no other replica has all writes");
+    let offline = remedy(Some(FaultKind::Unreachable));
     assert_eq!(
         offline,
         "bring the listed nodes back online; I/O resumes automatically"
     );
-    let full = remedy("waits for replica 1 on node s2 (no-space): no other replica has all writes");
+    let unknown = remedy(None);
+    assert!(unknown.contains("back online, or free space"), "{unknown}");
+    let full = remedy(Some(FaultKind::NoSpace));
     assert!(full.starts_with("free space in pool sp01 on s2: "), "{full}");
 }
 

@@ -1,0 +1,49 @@
+//! Tests of the retention of the audit log.
+
+use super::fixture::Catalogue;
+use crate::apply::apply;
+use crate::audit::{DENIED_REQUEST, MAX_AUDIT_ENTRIES, MAX_DENIAL_ENTRIES};
+use crate::command::{Action, By, Command};
+
+/// Inserts `count` entries directly, and adds five more through commands.
+async fn record(c: &mut Catalogue, name: &str, count: u64) {
+    let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) \
+                INSERT INTO audit SELECT NULL, '', '', '', '', ?, '' FROM n";
+    let fill = sqlx::query(fill).bind(i64::try_from(count).unwrap()).bind(name);
+    fill.execute(&mut c.conn).await.unwrap();
+    let command = Command {
+        at: "2026-01-01T00:00:00Z".into(),
+        principal: Some(By {
+            actor: "token ci".into(),
+            origin: "127.0.0.1".into(),
+            request: "GET /".into(),
+            tenant: None,
+        }),
+        action: Action::Note {
+            name: name.into(),
+            outcome: None,
+        },
+    };
+    for _ in 0..5 {
+        c.index += 1;
+        apply(&mut c.conn, c.index, &command).await.unwrap().unwrap();
+    }
+}
+
+async fn count(c: &mut Catalogue, name: &str) -> u64 {
+    let query = sqlx::query_scalar("SELECT COUNT(*) FROM audit WHERE change = ?");
+    query.bind(name).fetch_one(&mut c.conn).await.unwrap()
+}
+
+#[tokio::test]
+async fn denials_do_not_displace_changes() {
+    let mut c = Catalogue::new().await;
+    record(&mut c, "change", MAX_AUDIT_ENTRIES + MAX_DENIAL_ENTRIES).await;
+    assert_eq!(
+        count(&mut c, "change").await,
+        MAX_AUDIT_ENTRIES + MAX_DENIAL_ENTRIES
+    );
+    record(&mut c, DENIED_REQUEST, MAX_AUDIT_ENTRIES).await;
+    assert_eq!(count(&mut c, "change").await, MAX_AUDIT_ENTRIES);
+    assert_eq!(count(&mut c, DENIED_REQUEST).await, MAX_DENIAL_ENTRIES);
+}
