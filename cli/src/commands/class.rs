@@ -1,5 +1,7 @@
 //! The `storctl class` commands.
 
+mod set;
+
 use clap::Subcommand;
 use stor_api::client::Wish;
 use stor_api::objects::{Class, ClassSpec};
@@ -50,6 +52,8 @@ pub(crate) enum ClassVerb {
         #[arg(add = completion::classes(), value_parser = parse::existing)]
         name: String,
     },
+    /// Change the given settings of a class; existing volumes keep their placement
+    Set(set::SetArgs),
     /// Delete a class; its volumes are not changed
     Delete {
         /// Class names
@@ -95,6 +99,7 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             "no classes found; create one with `storctl class create NAME`",
             table,
         ),
+        ClassVerb::Set(args) => set::set(context, args).await,
         ClassVerb::Describe { name } => context.out.object(&context.client.class(&name).await?, describe),
         ClassVerb::Delete { names } => {
             context
@@ -169,6 +174,10 @@ fn describe(class: &Class) -> String {
         )
         .optional("Spread over", spec.spread.as_deref().unwrap_or_default())
         .optional("Together in", spec.together.as_deref().unwrap_or_default())
+        .optional(
+            "Scrub days",
+            &spec.scrub_days.map(|days| days.to_string()).unwrap_or_default(),
+        )
         .field("Volumes", class.volumes.to_string());
     fields.render()
 }

@@ -212,7 +212,7 @@ async fn poll_new_replica(
 }
 
 /// Returns the progress message and percentage for a replica that is not in sync yet.
-fn replica_progress(replica: &Replica) -> (String, Option<f64>) {
+pub(crate) fn replica_progress(replica: &Replica) -> (String, Option<f64>) {
     let node = &replica.node;
     match replica.state {
         ReplicaState::Creating => (format!("creating the replica on {node}"), None),

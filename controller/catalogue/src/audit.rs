@@ -116,6 +116,8 @@ impl Subject {
             | Action::AcceptRollback {
                 volume: id, replica, ..
             } => volume(id, format!(" replica {replica}")),
+            Action::CordonNode { name, cordoned, .. } => named(name, format!(" cordoned={cordoned}")),
+            Action::SetReplicaCount { name, count, .. } => named(name, format!(" to {}", count.replicas)),
             Action::StartScrub { volume, .. }
             | Action::EndScrub { volume, .. }
             | Action::AcknowledgeScrub { volume } => named(volume, String::new()),

@@ -37,6 +37,8 @@ pub struct Node {
     pub online: Option<bool>,
     /// Set while the node is being evacuated.
     pub evacuation: Option<EvacuationMode>,
+    /// No new replica is placed on the node.
+    pub cordoned: bool,
     /// When the node went offline. `None` while it is connected.
     pub offline_since: Option<String>,
     /// The owning tenant. `None` if the node belongs to the cluster.
@@ -162,6 +164,19 @@ pub struct Volume {
     pub properties: BTreeMap<String, String>,
     /// The I/O rate limits that the volume's engine enforces.
     pub limits: RateLimits,
+    /// The volume's class as it was before its placement rules were changed; see [`Volume::class_rules`].
+    pub pinned_class: Option<StoredClassSpec>,
+    /// How `row.min_in_sync` follows the replica count.
+    pub min_in_sync_policy: MinInSyncPolicy,
+}
+
+/// How a volume's minimum of in-sync replicas follows its replica count.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MinInSyncPolicy {
+    /// Whether a user chose the minimum. `None` if that was never recorded.
+    pub explicit: Option<bool>,
+    /// A higher minimum that takes effect when the desired number of replicas is in sync.
+    pub target: Option<u8>,
 }
 
 /// The identity of the catalogue since its last restore from a backup.
@@ -236,6 +251,13 @@ pub struct Tombstone {
 }
 
 impl Volume {
+    /// The class whose placement rules apply to the volume, given the `current` settings of its class. A change
+    /// of the class does not reach the volume until the class is applied to it again, so that it cannot block a
+    /// rebuild.
+    pub fn class_rules<'a>(&'a self, current: Option<&'a StoredClassSpec>) -> Option<&'a StoredClassSpec> {
+        self.pinned_class.as_ref().or(current)
+    }
+
     /// Whether it is still being created for the first time, so that nothing was ever written to it.
     pub fn is_unused(&self) -> bool {
         self.phase == VolumePhase::Creating

@@ -118,11 +118,11 @@ statements! {
     TOUCH_ALL = "UPDATE nodes SET desired = ?";
 
     NODES = "SELECT name, address, kind, properties, data_address, version, boot_id, transports, online, \
-        leaving, offline_since, tenant, desired, revision FROM nodes ORDER BY name";
+        leaving, cordoned, offline_since, tenant, desired, revision FROM nodes ORDER BY name";
     NODE = "SELECT name, address, kind, properties, data_address, version, boot_id, transports, online, \
-        leaving, offline_since, tenant, desired, revision FROM nodes WHERE name = ?";
+        leaving, cordoned, offline_since, tenant, desired, revision FROM nodes WHERE name = ?";
     NODES_PAGE = "SELECT name, address, kind, properties, data_address, version, boot_id, transports, online, \
-        leaving, offline_since, tenant, desired, revision FROM nodes WHERE name > ? ORDER BY name LIMIT ?";
+        leaving, cordoned, offline_since, tenant, desired, revision FROM nodes WHERE name > ? ORDER BY name LIMIT ?";
     NODES_ONLINE = "SELECT name FROM nodes WHERE online = 1";
     INSERT_NODE = "INSERT INTO nodes (name, address, kind, properties, transports, desired, revision, tenant) \
         VALUES (?, ?, ?, ?, '[]', ?, ?, ?)";
@@ -131,6 +131,7 @@ statements! {
         WHERE name = ?";
     UPDATE_NODE_ONLINE = "UPDATE nodes SET online = ?, offline_since = ? WHERE name = ?";
     SET_NODE_EVACUATION = "UPDATE nodes SET leaving = ?, revision = ? WHERE name = ?";
+    SET_NODE_CORDONED = "UPDATE nodes SET cordoned = ?, revision = ? WHERE name = ?";
     DELETE_NODE = "DELETE FROM nodes WHERE name = ?";
     /// Marks the desired state of one node as possibly changed.
     TOUCH_NODE = "UPDATE nodes SET desired = ? WHERE name = ?";
@@ -179,6 +180,10 @@ statements! {
         (SELECT COUNT(*) FROM volumes v WHERE v.class = c.name) AS volumes FROM classes c WHERE c.name = ?";
     INSERT_CLASS = "INSERT INTO classes (name, replicas, pool, tags, transport, spread, together, scrub_days, revision) \
         VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
+    UPDATE_CLASS = "UPDATE classes SET replicas = ?, pool = ?, tags = ?, transport = ?, spread = ?, together = ?, \
+        scrub_days = ?, revision = ? WHERE name = ?";
+    /// Pins the volumes of a class to its current rules, unless they are pinned to earlier ones.
+    PIN_CLASS = "UPDATE volumes SET pinned_class = ? WHERE class = ? AND pinned_class IS NULL";
     DELETE_CLASS = "DELETE FROM classes WHERE name = ?";
 
     VOLUME_ID = "SELECT id FROM volumes WHERE name = ?";
@@ -213,6 +218,7 @@ statements! {
     /// `?` is a JSON list of ids.
     VOLUMES = "SELECT v.id, v.name, v.phase, v.size, v.epoch, v.config, v.owner, v.clean, v.clean_before, \
         v.lineage, v.min_in_sync, v.class, v.wish, v.created, v.revision, v.doubt, v.grow_to, \
+        v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
         v.blank, v.retired, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \
         s.remaining, s.begun, s.ended, s.completed, s.open, s.open_bad, s.unreadable, s.inherited \
@@ -239,7 +245,9 @@ statements! {
     SNAPSHOT_LABEL = "SELECT volume_name || '@' || name FROM snapshots WHERE id = ?";
     SNAPSHOT_IS_UNFORMATTED = "SELECT blank FROM snapshots WHERE id = ?";
     SET_VOLUME_PROPERTIES = "UPDATE volumes SET properties = ?, revision = ? WHERE id = ?";
-    SET_CLASS = "UPDATE volumes SET class = ?, wish = ?, revision = ? WHERE id = ?";
+    SET_CLASS = "UPDATE volumes SET class = ?, wish = ?, pinned_class = NULL, revision = ? WHERE id = ?";
+    SET_VOLUME_SPEC = "UPDATE volumes SET wish = ? WHERE id = ?";
+    SET_MIN_IN_SYNC_POLICY = "UPDATE volumes SET min_in_sync_explicit = ?, min_in_sync_target = ? WHERE id = ?";
     SET_LIMITS = "UPDATE volumes SET most_requests = ?, most_bytes = ?, revision = ? WHERE id = ?";
     UPDATE_VOLUME_ROW = "UPDATE volumes SET size = ?, epoch = ?, config = ?, owner = ?, clean = ?, \
         clean_before = ?, lineage = ?, min_in_sync = ?, revision = ? WHERE id = ?";

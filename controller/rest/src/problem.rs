@@ -287,6 +287,7 @@ impl From<OperationError> for Failure {
             OperationError::LastReplica(explanation) => {
                 explained(StatusCode::CONFLICT, "not-ready", explanation)
             }
+            OperationError::Conflict(explanation) => explained(StatusCode::CONFLICT, "state", explanation),
             OperationError::Refused(rejection) => (*rejection).into(),
             OperationError::Cluster(cause) => cause.into(),
         }

@@ -21,6 +21,7 @@ mod dump;
 mod failover;
 mod messages;
 mod openapi;
+mod placement_controls;
 mod raft_snapshots;
 mod random;
 mod satellite;

@@ -89,6 +89,7 @@ impl Operation<'_> {
             "AttachmentSpec" => json!({ "node": node, "transport": "socket" }),
             "SnapshotsSpec" => json!({ "snapshots": [{ "volume": volume, "name": "later" }] }),
             "RestoreSpec" => json!({ "name": "copy-beta", "replicas": 5 }),
+            "ReplicaCountChange" => json!({ "replicas": 5 }),
             "ScrubSpec" => json!({}),
             "VolumeChange" => json!({ "size_bytes": 2 * GIB }),
             // More replicas than nodes, so that the error gives a reason for each node.

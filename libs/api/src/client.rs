@@ -29,6 +29,7 @@ mod events;
 mod mutation;
 mod node;
 mod read;
+mod settings;
 mod write;
 
 pub use crate::LOCAL_SOCKET;

@@ -9,6 +9,7 @@ mod enrollment;
 mod io;
 mod node;
 mod pool;
+mod settings;
 mod snapshot;
 mod tenant;
 mod token;
@@ -17,9 +18,11 @@ mod volume;
 pub use enrollment::{Authority, AuthorityBehind, JoinToken, JoinTokenSpec, MemberRole, TokenRenewed};
 pub use io::{IoRates, IoReport, IoSample, NamedIo};
 pub use node::{
-    Disk, Mount, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate, Transport,
+    Disk, Mount, Node, NodeChange, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
+    Transport,
 };
 pub use pool::{Class, ClassSpec, Orphan, OrphanRemoval, Pool, PoolChange, PoolSpec, PoolState};
+pub use settings::{ClassChange, ReplicaCountChange};
 pub use snapshot::{
     RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotPart, SnapshotSpec,
     SnapshotState, SnapshotsSpec,

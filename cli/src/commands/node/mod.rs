@@ -1,5 +1,6 @@
 //! The `storctl node` commands.
 
+mod cordon;
 mod drain;
 
 use std::net::{IpAddr, SocketAddr};
@@ -7,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use clap::Subcommand;
 use stor_api::client::{Client, Filter, Wish};
 use stor_api::objects::{
-    JoinTokenSpec, MemberRole, Node, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
+    JoinTokenSpec, MemberRole, Node, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
 };
 use stor_input::address::{self, DATA_PORT};
 
@@ -60,6 +61,10 @@ pub(crate) enum NodeVerb {
         #[arg(long, value_name = "HOST")]
         address: Option<String>,
     },
+    /// Stop placing new replicas on nodes; their replicas and attachments stay
+    Cordon(cordon::CordonArgs),
+    /// Place new replicas on cordoned nodes again
+    Uncordon(cordon::CordonArgs),
     /// Move all replicas off a node and stop placing new replicas on it
     Drain {
         /// Node name
@@ -126,12 +131,12 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
             .await
         }
         NodeVerb::List => context.out.list(
-            client.nodes().await?,
+            client.nodes_with_details().await?,
             "no nodes found; register one with `storctl node create NAME ADDRESS`",
             table,
         ),
         NodeVerb::Describe { name } => {
-            let node = client.node(&name).await?;
+            let node = client.node_with_details(&name).await?;
             let filter = Filter {
                 node: Some(name),
                 volume: None,
@@ -156,6 +161,8 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
             (update.properties, update.address) = (parse::properties(property)?, address);
             set(context, &name, &update).await
         }
+        NodeVerb::Cordon(args) => cordon::set_cordoned(context, args, true).await,
+        NodeVerb::Uncordon(args) => cordon::set_cordoned(context, args, false).await,
         NodeVerb::Drain { name } => drain::evacuate(context, &name, drain::Evacuation::Drain).await,
         NodeVerb::Lost { name } => drain::evacuate(context, &name, drain::Evacuation::Lost).await,
         NodeVerb::Undrain { names } => {
@@ -177,10 +184,10 @@ async fn undrain(context: &Context, name: &str) -> Result<(), Failure> {
     if context.handle_dry_run(&Wish::UndrainNode { name }).await? {
         return Ok(());
     }
-    let node = client.undrain_node(name).await?;
-    context.out.object(&node, |node| {
-        format!("node {} accepts replicas again\n", node.name)
-    })
+    client.undrain_node(name).await?;
+    context
+        .out
+        .object(&client.node_with_details(name).await?, cordon::undrained)
 }
 
 async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failure> {
@@ -301,12 +308,15 @@ fn state(state: NodeState) -> Cell {
     }
 }
 
-/// Formats the node's state, including whether it is draining or lost.
-fn state_with_evacuation(node: &Node) -> Cell {
-    let evacuation = match node.leaving {
-        None => return state(node.state),
-        Some(NodeLeaving::Drain) => "draining",
-        Some(NodeLeaving::Lost) => "lost",
+/// Formats the node's state, including whether it is cordoned, draining or lost.
+fn state_with_evacuation(node: &NodeDetails) -> Cell {
+    let evacuation = match (node.cordoned, node.leaving) {
+        (false, None) => return state(node.state),
+        (false, Some(NodeLeaving::Drain)) => "draining",
+        (false, Some(NodeLeaving::Lost)) => "lost",
+        (true, None) => "cordoned",
+        (true, Some(NodeLeaving::Drain)) => "cordoned, draining",
+        (true, Some(NodeLeaving::Lost)) => "cordoned, lost",
     };
     let online = match node.state {
         NodeState::Online => "online",
@@ -316,12 +326,12 @@ fn state_with_evacuation(node: &Node) -> Cell {
     Cell::new(format!("{online}, {evacuation}"), Tone::Warn)
 }
 
-fn properties(node: &Node) -> String {
+fn properties(node: &NodeDetails) -> String {
     let pairs: Vec<String> = node.properties.iter().map(|(k, v)| format!("{k}={v}")).collect();
     pairs.join(" ")
 }
 
-fn transports(node: &Node) -> String {
+fn transports(node: &NodeDetails) -> String {
     let usable: Vec<&str> = node
         .transports
         .iter()
@@ -331,7 +341,7 @@ fn transports(node: &Node) -> String {
     usable.join(" ")
 }
 
-fn table(nodes: &[Node]) -> Table {
+fn table(nodes: &[NodeDetails]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::left("KIND"),
@@ -355,7 +365,7 @@ fn table(nodes: &[Node]) -> Table {
     table
 }
 
-fn describe(node: &Node, now: jiff::Timestamp) -> String {
+fn describe(node: &NodeDetails, now: jiff::Timestamp) -> String {
     let mut fields = Fields::default();
     fields
         .field("Name", node.name.as_str())
@@ -427,20 +437,22 @@ mod tests {
     use super::*;
     use stor_api::objects::Transport;
 
-    fn nodes() -> Vec<Node> {
-        let node = |name: &str, kind, state| Node {
-            name: name.into(),
-            address: "127.0.0.1".into(),
-            kind,
-            state,
-            leaving: None,
-            properties: BTreeMap::new(),
-            data_address: None,
-            version: None,
-            transports: Vec::new(),
-            last_seen: None,
-            revision: 3,
-            tenant: None,
+    fn nodes() -> Vec<NodeDetails> {
+        let node = |name: &str, kind, state| {
+            NodeDetails::from(Node {
+                name: name.into(),
+                address: "127.0.0.1".into(),
+                kind,
+                state,
+                leaving: None,
+                properties: BTreeMap::new(),
+                data_address: None,
+                version: None,
+                transports: Vec::new(),
+                last_seen: None,
+                revision: 3,
+                tenant: None,
+            })
         };
         let mut s1 = node("s1", NodeKind::Storage, NodeState::Online);
         s1.properties = [
@@ -472,6 +484,13 @@ mod tests {
 
     fn plain(text: &str) -> String {
         anstream::adapter::strip_str(text).to_string()
+    }
+
+    #[test]
+    fn cordoned_node_is_marked() {
+        let mut nodes = nodes();
+        nodes[0].cordoned = true;
+        assert!(plain(&table(&nodes).render(None)).contains("online, cordoned"));
     }
 
     #[test]

@@ -19,6 +19,7 @@ mod attach;
 mod clone;
 mod delete;
 mod render;
+mod replica_count;
 mod resize;
 mod scrub;
 mod set;

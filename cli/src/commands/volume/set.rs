@@ -1,45 +1,76 @@
 //! `storctl volume set`: changes the settings of a volume.
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use stor_api::client::Wish;
-use stor_api::objects::{Limits, Volume, VolumeChange};
+use stor_api::objects::{Limits, ReplicaCountChange, Volume, VolumeChange};
 use stor_api::size;
 
+use super::{replica_count, volume_and_replicas};
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
+use crate::output::note;
 use crate::parse;
+
+/// A bandwidth limit below this many bytes per second is probably missing its unit.
+const MIN_PLAUSIBLE_BANDWIDTH: u64 = 64 << 10;
 
 /// Arguments of `volume set`.
 #[derive(Debug, Args)]
-#[group(id = "change", required = true, multiple = true, args = ["min_in_sync", "iops", "bandwidth", "property", "class"])]
+#[command(group(ArgGroup::new("change").required(true).multiple(true)))]
 pub(crate) struct SetArgs {
     /// Volume name
     #[arg(add = completion::volumes(), value_parser = parse::existing)]
     name: String,
-    /// Minimum number of in-sync replicas; below it, I/O is suspended. Must not exceed the number currently
-    /// in sync
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
+    /// Number of replicas; adds replicas by the volume's placement rules, or removes the least useful ones
+    #[arg(long, group = "change", value_name = "N", conflicts_with = "class", value_parser = clap::value_parser!(u8).range(1..=8))]
+    replicas: Option<u8>,
+    /// Minimum number of in-sync replicas; below it, I/O is suspended. Must not exceed --replicas, or else the
+    /// number currently in sync
+    #[arg(long, group = "change", value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     min_in_sync: Option<u8>,
     /// Maximum read and write requests per second; 0 means no limit
-    #[arg(long, value_name = "N")]
+    #[arg(long, group = "change", value_name = "N")]
     iops: Option<u64>,
     /// Maximum bytes read and written per second, such as 200Mi; 0 means no limit
-    #[arg(long, value_name = "BYTES", value_parser = size::parse_rate)]
-    bandwidth: Option<u64>,
+    #[arg(long, group = "change", value_name = "BYTES", value_parser = bandwidth)]
+    bandwidth: Option<Bandwidth>,
     /// Set a property (label); `KEY=` removes it; repeatable
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property)]
+    #[arg(long, group = "change", value_name = "KEY=VALUE", value_parser = parse::property)]
     property: Vec<parse::PropertyList>,
-    /// New class; its placement rules replace those given at creation, and replicas that do not match are
-    /// moved
-    #[arg(long, add = completion::classes(), value_parser = parse::existing)]
+    /// Class to apply, also after it was changed; its placement rules replace the volume's, and replicas that
+    /// do not match are moved
+    #[arg(long, group = "change", add = completion::classes(), value_parser = parse::existing)]
     class: Option<String>,
+}
+
+/// The value of `--bandwidth`.
+#[derive(Clone, Debug)]
+struct Bandwidth {
+    bytes: u64,
+    /// Set if the limit is implausibly low.
+    warning: Option<String>,
+}
+
+fn bandwidth(text: &str) -> Result<Bandwidth, size::SizeError> {
+    let (text, bytes) = (text.trim(), size::parse_rate(text)?);
+    let number = text.trim_end_matches(|c: char| !c.is_ascii_digit());
+    let warning = (1..MIN_PLAUSIBLE_BANDWIDTH).contains(&bytes).then(|| {
+        format!(
+            "warning: --bandwidth {text} is only {} per second; for {number} MiB per second, use --bandwidth {number}Mi",
+            size::format(bytes)
+        )
+    });
+    Ok(Bandwidth { bytes, warning })
 }
 
 pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure> {
     let client = &context.client;
     let mut changes = Vec::new();
-    if let Some(min_in_sync) = args.min_in_sync {
+    if let Some(warning) = args.bandwidth.as_ref().and_then(|limit| limit.warning.as_ref()) {
+        note(warning);
+    }
+    if let (Some(min_in_sync), None) = (args.min_in_sync, args.replicas) {
         changes.push(VolumeChange {
             min_in_sync: Some(min_in_sync),
             ..VolumeChange::default()
@@ -49,7 +80,10 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
         let current = client.volume(&args.name).await?.limits;
         let limits = Limits {
             iops: args.iops.or(current.iops),
-            bytes_per_second: args.bandwidth.or(current.bytes_per_second),
+            bytes_per_second: args
+                .bandwidth
+                .map(|limit| limit.bytes)
+                .or(current.bytes_per_second),
         };
         changes.push(VolumeChange {
             limits: Some(limits),
@@ -78,7 +112,15 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
             volume = Some(client.change_volume(&args.name, change).await?);
         }
     }
+    if let Some(replicas) = args.replicas {
+        let mut change = ReplicaCountChange::new(replicas);
+        change.min_in_sync = args.min_in_sync;
+        volume = replica_count::set(context, &args.name, &change).await?;
+    }
     match volume {
+        Some(volume) if args.replicas.is_some() => context.out.object(&volume, |volume| {
+            render_settings(volume) + &volume_and_replicas(volume)
+        }),
         Some(volume) => context.out.object(&volume, render_settings),
         // Dry run: the plan has already been printed.
         None => Ok(()),
@@ -108,4 +150,29 @@ pub(super) fn limits(limits: Limits) -> Option<String> {
     let bytes = limits.bytes_per_second.map(size::format);
     let max: Vec<String> = requests.into_iter().chain(bytes).collect();
     (!max.is_empty()).then(|| format!("at most {} per second", max.join(" and ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_or_conflicting_options_are_usage_errors() {
+        let parse = |flags: &[&str]| {
+            let command = SetArgs::augment_args(clap::Command::new("set"));
+            let matches = command.try_get_matches_from([&["set", "db1"], flags].concat());
+            matches.map(drop).map_err(|error| error.exit_code())
+        };
+        assert_eq!(parse(&[]), Err(2));
+        assert_eq!(parse(&["--replicas=3", "--class=gold"]), Err(2));
+        assert_eq!(parse(&["--replicas=3", "--min-in-sync=3"]), Ok(()));
+    }
+
+    #[test]
+    fn low_bandwidth_warns_about_the_unit() {
+        let warning = |text| bandwidth(text).unwrap().warning;
+        assert!(warning("200").unwrap().ends_with("--bandwidth 200Mi"));
+        assert!(warning("50Ki/s").unwrap().ends_with("--bandwidth 50Mi"));
+        assert_eq!(["0", "64Ki", "200Mi"].map(warning), [None, None, None]);
+    }
 }

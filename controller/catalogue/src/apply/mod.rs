@@ -7,7 +7,9 @@ mod api_token;
 mod attachment;
 mod audit;
 mod ca_rotation;
+mod class_change;
 mod clones;
+mod cordon;
 mod deferred_delete;
 mod enrollment;
 mod multi_attach;
@@ -17,6 +19,7 @@ mod pool_failure;
 mod rebalance;
 mod recovery;
 mod replica;
+mod replica_count;
 mod resize_cancel;
 mod revocation;
 mod rollback;
@@ -227,6 +230,7 @@ impl Apply<'_> {
             Action::PoolFailure { name, node, failed } => Box::pin(self.pool_failure(name, node, *failed)),
             Action::ReplacePool { spec, expect, force } => Box::pin(self.replace_pool(spec, *expect, *force)),
             Action::CreateClass(spec) => Box::pin(self.create_class(spec)),
+            Action::ChangeClass { spec, expect } => Box::pin(self.change_class(spec, *expect)),
             Action::DeleteClass { name, expect } => Box::pin(self.delete_class(name, *expect)),
             Action::CreateVolume(new) => Box::pin(self.create_volume(new)),
             Action::DeleteVolume {
@@ -333,7 +337,20 @@ impl Apply<'_> {
                 pools,
             } => Box::pin(self.resize_volume(name, *expect, *size, pools)),
             Action::CancelResize { name, expect } => Box::pin(self.cancel_resize(name, *expect)),
-            Action::SetMinInSync { name, expect, min } => Box::pin(self.set_min_in_sync(name, *expect, *min)),
+            Action::CordonNode {
+                name,
+                expect,
+                cordoned,
+            } => Box::pin(self.cordon_node(name, *expect, *cordoned)),
+            Action::SetReplicaCount { name, expect, count } => {
+                Box::pin(self.set_replica_count(name, *expect, *count))
+            }
+            Action::SetMinInSync {
+                name,
+                expect,
+                min,
+                explicit,
+            } => Box::pin(self.set_min_in_sync(name, *expect, *min, *explicit)),
             Action::SetVolumeProperties {
                 name,
                 expect,

@@ -111,7 +111,7 @@ impl Apply<'_> {
             prevent_false_majority(&volume, self.feature_version)?;
         }
         let size = volume.row.size.max(volume.grow_to.unwrap_or(0));
-        self.check_placement(size, placement).await?;
+        self.check_new_replica(size, placement).await?;
         let next: u32 = sqlx::query_scalar(sql::NEXT_REPLICA)
             .bind(id.to_string())
             .fetch_one(&mut *self.conn)
@@ -298,6 +298,11 @@ impl Apply<'_> {
                 "node-lost",
                 format!("Node {name} was declared lost: its replicas will be rebuilt on other nodes."),
             ),
+            None if node.cordoned => (
+                Severity::Info,
+                "node-undrained",
+                format!("Node {name} is no longer being drained, but it is still cordoned."),
+            ),
             None => (
                 Severity::Info,
                 "node-undrained",
@@ -359,14 +364,16 @@ impl Apply<'_> {
         name: &str,
         expect: Option<u64>,
         minimum: u8,
+        explicit: bool,
     ) -> ApplyResult {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
             return Err(Rejected::NotFound { object }.into());
         };
-        let volume = self.require_verified(volume.row.volume).await?;
+        let mut volume = self.require_verified(volume.row.volume).await?;
         ensure_available(&volume)?;
         if volume.row.min_in_sync == minimum {
+            self.set_min_in_sync_policy(&mut volume, explicit, None).await?;
             return Ok(Outcome::Unchanged);
         }
         expect_revision(&object, expect, volume.row.revision)?;
@@ -377,6 +384,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
+        self.set_min_in_sync_policy(&mut volume, explicit, None).await?;
         let row = VolumeRow {
             min_in_sync: minimum,
             ..volume.row.clone()

@@ -164,7 +164,7 @@ impl Apply<'_> {
         };
         let each = new.placements.iter().zip(&sources).zip(replaces);
         for (number, ((placement, source), replaces)) in (first..).zip(each) {
-            self.check_placement(new.spec.size, placement).await?;
+            self.check_new_replica(new.spec.size, placement).await?;
             if let Some(source) = source {
                 let is_in_pool = |snap_replica: &SnapshotReplica| {
                     is_ready_at(snap_replica, &placement.node, &placement.pool)

@@ -89,6 +89,7 @@ impl Apply<'_> {
     /// index of this log entry, which is higher than any earlier revision.
     pub(super) async fn store_row(&mut self, before: &Volume, mut row: VolumeRow) -> ApplyResult<VolumeRow> {
         row.revision = self.index;
+        self.raise_min_in_sync_if_due(before, &mut row).await?;
         let id = row.volume.to_string();
         sqlx::query(sql::UPDATE_VOLUME_ROW)
             .bind(integer(row.size))

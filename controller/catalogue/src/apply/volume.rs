@@ -43,7 +43,7 @@ impl Apply<'_> {
         self.check_quota(new.spec.tenant.as_deref(), (1, new.spec.size), &new.placements)
             .await?;
         for placement in &new.placements {
-            self.check_placement(new.spec.size, placement).await?;
+            self.check_new_replica(new.spec.size, placement).await?;
         }
         if self.dry_run {
             return Ok(Outcome::Created);

@@ -130,7 +130,7 @@ impl Apply<'_> {
             return Err(Rejected::NotFound { object }.into());
         }
         let spec = volume.spec.with_class(class);
-        if spec == volume.spec {
+        if spec == volume.spec && volume.pinned_class.is_none() {
             return Ok(Outcome::Unchanged);
         }
         if self.dry_run {
@@ -143,7 +143,11 @@ impl Apply<'_> {
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)
             .await?;
-        let message = format!("The class of volume {name} was changed to {class}.");
+        let message = if spec == volume.spec {
+            format!("The current rules of class {class} were applied to volume {name}.")
+        } else {
+            format!("The class of volume {name} was changed to {class}.")
+        };
         self.event(Severity::Info, "volume-changed", &object, &message)
             .await?;
         Ok(Outcome::Changed)
@@ -178,7 +182,11 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    async fn volume_to_change(&mut self, name: &str, expect: Option<u64>) -> ApplyResult<(Volume, Object)> {
+    pub(super) async fn volume_to_change(
+        &mut self,
+        name: &str,
+        expect: Option<u64>,
+    ) -> ApplyResult<(Volume, Object)> {
         let object = Object::new(Kind::Volume, name);
         let Some(volume) = self.volume_named(name).await? else {
             return Err(Rejected::NotFound { object }.into());

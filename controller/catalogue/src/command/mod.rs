@@ -31,7 +31,9 @@ pub use node::{EvacuationMode, NewToken, NodeKind, Probe, ReportedNodeInfo, Stor
 pub use pool::{Device, DiskIdentity, PoolKind, StoredPoolSpec, WipeConfirmation};
 pub use recovery::{AdoptedOwner, AdoptedReplica, Adoption, NewTimeline};
 pub use snapshot::{CloneSpec, NewSnapshot, Restore, RollBack};
-pub use volume::{ForcedDelete, NewVolume, Placement, RateLimits, StoredClassSpec, StoredVolumeSpec};
+pub use volume::{
+    ForcedDelete, NewVolume, Placement, RateLimits, ReplicaCount, StoredClassSpec, StoredVolumeSpec,
+};
 
 /// The client on whose behalf a command is proposed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -290,6 +292,14 @@ pub enum Action {
     },
     /// Creates a class, which is a template for volumes.
     CreateClass(StoredClassSpec),
+    /// Replaces the settings of a class. Its volumes keep their placement rules.
+    ChangeClass {
+        /// The new settings, with the name of the class.
+        #[serde(flatten)]
+        spec: StoredClassSpec,
+        /// Expected revision.
+        expect: Option<u64>,
+    },
     /// Deletes a class. Volumes created from it are not changed.
     DeleteClass {
         /// Class name.
@@ -567,6 +577,24 @@ pub enum Action {
         #[serde(rename = "leaving")]
         mode: Option<EvacuationMode>,
     },
+    /// Stops or resumes the placement of new replicas on a node.
+    CordonNode {
+        /// Node name.
+        name: String,
+        /// Expected revision.
+        expect: Option<u64>,
+        /// `false` uncordons the node.
+        cordoned: bool,
+    },
+    /// Records a volume's desired number of replicas. Other commands add and remove the replicas.
+    SetReplicaCount {
+        /// Volume name.
+        name: String,
+        /// Expected revision.
+        expect: Option<u64>,
+        /// The new count.
+        count: ReplicaCount,
+    },
     /// Starts growing a volume. The size replaces the target of a pending resize.
     ResizeVolume {
         /// Volume name.
@@ -595,6 +623,9 @@ pub enum Action {
         /// The new minimum.
         #[serde(rename = "least")]
         min: u8,
+        /// A user chose the minimum, so it does not follow the replica count.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        explicit: bool,
     },
     /// Sets descriptive properties of a volume. An empty value removes a property.
     #[serde(rename = "describe-volume")]

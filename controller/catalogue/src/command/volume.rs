@@ -36,6 +36,29 @@ pub struct StoredClassSpec {
     pub scrub_days: Option<u16>,
 }
 
+impl StoredClassSpec {
+    /// Describes each setting that differs from `old`, as in "replicas from 2 to 3".
+    pub fn changes_from(&self, old: &Self) -> Vec<String> {
+        let settings = |spec: &Self| {
+            [
+                ("replicas", Some(spec.replicas.to_string())),
+                ("pool", spec.pool.clone()),
+                ("tags", (!spec.tags.is_empty()).then(|| spec.tags.join(","))),
+                ("transport", spec.transport.clone()),
+                ("spread", spec.anti_affinity.clone()),
+                ("together", spec.affinity.clone()),
+                ("scrub days", spec.scrub_days.map(|days| days.to_string())),
+            ]
+        };
+        let shown = |value: Option<String>| value.unwrap_or_else(|| "unset".to_owned());
+        let pairs = settings(old).into_iter().zip(settings(self));
+        pairs
+            .filter(|(old, new)| old != new)
+            .map(|((name, old), (_, new))| format!("{name} from {} to {}", shown(old), shown(new)))
+            .collect()
+    }
+}
+
 /// The settings that a user requested for a volume. They are stored to distinguish a repeated create request
 /// from a conflicting one.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -75,6 +98,18 @@ impl StoredVolumeSpec {
             ..Self::default()
         }
     }
+}
+
+/// A desired number of replicas; see [`super::Action::SetReplicaCount`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReplicaCount {
+    /// Number of replicas.
+    pub replicas: u8,
+    /// Minimum number of in-sync replicas, at most `replicas`. A lower minimum takes effect immediately, and a
+    /// higher one when `replicas` replicas are in sync.
+    pub min_in_sync: u8,
+    /// A user chose the minimum.
+    pub explicit: bool,
 }
 
 /// The arguments of a forced [`super::Action::DeleteVolume`].

@@ -15,8 +15,8 @@ use crate::command::{
 };
 use crate::query::{Result, json, malformed};
 use crate::row::{
-    Attachment, Class, Event, Node, NodePool, Pool, ReplicaLocation, ReplicaPhase, TokenSigningKey,
-    Tombstone, Volume, VolumePhase,
+    Attachment, Class, Event, MinInSyncPolicy, Node, NodePool, Pool, ReplicaLocation, ReplicaPhase,
+    TokenSigningKey, Tombstone, Volume, VolumePhase,
 };
 use crate::scrub::Scrub;
 
@@ -63,6 +63,7 @@ impl FromRow<'_, SqliteRow> for Node {
                 None => None,
                 Some(_) => Some(parse_column(row, "leaving", EvacuationMode::from_word)?),
             },
+            cordoned: row.try_get("cordoned")?,
             offline_since: row.try_get("offline_since")?,
             tenant: row.try_get("tenant")?,
             desired: row.try_get("desired")?,
@@ -183,6 +184,14 @@ impl FromRow<'_, SqliteRow> for Volume {
             deletion_deferred: row.try_get("retired")?,
             rolling_back: row.try_get("goes_back")?,
             properties: json(row, "properties")?,
+            pinned_class: match row.try_get::<Option<&str>, _>("pinned_class")? {
+                None => None,
+                Some(_) => Some(json(row, "pinned_class")?),
+            },
+            min_in_sync_policy: MinInSyncPolicy {
+                explicit: row.try_get("min_in_sync_explicit")?,
+                target: row.try_get("min_in_sync_target")?,
+            },
             limits: RateLimits {
                 requests: row.try_get("most_requests")?,
                 bytes: row.try_get("most_bytes")?,

@@ -29,6 +29,7 @@ mod fixture;
 mod forced_delete;
 mod multi_attach;
 mod objects;
+mod placement_controls;
 mod pool_failure;
 mod replicas;
 mod resize_cancel;

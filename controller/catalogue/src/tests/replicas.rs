@@ -67,7 +67,7 @@ async fn with_move_in_progress() -> Catalogue {
     c
 }
 
-fn add(member: u32, config: u64) -> Action {
+pub(super) fn add(member: u32, config: u64) -> Action {
     let expect = View {
         epoch: Epoch(1),
         config: ConfigSeq(config),
@@ -388,6 +388,7 @@ async fn min_in_sync_cannot_exceed_current_in_sync_count() {
         name: "v1".into(),
         expect: None,
         min: least,
+        explicit: true,
     };
     let before = c.volume("v1").await.row;
     let in_sync = u8::try_from(before.in_sync().count()).unwrap();

@@ -6,11 +6,12 @@ use stor_catalogue::{Action, Outcome, load, row};
 
 use super::lookup::require_volume;
 use super::placing::{inventory, no_placement};
+use super::replica_steps::{action_for, describe_steps, propose_all, removed_by};
 use super::replicas::reject_data_loss;
 use super::volume_create::min_in_sync;
-use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, contended, plan, propose_placed};
+use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, contended, plan};
 use crate::cluster::Context;
-use crate::placement::{self, Step};
+use crate::placement;
 
 pub(super) async fn change_class(
     ctx: &Context,
@@ -29,6 +30,7 @@ pub(super) async fn change_class(
         let min = min_in_sync(volume.spec.min_in_sync, usize::from(rules.replicas))?;
         let target = row::Volume {
             spec: volume.spec.with_class(class),
+            pinned_class: None,
             ..volume.clone()
         };
         let nodes = inventory(&mut view).await?;
@@ -39,13 +41,8 @@ pub(super) async fn change_class(
             let remedy = "add a node or pool that satisfies the rules of the class, or bring one back online";
             no_placement(&view, title, remedy, rejection.decisions)
         })?;
-        let surplus = steps.iter().filter_map(|step| match step {
-            Step::Remove(replica) => Some(*replica),
-            Step::Place(..) => None,
-        });
-        let surplus: Vec<_> = surplus.collect();
         if !options.force {
-            reject_data_loss(&volume, &surplus, &view)?;
+            reject_data_loss(&volume, &removed_by(&steps), &view)?;
         }
         let change = Action::ChangeVolumeClass {
             name: name.to_owned(),
@@ -54,7 +51,9 @@ pub(super) async fn change_class(
         };
         if options.dry_run {
             view.check(&change).await??;
-            return Ok(Done::Planned(plan(describe_steps(&volume, class, &steps))));
+            let mut lines = vec![format!("change volume {name} to class {class}")];
+            lines.extend(describe_steps(&volume, &steps));
+            return Ok(Done::Planned(plan(lines)));
         }
         drop(view);
         let mut actions = vec![change];
@@ -65,53 +64,13 @@ pub(super) async fn change_class(
                 name: name.to_owned(),
                 expect: None,
                 min,
+                explicit: volume.spec.min_in_sync.is_some(),
             });
         }
-        let volume_id = volume.row.volume;
-        actions.extend(steps.into_iter().map(|step| match step {
-            Step::Place(placement, replaces) => Action::PlaceReplica {
-                volume: volume_id,
-                placement,
-                replaces,
-            },
-            Step::Remove(replica) => Action::RemoveReplica {
-                volume: volume_id,
-                replica,
-            },
-        }));
+        actions.extend(steps.iter().map(|step| action_for(&volume, step)));
         if propose_all(ctx, actions).await? {
             return Ok(Done::Applied(Outcome::Changed));
         }
     }
     Err(contended())
-}
-
-/// Proposes the actions in order. Returns `false` as soon as the placement of one of them is stale.
-async fn propose_all(ctx: &Context, actions: Vec<Action>) -> Result<bool> {
-    for action in actions {
-        if propose_placed(ctx, action).await?.is_none() {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-fn describe_steps(volume: &row::Volume, class: &str, steps: &[Step]) -> Vec<String> {
-    let node = |replica| {
-        let member = volume.row.replicas.get(&replica);
-        member.map_or("?", |member| member.node.as_str())
-    };
-    let describe = |step: &Step| match step {
-        Step::Place(placement, old) => {
-            let (pool, new) = (&placement.pool, &placement.node);
-            let replacing = old.map_or_else(String::new, |old| {
-                format!(", replacing the replica on node {}", node(old))
-            });
-            format!("create a replica in pool {pool} on node {new}{replacing}")
-        }
-        Step::Remove(replica) => format!("remove the replica on node {}", node(*replica)),
-    };
-    let mut lines = vec![format!("change volume {} to class {class}", volume.name)];
-    lines.extend(steps.iter().map(describe));
-    lines
 }

@@ -37,6 +37,9 @@ pub enum OperationError {
     /// The change would remove the last usable replica.
     #[error("{0}")]
     LastReplica(Box<Explanation>),
+    /// A setting or the state of the volume is in the way of the change.
+    #[error("{0}")]
+    Conflict(Box<Explanation>),
     /// The catalogue rejected the command.
     #[error(transparent)]
     Refused(Box<Rejected>),

@@ -9,6 +9,8 @@ mod class_change;
 mod error;
 pub mod lookup;
 mod placing;
+pub mod replica_count;
+mod replica_steps;
 pub mod replicas;
 pub mod restore;
 mod restore_targets;

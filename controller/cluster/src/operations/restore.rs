@@ -138,7 +138,7 @@ async fn draft(view: &mut ReadView, row: &Snapshot, spec: &RestoreSpec) -> Resul
 /// Drafts a new placement for a restored volume whose replicas could not be created.
 pub(crate) async fn draft_retry(view: &mut ReadView, row: &Snapshot, volume: &Volume) -> Result<Restore> {
     let class = class_of(view, &volume.spec).await?;
-    let mut placement_spec = placement::placement_spec(&volume.spec, class.as_ref());
+    let mut placement_spec = placement::placement_spec(&volume.spec, volume.class_rules(class.as_ref()));
     placement_spec.replicas = volume.locations.len()
         - volume
             .locations

@@ -128,6 +128,7 @@ fn set_min_in_sync(
         name: volume.name.clone(),
         expect,
         min,
+        explicit: true,
     };
     let step = format!(
         "set min-in-sync of volume {} to {min} (currently {})",

@@ -25,7 +25,7 @@ pub fn place_additional(
     constraints: &ReplicaConstraints,
     nodes: &[Node],
 ) -> Result<Placement, Rejection> {
-    let mut spec = super::inventory::placement_spec(&volume.spec, class);
+    let mut spec = super::inventory::placement_spec(&volume.spec, volume.class_rules(class));
     spec.replicas = 1;
     spec.size = volume.row.size.max(volume.grow_to.unwrap_or(0));
     if constraints.pool.is_some() {

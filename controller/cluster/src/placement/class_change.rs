@@ -9,7 +9,7 @@ use stor_replication::volume_row::{EjectReason, ReplicaEntry, SyncState};
 use super::place_additional;
 use super::{Node, PlacementSpec, Rejection, ReplicaConstraints, inventory, reserve, single_placement};
 
-/// One step of a class change.
+/// One step of a change of a volume's class or replica count.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     /// Add a replica, optionally as the replacement for an existing one.
@@ -70,7 +70,8 @@ pub fn plan_class_change(
     Ok(steps)
 }
 
-fn fits(spec: &PlacementSpec, node: &Node, pool: &str, kept: &[&Node]) -> bool {
+/// Whether a replica in `pool` on `node` satisfies the rules, together with the replicas on the `kept` nodes.
+pub(super) fn fits(spec: &PlacementSpec, node: &Node, pool: &str, kept: &[&Node]) -> bool {
     let carries = |one: &super::Pool| {
         one.name == pool
             && spec.pool.as_ref().is_none_or(|wanted| *wanted == one.name)

@@ -26,13 +26,12 @@ pub fn nodes(
         diskless: node.kind == NodeKind::Diskless,
         online: observed.online(&node.name),
         unreachable: observed.overdue.unreachable.contains(&node.name),
-        excluded: node.evacuation.map(|leaving| {
-            match leaving {
-                EvacuationMode::Drain => "the node is being drained",
-                EvacuationMode::Lost => "the node was declared lost",
-            }
-            .to_owned()
-        }),
+        excluded: match node.evacuation {
+            Some(EvacuationMode::Drain) => Some("the node is being drained"),
+            Some(EvacuationMode::Lost) => Some("the node was declared lost"),
+            None => node.cordoned.then_some("the node is cordoned"),
+        }
+        .map(str::to_owned),
         properties: node.properties.clone(),
         pools: pools
             .iter()

@@ -13,6 +13,7 @@ mod from_snapshot;
 mod inventory;
 mod ranking;
 pub mod rebalance;
+mod replica_count;
 mod shared_filesystem;
 
 #[cfg(test)]
@@ -22,6 +23,7 @@ pub use add_replica::{ReplicaConstraints, place_additional, reserve, single_plac
 pub use class_change::{Step, add_planned_replica, plan_class_change};
 pub use from_snapshot::{InitialReplica, place_by_transfer, place_from_snapshot};
 pub use inventory::{DEFAULT_REPLICAS, nodes, placement_spec};
+pub use replica_count::{plan_replica_count, staying_replicas};
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -602,6 +602,7 @@ pub(super) fn node_row(name: &str) -> Node {
         transports: Vec::new(),
         online: None,
         evacuation: None,
+        cordoned: false,
         offline_since: None,
         desired: 0,
         revision: 0,

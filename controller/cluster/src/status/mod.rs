@@ -20,7 +20,7 @@ mod waits;
 
 pub use fsck::{consistency_findings, sort_key};
 pub use health::{StatusInputs, status};
-pub use node::{class, disk_version, disks, event, mounts, node, orphans, pool};
+pub use node::{class, disk_version, disks, event, mounts, node, node_details, orphans, pool};
 pub use snapshot::snapshot;
 pub use summary::volume_state_name;
 pub use tombstone::tombstone;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use stor_api::objects::{
-    Class, ClassSpec, Disk, Event, Mount, Node, NodeKind, NodeLeaving, NodeState, Orphan, Pool, PoolState,
-    Severity, Transport,
+    Class, ClassSpec, Disk, Event, Mount, Node, NodeDetails, NodeKind, NodeLeaving, NodeState, Orphan, Pool,
+    PoolState, Severity, Transport,
 };
 use stor_catalogue::{command, row};
 use stor_proto::satellite as proto;
@@ -52,6 +52,13 @@ pub fn node(row: &row::Node, observed: &Observations) -> Node {
             .map(|last_report| last_report.time.clone()),
         revision: row.revision,
     }
+}
+
+/// Builds the API object for a node, with all its fields.
+pub fn node_details(row: &row::Node, observed: &Observations) -> NodeDetails {
+    let mut details = NodeDetails::from(node(row, observed));
+    details.cordoned = row.cordoned;
+    details
 }
 
 /// Builds the API object for a pool on one node.

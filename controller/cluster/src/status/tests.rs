@@ -180,6 +180,7 @@ fn node_row(name: &str, version: Option<&str>) -> row::Node {
         transports: Vec::new(),
         online: None,
         evacuation: None,
+        cordoned: false,
         offline_since: None,
         desired: 0,
         revision: 1,

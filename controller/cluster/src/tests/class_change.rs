@@ -3,7 +3,7 @@
 use super::*;
 use crate::placement::{self, Report, Step, plan_class_change};
 
-fn class(replicas: u8, tag: &str) -> StoredClassSpec {
+pub(super) fn class(replicas: u8, tag: &str) -> StoredClassSpec {
     StoredClassSpec {
         name: "gold".into(),
         replicas,
@@ -17,7 +17,7 @@ fn class(replicas: u8, tag: &str) -> StoredClassSpec {
 }
 
 /// Builds a node with one pool for each entry of `tags`, named sp01, sp02 and so on.
-fn node(name: &str, tags: &[&str]) -> placement::Node {
+pub(super) fn node(name: &str, tags: &[&str]) -> placement::Node {
     let pool = |(number, tag): (usize, &&str)| placement::Pool {
         name: format!("sp0{}", number + 1),
         revision: 7,

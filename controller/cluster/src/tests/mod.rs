@@ -12,6 +12,7 @@ mod class_change;
 mod dump;
 #[path = "../../../catalogue/src/tests/fixture.rs"]
 mod fixture;
+mod replica_count;
 mod rollback;
 
 use std::collections::BTreeMap;
@@ -47,5 +48,7 @@ pub(crate) fn volume_of(row: stor_replication::volume_row::VolumeRow) -> stor_ca
         rolling_back: false,
         properties: BTreeMap::new(),
         limits: RateLimits::default(),
+        pinned_class: None,
+        min_in_sync_policy: stor_catalogue::row::MinInSyncPolicy::default(),
     }
 }

@@ -76,8 +76,11 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
             "attachments_delete",
             "classes_create",
             "classes_delete",
+            "classes_set",
             "controllers_transfer_leader",
+            "nodes_cordon",
             "nodes_drain",
+            "nodes_uncordon",
             "nodes_undrain",
             "rebalance_cancel",
             "rebalance_start",
@@ -92,6 +95,7 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
             "volumes_clone",
             "volumes_create",
             "volumes_delete",
+            "volumes_replica_count",
             "volumes_resize_cancel",
             "volumes_retire",
             "volumes_scrub",
@@ -102,7 +106,7 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
 ];
 
 /// Operations that a tenant may run on its own objects.
-const TENANT_OPERATIONS: [&str; 36] = [
+const TENANT_OPERATIONS: [&str; 37] = [
     "attachments_create",
     "attachments_delete",
     "attachments_get",
@@ -134,6 +138,7 @@ const TENANT_OPERATIONS: [&str; 36] = [
     "volumes_metrics",
     "volumes_replicas",
     "volumes_replicas_of",
+    "volumes_replica_count",
     "volumes_resize_cancel",
     "volumes_retire",
     "volumes_scrub",

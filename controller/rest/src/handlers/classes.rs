@@ -3,11 +3,12 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{Class, ClassSpec, Page};
+use stor_api::objects::{Class, ClassChange, ClassSpec, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::StoredClassSpec;
+use stor_catalogue::feature_version::PLACEMENT_CONTROLS;
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, load};
+use stor_catalogue::{Action, Rejected, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::volume_create::check_replicas;
 use stor_cluster::placement::DEFAULT_REPLICAS;
@@ -16,7 +17,10 @@ use stor_cluster::status;
 use super::attachments::check_transport;
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, no_content, object, page};
+use crate::response::{HandlerResult, change, check_supported, created, no_content, object, page, plan};
+
+/// Maximum number of attempts for a change of a class that conflicts with concurrent ones.
+const MAX_CHANGE_ATTEMPTS: u32 = 8;
 
 /// List classes, sorted by name.
 #[utoipa::path(get, path = "/api/v1/classes", operation_id = "classes_list", tag = "classes", params(ListParams),
@@ -62,6 +66,15 @@ pub(super) async fn create(
     Params(options): Params<MutationOptions>,
     Body(spec): Body<ClassSpec>,
 ) -> HandlerResult {
+    let name = spec.name.clone();
+    let action = Action::CreateClass(validate(spec)?);
+    change(&ctx, options, action, format!("create class {name}"), |outcome| {
+        show_class(&ctx, &name, created(&outcome))
+    })
+    .await
+}
+
+fn validate(spec: ClassSpec) -> Result<StoredClassSpec, Failure> {
     name::check(name::Kind::Class, &spec.name).map_err(Failure::invalid)?;
     if let Some(pool) = &spec.pool {
         name::check(name::Kind::Pool, pool).map_err(Failure::invalid)?;
@@ -80,8 +93,8 @@ pub(super) async fn create(
     };
     let mut tags = spec.tags;
     tags.sort();
-    let class_spec = StoredClassSpec {
-        name: spec.name.clone(),
+    Ok(StoredClassSpec {
+        name: spec.name,
         replicas,
         pool: spec.pool,
         tags,
@@ -89,12 +102,57 @@ pub(super) async fn create(
         anti_affinity: spec.spread,
         affinity: spec.together,
         scrub_days: spec.scrub_days,
-    };
-    let step = format!("create class {}", spec.name);
-    change(&ctx, options, Action::CreateClass(class_spec), step, |outcome| {
-        show_class(&ctx, &spec.name, created(&outcome))
     })
-    .await
+}
+
+/// Change a class.
+///
+/// Existing volumes keep their replica count and placement rules until the class is applied to them again. The
+/// scrub interval applies to them immediately, and the transport when they are next attached.
+#[utoipa::path(patch, path = "/api/v1/classes/{class}", operation_id = "classes_set", tag = "classes", params(("class" = String, Path), MutationOptions),
+    request_body = ClassChange, responses((status = 200, body = Class), (status = "default", body = Problem)))]
+pub(super) async fn set(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    IfMatch(expect): IfMatch,
+    Body(update): Body<ClassChange>,
+) -> HandlerResult {
+    let mut attempts = 1;
+    loop {
+        let row = load::class(ctx.read_view().await?.rows(), &name).await?;
+        let row = row.ok_or_else(|| Failure::not_found(Kind::Class, &name))?;
+        let spec = validate(update.apply_to(status::class(&row).spec))?;
+        let changes = spec.changes_from(&row.spec);
+        // The command replaces all settings, so it must not overwrite a concurrent change.
+        let action = Action::ChangeClass {
+            spec,
+            expect: expect.or(Some(row.revision)),
+        };
+        check_supported(&ctx, PLACEMENT_CONTROLS, &action).await?;
+        let reply = if options.dry_run {
+            ctx.read_view().await?.check(&action).await?
+        } else {
+            ctx.propose(action).await?
+        };
+        if matches!(reply, Err(Rejected::Revision { .. }))
+            && expect.is_none()
+            && attempts < MAX_CHANGE_ATTEMPTS
+        {
+            attempts += 1;
+            continue;
+        }
+        reply?;
+        if options.dry_run {
+            let steps = changes
+                .iter()
+                .map(|change| format!("change {change} in class {name}"));
+            return Ok(plan(steps.collect(), Vec::new()));
+        }
+        return show_class(&ctx, &name, StatusCode::OK)
+            .await
+            .map_err(Failure::after_change);
+    }
 }
 
 /// Delete a class. Volumes that were created from it are not changed.

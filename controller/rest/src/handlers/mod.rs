@@ -9,6 +9,7 @@ mod controllers;
 mod events;
 mod join_tokens;
 mod metrics;
+mod node_cordon;
 mod node_drain;
 mod nodes;
 mod orphans;
@@ -62,6 +63,8 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(orphans::mounts))
         .routes(routes!(orphans::list))
         .routes(routes!(orphans::remove))
+        .routes(routes!(node_cordon::cordon))
+        .routes(routes!(node_cordon::uncordon))
         .routes(routes!(node_drain::drain))
         .routes(routes!(node_drain::lost))
         .routes(routes!(node_drain::undrain))
@@ -70,7 +73,7 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(pool_replace::replace))
         .routes(routes!(rebalance::get, rebalance::start, rebalance::cancel))
         .routes(routes!(classes::list, classes::create))
-        .routes(routes!(classes::get, classes::delete))
+        .routes(routes!(classes::get, classes::set, classes::delete))
         .routes(routes!(volumes::list, volumes::create))
         .routes(routes!(
             volumes::get,
@@ -78,6 +81,7 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
             volume_update::change
         ))
         .routes(routes!(volume_update::cancel_resize))
+        .routes(routes!(volume_update::set_replica_count))
         .routes(routes!(scrubs::start, scrubs::cancel))
         .routes(routes!(scrubs::acknowledge))
         .routes(routes!(volume_delete::retire))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{Disk, Node, NodeKind, NodeSpec, NodeUpdate, Page};
+use stor_api::objects::{Disk, NodeDetails, NodeKind, NodeSpec, NodeUpdate, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{self, StoredNodeSpec};
 use stor_catalogue::feature_version::FAULT_RECOVERY;
@@ -20,7 +20,7 @@ use crate::response::{HandlerResult, change, created, no_content, object, page, 
 
 /// List nodes, sorted by name.
 #[utoipa::path(get, path = "/api/v1/nodes", operation_id = "nodes_list", tag = "nodes", params(ListParams),
-    responses((status = 200, body = Page<Node>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<NodeDetails>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -31,21 +31,21 @@ pub(super) async fn list(
         rows.retain(|row| view.may_see(row.tenant.as_ref()));
         let nodes = rows
             .iter()
-            .map(|row| status::node(row, &view.observations))
+            .map(|row| status::node_details(row, &view.observations))
             .collect();
-        return Ok(paginate(nodes, &list, |node: &Node| node.name.clone()));
+        return Ok(paginate(nodes, &list, |node: &NodeDetails| node.name.clone()));
     }
     let rows = load::nodes_page(view.rows(), &list.after, list.limit() + 1).await?;
     let nodes = rows
         .iter()
-        .map(|row| status::node(row, &view.observations))
+        .map(|row| status::node_details(row, &view.observations))
         .collect();
-    Ok(page(nodes, &list, |node: &Node| node.name.clone()))
+    Ok(page(nodes, &list, |node: &NodeDetails| node.name.clone()))
 }
 
 /// Get a node.
 #[utoipa::path(get, path = "/api/v1/nodes/{node}", operation_id = "nodes_get", tag = "nodes", params(("node" = String, Path)),
-    responses((status = 200, body = Node), (status = "default", body = Problem)))]
+    responses((status = 200, body = NodeDetails), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -63,13 +63,13 @@ pub(super) async fn show_node(ctx: &Context, name: &str, status: StatusCode) -> 
     Ok(object(
         status,
         row.revision,
-        &status::node(&row, &view.observations),
+        &status::node_details(&row, &view.observations),
     ))
 }
 
 /// Register a node.
 #[utoipa::path(post, path = "/api/v1/nodes", operation_id = "nodes_create", tag = "nodes", params(MutationOptions), request_body = NodeSpec,
-    responses((status = 201, body = Node), (status = 200, body = Node, description = "The node is already registered"),
+    responses((status = 201, body = NodeDetails), (status = 200, body = NodeDetails, description = "The node is already registered"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
@@ -115,7 +115,7 @@ fn node_properties(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, 
 
 /// Change a node's address or properties.
 #[utoipa::path(patch, path = "/api/v1/nodes/{node}", operation_id = "nodes_set", tag = "nodes", params(("node" = String, Path), MutationOptions),
-    request_body = NodeUpdate, responses((status = 200, body = Node), (status = "default", body = Problem)))]
+    request_body = NodeUpdate, responses((status = 200, body = NodeDetails), (status = "default", body = Problem)))]
 pub(super) async fn set(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,

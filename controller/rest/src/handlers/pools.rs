@@ -49,6 +49,10 @@ fn to_api(row: &row::Pool, nodes: &[row::Node], view: &ReadView) -> Pool {
     let mut pool = status::pool(row, &view.observations);
     if let Some(node) = nodes.iter().find(|node| node.name == pool.node) {
         pool.node_properties.clone_from(&node.properties);
+        // The CSI driver reports this as capacity.
+        if node.cordoned || node.evacuation.is_some() {
+            pool.room_bytes = 0;
+        }
     }
     if view.tenant().is_some() {
         pool.dir.clear();

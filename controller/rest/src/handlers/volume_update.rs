@@ -2,11 +2,11 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{Volume, VolumeChange};
+use stor_api::objects::{ReplicaCountChange, Volume, VolumeChange};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::volume_update;
+use stor_cluster::operations::{replica_count, volume_update};
 
 use super::volumes::{respond, show_volume};
 use crate::extract::{Body, IfMatch, MutationOptions, Params, PathParams};
@@ -53,4 +53,23 @@ pub(super) async fn cancel_resize(
         show_volume(&ctx, &name, StatusCode::OK)
     })
     .await
+}
+
+/// Set the number of replicas of a volume.
+///
+/// The volume may be in use. New replicas follow its placement rules; if any cannot be placed, nothing changes.
+/// The least useful replicas are removed first.
+#[utoipa::path(post, path = "/api/v1/volumes/{volume}/replica-count", operation_id = "volumes_replica_count", tag = "volumes",
+    params(("volume" = String, Path), MutationOptions), request_body = ReplicaCountChange,
+    responses((status = 202, body = Volume, description = "The change has finished when the new replicas are in sync and the surplus ones are gone"),
+        (status = "default", body = Problem)))]
+pub(super) async fn set_replica_count(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    IfMatch(expect): IfMatch,
+    Body(change): Body<ReplicaCountChange>,
+) -> HandlerResult {
+    let result = replica_count::set(&ctx, &name, &change, expect, options.into()).await?;
+    respond(&ctx, &name, result, |_| StatusCode::ACCEPTED).await
 }

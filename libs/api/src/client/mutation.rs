@@ -366,7 +366,7 @@ pub(super) fn snapshot(volume: &str, name: &str) -> String {
     format!("snapshots/{}/{}", segment(volume), segment(name))
 }
 
-fn body<T: Serialize>(value: &T) -> Option<Vec<u8>> {
+pub(super) fn body<T: Serialize>(value: &T) -> Option<Vec<u8>> {
     // Serialization cannot fail, because API objects have only string keys and finite numbers. If it did, the
     // server would reject the request for its missing body.
     serde_json::to_vec(value).ok()

@@ -1,11 +1,22 @@
-//! Updates of a node's address and properties.
+//! The details of nodes, and updates of a node's address and properties.
 
 use serde::de::DeserializeOwned;
 
-use super::{Client, Error, Wish};
-use crate::objects::{Node, NodeChange, NodeUpdate, Plan};
+use super::mutation::segment;
+use super::{Client, Error, Filter, Wish};
+use crate::objects::{Node, NodeChange, NodeDetails, NodeUpdate, Plan};
 
 impl Client {
+    /// Like [`Client::nodes`], with all fields.
+    pub async fn nodes_with_details(&self) -> Result<Vec<NodeDetails>, Error> {
+        self.list("/api/v1/nodes", &Filter::default()).await
+    }
+
+    /// Like [`Client::node`], with all fields.
+    pub async fn node_with_details(&self, name: &str) -> Result<NodeDetails, Error> {
+        self.get(&format!("/api/v1/nodes/{}", segment(name))).await
+    }
+
     /// Changes a node's address, its properties, or both.
     pub async fn update_node(&self, name: &str, update: &NodeUpdate) -> Result<Node, Error> {
         self.send_node_update(name, update, false).await

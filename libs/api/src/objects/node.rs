@@ -79,7 +79,7 @@ pub struct NodeUpdate {
     pub address: Option<String>,
 }
 
-/// A machine that runs a satellite.
+/// The fields of [`NodeDetails`] that every release reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Node {
     /// Node name.
@@ -111,6 +111,65 @@ pub struct Node {
     pub last_seen: Option<String>,
     /// Catalogue revision of its last change.
     pub revision: u64,
+}
+
+/// A machine that runs a satellite.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Node)]
+#[non_exhaustive]
+pub struct NodeDetails {
+    /// Node name.
+    pub name: String,
+    /// Host name or IP address of the node.
+    pub address: String,
+    /// Storage or diskless.
+    pub kind: NodeKind,
+    /// Observed connection state.
+    pub state: NodeState,
+    /// Present while the node is being evacuated.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub leaving: Option<NodeLeaving>,
+    /// No new replica is placed on the node.
+    #[serde(default)]
+    pub cordoned: bool,
+    /// Properties for placement.
+    pub properties: BTreeMap<String, String>,
+    /// The tenant that owns the node. Absent if it belongs to no tenant.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub tenant: Option<String>,
+    /// `host:port` of the node's replica server, once the node has reported it.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub data_address: Option<String>,
+    /// Software version of the node's satellite.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub version: Option<String>,
+    /// Transports that can expose a volume on this node.
+    pub transports: Vec<Transport>,
+    /// When the node last reported. Absent if it has not reported to the current leader.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub last_seen: Option<String>,
+    /// Catalogue revision of its last change.
+    pub revision: u64,
+}
+
+impl From<Node> for NodeDetails {
+    fn from(node: Node) -> Self {
+        Self {
+            name: node.name,
+            address: node.address,
+            kind: node.kind,
+            state: node.state,
+            leaving: node.leaving,
+            properties: node.properties,
+            tenant: node.tenant,
+            data_address: node.data_address,
+            version: node.version,
+            transports: node.transports,
+            last_seen: node.last_seen,
+            revision: node.revision,
+            cordoned: false,
+        }
+    }
 }
 
 /// The result of probing one transport on a node.

@@ -107,7 +107,7 @@ pub struct Pool {
     pub promised_bytes: u64,
     /// Maximum ratio of provisioned bytes to capacity.
     pub overprovision: f64,
-    /// Bytes that can still be provisioned to new replicas.
+    /// Bytes that can still be provisioned to new replicas. 0 if the node is cordoned or being evacuated.
     #[serde(default)]
     pub room_bytes: u64,
     /// Snapshot method of the pool: `reflink`, `thin` or `copy`. Empty while unknown.

@@ -65,7 +65,7 @@ pub(super) struct Load {
     filesystem: String,
 }
 
-/// Returns an empty load for each working pool on a reachable node that is not being evacuated. A full pool
+/// Returns an empty load for each working pool on a reachable node that is not cordoned or evacuated. A full pool
 /// counts as working.
 pub(super) fn loads(nodes: &[Node], observed: &Observations) -> Vec<Load> {
     let mut loads = Vec::new();

@@ -168,7 +168,7 @@ impl Planner<'_> {
             .class
             .as_ref()
             .and_then(|class| self.classes.get(class));
-        if placement_spec(&volume.spec, class)
+        if placement_spec(&volume.spec, volume.class_rules(class))
             .pool
             .is_some_and(|own| own != *pool)
         {

@@ -35,6 +35,7 @@ fn node(name: &str) -> Node {
         transports: Vec::new(),
         online: Some(true),
         evacuation: None,
+        cordoned: false,
         offline_since: None,
         desired: 0,
         revision: 0,

@@ -1,0 +1,185 @@
+//! `storctl class set`: changes the settings of a class.
+
+use clap::{ArgGroup, Args};
+use stor_api::objects::{Class, ClassChange, ClassSpec};
+
+use crate::commands::completion;
+use crate::context::Context;
+use crate::error::Failure;
+use crate::parse;
+
+/// Arguments of `class set`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("change").required(true).multiple(true)))]
+pub(crate) struct SetArgs {
+    /// Class name
+    #[arg(add = completion::classes(), value_parser = parse::existing)]
+    name: String,
+    /// Number of replicas for each volume
+    #[arg(long, group = "change", value_parser = clap::value_parser!(u8).range(1..=8))]
+    replicas: Option<u8>,
+    /// Pool to allocate replicas from; '' for any
+    #[arg(long, group = "change", add = completion::pools())]
+    pool: Option<String>,
+    /// Tag that the pool must have; repeatable; replaces all tags
+    #[arg(long, group = "change", value_delimiter = ',', value_parser = |text: &str| or_empty(text, parse::tag))]
+    tag: Vec<String>,
+    /// Remove all tags
+    #[arg(long, group = "change", conflicts_with = "tag")]
+    no_tags: bool,
+    /// How nodes access the volumes: ublk, nbd or fuse (block device), or socket (NBD on a unix socket); '' for
+    /// the best available on the node
+    #[arg(long, group = "change", hide_possible_values = true, value_parser = ["ublk", "nbd", "fuse", "socket", ""])]
+    transport: Option<String>,
+    /// Node property, such as zone, that must differ between replicas; '' for none
+    #[arg(long, group = "change", value_name = "PROPERTY", value_parser = |text: &str| or_empty(text, parse::property_key))]
+    spread: Option<String>,
+    /// Node property that must be the same for all replicas; '' for none
+    #[arg(long, group = "change", value_name = "PROPERTY", value_parser = |text: &str| or_empty(text, parse::property_key))]
+    together: Option<String>,
+    /// Days between automatic scrubs; 0 disables them; '' for the cluster setting
+    #[arg(long, group = "change", value_name = "DAYS", value_parser = scrub_days)]
+    scrub_days: Option<ScrubDays>,
+}
+
+/// The value of `--scrub-days`. `None` selects the cluster setting.
+#[derive(Clone, Copy, Debug)]
+struct ScrubDays(Option<u16>);
+
+fn scrub_days(text: &str) -> Result<ScrubDays, String> {
+    let days = (!text.trim().is_empty()).then(|| stor_input::duration::days(text));
+    days.transpose().map(ScrubDays).map_err(|error| error.to_string())
+}
+
+/// Parses `text` unless it is empty, which clears the setting.
+fn or_empty(text: &str, parse: fn(&str) -> Result<String, String>) -> Result<String, String> {
+    if text.trim().is_empty() {
+        Ok(String::new())
+    } else {
+        parse(text)
+    }
+}
+
+impl SetArgs {
+    fn change(&self) -> ClassChange {
+        let tags = self.tag.iter().filter(|tag| !tag.is_empty()).cloned();
+        let mut change = ClassChange::default();
+        change.replicas = self.replicas;
+        change.pool.clone_from(&self.pool);
+        change.tags = (self.no_tags || !self.tag.is_empty()).then(|| tags.collect());
+        change.transport.clone_from(&self.transport);
+        change.spread.clone_from(&self.spread);
+        change.together.clone_from(&self.together);
+        change.scrub_days = self.scrub_days.map(|days| days.0);
+        change
+    }
+}
+
+pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure> {
+    let (name, change) = (&args.name, args.change());
+    if context.dry_run {
+        return context
+            .out
+            .plan(&context.client.plan_class_change(name, &change).await?);
+    }
+    let before = context.client.class(name).await?.spec;
+    let class = context.client.change_class(name, &change).await?;
+    let result = if class.spec == before {
+        "unchanged"
+    } else {
+        "updated"
+    };
+    context
+        .out
+        .object(&class, |_| format!("class {name} {result}\n"))?;
+    for remark in effects_on_volumes(&before, &class) {
+        context.out.remark(&remark);
+    }
+    Ok(())
+}
+
+/// Describes what the change means for the existing volumes of the class.
+fn effects_on_volumes(before: &ClassSpec, class: &Class) -> Vec<String> {
+    let after = &class.spec;
+    let volumes = match class.volumes {
+        0 => return Vec::new(),
+        1 => "the existing volume".to_owned(),
+        count => format!("the {count} existing volumes"),
+    };
+    let placement = ClassSpec {
+        transport: before.transport.clone(),
+        scrub_days: before.scrub_days,
+        ..after.clone()
+    };
+    let mut remarks = Vec::new();
+    if placement != *before {
+        remarks.push(format!(
+            "the placement of {volumes} is unchanged; to apply the class, run `storctl volume set VOLUME --class {}`",
+            after.name
+        ));
+    }
+    if after.transport != before.transport {
+        remarks.push(format!("the transport applies to {volumes} from the next attach"));
+    }
+    if after.scrub_days != before.scrub_days {
+        remarks.push(format!("the scrub interval applies to {volumes} immediately"));
+    }
+    remarks
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    fn parse(flags: &[&str]) -> Result<ClassChange, clap::Error> {
+        let command = SetArgs::augment_args(clap::Command::new("set"));
+        let matches = command.try_get_matches_from([&["set", "gold"], flags].concat())?;
+        Ok(SetArgs::from_arg_matches(&matches)?.change())
+    }
+
+    #[test]
+    fn only_given_settings_are_sent_and_empty_values_clear_them() {
+        let json = |flags: &[&str]| serde_json::to_string(&parse(flags).unwrap()).unwrap();
+        assert_eq!(
+            json(&["--replicas=3", "--tag=a,b"]),
+            r#"{"replicas":3,"tags":["a","b"]}"#
+        );
+        assert_eq!(json(&["--no-tags"]), json(&["--tag="]));
+        assert_eq!(
+            json(&[
+                "--pool=",
+                "--no-tags",
+                "--transport=",
+                "--spread=",
+                "--scrub-days="
+            ]),
+            r#"{"pool":"","tags":[],"transport":"","spread":"","scrub_days":null}"#
+        );
+        assert_eq!(parse(&[]).unwrap_err().exit_code(), 2);
+    }
+
+    #[test]
+    fn output_explains_the_effect_on_existing_volumes() {
+        let before: ClassSpec = serde_json::from_str(r#"{"name": "gold"}"#).unwrap();
+        let effects = |flag, volumes| {
+            let spec = parse(&[flag]).unwrap().apply_to(before.clone());
+            effects_on_volumes(
+                &before,
+                &Class {
+                    spec,
+                    volumes,
+                    revision: 1,
+                },
+            )
+            .join("\n")
+        };
+        assert_eq!(effects("--spread=zone", 0), "");
+        assert!(effects("--spread=zone", 2).ends_with("volume set VOLUME --class gold`"));
+        assert_eq!(
+            effects("--scrub-days=7", 1),
+            "the scrub interval applies to the existing volume immediately"
+        );
+    }
+}

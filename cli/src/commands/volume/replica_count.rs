@@ -1,0 +1,61 @@
+//! `storctl volume set --replicas`: changes the replica count and waits for the replicas.
+
+use stor_api::objects::{ReplicaCountChange, Volume};
+
+use crate::commands::replica::replica_progress;
+use crate::context::Context;
+use crate::error::{Exit, Failure};
+use crate::wait::{self, PollResult};
+
+/// Applies the change. Returns the volume, or `None` for a dry run.
+pub(super) async fn set(
+    context: &Context,
+    name: &str,
+    change: &ReplicaCountChange,
+) -> Result<Option<Volume>, Failure> {
+    let client = &context.client;
+    let plan = client.plan_replica_count(name, change).await?;
+    if context.dry_run {
+        return context.out.plan(&plan).map(|()| None);
+    }
+    context.out.announce(&plan);
+    let before = client.volume(name).await?;
+    let volume = client.set_replica_count(name, change).await?;
+    if context.no_wait {
+        return Ok(Some(volume));
+    }
+    let count = usize::from(change.replicas);
+    let shrinks = before.replicas.len() > count;
+    let operation = format!("the replicas of volume {name}");
+    let done = wait::until(context, &operation, || async {
+        poll(client.volume(name).await?, count, shrinks)
+    });
+    done.await.map(Some)
+}
+
+/// Checks whether the volume has `count` replicas. Unless it `shrinks`, all of them must be in sync.
+fn poll(volume: Volume, count: usize, shrinks: bool) -> Result<PollResult<Volume>, Failure> {
+    let replicas = &volume.replicas;
+    if replicas.len() < count {
+        let title = format!(
+            "a replica of volume {} was removed before the operation completed",
+            volume.name
+        );
+        return Err(Failure::new(Exit::Conflict, title).help("repeat the command"));
+    }
+    let surplus = replicas.len() > count;
+    if let Some(replica) = replicas.iter().find(|replica| replica.leaving) {
+        return Ok(PollResult::Pending(
+            format!("the replica on {} is pending removal", replica.node),
+            None,
+        ));
+    }
+    let awaited = replicas.iter().find(|replica| !replica.in_sync);
+    Ok(
+        match awaited.filter(|_| surplus || !shrinks).map(replica_progress) {
+            Some((status, percent)) => PollResult::Pending(status, percent),
+            None if surplus => PollResult::Pending("removing the old replica".to_owned(), None),
+            None => PollResult::Done(volume),
+        },
+    )
+}

@@ -1,0 +1,112 @@
+//! The desired replica count of a volume, and the minimum of in-sync replicas that goes with it.
+//!
+//! A lower minimum takes effect immediately, so that surplus replicas can be removed. A higher one waits until
+//! the desired number of replicas is in sync, because it could suspend I/O during the resync.
+
+use stor_replication::volume_row::{SyncState, VolumeRow};
+
+use super::recovery::ensure_verified;
+use super::replica::ensure_available;
+use super::{Apply, ApplyResult, Severity, json};
+use crate::command::ReplicaCount;
+use crate::feature_version::PLACEMENT_CONTROLS;
+use crate::outcome::Outcome;
+use crate::row::{MinInSyncPolicy, Volume};
+use crate::sql;
+
+impl Apply<'_> {
+    pub(super) async fn set_replica_count(
+        &mut self,
+        name: &str,
+        expect: Option<u64>,
+        count: ReplicaCount,
+    ) -> ApplyResult {
+        let (mut volume, object) = self.volume_to_change(name, expect).await?;
+        self.require_feature_version(PLACEMENT_CONTROLS, &object)?;
+        ensure_verified(&volume)?;
+        ensure_available(&volume)?;
+        let (current, policy) = (volume.row.min_in_sync, volume.min_in_sync_policy);
+        if volume.spec.replicas == Some(count.replicas)
+            && policy.target.unwrap_or(current) == count.min_in_sync
+            && policy.explicit == Some(count.explicit)
+        {
+            return Ok(Outcome::Unchanged);
+        }
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        volume.spec.replicas = Some(count.replicas);
+        sqlx::query(sql::SET_VOLUME_SPEC)
+            .bind(json(&volume.spec)?)
+            .bind(volume.row.volume.to_string())
+            .execute(&mut *self.conn)
+            .await?;
+        let target = (count.min_in_sync > current).then_some(count.min_in_sync);
+        self.set_min_in_sync_policy(&mut volume, count.explicit, target)
+            .await?;
+        let message = format!(
+            "The replica count of volume {name} was set to {}, with min-in-sync {}.",
+            count.replicas, count.min_in_sync
+        );
+        self.event(Severity::Info, "volume-changed", &object, &message)
+            .await?;
+        let row = VolumeRow {
+            min_in_sync: current.min(count.min_in_sync),
+            ..volume.row.clone()
+        };
+        self.store_row(&volume, row).await?;
+        Ok(Outcome::Changed)
+    }
+
+    /// Records the policy in the catalogue and in `volume`.
+    pub(super) async fn set_min_in_sync_policy(
+        &mut self,
+        volume: &mut Volume,
+        explicit: bool,
+        target: Option<u8>,
+    ) -> ApplyResult<()> {
+        if self.dry_run || self.feature_version < PLACEMENT_CONTROLS {
+            return Ok(());
+        }
+        let explicit = Some(explicit);
+        volume.min_in_sync_policy = MinInSyncPolicy { explicit, target };
+        self.store_min_in_sync_policy(&volume.row, volume.min_in_sync_policy)
+            .await
+    }
+
+    /// Raises the minimum in `row`, the volume's next row, to its target if enough replicas are in sync.
+    pub(super) async fn raise_min_in_sync_if_due(
+        &mut self,
+        volume: &Volume,
+        row: &mut VolumeRow,
+    ) -> ApplyResult<()> {
+        let Some(target) = volume.min_in_sync_policy.target else {
+            return Ok(());
+        };
+        let members = row.replicas.values();
+        let in_sync = members.filter(|member| member.state == SyncState::InSync && !member.pending_removal);
+        if in_sync.count() < usize::from(volume.spec.replicas.unwrap_or(0).max(target)) {
+            return Ok(());
+        }
+        row.min_in_sync = target;
+        let policy = MinInSyncPolicy {
+            target: None,
+            ..volume.min_in_sync_policy
+        };
+        self.store_min_in_sync_policy(row, policy).await
+    }
+
+    async fn store_min_in_sync_policy(
+        &mut self,
+        row: &VolumeRow,
+        policy: MinInSyncPolicy,
+    ) -> ApplyResult<()> {
+        sqlx::query(sql::SET_MIN_IN_SYNC_POLICY)
+            .bind(policy.explicit)
+            .bind(policy.target)
+            .bind(row.volume.to_string())
+            .execute(&mut *self.conn)
+            .await?;
+        Ok(())
+    }
+}

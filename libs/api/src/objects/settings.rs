@@ -1,0 +1,88 @@
+//! Requests that change a class or the replica count of a volume.
+
+use serde::{Deserialize, Deserializer, Serialize};
+use utoipa::ToSchema;
+
+use super::ClassSpec;
+
+/// Request to change a class. Absent fields are not changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClassChange {
+    /// Number of replicas. 0 selects the default (2).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
+    /// Pool in which replicas are placed. Empty: any pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// Replaces the tags that a pool must have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tags: Option<Vec<String>>,
+    /// Transport for new attachments. Empty: chosen by probing the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transport: Option<String>,
+    /// Anti-affinity: a node property whose value must differ for every replica. Empty: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spread: Option<String>,
+    /// Affinity: a node property whose value must be the same for all replicas. Empty: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub together: Option<String>,
+    /// Days between scheduled scrubs. 0 disables them, and null selects the cluster's setting.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "present"
+    )]
+    #[schema(value_type = Option<u16>)]
+    pub scrub_days: Option<Option<u16>>,
+}
+
+/// Wraps a field that is present in `Some`, which distinguishes null from an absent field.
+fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
+impl ClassChange {
+    /// Returns `spec` with this change applied.
+    #[must_use]
+    pub fn apply_to(&self, spec: ClassSpec) -> ClassSpec {
+        let text = |new: &Option<String>, old| match new {
+            Some(new) => (!new.is_empty()).then(|| new.clone()),
+            None => old,
+        };
+        ClassSpec {
+            name: spec.name,
+            replicas: self.replicas.unwrap_or(spec.replicas),
+            pool: text(&self.pool, spec.pool),
+            tags: self.tags.clone().unwrap_or(spec.tags),
+            transport: text(&self.transport, spec.transport),
+            spread: text(&self.spread, spec.spread),
+            together: text(&self.together, spec.together),
+            scrub_days: self.scrub_days.unwrap_or(spec.scrub_days),
+        }
+    }
+}
+
+/// Request to change the number of replicas of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ReplicaCountChange {
+    /// Number of replicas, 1 to 8.
+    pub replicas: u8,
+    /// Minimum number of in-sync replicas. If absent, an explicit minimum is kept, and a default one follows
+    /// the count. A higher minimum takes effect when all replicas are in sync.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_in_sync: Option<u8>,
+}
+
+impl ReplicaCountChange {
+    /// A request for `replicas` replicas that names no minimum.
+    pub fn new(replicas: u8) -> Self {
+        Self {
+            replicas,
+            min_in_sync: None,
+        }
+    }
+}
