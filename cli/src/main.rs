@@ -84,6 +84,7 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
 async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Failure> {
     match noun {
         ClusterNoun::Status => commands::status::run(context).await,
+        ClusterNoun::Top(args) => Box::pin(commands::top::run(context, &args)).await,
         ClusterNoun::Node { verb } => Box::pin(commands::node::run(context, verb)).await,
         ClusterNoun::Disk { verb } => commands::disk::run(context, verb).await,
         ClusterNoun::Pool { verb } => Box::pin(commands::pool::run(context, verb)).await,

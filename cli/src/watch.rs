@@ -1,6 +1,6 @@
 //! `--watch`: repeats a command that only reads, and shows its output whenever it changes.
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgAction, Command};
@@ -22,12 +22,17 @@ pub(crate) fn add_option(command: Command) -> Command {
     command.arg(flag.help(help).help_heading("Options"))
 }
 
+/// Whether each result replaces the previous one on the screen.
+pub(crate) fn redraws(context: &Context) -> bool {
+    std::io::stdout().is_terminal() && context.out.format == Format::Table
+}
+
 /// Runs `command` until it fails. It keeps running while the cluster is unreachable, and says so.
 pub(crate) async fn run(
     context: &Context,
     command: impl AsyncFn(&Context) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let redraws = std::io::stdout().is_terminal() && context.out.format == Format::Table;
+    let redraws = redraws(context);
     let mut shown = None;
     loop {
         let mut round = context.clone();
@@ -40,7 +45,11 @@ pub(crate) async fn run(
         };
         if shown.as_ref() != Some(&current) {
             match &current {
-                Ok(text) if redraws => print(&format!("{CLEAR_SCREEN}{text}"))?,
+                Ok(text) if redraws => {
+                    // `print` removes all escape codes if colours are disabled.
+                    std::io::stdout().write_all(CLEAR_SCREEN.as_bytes())?;
+                    print(text)?;
+                }
                 Ok(text) if context.out.format == Format::Yaml => print(&format!("---\n{text}"))?,
                 Ok(text) => print(text)?,
                 Err(title) => note(&format!(

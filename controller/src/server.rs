@@ -292,6 +292,7 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
         tokio::spawn(signing_key_sync::run(Arc::clone(&cluster))),
         tokio::spawn(ca_rotation::run(Arc::clone(&cluster))),
         tokio::spawn(stor_cluster::state_space::run(Arc::clone(&cluster))),
+        tokio::spawn(stor_cluster::io_sampler::run(Arc::clone(&cluster))),
         tokio::spawn(upgrade::run(Arc::clone(&cluster))),
     ];
     tracing::info!(name = %settings.name, api = %api_address, peers = %settings.peer_listen, "controller started");

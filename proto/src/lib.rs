@@ -8,6 +8,10 @@ pub use features::Features;
 /// status are sent in full every time. The limit allows about 100,000 replicas, or 500,000 snapshot replicas.
 pub const MAX_SESSION_MESSAGE_BYTES: usize = 64 << 20;
 
+/// Maximum size of a session message from a tenant's node, in bytes. Such a node reports only its
+/// attachments: about 400 bytes per volume, without the latency histograms.
+pub const MAX_TENANT_MESSAGE_BYTES: usize = 512 << 10;
+
 /// Nodes and controllers treat a pool as full when it has fewer free bytes than this. The reserve is enough
 /// for the metadata that existing replicas still have to write, but not for a new replica.
 pub const MIN_POOL_FREE_BYTES: u64 = 16 << 20;

@@ -120,6 +120,8 @@ impl Engine {
             faults: Vec::new(),
             io_wait_seconds: 0,
             heartbeat: 0,
+            clients: None,
+            replicas: Vec::new(),
         };
         send(stream, &FromEngine::Report(report))?;
         if self.name().starts_with("proposer") && !self.has_outcome {

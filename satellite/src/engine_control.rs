@@ -17,8 +17,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use stor_attach_token::AttachToken;
-use stor_replication::engine::{ReplicaFault, SnapshotStage, SnapshotTask};
+use stor_replication::engine::{ReplicaCounters, ReplicaFault, SnapshotStage, SnapshotTask};
 use stor_replication::ids::{Epoch, Milestone, ReplicaId, ScrubRun, SnapshotId, VolumeId};
+use stor_replication::latency::Histogram;
 use stor_replication::scrub::ScrubTask;
 use stor_replication::volume_row::{Change, Rejection, VolumeRow};
 
@@ -266,6 +267,12 @@ pub struct Report {
     /// Changes every [`HEARTBEAT`], so that a report is sent. Zero if the agent does not support that.
     #[serde(default, skip_serializing_if = "is_default")]
     pub heartbeat: u64,
+    /// Totals for the clients on this node. `None` from an engine of release 0.1.0.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub clients: Option<Box<ClientCounters>>,
+    /// Totals for each replica. Empty on a secondary.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub replicas: Vec<(ReplicaId, ReplicaCounters)>,
 }
 
 /// A replica that delays or blocks the volume's I/O. A new kind needs a feature, because an older agent
@@ -334,4 +341,26 @@ pub struct Counters {
     /// The 99th percentile of the last 128 quiesce times, in microseconds.
     #[serde(default)]
     pub held_p99_us: u64,
+}
+
+/// Totals for the completed requests of the clients on the engine's node. A forwarded request is counted only
+/// by the secondary. Discards and zeroing count only as errors: they transfer no data, and one can cover
+/// gigabytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ClientCounters {
+    /// Latency of successful reads.
+    pub read_latency: Histogram,
+    /// Latency of successful writes.
+    pub write_latency: Histogram,
+    /// Latency of successful flushes.
+    pub flush_latency: Histogram,
+    /// Bytes of successful reads.
+    pub read_bytes: u64,
+    /// Bytes of successful writes.
+    pub written_bytes: u64,
+    /// Number of failed requests.
+    pub errors: u64,
+    /// When the latest request completed, in microseconds since boot. Unlike the time of the report, it does
+    /// not change while the volume is idle, so it causes no reports.
+    pub last_completion_us: u64,
 }

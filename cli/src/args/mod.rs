@@ -17,7 +17,7 @@ use clap::{
 
 use crate::commands::{
     class, completion, controller, disk, event, login, node, pool, rebalance, replica, snapshot, tenant,
-    token, volume,
+    token, top, volume,
 };
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
@@ -82,6 +82,8 @@ pub(crate) enum Noun {
 pub(crate) enum ClusterNoun {
     /// Show a cluster summary: health, nodes, pools, volumes and running operations
     Status,
+    /// Show live I/O by volume and node
+    Top(top::TopArgs),
     /// Manage nodes
     Node {
         #[command(subcommand)]

@@ -16,4 +16,5 @@ pub(super) mod snapshot;
 pub(super) mod status;
 pub(super) mod tenant;
 pub(super) mod token;
+pub(super) mod top;
 pub(super) mod volume;

@@ -6,6 +6,8 @@
 
 pub mod cluster;
 pub mod credentials;
+mod io_rates;
+pub mod io_sampler;
 mod mutations;
 pub mod observed;
 pub mod operations;

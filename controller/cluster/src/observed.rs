@@ -6,6 +6,7 @@
 //! directly.
 
 pub mod duplicates;
+mod engine_counters;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::str::FromStr;
@@ -124,6 +125,7 @@ impl NodeReport {
             engines: status
                 .engines
                 .into_iter()
+                .map(engine_counters::validated)
                 .filter_map(|engine| Some((id(&engine.volume_id)?, engine)))
                 .collect(),
             copies: status

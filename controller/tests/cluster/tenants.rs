@@ -98,6 +98,9 @@ async fn tenants_cannot_see_each_others_objects() {
     for (client, name) in [(&a, "alpha"), (&b, "beta")] {
         let (volume, kube) = (format!("volume-{name}"), format!("node-{name}"));
         assert_eq!(names(client.volumes(&all).await.unwrap(), |v| v.name), [&*volume]);
+        let io = client.io(None, 20).await.unwrap();
+        assert_eq!(names(io.volumes, |v| v.name), [&*volume]);
+        assert_eq!(names(io.nodes, |n| n.name), [&*kube]);
         assert_eq!(names(client.nodes().await.unwrap(), |n| n.name), [kube]);
         let replicas = client.replicas(&all).await.unwrap();
         assert!(replicas.iter().all(|r| r.volume == volume));

@@ -17,6 +17,7 @@ pub mod digest;
 pub mod engine;
 pub mod extents;
 pub mod ids;
+pub mod latency;
 pub mod metadata_format;
 pub mod range;
 mod reader;

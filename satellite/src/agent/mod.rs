@@ -13,6 +13,7 @@ mod main_loop;
 pub mod quarantine;
 pub mod session;
 mod state_space;
+mod status_size;
 pub mod storage;
 pub mod timeline;
 

@@ -408,7 +408,7 @@ impl Session {
                     .borrow()
                     .as_ref()
                     .is_some_and(is_retaining);
-                let status = proto::Status {
+                let mut status = proto::Status {
                     trust_digest: self.channels.trust_digest.borrow().clone(),
                     revoked: if report_revoked {
                         self.trust.trust_bundle().revoked.to_bytes()
@@ -417,6 +417,7 @@ impl Session {
                     },
                     ..(*status).clone()
                 };
+                super::status_size::fit(&mut status);
                 send(&connection.outgoing, FromSatellite::Status(status)).await
             }
             // No status is available yet. The first status triggers a change notification.

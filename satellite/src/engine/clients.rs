@@ -234,8 +234,9 @@ impl EventLoop {
     }
 
     pub(super) fn submit(&mut self, requester: Requester, request: Request<Data>) {
-        for (io, request) in self.requests.add(requester, request) {
-            self.step(Event::Submit { io, request });
+        let now = now();
+        for (io, request) in self.requests.add(now, requester, request) {
+            self.step_at(now, Event::Submit { io, request });
         }
     }
 }

@@ -361,16 +361,20 @@ impl EventLoop {
     }
 
     pub(super) fn step(&mut self, event: Event<Data>) {
-        let now = now();
+        self.step_at(now(), event);
+    }
+
+    /// Like [`Self::step`], for a caller that has just read the clock.
+    pub(super) fn step_at(&mut self, now: Time, event: Event<Data>) {
         let mut commands = std::mem::take(&mut self.commands);
         self.engine.step(now, event, &mut commands);
         for command in commands.drain(..) {
-            self.execute(command);
+            self.execute(now, command);
         }
         self.commands = commands;
     }
 
-    fn execute(&mut self, command: Command<Data>) {
+    fn execute(&mut self, now: Time, command: Command<Data>) {
         match command {
             Command::Send {
                 link, header, body, ..
@@ -391,16 +395,16 @@ impl EventLoop {
             }
             Command::Complete { io, result } => {
                 if matches!(result, Err(IoError::Media))
-                    && let Some(times) = self.log_limiter.admit(now().0, "read failed on all replicas")
+                    && let Some(times) = self.log_limiter.admit(now.0, "read failed on all replicas")
                 {
                     tracing::error!(times, "read failed: no replica can read the requested range");
                 }
-                if let Some((requester, outcome)) = self.requests.complete(io, result) {
+                if let Some((requester, outcome)) = self.requests.complete(now, io, result) {
                     self.reply(requester, outcome);
                 }
             }
             Command::CompleteExtents { io, extents } => {
-                if let Some((requester, _)) = self.requests.complete(io, Ok(None)) {
+                if let Some((requester, _)) = self.requests.complete(now, io, Ok(None)) {
                     self.reply_extents(requester, &extents);
                 }
             }
@@ -412,7 +416,7 @@ impl EventLoop {
                     .propose(proposal, FromEngine::Propose { id: proposal, change });
             }
             Command::StateChanged => {
-                tracing::info!(state = ?self.engine.state(now()), "engine state changed");
+                tracing::info!(state = ?self.engine.state(now), "engine state changed");
                 self.report_due = true;
                 let rejections = self.engine.token_rejections();
                 if rejections != self.token_rejections && !rejections.is_empty() {

@@ -10,6 +10,7 @@
 //!
 //! The process exits when it is stopped, when it is fenced by a newer epoch, or when no agent configures it.
 
+mod client_counters;
 mod clients;
 mod control_socket;
 mod event_loop;

@@ -107,6 +107,8 @@ impl EventLoop {
             } else {
                 0
             },
+            clients: Some(Box::new(self.requests.counters)),
+            replicas: self.engine.replica_counters(),
         }
     }
 }

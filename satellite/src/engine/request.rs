@@ -10,9 +10,11 @@ use stor_replication::wire::Header;
 use stor_transport::fuse::Unique;
 use stor_transport::nbd::{Cookie, Request as BlockStatus};
 
+use super::client_counters::Measurement;
 use super::event_loop::now;
 use super::rate_limit::RateLimiter;
 use super::write_zeroes::Zeroing;
+use crate::engine_control::ClientCounters;
 use crate::payload::Data;
 
 /// Maximum number of client requests in flight. Further requests stay in the clients' sockets. This is four
@@ -73,6 +75,8 @@ struct PendingRequest {
     parts: u32,
     bytes: usize,
     failed: Option<IoError>,
+    /// `None` for a request that a secondary measures, or whose client has disconnected.
+    measurement: Option<Measurement>,
 }
 
 /// The requests in flight.
@@ -90,6 +94,7 @@ pub(super) struct Requests {
     /// Queue that paces the discards and zeroing of local clients. Requests of secondaries were already paced
     /// on their own node.
     pub(super) zeroing: Zeroing,
+    pub(super) counters: ClientCounters,
 }
 
 impl Requests {
@@ -121,7 +126,13 @@ impl Requests {
 
     /// Registers a request, split into several parts if it exceeds the engine's size limit. Returns the parts
     /// to start now.
-    pub(super) fn add(&mut self, requester: Requester, request: Request<Data>) -> Vec<(IoId, Request<Data>)> {
+    pub(super) fn add(
+        &mut self,
+        now: Time,
+        requester: Requester,
+        request: Request<Data>,
+    ) -> Vec<(IoId, Request<Data>)> {
+        let measurement = (!requester.is_secondary()).then(|| Measurement::start(now, &request));
         let parts = split(request);
         let bytes = if requester.is_secondary() {
             self.secondary_parts += parts.len();
@@ -129,7 +140,7 @@ impl Requests {
         } else {
             let bytes = parts.iter().map(size).sum();
             if self.rate_limiter.is_set() {
-                self.rate_limiter.record(bytes, now());
+                self.rate_limiter.record(bytes, now);
             }
             bytes
         };
@@ -143,6 +154,7 @@ impl Requests {
                 parts: count,
                 bytes,
                 failed: None,
+                measurement,
             },
         );
         self.bytes += bytes;
@@ -169,13 +181,20 @@ impl Requests {
             pending.is_some_and(|pending| matches!(pending.requester, Requester::Nbd { client, .. } if client == disconnected))
         });
         for io in withdrawn {
-            // There is no client to answer.
-            self.complete(io, Err(IoError::Failed));
+            // There is no client to answer, so this is not an I/O error.
+            if let Some(pending) = self
+                .parts
+                .get(&io)
+                .and_then(|number| self.pending.get_mut(number))
+            {
+                pending.measurement = None;
+            }
+            self.complete(Time::default(), io, Err(IoError::Failed));
         }
     }
 
     /// Completes one part. After the last part, returns the requester and the outcome of the whole request.
-    pub(super) fn complete(&mut self, io: IoId, outcome: Outcome) -> Option<(Requester, Outcome)> {
+    pub(super) fn complete(&mut self, now: Time, io: IoId, outcome: Outcome) -> Option<(Requester, Outcome)> {
         let number = self.parts.remove(&io)?;
         self.zeroing.complete(io);
         let pending = self.pending.get_mut(&number)?;
@@ -190,6 +209,9 @@ impl Requests {
         }
         let pending = self.pending.remove(&number)?;
         self.bytes -= pending.bytes;
+        if let Some(measurement) = pending.measurement {
+            measurement.finish(now, pending.failed.is_some(), &mut self.counters);
+        }
         Some((pending.requester, pending.failed.map_or(Ok(data), Err)))
     }
 }
@@ -225,7 +247,59 @@ fn split(request: Request<Data>) -> Vec<Request<Data>> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use stor_replication::ids::{OpId, ReplicaId, View, VolumeId};
+    use stor_replication::wire::{Kind, Status};
+
     use super::*;
+
+    fn at(micros: u64) -> Time {
+        Time(Duration::from_micros(micros))
+    }
+
+    #[test]
+    fn only_requests_of_local_clients_are_measured() {
+        let reply_kind = ReplyKind::Done;
+        let local = Requester::Ublk { tag: 0, reply_kind };
+        let forwarded = Requester::Secondary {
+            attachment: 1,
+            session: 1,
+            header: Header {
+                kind: Kind::Read,
+                flags: 0,
+                volume: VolumeId(uuid::Uuid::nil()),
+                replica: ReplicaId(0),
+                view: View::default(),
+                op: OpId(1),
+                offset: 0,
+                length: 4096,
+                status: Status::Ok,
+            },
+            reply_kind,
+        };
+        let read = || Request::Read(ByteRange::new(0, 4096));
+        let mut requests = Requests::default();
+        for (requester, request, outcome) in [
+            (local, read(), Ok(None)),
+            (local, Request::Flush, Ok(None)),
+            (local, read(), Err(IoError::Media)),
+            (forwarded, read(), Ok(None)),
+            (forwarded, read(), Err(IoError::Media)),
+        ] {
+            let (io, _) = requests.add(at(1000), requester, request).remove(0);
+            requests.complete(at(1250), io, outcome);
+        }
+        let mut expected = ClientCounters {
+            read_bytes: 4096,
+            errors: 1,
+            last_completion_us: 1250,
+            ..ClientCounters::default()
+        };
+        expected.read_latency.record(Duration::from_micros(250));
+        expected.flush_latency = expected.read_latency;
+        assert_eq!(requests.counters, expected);
+    }
 
     #[test]
     fn large_discard_is_split_at_chunk_boundaries() {
@@ -260,6 +334,7 @@ mod tests {
             assert!(
                 requests
                     .add(
+                        at(0),
                         requester,
                         Request::Zero {
                             range,
@@ -278,14 +353,15 @@ mod tests {
         requests.forget_client(1);
         assert!(!requests.is_full());
         for (io, _) in started {
-            requests.complete(io, Ok(None));
+            requests.complete(at(0), io, Ok(None));
         }
         let (io, _) = requests.zeroing.next().unwrap();
-        let completed = requests.complete(io, Ok(None));
+        let completed = requests.complete(at(0), io, Ok(None));
         assert!(matches!(
             completed,
             Some((Requester::Nbd { client: 2, .. }, Ok(None)))
         ));
         assert!(requests.zeroing.next().is_none() && requests.pending.is_empty());
+        assert_eq!(requests.counters, ClientCounters::default());
     }
 }

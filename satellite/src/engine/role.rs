@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use stor_replication::engine::{
-    Command, Counters, Engine, Event, Progress, ReplicaFault, ScrubStatus, SnapshotStage, State,
+    Command, Counters, Engine, Event, Progress, ReplicaCounters, ReplicaFault, ScrubStatus, SnapshotStage,
+    State,
 };
 use stor_replication::ids::{Milestone, ReplicaId, SnapshotId};
 use stor_replication::time::Time;
@@ -52,6 +53,13 @@ impl Role {
         match self {
             Self::Primary(engine) => engine.counters(),
             Self::Secondary(forwarder) => forwarder.counters(),
+        }
+    }
+
+    pub(super) fn replica_counters(&self) -> Vec<(ReplicaId, ReplicaCounters)> {
+        match self {
+            Self::Primary(engine) => engine.replica_counters(),
+            Self::Secondary(_) => Vec::new(),
         }
     }
 

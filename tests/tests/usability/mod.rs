@@ -1,4 +1,5 @@
 //! The programs as people use them: input in common spellings, saved contexts, filters and several names.
 
 mod configuration;
+mod live_io;
 mod storctl;

@@ -35,6 +35,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::credentials::ControllerCredentials;
+use crate::io_rates::IoHistory;
 use crate::observed::{Observations, Observed};
 use crate::policy::Policy;
 
@@ -79,6 +80,7 @@ pub struct Cluster {
     pub followers: Followers,
     /// The policy for automatic maintenance.
     pub policy: Policy,
+    io_history: Mutex<IoHistory>,
     /// The term and start time of this controller's current leadership.
     leading: Mutex<Option<(u64, Instant)>>,
     /// Cancelled when this controller is asked to shut down.
@@ -174,6 +176,7 @@ impl Cluster {
             credentials,
             followers: Followers::default(),
             policy,
+            io_history: Mutex::default(),
             leading: Mutex::default(),
             stopping: CancellationToken::new(),
         }
@@ -316,6 +319,11 @@ impl Cluster {
         // The caller should check again after either a report or a timeout.
         let _changed = tokio::time::timeout(RECHECK_INTERVAL, reports.changed()).await;
         true
+    }
+
+    /// Locks the recent I/O rates, which only the leader has.
+    pub(crate) fn io_history(&self) -> MutexGuard<'_, IoHistory> {
+        self.io_history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn leading(&self) -> MutexGuard<'_, Option<(u64, Instant)>> {

@@ -7,6 +7,7 @@
 pub mod accept_rollback;
 mod class_change;
 mod error;
+pub mod io;
 pub mod lookup;
 mod placing;
 pub mod replica_count;

@@ -1,5 +1,6 @@
 //! Message size limits for sessions. They bound what a node can make the controllers buffer and write,
-//! because a tenant's node is under the tenant's control.
+//! because a tenant's node is under the tenant's control. Decoding a hostile message can briefly use up to
+//! 300 times its size in memory.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -9,18 +10,14 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use stor_catalogue::load;
 use stor_pki::Caller;
-use stor_proto::MAX_SESSION_MESSAGE_BYTES;
 use stor_proto::satellite::satellites_server::SatellitesServer;
+use stor_proto::{MAX_SESSION_MESSAGE_BYTES, MAX_TENANT_MESSAGE_BYTES};
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 
 use crate::cluster::Cluster;
-
-/// Maximum message size for a tenant's node, in bytes. Such a node reports only its attachments, about 400
-/// bytes per volume. Decoding a hostile message can briefly use up to 200 times its size in memory.
-const MAX_TENANT_MESSAGE_BYTES: usize = 512 << 10;
 
 /// The session service, with a message size limit that depends on the caller.
 #[derive(Clone, Debug)]

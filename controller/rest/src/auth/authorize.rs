@@ -62,6 +62,7 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
             "tenants_list",
             "tokens_renew",
             "volumes_get",
+            "volumes_io",
             "volumes_list",
             "volumes_metrics",
             "volumes_replicas",
@@ -106,7 +107,7 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
 ];
 
 /// Operations that a tenant may run on its own objects.
-const TENANT_OPERATIONS: [&str; 37] = [
+const TENANT_OPERATIONS: [&str; 38] = [
     "attachments_create",
     "attachments_delete",
     "attachments_get",
@@ -134,6 +135,7 @@ const TENANT_OPERATIONS: [&str; 37] = [
     "volumes_create",
     "volumes_delete",
     "volumes_get",
+    "volumes_io",
     "volumes_list",
     "volumes_metrics",
     "volumes_replicas",

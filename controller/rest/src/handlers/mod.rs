@@ -7,6 +7,7 @@ mod classes;
 mod clones;
 mod controllers;
 mod events;
+mod io;
 mod join_tokens;
 mod metrics;
 mod node_cordon;
@@ -89,6 +90,7 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(volumes::replicas_of, replicas::create))
         .routes(routes!(replicas::delete))
         .routes(routes!(volumes::replicas))
+        .routes(routes!(io::get))
         .routes(routes!(metrics::of_volumes))
         .routes(routes!(snapshots::list, snapshots::create))
         .routes(routes!(snapshots::get, snapshots::delete))

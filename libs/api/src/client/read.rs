@@ -3,8 +3,8 @@
 use super::{Client, Error, EventStream, Filter, MAX_PAGES, mutation};
 use crate::maintenance::Rebalance;
 use crate::objects::{
-    Audited, Authority, CatalogueInfo, Check, Class, Controller, Disk, Event, Mount, Node, Orphan, Page,
-    Pool, Replica, Snapshot, SnapshotBlocks, Status, Tenant, Token, Tombstone, Volume,
+    Audited, Authority, CatalogueInfo, Check, Class, Controller, Disk, Event, IoReport, Mount, Node, Orphan,
+    Page, Pool, Replica, Snapshot, SnapshotBlocks, Status, Tenant, Token, Tombstone, Volume,
 };
 
 impl Client {
@@ -120,6 +120,15 @@ impl Client {
     pub async fn volume(&self, name: &str) -> Result<Volume, Error> {
         self.get(&format!("/api/v1/volumes/{}", mutation::segment(name)))
             .await
+    }
+
+    /// Current and recent I/O of one volume or all. Lists the `limit` busiest volumes and nodes; `limit` is
+    /// from 1 to 1000.
+    pub async fn io(&self, volume: Option<&str>, limit: u32) -> Result<IoReport, Error> {
+        let volume = volume.map_or(String::new(), |name| {
+            format!("&volume={}", mutation::segment(name))
+        });
+        self.get(&format!("/api/v1/io?limit={limit}{volume}")).await
     }
 
     /// Replicas of all volumes, one volume or one node.

@@ -69,7 +69,13 @@ impl<P: Clone> Engine<P> {
                     let silent = peer.keepalive_deadline();
                     if late || silent.is_some_and(|at| at <= now) {
                         peer.fault = late.then_some(EjectReason::TimedOut).or(peer.fault);
-                        peer.timed_out |= peer.sent.values().any(|sent| sent.purpose.survives_reconnect());
+                        let pending = peer
+                            .sent
+                            .values()
+                            .filter(|sent| sent.purpose.survives_reconnect());
+                        let pending = pending.count() as u64;
+                        peer.timed_out |= pending > 0;
+                        peer.counters.errors += pending;
                         out.push(Command::Disconnect { replica, link });
                         self.link_down(now, replica, out);
                     } else if undersized && peer.resync_at <= now {

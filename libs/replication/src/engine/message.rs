@@ -193,6 +193,10 @@ impl<P: Clone> Engine<P> {
         if sent.purpose == Purpose::Keepalive && header.status != Status::Fenced {
             return;
         }
+        // A fenced request is the engine's failure, not the replica's.
+        if sent.purpose.survives_reconnect() && !matches!(header.status, Status::Ok | Status::Fenced) {
+            peer.counters.errors += 1;
+        }
         match header.status {
             Status::Ok => {
                 //= docs/dev/replication.md#R6
@@ -263,6 +267,11 @@ impl<P: Clone> Engine<P> {
         }
         if sent.kind == Kind::Write {
             peer.write_latency.record(now, now.since(sent.at));
+        }
+        if matches!(sent.purpose, Purpose::Io(_))
+            && matches!(sent.kind, Kind::Read | Kind::Write | Kind::Flush)
+        {
+            peer.counters.latency.record(now.since(sent.at));
         }
         match sent.kind {
             Kind::Write | Kind::Zero => {

@@ -56,7 +56,7 @@ pub use event::{Command, Event, IoError, LinkId, Request};
 pub use faults::ReplicaFault;
 pub use scrub::{COMPARISON_TIMEOUT, ScrubStatus};
 pub use snapshot::{QUIESCE_TIMEOUT, SnapshotStage, SnapshotTask};
-pub use state::{Counters, FailReason, Progress, State};
+pub use state::{Counters, FailReason, Progress, ReplicaCounters, State};
 
 /// An in-sync replica is removed after being disconnected for this long. A satellite restart takes less. A
 /// writer notices a stall of half a second but does not time out.
@@ -231,6 +231,11 @@ impl<P: Clone> Engine<P> {
     /// Returns the totals since the engine started.
     pub fn counters(&self) -> Counters {
         self.counters
+    }
+
+    /// Returns the totals of each current replica.
+    pub fn replica_counters(&self) -> Vec<(ReplicaId, ReplicaCounters)> {
+        self.peers.iter().map(|(id, peer)| (*id, peer.counters)).collect()
     }
 
     /// Returns the number of incomplete client requests.

@@ -8,6 +8,7 @@ use super::connection::MIN_RECONNECT_DELAY;
 use super::faults::Latency;
 use super::message::{Purpose, Sent};
 use super::resync::Resync;
+use super::state::ReplicaCounters;
 use super::{Command, KEEPALIVE_TIMEOUT, LinkId, REQUEST_DEADLINE, UNREACHABLE_AFTER};
 use crate::authorization::AttachTokenRejection;
 use crate::ids::{CacheId, Loss, Milestone, OpId, ReplicaId};
@@ -92,6 +93,7 @@ pub(super) struct Peer<P> {
     /// nor completed those requests.
     pub(super) timed_out: bool,
     pub(super) write_latency: Latency,
+    pub(super) counters: ReplicaCounters,
     /// The resync of this replica, if one is running.
     pub(super) resync: Option<Resync>,
     /// The earliest start of the next resync. `resync_backoff` is the delay after the next failure, which
@@ -130,6 +132,7 @@ impl<P> Peer<P> {
             stall: None,
             timed_out: false,
             write_latency: Latency::default(),
+            counters: ReplicaCounters::default(),
             resync: None,
             resync_at: Time::default(),
             resync_backoff: Duration::ZERO,

@@ -1,6 +1,9 @@
 //! The status that an engine reports: state, resync progress and counters.
 
+use serde::{Deserialize, Serialize};
+
 use crate::ids::ReplicaId;
+use crate::latency::Histogram;
 #[cfg(doc)]
 use crate::volume_row::Change;
 
@@ -77,4 +80,13 @@ pub struct Counters {
     /// The 99th percentile of the last [`super::snapshot::QUIESCE_SAMPLES`] quiesce durations, in
     /// microseconds.
     pub held_p99_us: u64,
+}
+
+/// Totals for the requests that the engine has sent to one replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ReplicaCounters {
+    /// Latency of successful reads, writes and flushes, without those of resyncs and repairs.
+    pub latency: Histogram,
+    /// Number of I/O and copy requests that the replica failed or that timed out.
+    pub errors: u64,
 }

@@ -38,6 +38,7 @@ mod r7_dirty_before_write;
 mod r8_repair_before_reply;
 mod r9_lost_cache;
 mod random;
+mod replica_counters;
 mod rollback_detection;
 mod rules;
 mod s1_quiesce_writes;

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use stor_proto::satellite as proto;
-use stor_replication::engine::{ReplicaFault, SnapshotStage};
+use stor_replication::engine::{ReplicaCounters, ReplicaFault, SnapshotStage};
+use stor_replication::ids::ReplicaId;
+use stor_replication::latency::Histogram;
+use stor_replication::volume_row::MAX_REPLICAS;
 use tokio::time::Instant;
 
 use super::{Running, VolumeTask};
@@ -241,6 +244,7 @@ fn scrub(scrub: &crate::engine_control::Scrub) -> proto::ScrubProgress {
 
 fn counters(report: &Report) -> proto::EngineCounters {
     let counters = report.counters;
+    let clients = report.clients.as_deref();
     proto::EngineCounters {
         reads: counters.reads,
         read_bytes: counters.read_bytes,
@@ -253,6 +257,44 @@ fn counters(report: &Report) -> proto::EngineCounters {
         held_last_us: counters.held_last_us,
         held_longest_us: counters.held_longest_us,
         held_p99_us: counters.held_p99_us,
-        ..Default::default()
+        read_latency: clients.map(|clients| histogram(&clients.read_latency)),
+        write_latency: clients.map(|clients| histogram(&clients.write_latency)),
+        flush_latency: clients.map(|clients| histogram(&clients.flush_latency)),
+        errors: clients.map_or(0, |clients| clients.errors),
+        client_read_bytes: clients.map_or(0, |clients| clients.read_bytes),
+        client_written_bytes: clients.map_or(0, |clients| clients.written_bytes),
+        last_completion_us: clients.map_or(0, |clients| clients.last_completion_us),
+        replicas: report
+            .replicas
+            .iter()
+            .take(MAX_REPLICAS)
+            .map(replica_counters)
+            .collect(),
+    }
+}
+
+fn replica_counters((replica, counters): &(ReplicaId, ReplicaCounters)) -> proto::ReplicaCounters {
+    proto::ReplicaCounters {
+        replica: replica.0,
+        latency: Some(histogram(&counters.latency)),
+        errors: counters.errors,
+    }
+}
+
+fn histogram(histogram: &Histogram) -> proto::LatencyHistogram {
+    proto::LatencyHistogram {
+        buckets: histogram.buckets.to_vec(),
+        sum_us: histogram.sum_us,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn engine_and_session_use_the_same_buckets() {
+        assert_eq!(
+            stor_replication::latency::BOUNDS_US,
+            stor_proto::LATENCY_BOUNDS_US
+        );
     }
 }

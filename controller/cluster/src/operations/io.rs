@@ -1,0 +1,26 @@
+//! The report on live I/O, restricted to what the caller may see.
+
+use std::collections::BTreeSet;
+
+use stor_api::objects::IoReport;
+use stor_catalogue::load::{self, VolumeFilter};
+
+use super::Result;
+use super::lookup::require_volume;
+use crate::cluster::Context;
+
+/// Reports the I/O of one volume, or of all that the caller may see. Lists at most `limit` volumes and nodes.
+pub async fn report(ctx: &Context, volume: Option<&str>, limit: usize) -> Result<IoReport> {
+    let mut view = ctx.read_view().await?;
+    let rows = match (volume, ctx.tenant()) {
+        (Some(name), _) => vec![require_volume(&mut view, name).await?],
+        (None, Some(tenant)) => load::volumes_matching(view.rows(), VolumeFilter::Tenant(tenant)).await?,
+        (None, None) => load::volumes_matching(view.rows(), VolumeFilter::Attached).await?,
+    };
+    let nodes = load::nodes(view.rows()).await?;
+    let visible = nodes.iter().filter(|node| view.may_see(node.tenant.as_ref()));
+    let visible: BTreeSet<&str> = visible.map(|node| node.name.as_str()).collect();
+    let whole_cluster = volume.is_none() && ctx.tenant().is_none();
+    let history = ctx.cluster().io_history();
+    Ok(history.report(&rows, whole_cluster, |node| visible.contains(node), limit))
+}
