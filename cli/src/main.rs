@@ -66,7 +66,9 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
         Noun::Logout => return commands::login::logout(&global, &out),
         Noun::Context { verb } => return commands::login::run(&global, &out, verb),
         Noun::Version => return commands::about::version(&global, &out).await,
-        Noun::Man { directory } => return commands::about::man(&global, &out, &directory),
+        Noun::Man { directory } => {
+            return commands::about::man(&global, &out, args::for_man_pages(), &directory);
+        }
         Noun::Cluster(noun) => *noun,
     };
     let context = Context::new(&global, out)?;
@@ -83,6 +85,7 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
 
 async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Failure> {
     match noun {
+        ClusterNoun::Console => commands::login::console_link(context).await,
         ClusterNoun::Status => commands::status::run(context).await,
         ClusterNoun::Top(args) => Box::pin(commands::top::run(context, &args)).await,
         ClusterNoun::Node { verb } => Box::pin(commands::node::run(context, verb)).await,

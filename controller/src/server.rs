@@ -280,7 +280,7 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
         }
     });
     let api_listener = ApiListener {
-        app: app(proxy),
+        app: stor_console::add_to(app(proxy)),
         trust: creds.trust.clone(),
         allow_plaintext: settings.api_plain,
         stop: stop.clone(),

@@ -4,6 +4,7 @@
 
 mod catalogue;
 mod clients;
+mod console;
 mod faults;
 mod kernel;
 mod kubernetes;

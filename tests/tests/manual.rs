@@ -99,7 +99,9 @@ fn event_kinds_match_the_source() -> anyhow::Result<()> {
         let after = rest.trim_start_matches(char::is_alphabetic).strip_prefix(',')?;
         after.trim_start().strip_prefix('"')?.split('"').next()
     });
-    let kinds: BTreeSet<&str> = kinds.filter(|kind| !kind.contains(' ')).collect();
+    let kinds: BTreeSet<&str> = kinds
+        .filter(|kind| !kind.is_empty() && !kind.contains(' '))
+        .collect();
     ensure!(
         kinds.len() > documented.len() / 2,
         "only {} kinds were found in the source",

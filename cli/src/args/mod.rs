@@ -84,6 +84,8 @@ pub(crate) enum ClusterNoun {
     Status,
     /// Show live I/O by volume and node
     Top(top::TopArgs),
+    /// Print a link that logs a browser in to the web console, once, with your token
+    Console,
     /// Manage nodes
     Node {
         #[command(subcommand)]

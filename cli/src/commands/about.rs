@@ -43,13 +43,18 @@ pub(crate) async fn version(global: &Global, out: &Output) -> Result<(), Failure
 }
 
 /// Writes one man page for each command into `directory`.
-pub(crate) fn man(global: &Global, out: &Output, directory: &Path) -> Result<(), Failure> {
+pub(crate) fn man(
+    global: &Global,
+    out: &Output,
+    program: clap::Command,
+    directory: &Path,
+) -> Result<(), Failure> {
     let name = directory.display().to_string();
     if global.dry_run {
         return out.step(format!("write the man pages to {name}"));
     }
     std::fs::create_dir_all(directory)
-        .and_then(|()| clap_mangen::generate_to(crate::args::for_man_pages(), directory))
+        .and_then(|()| clap_mangen::generate_to(program, directory))
         .map_err(|error| Failure::failed(format!("cannot write the man pages to {name}: {error}")))?;
     out.done(
         &Done::new("directory", &name, "written"),

@@ -1,4 +1,4 @@
-//! `storctl login`, `logout` and `context`: saved connections to clusters.
+//! `storctl login`, `logout`, `context` and `console`: saved connections, and logins to the web console.
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -10,7 +10,7 @@ use stor_pki::AccessToken;
 
 use crate::connection::saved::Contexts;
 use crate::connection::{Connection, parse_token};
-use crate::context::CALL_TIMEOUT;
+use crate::context::{CALL_TIMEOUT, Context};
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
 use crate::output::table::{Column, Table};
@@ -135,6 +135,26 @@ pub(crate) fn logout(global: &Global, out: &Output) -> Result<(), Failure> {
     let name =
         name.ok_or_else(|| Failure::new(Exit::NotFound, "not logged in: there is no current context"))?;
     run(global, out, ContextVerb::Delete { name })
+}
+
+/// Prints a single-use login link for the web console.
+pub(crate) async fn console_link(context: &Context) -> Result<(), Failure> {
+    if context.client.urls().iter().any(|url| url.starts_with("unix:")) {
+        return Err(Failure::new(
+            Exit::Usage,
+            "the web console needs an API token, and the local socket has none",
+        )
+        .help("run `storctl token create NAME --role admin`, and paste the token at https://HOST:3370/ui"));
+    }
+    if context.dry_run {
+        return context.out.step("create a login link".to_owned());
+    }
+    let url = context.client.console_link().await?;
+    context
+        .out
+        .object(&serde_json::json!({"url": url}), |_| format!("{url}\n"))?;
+    context.out.remark("the link works once, within an hour");
+    Ok(())
 }
 
 /// One row of `context list`.

@@ -112,7 +112,11 @@ async fn start_and_report(cluster: &mut Cluster, args: &QuickstartArgs, out: &Ou
         Box::pin(volumes::create_demo(cluster)).await;
     }
     let volumes = volumes::wait_until_served(cluster).await;
-    out.object(&welcome::Summary::of(cluster, volumes, new), welcome::text)
+    let console = cluster.console_link().await;
+    out.object(
+        &welcome::Summary::of(cluster, volumes, new, console),
+        welcome::text,
+    )
 }
 
 /// The signals that stop a quickstart.

@@ -18,6 +18,8 @@ pub(crate) struct Summary {
     dir: String,
     env: String,
     urls: Vec<String>,
+    /// A link that logs in to the web console once.
+    console: String,
     controllers: Vec<String>,
     storage_nodes: Vec<String>,
     diskless_nodes: Vec<String>,
@@ -31,7 +33,7 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    pub(crate) fn of(cluster: &Cluster, volumes: Vec<Volume>, new: bool) -> Self {
+    pub(crate) fn of(cluster: &Cluster, volumes: Vec<Volume>, new: bool, console: String) -> Self {
         let names = cluster.satellites().iter().map(|s| s.name.clone());
         let (diskless_nodes, storage_nodes) = names.partition(|name| name == CLIENT);
         Self {
@@ -41,6 +43,7 @@ impl Summary {
             controllers: cluster.controllers().iter().map(|c| c.name.clone()).collect(),
             storage_nodes,
             diskless_nodes,
+            console,
             pool: POOL.to_owned(),
             volumes,
             new,
@@ -98,6 +101,8 @@ pub(crate) fn text(cluster_summary: &Summary) -> String {
             cluster_summary.diskless_nodes.join(" ")
         ),
     ));
+    text.push_str(&row("web console", &cluster_summary.console));
+    text.push_str(&row("", "logs in once; `storctl console` prints a new link"));
     text.push_str(&row("environment", env));
     text.push_str(&row("logs", &format!("{dir}/log/NAME.log")));
     text.push('\n');
@@ -219,6 +224,7 @@ mod tests {
     fn summary(volumes: Vec<Volume>, new: bool) -> Summary {
         let names = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect();
         Summary {
+            console: "http://127.0.0.1:3370/ui/login?link=SECRET".into(),
             dir: "/srv/stor-data".into(),
             env: "/srv/stor-data/env".into(),
             urls: names(&[

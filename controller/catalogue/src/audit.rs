@@ -189,6 +189,17 @@ pub fn audit(conn: &mut SqliteConnection, after: u64, limit: u64) -> Loading<'_,
     })
 }
 
+/// Loads the entries before the sequence number `before`, newest first. With 0, starts from the newest entry.
+pub fn newest(conn: &mut SqliteConnection, before: u64, limit: u64) -> Loading<'_, Vec<AuditEntry>> {
+    let before = if before == 0 { i64::MAX } else { integer(before) };
+    Box::pin(
+        sqlx::query_as(sql::AUDIT_BEFORE)
+            .bind(before)
+            .bind(integer(limit))
+            .fetch_all(conn),
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

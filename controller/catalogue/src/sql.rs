@@ -73,6 +73,8 @@ statements! {
         ORDER BY seq DESC LIMIT -1 OFFSET ?)";
     AUDIT_AFTER = "SELECT seq, time, who, origin, request, change, outcome FROM audit WHERE seq > ? \
         ORDER BY seq LIMIT ?";
+    AUDIT_BEFORE = "SELECT seq, time, who, origin, request, change, outcome FROM audit WHERE seq < ? \
+        ORDER BY seq DESC LIMIT ?";
     IDENTITY_KEY = "SELECT key FROM identities WHERE role = ? AND name = ?";
     JOINED_NODES = "SELECT name FROM identities WHERE role = 'node' ORDER BY name";
     SET_IDENTITY = "INSERT INTO identities (role, name, key, joined) VALUES (?, ?, ?, ?) \
@@ -408,8 +410,10 @@ statements! {
     INSERT_EVENT = "INSERT INTO events (seq, time, severity, kind, object, message) \
         SELECT COALESCE(MAX(seq), 0) + 1, ?, ?, ?, ?, ? FROM events";
     TRIM_EVENTS = "DELETE FROM events WHERE seq <= (SELECT MAX(seq) FROM events) - ?";
-    EVENTS_AFTER = "SELECT seq, time, severity, kind, object, message FROM events WHERE seq > ? \
-        ORDER BY seq LIMIT ?";
+    EVENTS_AFTER = "SELECT seq, time, severity, kind, object, message FROM events \
+        WHERE seq > ?1 AND ?2 IN ('', object) ORDER BY seq LIMIT ?3";
+    EVENTS_BEFORE = "SELECT seq, time, severity, kind, object, message FROM events \
+        WHERE seq < ?1 AND ?2 IN ('', object) ORDER BY seq DESC LIMIT ?3";
     EVENT_EXISTS = "SELECT 1 FROM events WHERE kind = ? AND object = ? AND message = ? LIMIT 1";
     EVENTS_LAST = "SELECT MAX(seq) FROM events";
 

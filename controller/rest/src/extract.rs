@@ -194,6 +194,10 @@ pub(super) struct ListParams {
     /// Return only the volumes or snapshots of this tenant.
     #[param(required = false)]
     pub(super) tenant: Option<String>,
+    /// For the audit log: list the newest entries first.
+    #[serde(default, deserialize_with = "flag")]
+    #[param(value_type = bool, required = false)]
+    pub(super) newest_first: bool,
 }
 
 impl ListParams {

@@ -36,7 +36,7 @@ pub use handlers::backup::remove_temp_backups;
 pub use openapi::openapi;
 pub use runtime::ApiRuntime;
 pub use server::leader_proxy::LeaderProxy;
-pub use server::listener::{ApiListener, listen, listen_local};
+pub use server::listener::{ApiListener, ConnectionSecurity, copy_connection, listen, listen_local};
 
 use auth::authorize;
 use auth::denials::{self, DenialLog};

@@ -168,6 +168,18 @@ impl Client {
         self.urls.iter().zip(&self.endpoints)
     }
 
+    /// Creates a link that logs a browser in to the web console once, with this client's token. It is valid for an
+    /// hour, on the controller that issued it.
+    pub async fn console_link(&self) -> Result<String, Error> {
+        #[derive(serde::Deserialize)]
+        struct Link {
+            url: String,
+        }
+        let path = "/ui/link";
+        let link: Link = self.call(&reqwest::Method::POST, path, None).await?.read(path)?;
+        Ok(link.url)
+    }
+
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
         let response = self.call(&reqwest::Method::GET, path, None).await?;
         response.read(path)

@@ -11,6 +11,7 @@ pub mod maintenance;
 pub use stor_name as name;
 pub mod objects;
 pub mod problem;
+pub mod satellite_command;
 pub mod size;
 
 /// File name of the API's unix socket in the controller's directory.

@@ -28,7 +28,7 @@ pub use snapshot::{
     SnapshotState, SnapshotsSpec,
 };
 pub use tenant::{Tenant, TenantChange, TenantSpec};
-pub use token::{Audited, NewToken, Token, TokenRole, TokenSpec};
+pub use token::{Audited, Identity, NewToken, Token, TokenRole, TokenSpec};
 pub use volume::{
     Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Counters, Deletion, Limits,
     PlacementVerdict, Plan, Replica, ReplicaSpec, ReplicaState, Scrub, ScrubSpec, ScrubState, Tombstone,

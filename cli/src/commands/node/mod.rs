@@ -3,13 +3,12 @@
 mod cordon;
 mod drain;
 
-use std::net::{IpAddr, SocketAddr};
-
 use clap::Subcommand;
 use stor_api::client::{Client, Filter, Wish};
 use stor_api::objects::{
     JoinTokenSpec, MemberRole, Node, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
 };
+use stor_api::satellite_command;
 use stor_input::address::{self, DATA_PORT};
 
 use crate::commands::completion;
@@ -219,21 +218,10 @@ async fn set(context: &Context, name: &str, update: &NodeUpdate) -> Result<(), F
         context.out.remark(&format!(
             "the node's replicas are still served at {served}; to use the new address, \
              restart its satellite with {}",
-            data_flags(&node.address, new_port)
+            satellite_command::data_flags(&node.address, new_port)
         ));
     }
     Ok(())
-}
-
-/// Returns the satellite flags for serving replicas at `host`.
-fn data_flags(host: &str, port: u16) -> String {
-    let host = host.trim_matches(['[', ']']);
-    match host.parse::<IpAddr>() {
-        Ok(ip) => format!("--data-listen {}", SocketAddr::new(ip, port)),
-        // An IPv6 address with a zone.
-        Err(_) if host.contains(':') => format!("--data-listen [::]:{port} --data-address [{host}]:{port}"),
-        Err(_) => format!("--data-listen 0.0.0.0:{port} --data-address {host}:{port}"),
-    }
 }
 
 async fn create(context: &Context, spec: &NodeSpec) -> Result<(), Failure> {
@@ -264,8 +252,7 @@ async fn create(context: &Context, spec: &NodeSpec) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Builds the command that starts the node's satellite. It lists the current controllers; the satellite
-/// discovers later ones automatically.
+/// Builds the command that starts the node's satellite.
 async fn start_command(client: &Client, node: &Node, data_port: u16) -> Option<String> {
     // The node is already registered. If a request fails, the caller prints the command without its
     // arguments.
@@ -275,17 +262,7 @@ async fn start_command(client: &Client, node: &Node, data_port: u16) -> Option<S
         name: node.name.clone(),
     };
     let token = client.create_join_token(&spec).await.ok()?;
-    let mut line = format!(
-        "STOR_JOIN_TOKEN={} \\\n  stor-satellite run --node {} --state-dir /var/lib/stor/satellite",
-        token.token, node.name
-    );
-    for controller in &controllers {
-        line.extend([format!(" --controller {}", controller.peer_address)]);
-    }
-    if node.kind == NodeKind::Storage {
-        line.extend([" ", &data_flags(&node.address, data_port)]);
-    }
-    (!controllers.is_empty()).then_some(line)
+    (!controllers.is_empty()).then(|| satellite_command::start(node, data_port, &controllers, &token))
 }
 
 /// The port that the user gave with a node's address.
@@ -502,17 +479,6 @@ mod tests {
     fn describe_output() {
         let now = "2026-01-01T00:00:04Z".parse().unwrap();
         insta::assert_snapshot!(plain(&describe(&nodes()[0], now)));
-    }
-
-    #[test]
-    fn data_flags_match_the_address_family() {
-        for (host, flags) in [
-            ("10.0.0.14", "--data-listen 10.0.0.14:3371"),
-            ("[fd00::50]", "--data-listen [fd00::50]:3371"),
-            ("n4", "--data-listen 0.0.0.0:3371 --data-address n4:3371"),
-        ] {
-            assert_eq!(data_flags(host, DATA_PORT), flags);
-        }
     }
 
     #[test]

@@ -254,6 +254,29 @@ impl Cluster {
         }
     }
 
+    /// Creates a login link for the web console. It uses plain HTTP on loopback, because a browser does not trust
+    /// the cluster's CA.
+    ///
+    /// If no controller responds, returns the address of the login form, so that the cluster keeps running.
+    pub(crate) async fn console_link(&self) -> String {
+        let urls: Vec<String> = self
+            .urls
+            .iter()
+            .map(|url| url.replace("https://", "http://"))
+            .collect();
+        let login_form = format!("{}/ui", urls.first().map_or("", String::as_str));
+        let options = Options {
+            urls,
+            token_file: Some(self.layout.admin_token()),
+            ca_file: None,
+            timeout: Duration::from_secs(10),
+        };
+        match Client::new(&options) {
+            Ok(client) => client.console_link().await.unwrap_or(login_form),
+            Err(_) => login_form,
+        }
+    }
+
     /// Creates the admin token that `env` refers to, unless a valid one exists.
     async fn ensure_admin_token(&self) -> Result<(), Failure> {
         let path = self.layout.admin_token();

@@ -385,13 +385,30 @@ pub fn desired_since(conn: &mut SqliteConnection, after: u64) -> Loading<'_, Vec
 
 /// Loads up to `limit` events with sequence numbers above `after`, oldest first.
 pub fn events(conn: &mut SqliteConnection, after: u64, limit: u64) -> Loading<'_, Vec<Event>> {
-    Box::pin(async move {
-        sqlx::query_as(sql::EVENTS_AFTER)
-            .bind(integer(after))
+    events_of(conn, "", false, after, limit)
+}
+
+/// Loads the events of `object`, or of all objects if it is empty. The list continues after the sequence number
+/// `after`, or starts from its first event if that is 0.
+pub fn events_of<'a>(
+    conn: &'a mut SqliteConnection,
+    object: &'a str,
+    newest_first: bool,
+    after: u64,
+    limit: u64,
+) -> Loading<'a, Vec<Event>> {
+    let (query, bound) = match (newest_first, after) {
+        (true, 0) => (sql::EVENTS_BEFORE, i64::MAX),
+        (true, _) => (sql::EVENTS_BEFORE, integer(after)),
+        (false, _) => (sql::EVENTS_AFTER, integer(after)),
+    };
+    Box::pin(
+        sqlx::query_as(query)
+            .bind(bound)
+            .bind(object)
             .bind(integer(limit))
-            .fetch_all(conn)
-            .await
-    })
+            .fetch_all(conn),
+    )
 }
 
 /// Loads the sequence number of the newest event, or 0 if no event exists.

@@ -60,6 +60,7 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
             "snapshots_list",
             "tenants_get",
             "tenants_list",
+            "tokens_own",
             "tokens_renew",
             "volumes_get",
             "volumes_io",
@@ -107,7 +108,7 @@ const REQUIRED_ROLES: [(Role, &[&str]); 2] = [
 ];
 
 /// Operations that a tenant may run on its own objects.
-const TENANT_OPERATIONS: [&str; 38] = [
+const TENANT_OPERATIONS: &[&str] = &[
     "attachments_create",
     "attachments_delete",
     "attachments_get",
@@ -129,6 +130,7 @@ const TENANT_OPERATIONS: [&str; 38] = [
     "snapshots_rollback",
     "snapshots_rollback_undo",
     "tenants_get",
+    "tokens_own",
     "tokens_renew",
     "volumes_change",
     "volumes_clone",
@@ -193,10 +195,16 @@ impl Requirement {
     }
 }
 
+/// Whether a role may call an operation.
+pub(crate) fn is_permitted(role: Role, operation: &str) -> bool {
+    Requirement::of(operation).is_met(role)
+}
+
 /// A caller that passed authorization.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Authorized {
     pub(crate) name: String,
+    pub(crate) role: Role,
     /// If set, the caller can see only the objects of this tenant.
     pub(crate) tenant: Option<String>,
 }
@@ -243,7 +251,7 @@ pub(crate) async fn admit(
         }
     };
     if requirement.is_met(role) {
-        return Ok(Authorized { name, tenant });
+        return Ok(Authorized { name, role, tenant });
     }
     let min_role = requirement.min_role;
     Err(Failure::new(
@@ -328,8 +336,11 @@ pub(crate) async fn check(
     let admitted = admit(&authorizer.cluster, caller.as_ref(), requirement).await;
     let origin = caller.map_or_else(String::new, |caller| caller.origin);
     let line = request_line(request.method(), request.uri());
-    let Authorized { name, tenant } = match admitted {
-        Ok(authorized) => authorized,
+    let Authorized { name, tenant, .. } = match admitted {
+        Ok(authorized) => {
+            request.extensions_mut().insert(authorized.clone());
+            authorized
+        }
         Err(failure) => {
             let response = failure.into_response();
             if let Some(denied) = response.extensions().get::<Denied>() {
@@ -383,7 +394,7 @@ mod tests {
             .filter_map(|(_, operation)| operation.operation_id.as_deref())
             .collect();
         let requirements = REQUIRED_ROLES.iter().flat_map(|(_, names)| names.iter());
-        for name in requirements.chain(&PUBLIC_OPERATIONS).chain(&TENANT_OPERATIONS) {
+        for name in requirements.chain(&PUBLIC_OPERATIONS).chain(TENANT_OPERATIONS) {
             assert!(all.contains(name), "{name} is not an operation");
         }
         let admin: Vec<&str> = all

@@ -20,7 +20,7 @@ const DEFAULT_PAGE_SIZE: u64 = 500;
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct EventParams {
-    /// Return only events with a higher sequence number.
+    /// Return only the events that follow this sequence number in the order of the list.
     #[serde(default)]
     #[param(required = false)]
     after: u64,
@@ -28,6 +28,14 @@ pub(super) struct EventParams {
     #[serde(default, deserialize_with = "crate::extract::limit")]
     #[param(value_type = u64, minimum = 1, maximum = 1000, required = false)]
     limit: Option<u64>,
+    /// List the newest events first.
+    #[serde(default, deserialize_with = "crate::extract::flag")]
+    #[param(value_type = bool, required = false)]
+    newest_first: bool,
+    /// Return only the events of this object, such as `volume/db1`.
+    #[serde(default)]
+    #[param(required = false)]
+    object: String,
 }
 
 /// List events, oldest first. `?watch=1` streams new events (server-sent events). The newest 10,000 events
@@ -40,7 +48,14 @@ pub(super) async fn events(
 ) -> HandlerResult {
     let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE);
     let mut view = ctx.read_view().await?;
-    let rows = load::events(view.rows(), query.after, limit + 1).await?;
+    let rows = load::events_of(
+        view.rows(),
+        &query.object,
+        query.newest_first,
+        query.after,
+        limit + 1,
+    )
+    .await?;
     let mut items: Vec<Event> = rows.iter().map(status::event).collect();
     let more = items.len() as u64 > limit;
     items.truncate(usize::try_from(limit).unwrap_or(usize::MAX));

@@ -14,6 +14,7 @@ mod node_cordon;
 mod node_drain;
 mod nodes;
 mod orphans;
+mod own_token;
 mod pool_backing;
 mod pool_replace;
 mod pools;
@@ -110,6 +111,7 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(ca_rotation::succeed))
         .routes(routes!(ca_rotation::drop_former))
         .routes(routes!(ca_rotation::renew_token))
+        .routes(routes!(own_token::get))
         .routes(routes!(join_tokens::create))
         .routes(routes!(tenants::list, tenants::create))
         .routes(routes!(tenants::get, tenants::set, tenants::delete))

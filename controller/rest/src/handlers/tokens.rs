@@ -23,7 +23,7 @@ const MAX_LIFETIME_DAYS: u32 = 3650;
 /// Allowed length of a nonce.
 const NONCE_LENGTH: std::ops::RangeInclusive<usize> = 32..=128;
 
-fn role_to_api(role: &str) -> TokenRole {
+pub(super) fn role_to_api(role: &str) -> TokenRole {
     match Role::from_word(role) {
         Some(Role::Admin) => TokenRole::Admin,
         Some(Role::Operator) => TokenRole::Operator,
@@ -148,7 +148,11 @@ pub(super) async fn audit(
             .map_err(|_| Failure::invalid("after: expected the sequence number of an entry"))?,
     };
     let mut view = ctx.read_view().await?;
-    let rows = audit::audit(view.rows(), after, list.limit() + 1).await?;
+    let rows = if list.newest_first {
+        audit::newest(view.rows(), after, list.limit() + 1).await?
+    } else {
+        audit::audit(view.rows(), after, list.limit() + 1).await?
+    };
     let to_entry = |row: audit::AuditEntry| Audited {
         seq: row.seq,
         time: row.time,

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::Extensions;
 use axum::{Extension, Router};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -24,6 +25,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tower::Layer as _;
 
 use crate::auth::authenticate::Peer;
 use crate::limits::per_client::PerClientLimit;
@@ -53,6 +55,22 @@ const KEEPALIVE_TIME: Duration = Duration::from_secs(15);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// First byte of a TLS connection: a handshake record (RFC 8446, 5.1).
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
+
+/// How the connection of a request is protected. Every request has it as an extension.
+#[derive(Clone, Copy, Debug)]
+pub struct ConnectionSecurity {
+    /// Whether the connection uses TLS.
+    pub is_encrypted: bool,
+    /// Whether the API accepts a token on it: it is encrypted or local, or plaintext is allowed.
+    pub accepts_tokens: bool,
+}
+
+/// Makes an in-process request appear to come from the connection of another request.
+pub fn copy_connection(from: &Extensions, to: &mut Extensions) {
+    if let Some(peer) = from.get::<Peer>() {
+        to.insert(*peer);
+    }
+}
 
 /// The API's HTTP server, which accepts connections on the TCP port and the local socket.
 #[derive(Debug)]
@@ -93,16 +111,16 @@ impl ApiListener {
         }
         if first == [TLS_HANDSHAKE_BYTE] {
             let stream = timeout(HANDSHAKE_TIMEOUT, self.trust.accept_client(stream)).await??;
-            self.serve_http(SlowClientGuard::new(stream), peer).await;
+            self.serve_http(SlowClientGuard::new(stream), peer, true).await;
         } else {
             let allowed = self.allow_plaintext || is_same_host(address, stream.local_addr()?.ip());
             let peer = if allowed { peer } else { Peer::Plain(address) };
-            self.serve_http(SlowClientGuard::new(stream), peer).await;
+            self.serve_http(SlowClientGuard::new(stream), peer, false).await;
         }
         Ok(())
     }
 
-    async fn serve_http<S>(&self, stream: S, peer: Peer)
+    async fn serve_http<S>(&self, stream: S, peer: Peer, is_encrypted: bool)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -111,7 +129,12 @@ impl ApiListener {
             .timer(TokioTimer::new())
             .header_read_timeout(HEADER_READ_TIMEOUT)
             .max_buf_size(BUFFER_SIZE);
-        let service = TowerToHyperService::new(self.app.clone().layer(Extension(peer)));
+        let security = ConnectionSecurity {
+            is_encrypted,
+            accepts_tokens: !matches!(peer, Peer::Plain(_)),
+        };
+        let service =
+            TowerToHyperService::new((Extension(peer), Extension(security)).layer(self.app.clone()));
         let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
         let result = tokio::select! {
             result = connection.as_mut() => result,
@@ -208,7 +231,7 @@ async fn serve_local(server: Arc<ApiListener>, socket: Option<Socket>, tracker: 
             Some(Ok((stream, _))) if is_owner(&stream) => {
                 let server = Arc::clone(&server);
                 tracker.spawn(async move {
-                    server.serve_http(stream, Peer::Local).await;
+                    server.serve_http(stream, Peer::Local, false).await;
                     drop(permit);
                 });
             }

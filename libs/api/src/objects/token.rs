@@ -124,3 +124,30 @@ pub struct Audited {
     /// catalogue; if it fails, another entry records the failure.
     pub outcome: String,
 }
+
+/// The caller of a request, as the API sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Identity {
+    /// The name of the token, or a description of a caller that has none.
+    pub name: String,
+    /// The caller's role.
+    pub role: TokenRole,
+    /// The tenant to which the caller is confined.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub tenant: Option<String>,
+    /// The ids of the operations that the role may call, as in the OpenAPI document.
+    pub operations: Vec<String>,
+}
+
+impl Identity {
+    /// Creates the description of a caller.
+    pub fn new(name: String, role: TokenRole, tenant: Option<String>, operations: Vec<String>) -> Self {
+        Self {
+            name,
+            role,
+            tenant,
+            operations,
+        }
+    }
+}

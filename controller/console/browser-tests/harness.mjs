@@ -1,0 +1,68 @@
+// Shared by the browser tests. tests/tests/console.rs starts a quickstart cluster, and runs one test against it.
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { existsSync, readFileSync } from "node:fs";
+import { chromium } from "playwright-core";
+
+export const directory = process.env.STOR_TEST_DIRECTORY;
+export const origin = process.env.STOR_URL;
+export const adminToken = readFileSync(process.env.STOR_TOKEN_FILE, "utf8").trim();
+
+/** Runs a shell command in which `storctl` is the cluster's, and returns its output. */
+export const shell = (line) => execFileSync("sh", ["-c", line], { encoding: "utf8", stdio: "pipe" }).trim();
+
+export const kill = (daemon) => shell(`kill -9 $(cat '${directory}/run/${daemon}.pid')`);
+export const start = (daemon) => shell(`'${directory}/run/${daemon}.start'`);
+
+/** Runs `test` with a function that opens a new browser profile. Fails on script errors and CSP violations. */
+export async function withBrowser(test) {
+  const candidates = process.env.PATH.split(":").map((folder) => `${folder}/chromium`);
+  const browser = await chromium.launch({ executablePath: candidates.find(existsSync) });
+  const errors = [];
+  const open = async (options = {}) => {
+    const page = await browser.newPage({ ignoreHTTPSErrors: true, baseURL: origin, ...options });
+    page.setDefaultTimeout(Number(process.env.STOR_TEST_PAGE_TIMEOUT_MS ?? 90_000));
+    page.on("pageerror", (error) => errors.push(error.message));
+    page.on("dialog", (dialog) => errors.push(`dialog: ${dialog.message()}`));
+    page.on("console", (line) => line.text().includes("Content Security Policy") && errors.push(line.text()));
+    page.on("request", (request) => request.url().includes("//127.0.0.1:") || errors.push(request.url()));
+    return page;
+  };
+  try {
+    await test(open);
+    assert.deepEqual(errors, []);
+  } catch (error) {
+    for (const page of browser.contexts().flatMap((context) => context.pages())) {
+      console.error(`--- ${page.url()}\n${await page.innerText("body")}`);
+    }
+    throw error;
+  } finally {
+    await browser.close();
+  }
+}
+
+export async function logIn(page, token) {
+  await page.goto("/ui");
+  await page.getByLabel("API token").fill(token);
+  await page.keyboard.press("Enter");
+  await page.getByRole("heading", { name: "Overview" }).waitFor();
+  return page;
+}
+
+/** Opens the form behind a link in `scope`, fills in `values` by label, and submits it. */
+export async function act(page, label, values = {}, scope = page) {
+  await scope.getByRole("link", { name: label, exact: true }).first().click();
+  await fill(page, values);
+  await page.getByRole("button", { name: label, exact: true }).click();
+}
+
+export async function fill(page, values) {
+  for (const [label, value] of Object.entries(values)) {
+    const field = page.getByLabel(new RegExp(`^${label}`));
+    const isSelect = await field.evaluate((element) => element.tagName === "SELECT");
+    await (isSelect ? field.selectOption(value) : field.fill(value));
+  }
+}
+
+/** Waits, without reloading, until an element that matches `selector` contains `text`. */
+export const sees = (page, selector, text) => page.locator(selector, { hasText: text }).first().waitFor();

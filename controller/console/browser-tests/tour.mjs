@@ -1,0 +1,101 @@
+// Visits every page and the form of every action, empty and full, and checks that it renders, fits a narrow screen
+// and shows a command that storctl accepts. With STOR_SCREENSHOTS=DIR, it saves each page in both themes.
+import assert from "node:assert/strict";
+import { spawn, spawnSync } from "node:child_process";
+import { act, adminToken, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
+
+const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/classes", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
+const WIDE = { width: 1360, height: 800 };
+const forms = new Map();
+
+async function inspect(page, name) {
+  const save = async (variant) => {
+    const path = `${process.env.STOR_SCREENSHOTS}/${name}-${variant}.png`;
+    if (process.env.STOR_SCREENSHOTS) await page.screenshot({ path, fullPage: true });
+  };
+  for (const colorScheme of ["dark", "light"]) {
+    await page.emulateMedia({ colorScheme });
+    await save(colorScheme);
+  }
+  await page.setViewportSize({ width: 390, height: 800 });
+  await save("narrow");
+  assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is too wide`);
+  await page.setViewportSize(WIDE);
+}
+
+async function visit(page, stage, paths) {
+  for (const path of paths) {
+    assert.equal((await page.goto(`/ui${path}`)).status(), 200, path);
+    await inspect(page, `${stage}${path.replaceAll("/", "-") || "-overview"}`);
+    for (const link of await page.locator("a[href^='/ui/actions']").evaluateAll((all) => all.map((a) => a.href))) {
+      forms.set(new URL(link).pathname.split("/").pop(), link);
+    }
+  }
+}
+
+/** Fills the cluster through the console, and starts I/O. Returns the process that does it. */
+async function populate(page) {
+  await page.goto("/ui/classes");
+  await act(page, "Create class", { Name: "gold", Replicas: "3", Spread: "zone" });
+  await page.goto("/ui/tenants");
+  await act(page, "Create tenant", { Name: "kc1", "Total size": "12Gi", "Number of volumes": "20" });
+  await act(page, "Create token", { "Token name": "kc1" });
+  await inspect(page, "secret");
+  const tenantToken = await page.innerText(".command code");
+  await page.goto("/ui/nodes");
+  await act(page, "Add diskless node", { Name: "k2", "Host name": "10.0.0.22" });
+  await sees(page, ".command", "stor-satellite run --node k2");
+  shell(`for n in 1 2 3; do storctl node set s$n --property zone=z$n; done
+    storctl volume create orders-db 20Gi --class gold && storctl volume set orders-db --property app=orders,env=prod
+    storctl volume create kc1.logs 10Gi --tenant kc1 && storctl volume create scratch 1Gi --replicas 1`);
+  await page.goto("/ui/volumes/scratch");
+  await act(page, "Resize", { "New size": "2Gi" });
+  await sees(page, "dl", "2.0 GiB");
+  await act(page, "Take snapshot", { Name: "empty" });
+  await sees(page, "tr", /empty\s*ready/);
+  await act(page, "Roll back", { "To confirm": "scratch" });
+  await sees(page, "h1", "scratch healthy");
+  await act(page, "Clone", { "Name of the new": "scratch-2" });
+  await sees(page, "tr", /scratch-2\s*healthy/);
+  await page.getByRole("link", { name: "scratch-2" }).click();
+  await act(page, "Move");
+  await sees(page, "tr", /replica.*(removed|leav)/i);
+  shell("storctl snapshot create orders-db@nightly");
+  const { nbd_uri: uri } = JSON.parse(shell("storctl volume attach orders-db --node k1 --transport socket -o json"));
+  const options = "--name=load --ioengine=nbd --rw=randrw --rwmixread=70 --bs=16k --size=32m --time_based --runtime=600";
+  const load = spawn("fio", [...options.split(" "), "--thread", "--rate_iops=140,60", `--uri=${uri}`], { stdio: "ignore" });
+  return { load, tenantToken };
+}
+
+await withBrowser(async (open) => {
+  const page = await open({ viewport: WIDE });
+  await page.goto("/ui");
+  await inspect(page, "login");
+  await logIn(page, adminToken);
+  await visit(page, "empty", LISTS);
+
+  const { load, tenantToken } = await populate(page);
+  try {
+    await page.goto("/ui");
+    await sees(page, ".card:has(h2:text('Busiest')) tr", "orders-db");
+    await visit(page, "full", [...LISTS, "/nodes/k1", "/volumes/kc1.logs", "/volumes/orders-db"]);
+    for (const [id, link] of forms) {
+      assert.equal((await page.goto(link)).status(), 200, link);
+      await inspect(page, `action-${id}`);
+      // Help is printed only if every flag before it is known.
+      const command = (await page.innerText(".command code")).replace(/\b(SIZE)\b/, "1Gi").replace("PROPERTIES", "a=b");
+      const { status, stderr } = spawnSync("sh", ["-c", `${command.replace("ROLE", "viewer").toLowerCase()} --help`]);
+      assert.equal(status, 0, `${command}: ${stderr}`);
+    }
+    assert.ok(forms.size >= 25, `only ${forms.size} actions were found`);
+    await visit(page, "busy", [""]);
+    await visit(await logIn(await open({ viewport: WIDE }), tenantToken), "tenant", ["", "/volumes", "/nodes", "/volumes/kc1.logs"]);
+    kill("s1");
+    await page.goto("/ui/volumes/orders-db");
+    await sees(page, "h1", "degraded");
+    await visit(page, "degraded", ["", "/nodes/s1", "/volumes/orders-db"]);
+    start("s1");
+  } finally {
+    load.kill("SIGKILL");
+  }
+});

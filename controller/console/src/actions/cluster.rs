@@ -1,0 +1,332 @@
+//! The actions on nodes, pools, classes, tenants, tokens and controllers.
+
+use super::definition::Kind::{List, NameFrom, Number, OneOf, Properties, Size, Switch, Text};
+use super::definition::{Action, DEFAULTS, Field, Then, fixed, optional, required};
+
+const ON_NODE: Action = Action {
+    page: "/ui/nodes/{node}",
+    ..DEFAULTS
+};
+const POOL_CREATE: Action = Action {
+    operation: "pools_create",
+    request: "POST /pools",
+    ..ON_NODE
+};
+const NODE_CREATE: Action = Action {
+    operation: "nodes_create",
+    request: "POST /nodes",
+    page: "/ui/nodes",
+    then: Then::ShowSatelliteCommand,
+    ..DEFAULTS
+};
+const NODE_FIELDS: &[Field] = &[
+    fixed("kind", Text),
+    required("name", "Name", Text, "", "s4"),
+    required("address", "Host name or IP address", Text, "", "10.0.0.14"),
+    optional(
+        "properties",
+        "Properties",
+        Properties,
+        "--property",
+        "zone=a,rack=r1",
+    ),
+];
+const POOL_NAME: Field = required("name", "Pool name; use the same on all nodes", Text, "", "main");
+const TAGS: Field = optional("tags", "Tags", List, "--tag", "nvme");
+const QUOTA: Field = optional("quota_bytes", "Total size of volumes", Size, "--quota", "10Ti");
+const MAX_VOLUMES: Field = optional("quota_volumes", "Number of volumes", Number, "--volumes", "500");
+const MAX_SNAPSHOTS: Field = optional(
+    "quota_snapshots",
+    "Number of snapshots",
+    Number,
+    "--snapshots",
+    "1000",
+);
+const DAYS: Field = optional("days", "Days until it expires", Number, "--days", "never");
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action {
+        id: "node-create",
+        label: "Add storage node",
+        title: "Add a storage node",
+        description: "The next page shows the command to run on the node.",
+        command: "node create {name} {address}",
+        fields: NODE_FIELDS,
+        ..NODE_CREATE
+    },
+    Action {
+        id: "node-create-diskless",
+        label: "Add diskless node",
+        title: "Add a diskless node",
+        description: "A diskless node attaches volumes and stores no data. The next page shows the command to run on it.",
+        command: "node create {name} {address} --diskless",
+        fields: NODE_FIELDS,
+        ..NODE_CREATE
+    },
+    Action {
+        id: "node-properties",
+        label: "Set properties",
+        title: "Set properties of {node}",
+        description: "Placement uses properties, such as the zone. KEY= without a value removes one.",
+        operation: "nodes_set",
+        request: "PATCH /nodes/{node}",
+        command: "node set {node}",
+        fields: &[required(
+            "properties",
+            "Properties",
+            Properties,
+            "--property",
+            "zone=a,rack=r1",
+        )],
+        ..ON_NODE
+    },
+    Action {
+        id: "node-cordon",
+        label: "Cordon",
+        title: "Cordon {node}",
+        description: "No new replicas are placed on the node. Those that it has stay.",
+        operation: "nodes_cordon",
+        request: "POST /nodes/{node}/cordon",
+        command: "node cordon {node}",
+        ..ON_NODE
+    },
+    Action {
+        id: "node-uncordon",
+        label: "Uncordon",
+        title: "Uncordon {node}",
+        description: "New replicas can be placed on the node again.",
+        operation: "nodes_uncordon",
+        request: "POST /nodes/{node}/uncordon",
+        command: "node uncordon {node}",
+        ..ON_NODE
+    },
+    Action {
+        id: "node-drain",
+        label: "Drain",
+        title: "Drain {node}",
+        description: "All replicas move to other nodes, and no new ones are placed here. Volumes stay in use.",
+        operation: "nodes_drain",
+        request: "POST /nodes/{node}/drain",
+        command: "node drain {node}",
+        ..ON_NODE
+    },
+    Action {
+        id: "node-undrain",
+        label: "Undrain",
+        title: "Undrain {node}",
+        description: "The node accepts replicas again.",
+        operation: "nodes_undrain",
+        request: "POST /nodes/{node}/undrain",
+        command: "node undrain {node}",
+        ..ON_NODE
+    },
+    Action {
+        id: "node-delete",
+        label: "Delete",
+        title: "Delete {node}",
+        description: "The node must have no pools and no attachments. Its certificate is revoked.",
+        operation: "nodes_delete",
+        request: "DELETE /nodes/{node}",
+        command: "node delete {node}",
+        confirm: Some("{node}"),
+        then: Then::Open("/ui/nodes"),
+        ..ON_NODE
+    },
+    Action {
+        id: "pool-create",
+        label: "Create pool in a directory",
+        title: "Create a file pool on {node}",
+        description: "Replicas are stored as files. XFS gives instant snapshots.",
+        command: "pool create {name} --node {node}",
+        fields: &[
+            fixed("node", Text),
+            POOL_NAME,
+            required("dir", "Directory", Text, "--dir", "/srv/stor"),
+            TAGS,
+        ],
+        ..POOL_CREATE
+    },
+    Action {
+        id: "pool-create-disk",
+        label: "Create pool",
+        title: "Create a pool on {devices} of {node}",
+        description: "The whole disk becomes an LVM thin pool.",
+        command: "pool create {name} --node {node} --device {devices}",
+        fields: &[fixed("node", Text), fixed("devices", List), POOL_NAME, TAGS],
+        ..POOL_CREATE
+    },
+    Action {
+        id: "pool-wipe-disk",
+        label: "Wipe and create pool",
+        title: "Wipe {devices} of {node} and create a pool",
+        description: "All data on the disk is lost. If the disk has changed since it was listed, it is left untouched.",
+        command: "pool create {name} --node {node} --device {devices} --wipe",
+        fields: &[
+            fixed("node", Text),
+            fixed("devices", List),
+            fixed("wipe", Switch),
+            fixed("shown", List),
+            POOL_NAME,
+            TAGS,
+        ],
+        confirm: Some("{devices}"),
+        ..POOL_CREATE
+    },
+    Action {
+        id: "pool-tags",
+        label: "Set tags",
+        title: "Set the tags of {pool} on {node}",
+        description: "These tags replace the present ones.",
+        operation: "pools_set",
+        request: "PATCH /pools/{pool}/nodes/{node}",
+        command: "pool set {pool} --node {node}",
+        fields: &[required("tags", "Tags", List, "--tag", "nvme,gen4")],
+        ..ON_NODE
+    },
+    Action {
+        id: "pool-delete",
+        label: "Delete",
+        title: "Delete {pool} on {node}",
+        description: "The pool must have no replicas.",
+        operation: "pools_delete",
+        request: "DELETE /pools/{pool}/nodes/{node}",
+        command: "pool delete {pool} --node {node}",
+        confirm: Some("{pool}"),
+        ..ON_NODE
+    },
+    Action {
+        id: "class-create",
+        label: "Create class",
+        title: "Create a class",
+        description: "A class is a template for the placement of volumes.",
+        operation: "classes_create",
+        request: "POST /classes",
+        command: "class create {name}",
+        fields: &[
+            required("name", "Name", Text, "", "gold"),
+            optional("replicas", "Replicas", Number, "--replicas", "2"),
+            optional("pool", "Pool", NameFrom("/pools"), "--pool", "any"),
+            optional("tags", "Pool tags", List, "--tag", "nvme"),
+            optional("spread", "Spread over node property", Text, "--spread", "zone"),
+        ],
+        page: "/ui/classes",
+        ..DEFAULTS
+    },
+    Action {
+        id: "class-delete",
+        label: "Delete",
+        title: "Delete the class {class}",
+        description: "Its volumes are not changed.",
+        operation: "classes_delete",
+        request: "DELETE /classes/{class}",
+        command: "class delete {class}",
+        confirm: Some("{class}"),
+        page: "/ui/classes",
+        ..DEFAULTS
+    },
+    Action {
+        id: "tenant-create",
+        label: "Create tenant",
+        title: "Create a tenant",
+        description: "A tenant sees only its own volumes and nodes. An empty quota is no limit.",
+        operation: "tenants_create",
+        request: "POST /tenants",
+        command: "tenant create {name}",
+        fields: &[
+            required("name", "Name", Text, "", "kc1"),
+            QUOTA,
+            MAX_VOLUMES,
+            MAX_SNAPSHOTS,
+        ],
+        page: "/ui/tenants",
+        ..DEFAULTS
+    },
+    Action {
+        id: "tenant-quota",
+        label: "Set quotas",
+        title: "Set the quotas of {tenant}",
+        description: "An empty field keeps the present quota, and 0 removes it.",
+        operation: "tenants_set",
+        request: "PATCH /tenants/{tenant}",
+        command: "tenant set {tenant}",
+        fields: &[QUOTA, MAX_VOLUMES, MAX_SNAPSHOTS],
+        page: "/ui/tenants",
+        ..DEFAULTS
+    },
+    Action {
+        id: "tenant-token",
+        label: "Create token",
+        title: "Create a token for {tenant}",
+        description: "The token gives access to this tenant's objects only.",
+        operation: "tokens_create",
+        request: "POST /tokens",
+        command: "tenant token {tenant}",
+        fields: &[
+            fixed("tenant", Text),
+            fixed("role", Text),
+            required("name", "Token name", Text, "--called", "kc1-ci"),
+            DAYS,
+        ],
+        page: "/ui/tenants",
+        then: Then::ShowToken,
+        ..DEFAULTS
+    },
+    Action {
+        id: "tenant-delete",
+        label: "Delete",
+        title: "Delete the tenant {tenant}",
+        description: "It must have no volumes, snapshots or nodes. Its tokens are revoked.",
+        operation: "tenants_delete",
+        request: "DELETE /tenants/{tenant}",
+        command: "tenant delete {tenant}",
+        confirm: Some("{tenant}"),
+        page: "/ui/tenants",
+        ..DEFAULTS
+    },
+    Action {
+        id: "token-create",
+        label: "Create token",
+        title: "Create an API token",
+        description: "A viewer reads, an operator also manages volumes, and an admin may do everything.",
+        operation: "tokens_create",
+        request: "POST /tokens",
+        command: "token create {name}",
+        fields: &[
+            required("name", "Name", Text, "", "monitoring"),
+            required(
+                "role",
+                "Role",
+                OneOf(&["viewer", "operator", "admin"]),
+                "--role",
+                "choose a role",
+            ),
+            DAYS,
+        ],
+        page: "/ui/tokens",
+        then: Then::ShowToken,
+        ..DEFAULTS
+    },
+    Action {
+        id: "token-delete",
+        label: "Revoke",
+        title: "Revoke the token {token}",
+        description: "Clients and console sessions that use it lose access immediately.",
+        operation: "tokens_delete",
+        request: "DELETE /tokens/{token}",
+        command: "token delete {token}",
+        confirm: Some("{token}"),
+        page: "/ui/tokens",
+        ..DEFAULTS
+    },
+    Action {
+        id: "controller-lead",
+        label: "Make leader",
+        title: "Make {controller} the leader",
+        description: "Attached volumes are not affected.",
+        operation: "controllers_transfer_leader",
+        request: "POST /controllers/{controller}/transfer-leader",
+        command: "controller transfer-leader {controller}",
+        page: "/ui/controllers",
+        ..DEFAULTS
+    },
+];

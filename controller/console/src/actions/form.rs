@@ -1,0 +1,160 @@
+//! The form page of an action.
+
+use std::collections::BTreeSet;
+
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use maud::{Markup, html};
+use serde::Deserialize;
+use stor_api::objects::Plan;
+use stor_api::problem::Problem;
+
+use super::definition::{Action, Field, Kind, fill_path, fill_text};
+use crate::layout::Frame;
+use crate::params::Params;
+use crate::session::Session;
+use crate::{api, layout, widgets};
+
+/// Maximum number of plan steps in a preview.
+const MAX_STEPS: usize = 50;
+
+/// Renders the form with its values. `failure` is the result of an attempt to run the action.
+pub(super) async fn page(
+    session: &Session,
+    action: &Action,
+    params: &Params,
+    failure: Option<&Problem>,
+) -> Response {
+    let title = fill_text(action.title, params);
+    let mut inputs = Vec::new();
+    for field in action.fields.iter().filter(|field| !field.label.is_empty()) {
+        inputs.push(input(session, field, params.get(field.name)).await);
+    }
+    let preview = match failure {
+        Some(problem) => widgets::problem(problem),
+        None if action.is_complete(params) => match plan(session, action, params).await {
+            Ok(plan) => steps(&plan),
+            Err(problem) => widgets::problem(&problem),
+        },
+        None => html! { p.muted { "Fill in the required fields to see what will happen." } },
+    };
+    let content = html! {
+        h1 { (widgets::text(&title)) }
+        div.columns {
+            form.card.action method="post" action={ "/ui/actions/" (action.id) } {
+                p.notice[action.confirm.is_some()].bad[action.confirm.is_some()] { (action.description) }
+                input type="hidden" name="csrf" value=(session.csrf_token());
+                @for name in hidden_names(action) { input type="hidden" name=(name) value=(params.get(name)); }
+                @for input in inputs { (input) }
+                @if let Some(name) = action.confirm {
+                    label for="confirm" { "To confirm, type " code { (widgets::text(fill_text(name, params))) } }
+                    input #confirm name="confirm" required autocomplete="off" spellcheck="false";
+                }
+                div.buttons {
+                    button.primary.danger[action.confirm.is_some()] { (action.label) }
+                    noscript { button name="intent" value="preview" formnovalidate { "Preview" } }
+                    a.button href=(fill_path(action.page, params)) { "Cancel" }
+                }
+            }
+            section #preview.card aria-live="polite" {
+                h2 { @if failure.is_some() { "The request failed" } @else { "What will happen" } }
+                (preview)
+                h2 { "Equivalent command" }
+                (widgets::command(&action.command(params)))
+            }
+        }
+    };
+    let status = failure.map_or(StatusCode::OK, layout::status_of);
+    (
+        status,
+        layout::form_page(
+            Some(&Frame {
+                path: action.page,
+                ..session.frame()
+            }),
+            &title,
+            &content,
+        ),
+    )
+        .into_response()
+}
+
+/// The parameters that the link to the form supplies.
+fn hidden_names(action: &Action) -> BTreeSet<&'static str> {
+    let templates = [action.title, action.request, action.command, action.page];
+    let parts = templates
+        .into_iter()
+        .flat_map(|template| template.split('{').skip(1));
+    let mut names: BTreeSet<_> = parts.filter_map(|part| part.split('}').next()).collect();
+    for field in action.fields {
+        if field.label.is_empty() {
+            names.insert(field.name);
+        } else {
+            names.remove(field.name);
+        }
+    }
+    names
+}
+
+async fn plan(session: &Session, action: &Action, params: &Params) -> api::Result<Plan> {
+    let (method, path, body) = action.request(params)?;
+    api::decode(
+        &session
+            .api
+            .call(method, &format!("{path}?dry_run=true"), body.as_ref())
+            .await?,
+    )
+}
+
+fn steps(plan: &Plan) -> Markup {
+    html! {
+        @if plan.steps.is_empty() { p { "Nothing would change." } }
+        ul.steps {
+            @for step in plan.steps.iter().take(MAX_STEPS) { li { (widgets::sentence(step)) } }
+            @if plan.steps.len() > MAX_STEPS { li { "and " (plan.steps.len() - MAX_STEPS) " more steps" } }
+        }
+        (widgets::placement(&plan.placement))
+    }
+}
+
+async fn input(session: &Session, field: &Field, value: &str) -> Markup {
+    #[derive(Deserialize)]
+    struct Named {
+        name: String,
+    }
+    let Field {
+        name,
+        label,
+        hint,
+        is_required,
+        ..
+    } = *field;
+    let choices: Option<Vec<String>> = match field.kind {
+        Kind::OneOf(values) => Some(values.iter().map(ToString::to_string).collect()),
+        Kind::NameFrom("/tenants") if session.identity.tenant.is_some() => return html! {},
+        // If the list cannot be read, the name can still be typed.
+        Kind::NameFrom(path) => session.api.list::<Named>(path).await.ok().map(|all| {
+            all.into_iter()
+                .map(|one| one.name)
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .collect()
+        }),
+        Kind::Switch => {
+            return html! { label.switch { input type="checkbox" name=(name) checked[!value.is_empty()]; (label) } };
+        }
+        Kind::Text | Kind::Size | Kind::Number | Kind::List | Kind::Properties => None,
+    };
+    html! {
+        label for=(name) { (label) @if !is_required { span.muted { " (optional)" } } }
+        @if let Some(choices) = choices {
+            select id=(name) name=(name) required[is_required] {
+                option value="" { (hint) }
+                @for choice in choices { option selected[choice == value] { (choice) } }
+            }
+        } @else {
+            input id=(name) name=(name) value=(value) placeholder=(hint) required[is_required] autocomplete="off"
+                autocapitalize="off" spellcheck="false";
+        }
+    }
+}

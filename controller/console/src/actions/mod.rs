@@ -1,0 +1,208 @@
+//! Actions: each has a form page that previews the change with a dry run and shows the `storctl` command.
+
+mod cluster;
+mod definition;
+mod form;
+mod volumes;
+
+use axum::extract::Path;
+use axum::http::{Method, StatusCode};
+use axum::response::{IntoResponse, Redirect, Response};
+use maud::{Markup, html};
+use serde_json::json;
+use stor_api::objects::{Controller, JoinToken, NewToken, Node};
+
+use crate::params::{Form, Params};
+use crate::session::{self, Session};
+use crate::{api, layout, widgets};
+use definition::{Action, Then, fill_path, fill_text};
+
+fn all() -> impl Iterator<Item = &'static Action> {
+    volumes::ACTIONS.iter().chain(cluster::ACTIONS)
+}
+
+/// The action, if it exists and the session may run it.
+fn find(session: &Session, id: &str) -> api::Result<&'static Action> {
+    let action = all()
+        .find(|action| action.id == id)
+        .ok_or_else(|| api::problem(404, "page not found"))?;
+    if !session.may(action.operation) {
+        let role = session.identity.role.word();
+        return Err(api::problem(
+            403,
+            format!("permission denied: the role {role} may not do this"),
+        ));
+    }
+    Ok(action)
+}
+
+/// A button that opens the form of an action, or nothing if the session may not run it.
+pub(crate) fn button(session: &Session, id: &str, params: &[(&str, &str)]) -> Markup {
+    html! { @if let Ok(action) = find(session, id) {
+        a.button.danger[action.confirm.is_some()] href={ "/ui/actions/" (id) (Params::default().query_with(params)) } {
+            (action.label)
+        }
+    } }
+}
+
+/// Shows the form, with the preview if the link has all required values.
+pub(crate) async fn show(session: Session, Path(id): Path<String>) -> Response {
+    match find(&session, &id) {
+        Ok(action) => form::page(&session, action, &session.query, None).await,
+        Err(problem) => session.page("Not available", Err(problem)),
+    }
+}
+
+/// Previews or runs an action.
+pub(crate) async fn submit(session: Session, Path(id): Path<String>, Form(params): Form) -> Response {
+    if !session::has_csrf_token(&session.api.token, &params) {
+        return (StatusCode::FORBIDDEN, "the form has expired; reload the page\n").into_response();
+    }
+    let action = match find(&session, &id) {
+        Ok(action) => action,
+        Err(problem) => return session.page("Not available", Err(problem)),
+    };
+    if params.get("intent") == "preview" {
+        return form::page(&session, action, &params, None).await;
+    }
+    match run(&session, action, &params).await {
+        Ok(response) => response,
+        Err(problem) => form::page(&session, action, &params, Some(&problem)).await,
+    }
+}
+
+async fn run(session: &Session, action: &Action, params: &Params) -> api::Result<Response> {
+    if let Some(name) = action.confirm.map(|name| fill_text(name, params))
+        && params.get("confirm") != name
+    {
+        return Err(api::problem(
+            400,
+            format!("Nothing was changed. To confirm, type {name}."),
+        ));
+    }
+    let (method, path, body) = action.request(params)?;
+    let response = session.api.call(method, &path, body.as_ref()).await?;
+    let open = |page| {
+        let page = fill_path(page, params);
+        let separator = if page.contains('?') { '&' } else { '?' };
+        Ok(Redirect::to(&format!("{page}{separator}done=1")).into_response())
+    };
+    let (title, explanation, secret) = match action.then {
+        Then::Return => return open(action.page),
+        Then::Open(page) => return open(page),
+        Then::ShowToken => {
+            let token: NewToken = api::decode(&response)?;
+            (
+                format!("Token {} created", token.name),
+                "Save it now. It is shown only once.",
+                token.token,
+            )
+        }
+        Then::ShowSatelliteCommand => {
+            let node: Node = api::decode(&response)?;
+            let command = satellite_command(session, &node, params.get("address")).await?;
+            (
+                format!("Node {} registered", node.name),
+                "Run this on the node as root. The join token works once.",
+                command,
+            )
+        }
+    };
+    let content = html! {
+        h1 { (title) }
+        section.card { p { (explanation) } (widgets::command(&secret)) p { a.button.primary href=(fill_path(action.page, params)) { "Done" } } }
+    };
+    Ok(layout::form_page(Some(&session.frame()), &title, &content).into_response())
+}
+
+async fn satellite_command(session: &Session, node: &Node, address: &str) -> api::Result<String> {
+    let controllers: Vec<Controller> = session.api.list("/controllers").await?;
+    let spec = json!({"role": "node", "name": node.name});
+    let token: JoinToken = api::decode(
+        &session
+            .api
+            .call(Method::POST, "/join-tokens", Some(&spec))
+            .await?,
+    )?;
+    let port = stor_input::address::host_and_port(address)
+        .ok()
+        .and_then(|(_, port)| port);
+    let port = port.unwrap_or(stor_input::address::DATA_PORT);
+    Ok(stor_api::satellite_command::start(
+        node,
+        port,
+        &controllers,
+        &token,
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn action(id: &str) -> &'static Action {
+        all().find(|action| action.id == id).unwrap()
+    }
+
+    #[test]
+    fn every_action_is_the_operation_that_it_names() {
+        let document = stor_rest::openapi();
+        let shape = |path: &str| {
+            path.split('/')
+                .map(|part| if part.starts_with('{') { "*" } else { part })
+                .collect::<Vec<_>>()
+                .join("/")
+        };
+        for action in all() {
+            let (method, path) = action.request.split_once(' ').unwrap();
+            let mut paths = document["paths"].as_object().unwrap().iter();
+            let (_, item) = paths
+                .find(|(documented, _)| shape(documented) == shape(&format!("/api/v1{path}")))
+                .unwrap();
+            assert_eq!(
+                item[method.to_lowercase()]["operationId"],
+                action.operation,
+                "{}",
+                action.id
+            );
+            assert!(
+                method != "DELETE" || action.confirm.is_some() || action.id == "volume-detach",
+                "{}",
+                action.id
+            );
+        }
+    }
+
+    #[test]
+    fn one_form_gives_the_request_and_the_command() {
+        let params = Params::parse(b"name=db1&size_bytes=10+GiB&tags=ssd,+fast&replicas=3&class=");
+        let create = action("volume-create");
+        let body = json!({"name": "db1", "size_bytes": 10_u64 << 30, "tags": ["ssd", "fast"], "replicas": 3});
+        assert_eq!(
+            create.request(&params).unwrap(),
+            (Method::POST, "/volumes".to_owned(), Some(body))
+        );
+        assert_eq!(
+            create.command(&params),
+            "storctl volume create db1 '10 GiB' --replicas 3 --tag 'ssd, fast'"
+        );
+        assert_eq!(
+            create.command(&Params::default()),
+            "storctl volume create NAME SIZE"
+        );
+    }
+
+    #[test]
+    fn user_text_cannot_change_the_path_or_the_command() {
+        let params = Params::parse(b"volume=../tokens/a?force=1';reboot");
+        let delete = action("volume-delete");
+        assert_eq!(
+            delete.request(&params).unwrap().1,
+            "/volumes/..%2Ftokens%2Fa%3Fforce%3D1%27%3Breboot"
+        );
+        assert_eq!(
+            delete.command(&params),
+            r"storctl volume delete '../tokens/a?force=1'\'';reboot'"
+        );
+    }
+}

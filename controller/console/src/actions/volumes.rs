@@ -1,0 +1,234 @@
+//! The actions on volumes, replicas and snapshots.
+
+use serde_json::json;
+
+use super::definition::Kind::{List, NameFrom, Number, OneOf, Properties, Size, Switch, Text};
+use super::definition::{Action, DEFAULTS, Field, Then, fixed, optional, required};
+
+const ON_VOLUME: Action = Action {
+    page: "/ui/volumes/{volume}",
+    ..DEFAULTS
+};
+const NEW_NAME: Field = required("name", "Name of the new volume", Text, "", "db1-copy");
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action {
+        id: "volume-create",
+        label: "Create volume",
+        title: "Create a volume",
+        description: "A volume is a replicated, thin-provisioned block device.",
+        operation: "volumes_create",
+        request: "POST /volumes",
+        command: "volume create {name} {size_bytes}",
+        fields: &[
+            required("name", "Name", Text, "", "db1"),
+            required("size_bytes", "Size", Size, "", "10Gi"),
+            optional("class", "Class", NameFrom("/classes"), "--class", "none"),
+            optional(
+                "replicas",
+                "Replicas",
+                Number,
+                "--replicas",
+                "from the class, or 2",
+            ),
+            optional("pool", "Pool", NameFrom("/pools"), "--pool", "any"),
+            optional("tags", "Pool tags", List, "--tag", "nvme"),
+            optional("spread", "Spread over node property", Text, "--spread", "zone"),
+            optional("tenant", "Tenant", NameFrom("/tenants"), "--tenant", "none"),
+        ],
+        page: "/ui/volumes",
+        then: Then::Open("/ui/volumes/{name}"),
+        ..DEFAULTS
+    },
+    Action {
+        id: "volume-attach",
+        label: "Attach",
+        title: "Attach {volume}",
+        description: "The volume becomes a block device on the node.",
+        operation: "attachments_create",
+        request: "POST /volumes/{volume}/attachments",
+        command: "volume attach {volume}",
+        fields: &[
+            required("node", "Node", NameFrom("/nodes"), "--node", "choose a node"),
+            optional(
+                "transport",
+                "Transport",
+                OneOf(&["ublk", "nbd", "fuse", "socket"]),
+                "--transport",
+                "best available",
+            ),
+            optional("read_only", "Read-only", Switch, "--read-only", ""),
+            optional(
+                "shared",
+                "Shared with other nodes; ext4 and XFS must not be mounted twice",
+                Switch,
+                "--shared",
+                "",
+            ),
+        ],
+        ..ON_VOLUME
+    },
+    Action {
+        id: "volume-detach",
+        label: "Detach",
+        title: "Detach {volume} from {node}",
+        description: "The device is removed from the node. Unmount it there first.",
+        operation: "attachments_delete",
+        request: "DELETE /volumes/{volume}/attachments/{node}",
+        command: "volume detach {volume} --node {node}",
+        ..ON_VOLUME
+    },
+    Action {
+        id: "volume-resize",
+        label: "Resize",
+        title: "Resize {volume}",
+        description: "A volume can grow while it is in use. It cannot shrink.",
+        operation: "volumes_change",
+        request: "PATCH /volumes/{volume}",
+        command: "volume resize {volume} {size_bytes}",
+        fields: &[required("size_bytes", "New size", Size, "", "20Gi")],
+        ..ON_VOLUME
+    },
+    Action {
+        id: "volume-properties",
+        label: "Set properties",
+        title: "Set properties of {volume}",
+        description: "Properties are labels for searching. KEY= without a value removes one.",
+        operation: "volumes_change",
+        request: "PATCH /volumes/{volume}",
+        command: "volume set {volume}",
+        fields: &[required(
+            "properties",
+            "Properties",
+            Properties,
+            "--property",
+            "app=db,env=prod",
+        )],
+        ..ON_VOLUME
+    },
+    Action {
+        id: "volume-clone",
+        label: "Clone",
+        title: "Clone {volume}",
+        description: "The new volume starts with the current contents, and is independent afterwards.",
+        operation: "volumes_clone",
+        request: "POST /volumes/{volume}/clone",
+        command: "volume clone {volume} {name}",
+        fields: &[NEW_NAME],
+        then: Then::Open("/ui/volumes?search={name}"),
+        ..ON_VOLUME
+    },
+    Action {
+        id: "volume-delete",
+        label: "Delete",
+        title: "Delete {volume}",
+        description: "All data on the volume is lost. This cannot be undone.",
+        operation: "volumes_delete",
+        request: "DELETE /volumes/{volume}",
+        command: "volume delete {volume}",
+        confirm: Some("{volume}"),
+        then: Then::Open("/ui/volumes"),
+        ..ON_VOLUME
+    },
+    Action {
+        id: "replica-add",
+        label: "Add replica",
+        title: "Add a replica to {volume}",
+        description: "The data is copied while the volume is in use.",
+        operation: "replicas_create",
+        request: "POST /volumes/{volume}/replicas",
+        command: "replica add {volume}",
+        fields: &[
+            optional("node", "Node", NameFrom("/nodes"), "--node", "automatic"),
+            optional("pool", "Pool", NameFrom("/pools"), "--pool", "the volume's pool"),
+        ],
+        ..ON_VOLUME
+    },
+    Action {
+        id: "replica-move",
+        label: "Move",
+        title: "Move the replica of {volume} off {from}",
+        description: "The old replica is removed once the new one is in sync.",
+        operation: "replicas_create",
+        request: "POST /volumes/{volume}/replicas",
+        command: "replica move {volume} --from {from}",
+        fields: &[
+            fixed("replaces", Number),
+            optional(
+                "node",
+                "Destination node",
+                NameFrom("/nodes"),
+                "--to",
+                "automatic",
+            ),
+            optional(
+                "pool",
+                "Destination pool",
+                NameFrom("/pools"),
+                "--pool",
+                "the volume's pool",
+            ),
+        ],
+        ..ON_VOLUME
+    },
+    Action {
+        id: "replica-remove",
+        label: "Remove",
+        title: "Remove replica {replica} of {volume}",
+        description: "The volume keeps one replica fewer.",
+        operation: "replicas_delete",
+        request: "DELETE /volumes/{volume}/replicas/{replica}",
+        command: "replica remove {volume} --id {replica}",
+        confirm: Some("{volume}"),
+        ..ON_VOLUME
+    },
+    Action {
+        id: "snapshot-create",
+        label: "Take snapshot",
+        title: "Take a snapshot of {volume}",
+        description: "A snapshot is a crash-consistent, read-only image of the volume.",
+        operation: "snapshots_create",
+        request: "POST /snapshots",
+        command: "snapshot create {volume}@{name}",
+        fields: &[
+            fixed("volume", Text),
+            required("name", "Name", Text, "", "before-upgrade"),
+        ],
+        body: |snapshot| json!({"snapshots": [snapshot]}),
+        ..ON_VOLUME
+    },
+    Action {
+        id: "snapshot-restore",
+        label: "Clone",
+        title: "Create a volume from {volume}@{snapshot}",
+        description: "The snapshot and its volume are not changed.",
+        operation: "snapshots_restore",
+        request: "POST /snapshots/{volume}/{snapshot}/restore",
+        command: "snapshot restore {volume}@{snapshot} {name}",
+        fields: &[NEW_NAME],
+        then: Then::Open("/ui/volumes/{name}"),
+        ..ON_VOLUME
+    },
+    Action {
+        id: "snapshot-rollback",
+        label: "Roll back",
+        title: "Roll {volume} back to {snapshot}",
+        description: "Everything written since the snapshot is lost. The volume must be detached.",
+        operation: "snapshots_rollback",
+        request: "POST /snapshots/{volume}/{snapshot}/rollback",
+        command: "snapshot rollback {volume}@{snapshot}",
+        confirm: Some("{volume}"),
+        ..ON_VOLUME
+    },
+    Action {
+        id: "snapshot-delete",
+        label: "Delete",
+        title: "Delete {volume}@{snapshot}",
+        description: "The snapshot is lost. Volumes that were created from it are not affected.",
+        operation: "snapshots_delete",
+        request: "DELETE /snapshots/{volume}/{snapshot}",
+        command: "snapshot delete {volume}@{snapshot}",
+        confirm: Some("{snapshot}"),
+        ..ON_VOLUME
+    },
+];

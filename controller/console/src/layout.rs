@@ -1,0 +1,107 @@
+//! The frame around every page: the document head, the navigation and the banners.
+
+use axum::http::StatusCode;
+use axum::response::{Html, IntoResponse, Response};
+use maud::{DOCTYPE, Markup, html};
+use stor_api::objects::Identity;
+use stor_api::problem::Problem;
+
+use crate::{api, widgets};
+
+/// The label, the path and the API operation without which the entry is hidden.
+const NAVIGATION: [(&str, &str, &str); 9] = [
+    ("Overview", "/ui", "volumes_list"),
+    ("Volumes", "/ui/volumes", "volumes_list"),
+    ("Nodes", "/ui/nodes", "nodes_list"),
+    ("Classes", "/ui/classes", "classes_list"),
+    ("Tenants", "/ui/tenants", "tenants_list"),
+    ("Tokens", "/ui/tokens", "tokens_list"),
+    ("Controllers", "/ui/controllers", "controllers_list"),
+    ("Events", "/ui/events", "controllers_events"),
+    ("Audit log", "/ui/audit", "audit_list"),
+];
+
+/// What the frame shows of a session.
+pub(crate) struct Frame<'a> {
+    pub(crate) identity: &'a Identity,
+    pub(crate) csrf_token: String,
+    pub(crate) path: &'a str,
+    /// Whether an action has just led to this page.
+    pub(crate) has_changed: bool,
+}
+
+pub(crate) fn status_of(problem: &Problem) -> StatusCode {
+    StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+/// A page that the script refreshes.
+pub(crate) fn live_page(frame: Option<&Frame<'_>>, title: &str, content: api::Result<Markup>) -> Response {
+    let (status, content) = match content {
+        Ok(content) => (StatusCode::OK, content),
+        Err(problem) => (
+            status_of(&problem),
+            html! { h1 { (title) } (widgets::problem(&problem)) },
+        ),
+    };
+    (status, document(frame, title, &content, true)).into_response()
+}
+
+/// A page that is not refreshed, because it has a form or a secret.
+pub(crate) fn form_page(frame: Option<&Frame<'_>>, title: &str, content: &Markup) -> Html<String> {
+    document(frame, title, content, false)
+}
+
+fn document(frame: Option<&Frame<'_>>, title: &str, content: &Markup, is_live: bool) -> Html<String> {
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (title) " · Stor" }
+                link rel="icon" href="/ui/assets/icon.svg";
+                link rel="stylesheet" href="/ui/assets/console.css";
+                script src="/ui/assets/console.js" {}
+            }
+            body {
+                a.skip href="#main" { "Skip to content" }
+                @if let Some(frame) = frame { (sidebar(frame)) }
+                div.content {
+                    div #connection role="alert" hidden {}
+                    @if frame.is_some_and(|frame| frame.has_changed) {
+                        div #accepted role="status" { "The request was accepted." }
+                    }
+                    main #main tabindex="-1" data-live[is_live] { (content) }
+                }
+            }
+        }
+    };
+    Html(page.into_string())
+}
+
+fn sidebar(frame: &Frame<'_>) -> Markup {
+    let identity = frame.identity;
+    let entries = NAVIGATION
+        .iter()
+        .filter(|(.., needs)| identity.operations.iter().any(|one| one == needs));
+    let is_current = |path: &str| frame.path == path || (path != "/ui" && frame.path.starts_with(path));
+    html! {
+        header.sidebar {
+            a.brand href="/ui" { img src="/ui/assets/icon.svg" alt="" width="26" height="26"; "Stor" }
+            nav aria-label="Main" {
+                @for (label, path, _) in entries {
+                    a href=(path) aria-current=[is_current(path).then_some("page")] { (label) }
+                }
+            }
+            form.account method="post" action="/ui/logout" {
+                p {
+                    strong { (identity.name) }
+                    span.muted { (identity.role.word()) @if let Some(tenant) = &identity.tenant { " " (tenant) } }
+                }
+                input type="hidden" name="csrf" value=(frame.csrf_token);
+                button #theme type="button" { "Theme" }
+                button { "Log out" }
+            }
+        }
+    }
+}

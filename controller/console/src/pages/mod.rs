@@ -1,0 +1,20 @@
+//! The pages that show the cluster. They only read; their buttons lead to [`crate::actions`].
+
+pub(crate) mod logs;
+pub(crate) mod nodes;
+pub(crate) mod overview;
+pub(crate) mod settings;
+pub(crate) mod volume;
+pub(crate) mod volumes;
+
+use axum::response::Response;
+
+use crate::api;
+use crate::session::Session;
+
+pub(crate) async fn not_found(session: Session) -> Response {
+    session.page(
+        "Page not found",
+        Err(api::problem(404, "The console has no page at this address.")),
+    )
+}

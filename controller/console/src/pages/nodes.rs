@@ -1,0 +1,203 @@
+//! The list of nodes, and the page of one node with its prerequisites, pools and disks.
+
+use axum::extract::Path;
+use axum::response::Response;
+use maud::{Markup, html};
+use stor_api::objects::{Disk, NodeDetails, NodeKind, NodeLeaving, NodeState, Pool, PoolState};
+
+use super::logs;
+use crate::actions::button;
+use crate::api::{self, encode};
+use crate::session::Session;
+use crate::widgets::{self, badge, bytes, card, chips, number, optional, table, text};
+
+fn state(node: &NodeDetails) -> Markup {
+    html! {
+        (badge(&node.state))
+        @match node.leaving {
+            Some(NodeLeaving::Drain) => { " " (badge(&"draining")) }
+            Some(NodeLeaving::Lost) => { " " (badge(&"lost")) }
+            None => {}
+        }
+        @if node.cordoned { " " (badge(&"cordoned")) }
+    }
+}
+
+pub(crate) async fn list(session: Session) -> Response {
+    session.page("Nodes", list_content(&session).await)
+}
+
+async fn list_content(session: &Session) -> api::Result<Markup> {
+    let nodes: Vec<NodeDetails> = session.api.list("/nodes").await?;
+    let pools: Vec<Pool> = session.api.list("/pools").await?;
+    let rows = nodes.iter().map(|node| {
+        let pools = pools.iter().filter(|pool| pool.node == node.name);
+        let transports = node.transports.iter().filter(|one| one.available);
+        [
+            widgets::link("node", &node.name),
+            state(node),
+            text(widgets::word(&node.kind)),
+            text(&node.address),
+            html! { @for pool in pools { div.pool {
+                (text(&pool.name))
+                @if pool.state == PoolState::Ready { (widgets::capacity(pool.free_bytes, pool.capacity_bytes)) } @else { (badge(&pool.state)) }
+            } } },
+            chips(transports.map(|one| &one.name)),
+            widgets::properties(&node.properties),
+        ]
+    });
+    let buttons = html! {
+        (button(session, "node-create", &[("kind", "storage")]))
+        (button(session, "node-create-diskless", &[("kind", "diskless")]))
+    };
+    let columns = [
+        "Name",
+        "State",
+        "Kind",
+        "Address",
+        "Pools",
+        "Transports",
+        "Properties",
+    ];
+    Ok(html! {
+        (widgets::heading("Nodes", buttons))
+        section.card { (table(columns, rows, "No nodes yet. Storage nodes hold replicas, and diskless nodes attach volumes.")) }
+    })
+}
+
+pub(crate) async fn detail(session: Session, Path(name): Path<String>) -> Response {
+    session.page(&name, detail_content(&session, &name).await)
+}
+
+async fn detail_content(session: &Session, name: &str) -> api::Result<Markup> {
+    let encoded = encode(name);
+    let node: NodeDetails = session.api.get(&format!("/nodes/{encoded}")).await?;
+    let is_storage = node.kind == NodeKind::Storage;
+    let mut pools: Vec<Pool> = session.api.list("/pools").await?;
+    pools.retain(|pool| pool.node == name);
+    let disks = if is_storage && session.may("nodes_disks") {
+        Some(
+            session
+                .api
+                .list::<Disk>(&format!("/disks?node={encoded}"))
+                .await?,
+        )
+    } else {
+        None
+    };
+    let params = [("node", name)];
+    let buttons = html! {
+        (button(session, "node-properties", &params))
+        @if is_storage { (button(session, if node.cordoned { "node-uncordon" } else { "node-cordon" }, &params)) }
+        @if is_storage { (button(session, if node.leaving.is_some() { "node-undrain" } else { "node-drain" }, &params)) }
+        (button(session, "node-delete", &params))
+    };
+    let facts = widgets::facts(&[
+        ("Kind", text(widgets::word(&node.kind))),
+        ("Address", text(&node.address)),
+        ("Serves replicas at", optional(node.data_address.as_ref())),
+        ("Version", optional(node.version.as_ref())),
+        ("Tenant", optional(node.tenant.as_ref())),
+        ("Properties", widgets::properties(&node.properties)),
+        (
+            "Last seen",
+            html! { @if let (Some(time), NodeState::Offline) = (&node.last_seen, node.state) { (widgets::time(time)) } },
+        ),
+        (
+            "Volumes",
+            html! { a href={ "/ui/volumes?node=" (encoded) } { "with a replica or attachment here" } },
+        ),
+    ]);
+    let events = logs::events_card(session, &format!("node/{name}")).await?;
+    Ok(html! {
+        (widgets::heading(html! { (text(name)) " " (state(&node)) }, buttons))
+        div.columns { (card("Details", "", facts)) (card("Prerequisites", "", prerequisites(&node, &pools))) }
+        @if is_storage { (card("Pools", button(session, "pool-create", &params), pool_table(session, &pools))) }
+        @if let Some(disks) = disks { (card("Disks", "", disk_table(session, &disks))) }
+        (events)
+    })
+}
+
+fn prerequisites(node: &NodeDetails, pools: &[Pool]) -> Markup {
+    let mut checks = vec![(
+        "Satellite connected".to_owned(),
+        node.state == NodeState::Online,
+        "start `stor-satellite` on the node, and check that it reaches a controller",
+    )];
+    if node.kind == NodeKind::Storage {
+        let has_pool = !pools.is_empty();
+        checks.push((
+            "Serves replicas".to_owned(),
+            node.data_address.is_some(),
+            "start the satellite with `--data-listen`",
+        ));
+        checks.push((
+            "Has a pool".to_owned(),
+            has_pool,
+            "create a pool in a directory or on a disk",
+        ));
+    }
+    checks.extend(node.transports.iter().map(|one| {
+        (
+            format!("Transport {}", one.name),
+            one.available,
+            one.remedy.as_str(),
+        )
+    }));
+    html! { ul.prerequisites { @for (label, is_met, remedy) in checks {
+        li { (badge(&if is_met { "yes" } else { "no" })) div { (text(label)) @if !is_met { p.remedy { (widgets::sentence(remedy)) } } } }
+    } } }
+}
+
+fn pool_table(session: &Session, pools: &[Pool]) -> Markup {
+    let rows = pools.iter().map(|pool| {
+        let params = [("node", pool.node.as_str()), ("pool", &pool.name)];
+        [
+            html! { (text(&pool.name)) p.muted { (text(&pool.kind)) " " (text(&pool.dir)) } },
+            html! { (badge(&pool.state)) @if !pool.error.is_empty() { p.muted { (widgets::sentence(&pool.error)) } } },
+            widgets::capacity(pool.free_bytes, pool.capacity_bytes),
+            bytes(pool.promised_bytes),
+            number(pool.replicas),
+            chips(&pool.tags),
+            html! { (button(session, "pool-tags", &params)) (button(session, "pool-delete", &params)) },
+        ]
+    });
+    table(
+        ["Name", "State", "Used", ">Provisioned", ">Replicas", "Tags", ">"],
+        rows,
+        "No pools yet. Create one in a directory, or on a free disk below.",
+    )
+}
+
+fn disk_table(session: &Session, disks: &[Disk]) -> Markup {
+    let rows = disks.iter().map(|disk| {
+        let params = [
+            ("node", disk.node.as_str()),
+            ("devices", &disk.path),
+            ("wipe", "on"),
+            ("shown", &disk.version),
+        ];
+        let action = match (disk.in_use.is_empty(), disk.wipeable) {
+            (true, _) => "pool-create-disk",
+            (false, true) => "pool-wipe-disk",
+            (false, false) => "",
+        };
+        [
+            text(&disk.path),
+            bytes(disk.size_bytes),
+            text(format!("{} {}", disk.model, disk.serial)),
+            text(if disk.rotational { "HDD" } else { "SSD" }),
+            if disk.in_use.is_empty() {
+                badge(&"free")
+            } else {
+                text(&disk.in_use)
+            },
+            button(session, action, &params),
+        ]
+    });
+    table(
+        ["Device", ">Size", "Model", "Type", "Use", ">"],
+        rows,
+        "No disks are known. A node reports its disks while it is online.",
+    )
+}

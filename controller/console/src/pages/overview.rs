@@ -1,0 +1,175 @@
+//! The overview: health, I/O, capacity, running work and recent events.
+
+use axum::extract::State;
+use axum::response::Response;
+use maud::{Markup, html};
+use stor_api::objects::{Check, Health, IoReport, Pool, Status, Tenant, VolumeState};
+
+use super::{logs, settings};
+use crate::actions::button;
+use crate::session::Session;
+use crate::state::Console;
+use crate::volume_index::Summary;
+use crate::widgets::{self, card, link, number, table, text};
+use crate::{api, chart};
+
+/// Number of rows in each short list.
+const ROWS: usize = 6;
+
+pub(crate) async fn page(State(console): State<Console>, session: Session) -> Response {
+    let content = match &session.identity.tenant {
+        None => cluster(&console, &session).await,
+        Some(tenant) => of_tenant(&console, &session, tenant).await,
+    };
+    session.page("Overview", content)
+}
+
+async fn cluster(console: &Console, session: &Session) -> api::Result<Markup> {
+    let status: Status = session.api.get("/status").await?;
+    let io: IoReport = session.api.get(&format!("/io?limit={ROWS}")).await?;
+    let events = logs::recent_events(session, "", ROWS).await?;
+    // The status names the work, and only the volumes have its progress.
+    let volumes = if status.work.is_empty() {
+        None
+    } else {
+        Some(console.volumes.get(&session.api, None, false).await?)
+    };
+    let (tone, summary) = match status.health {
+        Health::Ok => ("good", "The cluster is healthy"),
+        Health::Warn => ("warn", "The cluster needs attention"),
+        Health::Err => ("bad", "The cluster has errors"),
+    };
+    let (nodes, controllers) = (&status.nodes, &status.controllers);
+    let online = controllers.iter().filter(|one| one.online).count() as u64;
+    let healthy = status.volumes.get("healthy").copied().unwrap_or_default();
+    let pools = status.pools.iter().map(|pool| {
+        [
+            text(&pool.name),
+            number(pool.nodes),
+            widgets::capacity(pool.free_bytes, pool.capacity_bytes),
+        ]
+    });
+    Ok(html! {
+        (widgets::heading("Overview", button(session, "volume-create", &[])))
+        section class={ "health " (tone) } {
+            h2 { (summary) span.code { (widgets::word(&status.health)) } }
+            @for one in &status.checks { (check(one)) }
+        }
+        div.tiles {
+            (tile("/ui/volumes", healthy, status.volumes.values().sum(), "volumes healthy"))
+            (tile("/ui/nodes", nodes.storage_online, nodes.storage, "storage nodes online"))
+            (tile("/ui/nodes", nodes.diskless_online, nodes.diskless, "diskless nodes online"))
+            (tile("/ui/controllers", online, controllers.len() as u64, "controllers online"))
+        }
+        (chart::all(&io))
+        div.columns {
+            (card("Capacity", "", table(["Pool", ">Nodes", "Used"], pools, "No pools yet. Open a storage node to create one.")))
+            (busiest(&io))
+        }
+        (card("Running work", "", work(&status.work, volumes.as_deref().unwrap_or_default())))
+        (card("Recent events", html! { a href="/ui/events" { "All events" } }, widgets::events(&events, "No events yet.")))
+    })
+}
+
+/// A tenant may not read the cluster's status, so its health is that of its volumes.
+async fn of_tenant(console: &Console, session: &Session, name: &String) -> api::Result<Markup> {
+    let tenant: Tenant = session
+        .api
+        .get(&format!("/tenants/{}", api::encode(name)))
+        .await?;
+    let io: IoReport = session.api.get(&format!("/io?limit={ROWS}")).await?;
+    let pools: Vec<Pool> = session.api.list("/pools").await?;
+    let volumes = console.volumes.get(&session.api, Some(name), false).await?;
+    let is_impaired = |volume: &&Summary| {
+        !matches!(
+            volume.state,
+            VolumeState::Healthy | VolumeState::Creating | VolumeState::Deleting
+        )
+    };
+    let impaired: Vec<&Summary> = volumes.iter().filter(is_impaired).collect();
+    let [size, count, snapshots] = settings::quotas(&tenant);
+    let pools: std::collections::BTreeSet<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
+    Ok(html! {
+        (widgets::heading("Overview", button(session, "volume-create", &[])))
+        section.health.good[impaired.is_empty()].warn[!impaired.is_empty()] {
+            h2 { @if impaired.is_empty() { "Your volumes are healthy" } @else { "Volumes that need attention: " (impaired.len()) } }
+            @for volume in impaired.iter().take(ROWS) { p { (link("volume", &volume.name)) " " (widgets::badge(&volume.state)) } }
+        }
+        (chart::all(&io))
+        div.columns {
+            (card("Quotas", "", widgets::facts(&[("Size", size), ("Volumes", count), ("Snapshots", snapshots), ("Pools", widgets::chips(pools))])))
+            (busiest(&io))
+        }
+        (card("Running work", "", work(&[], &volumes)))
+    })
+}
+
+fn check(check: &Check) -> Markup {
+    html! {
+        div.check {
+            p { (widgets::badge(&check.severity)) " " span.code { (check.code) } " " (widgets::sentence(&check.message)) }
+            @if !check.remedy.is_empty() { p.remedy { (widgets::sentence(&check.remedy)) } }
+            p.objects { @for object in check.objects.iter().take(ROWS) { (widgets::object(object)) " " } }
+        }
+    }
+}
+
+fn tile(page: &str, good: u64, total: u64, label: &str) -> Markup {
+    html! { a.card.tile.warn[good < total] href=(page) { strong { (good) span.muted { " / " (total) } } (label) } }
+}
+
+fn busiest(io: &IoReport) -> Markup {
+    let busy = io
+        .volumes
+        .iter()
+        .filter(|volume| volume.rates.read_iops + volume.rates.write_iops > 0.0);
+    let rows = busy.map(|volume| {
+        let rates = &volume.rates;
+        let slowest = [rates.read_latency_seconds, rates.write_latency_seconds]
+            .into_iter()
+            .flatten()
+            .reduce(f64::max);
+        [
+            link("volume", &volume.name),
+            text(chart::iops(rates.read_iops + rates.write_iops)),
+            text(chart::throughput(
+                rates.read_bytes_per_second + rates.write_bytes_per_second,
+            )),
+            text(slowest.map(chart::latency).unwrap_or_default()),
+        ]
+    });
+    card(
+        "Busiest volumes",
+        "",
+        table(
+            ["Volume", ">IOPS", ">Throughput", ">Latency"],
+            rows,
+            "No volume has I/O at the moment.",
+        ),
+    )
+}
+
+fn work(descriptions: &[String], volumes: &[Summary]) -> Markup {
+    let running = volumes
+        .iter()
+        .filter_map(|volume| Some((volume, volume.work?)))
+        .take(ROWS);
+    let rows: Vec<_> = running
+        .map(|(volume, (kind, percent))| {
+            [
+                link("volume", &volume.name),
+                text(kind),
+                widgets::progress(percent),
+            ]
+        })
+        .collect();
+    html! {
+        @if descriptions.is_empty() || !rows.is_empty() {
+            (table(["Volume", "Operation", "Progress"], rows, "No resync, scrub or other work is running."))
+        }
+        ul.steps {
+            @for description in descriptions.iter().take(ROWS) { li { (widgets::sentence(description)) } }
+            @if descriptions.len() > ROWS { li { "and " (descriptions.len() - ROWS) " more" } }
+        }
+    }
+}

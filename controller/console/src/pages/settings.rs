@@ -1,0 +1,160 @@
+//! The lists of classes, tenants, tokens and controllers.
+
+use axum::response::Response;
+use maud::{Markup, html};
+use serde::de::DeserializeOwned;
+use stor_api::objects::{Class, Controller, ControllerRole, Tenant, Token};
+use stor_api::size;
+
+use crate::actions::button;
+use crate::session::Session;
+use crate::widgets::{self, badge, chips, number, optional, text};
+
+/// A page with one table of the objects at an API path.
+struct List<'a, const N: usize> {
+    title: &'a str,
+    path: &'a str,
+    /// The action of the button in the heading.
+    create: &'a str,
+    columns: [&'a str; N],
+    empty: &'a str,
+}
+
+impl<const N: usize> List<'_, N> {
+    async fn page<T: DeserializeOwned>(self, session: &Session, row: impl Fn(&T) -> [Markup; N]) -> Response {
+        let content = session.api.list(self.path).await.map(|items: Vec<T>| {
+            html! {
+                (widgets::heading(self.title, button(session, self.create, &[])))
+                section.card { (widgets::table(self.columns, items.iter().map(row), self.empty)) }
+            }
+        });
+        session.page(self.title, content)
+    }
+}
+
+pub(crate) async fn classes(session: Session) -> Response {
+    let list = List {
+        title: "Classes",
+        path: "/classes",
+        create: "class-create",
+        columns: [
+            "Name",
+            ">Replicas",
+            "Pool",
+            "Tags",
+            "Spread over",
+            "Transport",
+            ">Volumes",
+            ">",
+        ],
+        empty: "No classes yet. A class saves the replica count and placement rules for new volumes.",
+    };
+    let row = |Class { spec, volumes, .. }: &Class| {
+        [
+            text(&spec.name),
+            number(spec.replicas),
+            optional(spec.pool.as_ref()),
+            chips(&spec.tags),
+            optional(spec.spread.as_ref()),
+            optional(spec.transport.as_ref()),
+            html! { a href={ "/ui/volumes?class=" (spec.name) } { (volumes) } },
+            button(&session, "class-delete", &[("class", &spec.name)]),
+        ]
+    };
+    list.page(&session, row).await
+}
+
+/// The use of the quotas for size, volumes and snapshots.
+pub(super) fn quotas(tenant: &Tenant) -> [Markup; 3] {
+    let quota = |used: u64, limit: Option<u64>, format: fn(u64) -> String| {
+        html! {
+        @if let Some(limit) = limit { (widgets::usage(used, limit, &format!("{} of {}", format(used), format(limit)))) } @else { (format(used)) span.muted { ", no limit" } }
+        }
+    };
+    [
+        quota(tenant.bytes, tenant.quota_bytes, size::format),
+        quota(tenant.volumes, tenant.quota_volumes, |count| count.to_string()),
+        quota(tenant.snapshots, tenant.quota_snapshots, |count| {
+            count.to_string()
+        }),
+    ]
+}
+
+pub(crate) async fn tenants(session: Session) -> Response {
+    let list = List {
+        title: "Tenants",
+        path: "/tenants",
+        create: "tenant-create",
+        columns: ["Name", "Size", "Volumes", "Snapshots", ">Nodes", ">"],
+        empty: "No tenants yet. Give each Kubernetes cluster or team its own tenant, with quotas.",
+    };
+    let row = |tenant: &Tenant| {
+        let [size, volumes, snapshots] = quotas(tenant);
+        let params = [("tenant", tenant.name.as_str()), ("role", "tenant")];
+        let buttons = html! { @for id in ["tenant-quota", "tenant-token", "tenant-delete"] { (button(&session, id, &params)) } };
+        [
+            html! { a href={ "/ui/volumes?tenant=" (tenant.name) } { (tenant.name) } },
+            size,
+            volumes,
+            snapshots,
+            number(tenant.nodes),
+            buttons,
+        ]
+    };
+    list.page(&session, row).await
+}
+
+pub(crate) async fn tokens(session: Session) -> Response {
+    let list = List {
+        title: "Tokens",
+        path: "/tokens",
+        create: "token-create",
+        columns: ["Name", "Role", "Tenant", "Created", "Expires", ">"],
+        empty: "No tokens.",
+    };
+    let row = |token: &Token| {
+        [
+            text(&token.name),
+            text(token.role.word()),
+            optional(token.tenant.as_ref()),
+            widgets::time(&token.created),
+            token
+                .expires_at
+                .as_deref()
+                .map_or_else(|| text("never"), widgets::time),
+            button(&session, "token-delete", &[("token", &token.name)]),
+        ]
+    };
+    list.page(&session, row).await
+}
+
+pub(crate) async fn controllers(session: Session) -> Response {
+    let list = List {
+        title: "Controllers",
+        path: "/controllers",
+        create: "",
+        columns: [
+            "Name",
+            "Role",
+            "State",
+            "API address",
+            "Peer address",
+            ">Log entries behind",
+            ">",
+        ],
+        empty: "No controllers.",
+    };
+    let row = |controller: &Controller| {
+        let can_lead = controller.online && controller.role == ControllerRole::Follower;
+        [
+            text(&controller.name),
+            badge(&controller.role),
+            badge(&if controller.online { "online" } else { "offline" }),
+            text(&controller.api_address),
+            text(&controller.peer_address),
+            html! { @if let Some(lag) = controller.lag { (lag) } },
+            html! { @if can_lead { (button(&session, "controller-lead", &[("controller", &controller.name)])) } },
+        ]
+    };
+    list.page(&session, row).await
+}

@@ -1,0 +1,149 @@
+//! The page of one volume: its attachments and replicas as a diagram, I/O, snapshots and events.
+
+use axum::extract::Path;
+use axum::response::Response;
+use maud::{Markup, html};
+use stor_api::objects::{
+    Attachment, AttachmentRole, IoReport, Replica, Snapshot, SnapshotCopyState, Volume, VolumeState,
+};
+use stor_api::size;
+
+use super::logs;
+use crate::actions::button;
+use crate::api::{self, encode};
+use crate::chart;
+use crate::session::Session;
+use crate::widgets::{self, badge, bytes, card, link, optional, text, tone, word};
+
+pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response {
+    session.page(&name, content(&session, &name).await)
+}
+
+async fn content(session: &Session, name: &str) -> api::Result<Markup> {
+    let encoded = encode(name);
+    let volume: Volume = session.api.get(&format!("/volumes/{encoded}")).await?;
+    let snapshots: Vec<Snapshot> = session.api.list(&format!("/snapshots?volume={encoded}")).await?;
+    let io: IoReport = session.api.get(&format!("/io?volume={encoded}")).await?;
+    let events = logs::events_card(session, &format!("volume/{name}")).await?;
+    let params = [("volume", name)];
+    let buttons = html! { @for id in ["volume-attach", "volume-resize", "volume-clone", "volume-delete"] { (button(session, id, &params)) } };
+    let state = word(&volume.state);
+    Ok(html! {
+        (widgets::heading(html! { (text(name)) " " (badge(&state)) }, buttons))
+        @if !volume.reason.is_empty() && volume.state != VolumeState::Healthy {
+            p class={ "notice " (tone(&state)) } { (widgets::sentence(&volume.reason)) }
+        }
+        div.columns.wide-first {
+            (card("Attachments and replicas", button(session, "replica-add", &params), diagram(session, &volume)))
+            (card("Details", button(session, "volume-properties", &params), details(&volume)))
+        }
+        (chart::all(&io))
+        (card("Snapshots", button(session, "snapshot-create", &params), snapshot_table(session, &snapshots)))
+        (events)
+    })
+}
+
+fn diagram(session: &Session, volume: &Volume) -> Markup {
+    html! {
+        div.diagram {
+            ul.above aria-label="Attachments" {
+                @for one in &volume.attachments { li { (attachment(session, one)) } }
+                @if volume.attachments.is_empty() { li { div.box.absent { "Not attached" } } }
+            }
+            div class={ "box centre " (tone(&word(&volume.state))) } { strong { (text(&volume.name)) } (bytes(volume.size_bytes)) }
+            ul.below aria-label="Replicas" { @for one in &volume.replicas { li { (replica(session, one)) } } }
+        }
+    }
+}
+
+fn attachment(session: &Session, attachment: &Attachment) -> Markup {
+    html! {
+        div class={ "box " (tone(&word(&attachment.state))) } {
+            strong { (link("node", &attachment.node)) " " (badge(&attachment.state)) }
+            span.muted {
+                (text(&attachment.transport))
+                @if attachment.read_only { ", read-only" }
+                @if attachment.role == AttachmentRole::Forwarding { ", secondary" }
+            }
+            @for path in [&attachment.device, &attachment.nbd_uri] { @if !path.is_empty() { code { (text(path)) } } }
+            @if !attachment.reason.is_empty() { span { (widgets::sentence(&attachment.reason)) } }
+            (button(session, "volume-detach", &[("volume", &attachment.volume), ("node", &attachment.node)]))
+        }
+    }
+}
+
+fn replica(session: &Session, replica: &Replica) -> Markup {
+    let (id, volume) = (replica.id.to_string(), replica.volume.as_str());
+    // A tenant has no page for a storage node.
+    let node = if session.identity.tenant.is_some() {
+        text(&replica.node)
+    } else {
+        link("node", &replica.node)
+    };
+    html! {
+        div class={ "box " (tone(&word(&replica.state))) } {
+            strong { (node) " " (badge(&replica.state)) }
+            span.muted { "pool " (text(&replica.pool)) ", " (bytes(replica.allocated_bytes)) " used" }
+            @if let Some(percent) = replica.resync_percent.filter(|_| !replica.in_sync) { (widgets::progress(percent)) }
+            @if replica.leaving { span { "being removed" } }
+            @if !replica.reason.is_empty() { span { (widgets::sentence(&replica.reason)) } }
+            div.buttons {
+                (button(session, "replica-move", &[("volume", volume), ("from", &replica.node), ("replaces", &id)]))
+                (button(session, "replica-remove", &[("volume", volume), ("replica", &id)]))
+            }
+        }
+    }
+}
+
+fn details(volume: &Volume) -> Markup {
+    let limits = &volume.limits;
+    let bandwidth = limits
+        .bytes_per_second
+        .map(|bytes| format!("{}/s", size::format(bytes)));
+    widgets::facts(&[
+        (
+            "Size",
+            html! { (bytes(volume.size_bytes)) @if let Some(target) = volume.growing_to_bytes { ", growing to " (bytes(target)) } },
+        ),
+        ("Class", optional(volume.class.as_ref())),
+        ("Tenant", optional(volume.tenant.as_ref())),
+        ("Minimum in sync", widgets::number(volume.min_in_sync)),
+        (
+            "Rate limit",
+            widgets::chips(
+                limits
+                    .iops
+                    .map(|iops| format!("{iops} IOPS"))
+                    .into_iter()
+                    .chain(bandwidth),
+            ),
+        ),
+        (
+            "Scrub",
+            html! { @if let Some(scrub) = &volume.scrub { (word(&scrub.state)) ", " (scrub.found) " mismatches" } },
+        ),
+        ("Properties", widgets::properties(&volume.properties)),
+        ("Created", widgets::time(&volume.created)),
+        ("Id", html! { code { (volume.id) } }),
+    ])
+}
+
+fn snapshot_table(session: &Session, snapshots: &[Snapshot]) -> Markup {
+    let rows = snapshots.iter().map(|snapshot| {
+        let params = [("volume", snapshot.volume.as_str()), ("snapshot", &snapshot.name)];
+        let present = snapshot.copies.iter().filter(|one| one.state == SnapshotCopyState::Present).count();
+        [
+            text(&snapshot.name),
+            html! { (badge(&snapshot.state)) " " (widgets::sentence(&snapshot.reason)) },
+            bytes(snapshot.size_bytes),
+            html! { (present) " of " (snapshot.wanted_copies) },
+            widgets::time(&snapshot.created),
+            html! { @for id in ["snapshot-restore", "snapshot-rollback", "snapshot-delete"] { (button(session, id, &params)) } },
+        ]
+    });
+    widgets::table(
+        ["Name", "State", ">Size", ">Replicas", "Created", ">"],
+        rows,
+        "No snapshots. Take one before a risky change, to be able to roll back.",
+    )
+}

@@ -1,0 +1,215 @@
+//! The list of volumes, with search, filters, sorting and paging.
+
+use axum::extract::State;
+use axum::response::Response;
+use maud::{Markup, html};
+use stor_api::objects::VolumeState;
+
+use crate::actions::button;
+use crate::params::Params;
+use crate::session::Session;
+use crate::state::Console;
+use crate::volume_index::Summary;
+use crate::widgets::{self, link, text};
+
+const PAGE_SIZE: usize = 50;
+
+/// The states, worst first.
+const STATES: [VolumeState; 8] = [
+    VolumeState::Failed,
+    VolumeState::Suspended,
+    VolumeState::CatalogueBehind,
+    VolumeState::Degraded,
+    VolumeState::Unknown,
+    VolumeState::Creating,
+    VolumeState::Deleting,
+    VolumeState::Healthy,
+];
+
+/// The filters that links from other pages set.
+const LINKED_FILTERS: [&str; 3] = ["node", "class", "tenant"];
+
+pub(crate) async fn page(State(console): State<Console>, session: Session) -> Response {
+    let has_changed = !session.query.get("done").is_empty();
+    let volumes = console
+        .volumes
+        .get(&session.api, session.identity.tenant.as_ref(), has_changed)
+        .await;
+    let content = volumes.map(|volumes| {
+        html! {
+            (widgets::heading("Volumes", button(&session, "volume-create", &[])))
+            section.card {
+                (filters(&session.query))
+                div #results { (results(&volumes, &session.query)) }
+            }
+        }
+    });
+    session.page("Volumes", content)
+}
+
+/// The volumes that match the query, in its order.
+fn select<'a>(volumes: &'a [Summary], query: &Params) -> Vec<&'a Summary> {
+    let search = query.get("search").to_lowercase();
+    let state = STATES
+        .into_iter()
+        .find(|state| widgets::word(state) == query.get("state"));
+    let [node, class, tenant] = LINKED_FILTERS.map(|name| query.get(name));
+    let attached = query.get("attached");
+    let matches = |volume: &&Summary| {
+        search
+            .split_whitespace()
+            .all(|word| volume.search_text.contains(word))
+            && state.is_none_or(|state| volume.state == state)
+            && (attached.is_empty() || volume.attached.is_empty() == (attached == "no"))
+            && (node.is_empty() || volume.nodes.iter().any(|one| one == node))
+            && (class.is_empty() || volume.class == class)
+            && (tenant.is_empty() || volume.tenant == tenant)
+    };
+    let mut selected: Vec<&Summary> = volumes.iter().filter(matches).collect();
+    match query.get("sort").trim_start_matches('-') {
+        "state" => selected.sort_by_key(|volume| STATES.iter().position(|state| *state == volume.state)),
+        "size" => selected.sort_by_key(|volume| volume.size_bytes),
+        "class" => selected.sort_by_key(|volume| &volume.class),
+        "tenant" => selected.sort_by_key(|volume| &volume.tenant),
+        "created" => selected.sort_by_key(|volume| &volume.created),
+        _ => {}
+    }
+    if query.get("sort").starts_with('-') {
+        selected.reverse();
+    }
+    selected
+}
+
+fn filters(query: &Params) -> Markup {
+    html! {
+        form.filters method="get" action="/ui/volumes" role="search" {
+            input type="search" name="search" value=(query.get("search")) aria-label="Search"
+                placeholder="Search by name, id or property" autocomplete="off";
+            select name="state" aria-label="State" {
+                option value="" { "Any state" }
+                @for state in STATES.iter().map(widgets::word) { option selected[state == query.get("state")] { (state) } }
+            }
+            select name="attached" aria-label="Attachment" {
+                @for (value, label) in [("", "Attached or not"), ("yes", "Attached"), ("no", "Detached")] {
+                    option value=(value) selected[value == query.get("attached")] { (label) }
+                }
+            }
+            @for name in LINKED_FILTERS.into_iter().filter(|name| !query.get(name).is_empty()) {
+                label.switch { input type="checkbox" name=(name) value=(query.get(name)) checked; (name) " " (text(query.get(name))) }
+            }
+            input type="hidden" name="sort" value=(query.get("sort"));
+            noscript { button { "Search" } }
+        }
+    }
+}
+
+fn results(volumes: &[Summary], query: &Params) -> Markup {
+    let selected = select(volumes, query);
+    let pages = selected.len().div_ceil(PAGE_SIZE).max(1);
+    let page = query.get("page").parse().unwrap_or(1).clamp(1, pages);
+    let first = (page - 1) * PAGE_SIZE;
+    let rows = selected.iter().skip(first).take(PAGE_SIZE).map(|volume| {
+        [
+            link("volume", &volume.name),
+            widgets::badge(&volume.state),
+            widgets::bytes(volume.size_bytes),
+            html! { (volume.in_sync) " of " (volume.replicas) },
+            html! { @for node in &volume.attached { (link("node", node)) " " } },
+            text(&volume.class),
+            text(&volume.tenant),
+            widgets::time(&volume.created),
+        ]
+    });
+    let sortable = |title: &str| {
+        let key = title.to_lowercase();
+        let current = Some(query.get("sort"))
+            .filter(|sort| !sort.is_empty())
+            .unwrap_or("name");
+        let (next, arrow) = match current.strip_suffix(&key) {
+            Some("") => (format!("-{key}"), " ↑"),
+            Some(_) => (key, " ↓"),
+            None => (key, ""),
+        };
+        (
+            html! { a href=(query.query_with(&[("sort", &next), ("page", "")])) { (title) (arrow) } },
+            title == "Size",
+        )
+    };
+    let titles = [
+        sortable("Name"),
+        sortable("State"),
+        sortable("Size"),
+        (text("In sync"), true),
+        (text("Attached to"), false),
+        sortable("Class"),
+        sortable("Tenant"),
+        sortable("Created"),
+    ];
+    let empty = if volumes.is_empty() {
+        "No volumes yet. Create one here, with storctl, or with a PersistentVolumeClaim."
+    } else {
+        "No volume matches the search."
+    };
+    let to_page = |page: usize, label| html! { a.button href=(query.query_with(&[("page", &page.to_string())])) { (label) } };
+    html! {
+        (widgets::table_with_titles(&titles, rows, empty))
+        @if !selected.is_empty() { nav.pager aria-label="Pages" {
+            span.muted { (first + 1) "–" (selected.len().min(first + PAGE_SIZE)) " of " (selected.len()) }
+            @if page > 1 { (to_page(page - 1, "Previous")) }
+            @if page < pages { (to_page(page + 1, "Next")) }
+        } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn volumes() -> Vec<Summary> {
+        let volume = |index: u64| Summary {
+            name: format!("v{index:05}"),
+            state: if index % 1000 == 7 {
+                VolumeState::Degraded
+            } else {
+                VolumeState::Healthy
+            },
+            size_bytes: (index % 100) << 20,
+            in_sync: 2,
+            replicas: 2,
+            attached: Vec::new(),
+            class: String::new(),
+            tenant: String::new(),
+            created: String::new(),
+            nodes: vec![format!("s{}", index % 2)],
+            search_text: format!("v{index:05} app=a{}", index % 10),
+            work: None,
+        };
+        (0..10_000).map(volume).collect()
+    }
+
+    #[test]
+    fn search_filters_and_sorting_combine() {
+        let volumes = volumes();
+        for (query, count, first) in [
+            ("", 10_000, "v00000"),
+            ("search=APP%3Da3+v001", 10, "v00103"),
+            ("state=degraded&sort=-name", 10, "v09007"),
+            ("sort=state", 10_000, "v00007"),
+            ("node=s1&sort=-size&attached=no", 5000, "v09999"),
+        ] {
+            let selected = select(&volumes, &Params::parse(query.as_bytes()));
+            assert_eq!(
+                (selected.len(), selected[0].name.as_str()),
+                (count, first),
+                "{query}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_page_past_the_end_is_the_last_page() {
+        let page = results(&volumes(), &Params::parse(b"page=999")).into_string();
+        assert_eq!(page.matches("/ui/volumes/").count(), PAGE_SIZE);
+        assert!(page.contains("9951–10000 of 10000") && !page.contains("Next"));
+    }
+}

@@ -1,0 +1,215 @@
+//! The elements that pages are built from.
+
+use maud::{Markup, Render, html};
+use serde::Serialize;
+use stor_api::objects::{Event, PlacementVerdict};
+use stor_api::problem::Problem;
+use stor_api::size;
+use stor_input::text::printable;
+
+use crate::api::encode;
+
+/// The API's word for a state, such as `in-sync`.
+pub(crate) fn word(state: &impl Serialize) -> String {
+    let value = serde_json::to_value(state).unwrap_or_default();
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+/// The colour class of a state. An unknown state is a warning.
+pub(crate) fn tone(word: &str) -> &'static str {
+    match word {
+        "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" => "good",
+        "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind" => "bad",
+        "info" | "follower" | "new" | "creating" | "attaching" | "detaching" | "deleting" | "pending" => {
+            "neutral"
+        }
+        _ => "warn",
+    }
+}
+
+/// A state as a coloured label. The text carries the meaning, so the colour is never needed.
+pub(crate) fn badge(state: &impl Serialize) -> Markup {
+    let word = word(state);
+    html! { span class={ "badge " (tone(&word)) } { (word.replace('-', " ")) } }
+}
+
+/// A page heading with buttons.
+pub(crate) fn heading(title: impl Render, buttons: impl Render) -> Markup {
+    html! { div.heading { h1 { (title) } div.buttons { (buttons) } } }
+}
+
+/// A box with a title and buttons.
+pub(crate) fn card(title: &str, buttons: impl Render, content: impl Render) -> Markup {
+    html! { section.card { div.heading { h2 { (title) } div.buttons { (buttons) } } (content) } }
+}
+
+/// A table, or `empty` if there are no rows. A column whose title begins with `>` is aligned to the right.
+pub(crate) fn table<const N: usize>(
+    columns: [&str; N],
+    rows: impl IntoIterator<Item = [Markup; N]>,
+    empty: &str,
+) -> Markup {
+    let titles = columns.map(|title| (html! { (title.trim_start_matches('>')) }, title.starts_with('>')));
+    table_with_titles(&titles, rows, empty)
+}
+
+/// Like [`table`], with any content as titles. The flag aligns a column to the right.
+pub(crate) fn table_with_titles<const N: usize>(
+    titles: &[(Markup, bool); N],
+    rows: impl IntoIterator<Item = [Markup; N]>,
+    empty: &str,
+) -> Markup {
+    let mut rows = rows.into_iter().peekable();
+    html! {
+        @if rows.peek().is_none() { p.empty { (empty) } } @else {
+            div.scroll { table {
+                thead { tr { @for (title, right) in titles { th.number[*right] scope="col" { (title) } } } }
+                tbody { @for row in rows {
+                    tr { @for (cell, (_, right)) in row.iter().zip(titles) { td.number[*right] { (cell) } } }
+                } }
+            } }
+        }
+    }
+}
+
+/// Labelled values. Those without content are left out.
+pub(crate) fn facts(entries: &[(&str, Markup)]) -> Markup {
+    let entries = entries.iter().filter(|(_, value)| !value.0.is_empty());
+    html! { dl { @for (label, value) in entries { dt { (label) } dd { (value) } } } }
+}
+
+/// Text from the cluster. Besides HTML, characters that reorder text are escaped.
+pub(crate) fn text(value: impl AsRef<str>) -> Markup {
+    html! { (printable(value.as_ref())) }
+}
+
+pub(crate) fn optional(value: Option<&String>) -> Markup {
+    text(value.map_or("", String::as_str))
+}
+
+pub(crate) fn number(value: impl std::fmt::Display) -> Markup {
+    html! { (value) }
+}
+
+pub(crate) fn bytes(value: u64) -> Markup {
+    html! { (size::format(value)) }
+}
+
+/// A list of tags or properties.
+pub(crate) fn chips<T: AsRef<str>>(values: impl IntoIterator<Item = T>) -> Markup {
+    html! { @for value in values { span.chip { (text(value)) } " " } }
+}
+
+pub(crate) fn properties<'a>(all: impl IntoIterator<Item = (&'a String, &'a String)>) -> Markup {
+    chips(all.into_iter().map(|(key, value)| format!("{key}={value}")))
+}
+
+/// A time in UTC, as `storctl` and the logs show it.
+pub(crate) fn time(value: &str) -> Markup {
+    let short = value
+        .parse::<jiff::Timestamp>()
+        .map(|time| time.strftime("%Y-%m-%d %H:%M:%SZ").to_string());
+    html! { time datetime=(value) { (short.as_deref().unwrap_or(value)) } }
+}
+
+/// A link to the page of a volume or node.
+pub(crate) fn link(kind: &str, name: &str) -> Markup {
+    html! { a href={ "/ui/" (kind) "s/" (encode(name)) } { (text(name)) } }
+}
+
+/// The object of an event or a health check, such as `volume/db1`, as a link if it has a page.
+pub(crate) fn object(path: &str) -> Markup {
+    let parts: Vec<&str> = path.split('/').collect();
+    let page = match parts[..] {
+        ["volume", name] | ["replica", name, _] => format!("/ui/volumes/{}", encode(name)),
+        ["node", name] | ["pool", _, name] => format!("/ui/nodes/{}", encode(name)),
+        ["pool", name] if name.contains(" on ") => format!(
+            "/ui/nodes/{}",
+            encode(name.rsplit(' ').next().unwrap_or_default())
+        ),
+        ["snapshot", name] => format!(
+            "/ui/volumes/{}",
+            encode(name.split('@').next().unwrap_or_default())
+        ),
+        ["controller", _] => "/ui/controllers".to_owned(),
+        _ => return text(path),
+    };
+    html! { a href=(page) { (text(path)) } }
+}
+
+/// A bar for `used` of `limit`, which changes its colour at 80 and 90 percent as the health checks do.
+pub(crate) fn usage(used: u64, limit: u64, label: &str) -> Markup {
+    let percent = u128::from(used) * 100 / u128::from(limit.max(1));
+    let tone = match percent {
+        0..80 => "neutral",
+        80..90 => "warn",
+        _ => "bad",
+    };
+    html! { div.usage { progress class=(tone) max="100" value=(percent) aria-label=(label) {} span { (label) } } }
+}
+
+pub(crate) fn capacity(free: u64, total: u64) -> Markup {
+    if total == 0 {
+        return html! { span.muted { "not reported" } };
+    }
+    let used = total.saturating_sub(free);
+    usage(
+        used,
+        total,
+        &format!("{} of {}", size::format(used), size::format(total)),
+    )
+}
+
+pub(crate) fn progress(percent: f64) -> Markup {
+    let label = format!("{percent:.0} %");
+    html! { div.usage { progress.neutral max="100" value=(percent) aria-label=(label) {} span { (label) } } }
+}
+
+/// A command or a secret, with a button that copies it.
+pub(crate) fn command(line: &str) -> Markup {
+    html! { div.command { code { (line) } button type="button" data-copy { "Copy" } } }
+}
+
+/// A sentence in which text between backquotes is code.
+pub(crate) fn sentence(value: &str) -> Markup {
+    html! { @for (index, part) in value.split('`').enumerate() {
+        @if index % 2 == 0 { (text(part)) } @else { code { (text(part)) } }
+    } }
+}
+
+pub(crate) fn problem(problem: &Problem) -> Markup {
+    html! {
+        div.notice.bad role="alert" {
+            p.title { (text(&problem.title)) }
+            // With a placement, the detail only repeats the table.
+            @for line in problem.detail.lines().filter(|_| problem.placement.is_empty()) { p { (sentence(line)) } }
+            @if !problem.remedy.is_empty() { p.remedy { (sentence(&problem.remedy)) } }
+        }
+        (placement(&problem.placement))
+    }
+}
+
+/// Which nodes get a replica, and why the others do not.
+pub(crate) fn placement(verdicts: &[PlacementVerdict]) -> Markup {
+    let rows = verdicts.iter().map(|one| {
+        let chosen = if one.chosen {
+            badge(&"yes")
+        } else {
+            html! { span.muted { "no" } }
+        };
+        [text(&one.node), text(&one.pool), chosen, text(&one.reason)]
+    });
+    html! { @if !verdicts.is_empty() { (table(["Node", "Pool", "Chosen", "Reason"], rows, "")) } }
+}
+
+pub(crate) fn events(events: &[Event], empty: &str) -> Markup {
+    let rows = events.iter().map(|event| {
+        [
+            time(&event.time),
+            badge(&event.severity),
+            object(&event.object),
+            sentence(&event.message),
+        ]
+    });
+    table(["Time", "Severity", "Object", "Message"], rows, empty)
+}

@@ -1,0 +1,49 @@
+//! The web console in a real browser. The scripts are in `controller/console/browser-tests`.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use stor_tests::{cluster, wait};
+
+fn run_script(name: &str) -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let script = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../controller/console/browser-tests")
+            .join(name);
+        let link = wait::that(wait::LONG, "quickstart prints a login link", || {
+            let welcome = cluster.quickstart_output();
+            let link = welcome
+                .split_whitespace()
+                .find(|word| word.contains("/ui/login?link="));
+            Ok(link.map(ToOwned::to_owned).ok_or(welcome))
+        })?;
+        let path = std::env::var("PATH")?;
+        let status = Command::new("node")
+            .arg(script)
+            .env("PATH", format!("{}:{path}", cluster.program("").display()))
+            .env("STOR_URL", format!("https://127.0.0.1:{}", cluster.port("c1")?))
+            .env("STOR_TOKEN_FILE", cluster.dir().join("admin.token"))
+            .env("STOR_TEST_DIRECTORY", cluster.dir())
+            .env("STOR_TEST_LOGIN_LINK", link)
+            .status()
+            .context("cannot run node; tests/install-tools installs it")?;
+        ensure!(status.success(), "{name} failed");
+        Ok(())
+    })
+}
+
+#[test]
+fn everyday_work_and_roles() -> anyhow::Result<()> {
+    run_script("everyday.mjs")
+}
+
+#[test]
+fn pages_follow_failures_and_recovery() -> anyhow::Result<()> {
+    run_script("failures.mjs")
+}
+
+#[test]
+fn every_page_and_form_renders() -> anyhow::Result<()> {
+    run_script("tour.mjs")
+}
