@@ -39,18 +39,19 @@ impl Context {
                 .collect();
             self.out.object(&Page { items, next: None }, |_| String::new())?;
         }
-        let mut failures = failures.into_iter();
-        let Some(mut first) = failures.next() else {
+        let titles: Vec<String> = failures.iter().map(|failure| failure.title.clone()).collect();
+        // The caller prints the failure that is returned. In JSON and YAML it must be the only document.
+        let Some(mut last) = failures.pop() else {
             return Ok(());
         };
-        for other in failures {
-            if is_document {
-                // Standard error also carries one document.
-                first.title = format!("{}; {}", first.title, other.title);
-            } else {
-                note(other.render().trim_end());
+        let exit = failures.first().unwrap_or(&last).exit;
+        if is_document {
+            last.title = titles.join("; ");
+        } else {
+            for failure in &failures {
+                note(failure.render().trim_end());
             }
         }
-        Err(first)
+        Err(Failure { exit, ..last })
     }
 }

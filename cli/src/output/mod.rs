@@ -217,7 +217,7 @@ impl Output {
 }
 
 /// The names of an object or of the items of a page, as other commands accept them. Returns `None` for objects
-/// that have no name, such as events and plans.
+/// that have no name, such as events and plans, and for a new token, whose secret cannot be shown later.
 fn names(object: &Value) -> Option<String> {
     if let Some(items) = object.get("items").and_then(Value::as_array) {
         let mut lines: Vec<String> = items.iter().map(names).collect::<Option<_>>()?;
@@ -227,6 +227,9 @@ fn names(object: &Value) -> Option<String> {
         return Some(lines.concat());
     }
     let field = |name: &str| object.get(name).and_then(Value::as_str);
+    if field("token").is_some() {
+        return None;
+    }
     let name = match (field("volume"), field("name").or(field("path")), field("node")) {
         (Some(volume), Some(snapshot), _) => format!("{volume}@{snapshot}"),
         (Some(volume), None, Some(node)) => format!("{volume}/{node}"),

@@ -65,7 +65,8 @@ fn text(value: &str) -> Result<String, String> {
 /// Accepts only the values of the enum `T`, so that a typing error is not an empty list.
 fn variant<T: DeserializeOwned>(value: &str) -> Result<String, String> {
     let value = value.trim().to_ascii_lowercase().replace([' ', '_'], "-");
-    serde_json::from_value::<T>(value.as_str().into()).map_err(|error| error.to_string())?;
+    serde_json::from_value::<T>(value.as_str().into())
+        .map_err(|error| error.to_string().replace("variant", "value"))?;
     Ok(value)
 }
 

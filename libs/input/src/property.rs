@@ -10,7 +10,8 @@ use stor_name::{check_properties, check_property_key};
 use crate::InvalidValue;
 
 /// Parses one or more properties and trims keys and values. A comma separates two properties only if a key and
-/// `=` follow it, so `owners=ann,bob` is one property. An empty value is allowed.
+/// `=` follow it, so `owners=ann,bob` is one property. So is a value that begins with its own `KEY=`,
+/// such as `dn=cn=x,ou=y`. `\,` is a comma that never separates. An empty value is allowed.
 pub fn parse_list(text: &str) -> Result<Vec<(String, String)>, InvalidValue> {
     let (key, value) = text
         .split_once('=')
@@ -56,7 +57,11 @@ fn split(first_key: &str, rest: &str) -> Vec<(String, String)> {
     };
     for part in parts {
         match part.split_once('=') {
-            Some((next, start)) if check_property_key(next.trim()).is_ok() => {
+            _ if value.ends_with('\\') => {
+                value.pop();
+                value.extend([",", part]);
+            }
+            Some((next, start)) if !value.contains('=') && check_property_key(next.trim()).is_ok() => {
                 pairs.push(trimmed(key, &value));
                 (key, value) = (next, start.to_owned());
             }
@@ -88,6 +93,8 @@ mod tests {
             ("zone=a,rack=r1", &[("zone", "a"), ("rack", "r1")]),
             ("zone=a , rack=", &[("zone", "a"), ("rack", "")]),
             ("owners=ann, bob", &[("owners", "ann, bob")]),
+            ("dn=cn=x,ou=y", &[("dn", "cn=x,ou=y")]),
+            (r"options=ro\,uid=0", &[("options", "ro,uid=0")]),
             ("query=a=b", &[("query", "a=b")]),
         ] {
             assert_eq!(parse_list(text), Ok(pairs(expected)), "{text}");

@@ -102,6 +102,10 @@ fn properties_are_split_and_trimmed(user: &User<'_>) -> anyhow::Result<()> {
     user.prints("get nodes -l zone=a,rack -o name", "s2\n")?;
     user.expect(1, "volume create three 1Mi --replicas 3 --spread zone")?;
 
+    user.expect(0, "node cordon s1 s2")?;
+    user.expect(1, "volume create two 1Mi")?;
+    user.expect(0, "node uncordon s1 s2")?;
+
     let line = user.expect(0, "node create s4 10.0.0.14:4000")?;
     ensure!(
         line.trim_end().ends_with("--data-listen 10.0.0.14:4000"),
@@ -132,6 +136,13 @@ fn lists_are_filtered(user: &User<'_>) -> anyhow::Result<()> {
     ensure!(
         events.lines().count() == 1 && events.contains("volume/b"),
         "{events}"
+    );
+    user.expect(2, "volume set a --replicas 1")?;
+    user.expect(0, "volume set a --replicas 3")?;
+    user.expect(0, "volume set a --replicas 2 --yes")?;
+    ensure!(
+        user.expect(0, "token create t --role viewer -o name")?
+            .starts_with("storapi1-")
     );
     user.expect(0, "snapshot create a@one")?;
     user.prints("snapshot list a -o name", "a@one\n")?;

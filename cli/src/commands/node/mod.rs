@@ -202,6 +202,11 @@ async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failur
 }
 
 async fn set(context: &Context, name: &str, update: &NodeUpdate) -> Result<(), Failure> {
+    if update.address.as_deref().and_then(port).is_some() {
+        context
+            .out
+            .remark("only the host is stored; the satellite's --data-listen sets the port");
+    }
     if context.dry_run {
         let plan = context.client.plan_node_update(name, update).await?;
         return context.out.plan(&plan);

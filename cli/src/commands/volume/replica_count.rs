@@ -5,6 +5,7 @@ use stor_api::objects::{ReplicaCountChange, Volume};
 use crate::commands::replica::replica_progress;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
+use crate::output::confirm;
 use crate::wait::{self, PollResult};
 
 /// Applies the change. Returns the volume, or `None` for a dry run.
@@ -18,8 +19,19 @@ pub(super) async fn set(
     if context.dry_run {
         return context.out.plan(&plan).map(|()| None);
     }
-    context.out.announce(&plan);
     let before = client.volume(name).await?;
+    let staying = before.replicas.iter().filter(|replica| !replica.leaving).count();
+    if staying > usize::from(change.replicas) && !context.yes {
+        let question = format!(
+            "Volume {name} will keep only {} of its {staying} replicas.",
+            change.replicas
+        );
+        confirm(
+            &question,
+            &format!("storctl volume set {name} --replicas {}", change.replicas),
+        )?;
+    }
+    context.out.announce(&plan);
     let volume = client.set_replica_count(name, change).await?;
     if context.no_wait {
         return Ok(Some(volume));

@@ -103,6 +103,12 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
         });
     }
     let mut volume = None;
+    // First, because it is the change that is most likely to be refused.
+    if let Some(replicas) = args.replicas {
+        let mut change = ReplicaCountChange::new(replicas);
+        change.min_in_sync = args.min_in_sync;
+        volume = replica_count::set(context, &args.name, &change).await?;
+    }
     for change in &changes {
         let request = Wish::ChangeVolume {
             name: &args.name,
@@ -111,11 +117,6 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
         if !context.handle_dry_run(&request).await? {
             volume = Some(client.change_volume(&args.name, change).await?);
         }
-    }
-    if let Some(replicas) = args.replicas {
-        let mut change = ReplicaCountChange::new(replicas);
-        change.min_in_sync = args.min_in_sync;
-        volume = replica_count::set(context, &args.name, &change).await?;
     }
     match volume {
         Some(volume) if args.replicas.is_some() => context.out.object(&volume, |volume| {
@@ -139,7 +140,7 @@ fn render_settings(volume: &Volume) -> String {
         limits(volume.limits).unwrap_or_else(|| "no rate limits".to_owned())
     );
     for (key, value) in &volume.properties {
-        text.extend([key, "=", value, "\n"]);
+        text.extend([key, "=", &*stor_input::text::printable(value), "\n"]);
     }
     text
 }

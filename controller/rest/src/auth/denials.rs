@@ -2,7 +2,8 @@
 //!
 //! The controller that denies a request queues a [`Denial`] and responds without waiting. A background task
 //! proposes it, or sends it to the leader. A controller records [`MAX_BURST`] denials at once, and after that
-//! one denial and one summary of the suppressed ones for each [`REFILL_INTERVAL`].
+//! one denial and one summary of the suppressed ones for each [`REFILL_INTERVAL`]. Unauthenticated requests have
+//! a budget of their own, so that they cannot hide the denials of known callers.
 //!
 //! Recording is best effort. If there is no leader, or the leader runs an older version, the denial is written
 //! only to this controller's log.
@@ -112,19 +113,34 @@ impl Limiter {
     }
 }
 
+/// The budgets of unauthenticated and of authenticated callers.
+#[derive(Debug, Default)]
+struct Limiters([Limiter; 2]);
+
+impl Limiters {
+    fn of(&mut self, denied: &Denied) -> &mut Limiter {
+        let [unauthenticated, authenticated] = &mut self.0;
+        if denied.actor.is_some() {
+            authenticated
+        } else {
+            unauthenticated
+        }
+    }
+}
+
 /// One controller's queue of denials.
 #[derive(Clone, Debug)]
 pub(crate) struct DenialLog {
-    limiter: Arc<Mutex<Limiter>>,
+    limiters: Arc<Mutex<Limiters>>,
     queue: mpsc::Sender<Denial>,
 }
 
 impl DenialLog {
     /// Starts the task that records denials. It ends when the controller stops.
     pub(crate) fn start(cluster: Arc<Cluster>, runtime: &Handle) -> Self {
-        let (queue, queued) = mpsc::channel(MAX_BURST);
-        let limiter = Arc::default();
-        let log = Self { limiter, queue };
+        let (queue, queued) = mpsc::channel(2 * MAX_BURST);
+        let limiters = Arc::default();
+        let log = Self { limiters, queue };
         let stopping = cluster.stopping.clone();
         runtime.spawn(stopping.run_until_cancelled_owned(log.clone().run(cluster, queued)));
         log
@@ -138,7 +154,8 @@ impl DenialLog {
             request,
             reason: denied.reason.clone(),
         };
-        let mut limiter = self.limiter();
+        let mut limiters = self.limiters();
+        let limiter = limiters.of(denied);
         if let Some(denial) = limiter.admit(denial)
             && let Err(full) = self.queue.try_send(denial)
         {
@@ -146,22 +163,22 @@ impl DenialLog {
         }
     }
 
-    fn limiter(&self) -> MutexGuard<'_, Limiter> {
-        self.limiter.lock().unwrap_or_else(PoisonError::into_inner)
+    fn limiters(&self) -> MutexGuard<'_, Limiters> {
+        self.limiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn run(self, cluster: Arc<Cluster>, mut queued: mpsc::Receiver<Denial>) {
         let mut refills = tokio::time::interval(REFILL_INTERVAL);
         refills.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let denial = tokio::select! {
-                denial = queued.recv() => denial,
-                _ = refills.tick() => self.limiter().refill(),
+            let denials = tokio::select! {
+                denial = queued.recv() => [denial, None],
+                _ = refills.tick() => self.limiters().0.each_mut().map(Limiter::refill),
             };
-            if let Some(denial) = denial
-                && let Err(error) = store(&cluster, &denial).await
-            {
-                tracing::warn!(target: "audit", ?denial, error, "cannot record a denied request in the audit log");
+            for denial in denials.into_iter().flatten() {
+                if let Err(error) = store(&cluster, &denial).await {
+                    tracing::warn!(target: "audit", ?denial, error, "cannot record a denied request in the audit log");
+                }
             }
         }
     }
@@ -239,6 +256,18 @@ mod tests {
             assert_eq!(limiter.refill(), None);
         }
         assert_eq!(flood(&mut limiter, 500), MAX_BURST);
+    }
+
+    #[test]
+    fn unauthenticated_flood_does_not_hide_a_known_caller() {
+        let mut limiters = Limiters::default();
+        for actor in [None, Some("token ci".to_owned())] {
+            let denied = Denied {
+                actor,
+                reason: String::new(),
+            };
+            assert_eq!(flood(limiters.of(&denied), 500), MAX_BURST);
+        }
     }
 
     #[test]
