@@ -65,6 +65,9 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
         Noun::Login(args) => return commands::login::login(&global, &out, args).await,
         Noun::Logout => return commands::login::logout(&global, &out),
         Noun::Context { verb } => return commands::login::run(&global, &out, verb),
+        Noun::SupportBundle(args) => {
+            return Box::pin(commands::support_bundle::run(&global, &out, args)).await;
+        }
         Noun::Version => return commands::about::version(&global, &out).await,
         Noun::Man { directory } => {
             return commands::about::man(&global, &out, args::for_man_pages(), &directory);

@@ -10,6 +10,7 @@ mod kernel;
 mod kubernetes;
 mod layout;
 mod manual;
+mod monitoring;
 mod nemesis;
 mod power;
 mod programs;

@@ -16,8 +16,8 @@ use clap::{
 };
 
 use crate::commands::{
-    class, completion, controller, disk, event, login, node, pool, rebalance, replica, snapshot, tenant,
-    token, top, volume,
+    class, completion, controller, disk, event, login, node, pool, rebalance, replica, snapshot,
+    support_bundle, tenant, token, top, volume,
 };
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
@@ -61,6 +61,8 @@ pub(crate) enum Noun {
     },
     #[command(flatten)]
     Cluster(Box<ClusterNoun>),
+    /// Collect cluster state and this machine's logs into an archive, without secrets
+    SupportBundle(support_bundle::SupportBundleArgs),
     /// Show the versions of storctl and the cluster
     Version,
     /// Write the man pages to a directory

@@ -14,6 +14,7 @@ pub(super) mod rebalance;
 pub(super) mod replica;
 pub(super) mod snapshot;
 pub(super) mod status;
+pub(super) mod support_bundle;
 pub(super) mod tenant;
 pub(super) mod token;
 pub(super) mod top;

@@ -14,6 +14,7 @@ mod auth;
 mod extract;
 mod handlers;
 mod limits;
+mod metrics;
 mod openapi;
 mod problem;
 mod response;

@@ -164,6 +164,21 @@ impl Client {
         &self.urls
     }
 
+    /// Returns one client for each URL, for requests that each controller answers differently.
+    pub fn per_url(&self) -> Vec<Self> {
+        let single = |(url, endpoint): (&String, &Endpoint)| Self {
+            urls: vec![url.clone()],
+            endpoints: vec![endpoint.clone()],
+            timeout: self.timeout,
+        };
+        self.urls_and_endpoints().map(single).collect()
+    }
+
+    async fn get_text(&self, path: &str) -> Result<String, Error> {
+        let response = self.call(&reqwest::Method::GET, path, None).await?;
+        Ok(String::from_utf8_lossy(&response.content).into_owned())
+    }
+
     fn urls_and_endpoints(&self) -> impl Iterator<Item = (&String, &Endpoint)> {
         self.urls.iter().zip(&self.endpoints)
     }

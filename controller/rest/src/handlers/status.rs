@@ -2,18 +2,19 @@
 
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
-use stor_api::objects::{Check, Page, Status};
+use stor_api::objects::{Check, Page, Status, Volume};
 use stor_api::problem::Problem;
 use stor_catalogue::command::EvacuationMode;
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::snapshot;
-use stor_cluster::cluster::Context;
+use stor_cluster::cluster::{Cluster, Context, ReadView};
 use stor_cluster::placement::evacuation;
 use stor_cluster::security::ca_rotation;
 use stor_cluster::{reconcile, status};
 
 use super::controllers::controllers;
 use crate::extract::{ListParams, NoParams, Params};
+use crate::problem::Failure;
 use crate::response::{HandlerResult, paginate};
 
 /// Get a summary of the cluster's status.
@@ -21,6 +22,15 @@ use crate::response::{HandlerResult, paginate};
     responses((status = 200, body = Status), (status = "default", body = Problem)))]
 pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
     let mut view = ctx.read_view().await?;
+    let (status, _) = summarize(ctx.cluster(), &mut view).await?;
+    Ok(Json(status).into_response())
+}
+
+/// Builds the status of the whole cluster. Also returns the volumes from which it was built.
+pub(super) async fn summarize(
+    cluster: &Cluster,
+    view: &mut ReadView,
+) -> Result<(Status, Vec<Volume>), Failure> {
     let cluster_id = load::cluster_id(view.rows())
         .await?
         .map(|id| id.to_string())
@@ -37,13 +47,14 @@ pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<NoParam
         Some(evacuation::EvacuatedNode { node, lost })
     });
     let leaving: Vec<_> = leaving.collect();
-    let failures = reconcile::failures(ctx.cluster(), &mut view).await?;
-    let evacuation_steps = reconcile::plan_evacuation(&mut view, &leaving, &failures).await?;
-    let ca_progress = ca_rotation::progress(ctx.cluster(), &mut view).await?;
+    let failures = reconcile::failures(cluster, view).await?;
+    let evacuation_steps = reconcile::plan_evacuation(view, &leaving, &failures).await?;
+    let ca_progress = ca_rotation::progress(cluster, view).await?;
     let observed = &view.observations;
+    let volumes: Vec<_> = rows.iter().map(|row| status::volume(row, observed)).collect();
     let status = status::status(status::StatusInputs {
         cluster_id,
-        controllers: controllers(ctx.cluster()),
+        controllers: controllers(cluster),
         nodes: &nodes
             .iter()
             .map(|row| status::node(row, observed))
@@ -53,10 +64,7 @@ pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<NoParam
             .map(|row| status::pool(row, observed))
             .collect::<Vec<_>>(),
         rows: &rows,
-        volumes: &rows
-            .iter()
-            .map(|row| status::volume(row, observed))
-            .collect::<Vec<_>>(),
+        volumes: &volumes,
         tombstones: &tombstones
             .iter()
             .map(|row| status::tombstone(row, observed))
@@ -68,7 +76,7 @@ pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<NoParam
         timeline,
         ca_rotation: Some(&ca_progress),
     });
-    Ok(Json(status).into_response())
+    Ok((status, volumes))
 }
 
 /// List inconsistencies between the catalogue and the data on the nodes, each with a remedy.

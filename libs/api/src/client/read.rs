@@ -171,6 +171,16 @@ impl Client {
         self.list("/api/v1/tombstones", filter).await
     }
 
+    /// The metrics of the first controller that responds, in the Prometheus text format.
+    pub async fn controller_metrics(&self) -> Result<String, Error> {
+        self.get_text("/metrics").await
+    }
+
+    /// The metrics of the caller's volumes, in the Prometheus text format.
+    pub async fn volume_metrics(&self) -> Result<String, Error> {
+        self.get_text("/api/v1/metrics").await
+    }
+
     /// Events with a sequence number above `after`, oldest first. 0 starts at the oldest retained event.
     pub async fn events(&self, after: u64) -> Result<Vec<Event>, Error> {
         let mut events: Vec<Event> = Vec::new();

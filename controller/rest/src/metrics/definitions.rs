@@ -1,0 +1,90 @@
+//! The name, type and help text of every metric.
+
+use prometheus::proto::MetricType;
+
+use super::page::Metric;
+
+/// Defines a constant for each metric, and `ALL` for the tests.
+macro_rules! metrics {
+    ($($constant:ident: $kind:ident $name:literal $help:literal;)*) => {
+        $(pub(super) const $constant: Metric = Metric { name: $name, kind: MetricType::$kind, help: $help };)*
+        #[cfg(test)]
+        pub(super) const ALL: &[Metric] = &[$($constant),*];
+    };
+}
+
+metrics! {
+    // Every controller, on `/metrics`.
+    IS_LEADER: GAUGE "stor_controller_is_leader" "1 if this controller is the leader.";
+    HAS_LEADER: GAUGE "stor_controller_has_leader"
+        "1 if this controller is in contact with a leader that has a majority.";
+    TERM: COUNTER "stor_raft_terms_total" "Current Raft term; increases with each election.";
+    APPLIED: COUNTER "stor_raft_applied_entries_total"
+        "Index of the last log entry applied to the catalogue.";
+    CONTROLLERS: GAUGE "stor_controllers" "Controllers in the cluster.";
+    SESSIONS: GAUGE "stor_satellite_sessions" "Satellites connected to this controller.";
+    VOLUMES: GAUGE "stor_volumes" "Volumes in the catalogue.";
+    REPLICAS: GAUGE "stor_replicas" "Replicas in the catalogue.";
+    LAST_EVENT: COUNTER "stor_events_total" "Sequence number of the newest event.";
+    RESPONSES: COUNTER "stor_api_answers_total"
+        "API responses sent by this controller, by HTTP status class.";
+
+    // The leader, on `/metrics`.
+    HEALTH: GAUGE "stor_health_status" "Leader only: 0 for HEALTH_OK, 1 for HEALTH_WARN, 2 for HEALTH_ERR.";
+    HEALTH_CHECK: GAUGE "stor_health_check" "Leader only: objects affected by a failing health check.";
+    CONTROLLERS_OFFLINE: GAUGE "stor_controllers_offline"
+        "Leader only: controllers that the leader cannot reach.";
+    NODE_ONLINE: GAUGE "stor_node_online" "Leader only: 1 if the node's satellite is online.";
+    POOL_CAPACITY: GAUGE "stor_pool_capacity_bytes" "Leader only: capacity of the pool.";
+    POOL_FREE: GAUGE "stor_pool_free_bytes" "Leader only: free space in the pool.";
+    POOL_USABLE: GAUGE "stor_pool_usable" "Leader only: 1 if the pool's node reports no error for the pool.";
+    METADATA_CAPACITY: GAUGE "stor_pool_metadata_capacity_bytes"
+        "Leader only: metadata capacity of a thin pool.";
+    METADATA_USED: GAUGE "stor_pool_metadata_used_bytes" "Leader only: used metadata space of a thin pool.";
+    VOLUMES_IN_STATE: GAUGE "stor_volumes_in_state" "Leader only: volumes by state.";
+    RESYNC_REMAINING: GAUGE "stor_resync_left_bytes"
+        "Leader only: bytes that remain to be copied to out-of-sync replicas.";
+
+    // On `/api/v1/metrics`.
+    TENANT_NODE_ONLINE: GAUGE "stor_tenant_node_online" "1 if the satellite of a tenant's node is online.";
+    SIZE: GAUGE "stor_volume_size_bytes" "Size of the volume.";
+    ALLOCATED: GAUGE "stor_volume_allocated_bytes" "Space allocated by all replicas of the volume together.";
+    VOLUME_REPLICAS: GAUGE "stor_volume_replicas" "Number of replicas.";
+    IN_SYNC_REPLICAS: GAUGE "stor_volume_in_sync_replicas" "Number of in-sync replicas.";
+    HEALTHY: GAUGE "stor_volume_healthy" "1 if every replica is in sync and online.";
+    ATTACHED: GAUGE "stor_volume_attached" "1 if the volume is attached to a node.";
+    VOLUME_RESYNC_REMAINING: GAUGE "stor_volume_resync_left_bytes"
+        "Bytes that remain to be copied to the volume's replicas.";
+    READS: COUNTER "stor_volume_reads_total" "Read requests since the volume's engine started.";
+    READ_BYTES: COUNTER "stor_volume_read_bytes_total" "Bytes read.";
+    WRITES: COUNTER "stor_volume_writes_total" "Write requests.";
+    WRITTEN_BYTES: COUNTER "stor_volume_written_bytes_total" "Bytes written.";
+    FLUSHES: COUNTER "stor_volume_flushes_total" "Flush requests.";
+    PAUSE_LAST: GAUGE "stor_volume_held_last_seconds" "How long writes were paused for the last snapshot.";
+    PAUSE_P99: GAUGE "stor_volume_held_p99_seconds"
+        "99th percentile of the write pauses for the last 128 snapshots.";
+    PAUSE_LONGEST: GAUGE "stor_volume_held_longest_seconds"
+        "Longest write pause for a snapshot since the volume's engine started.";
+    IO_REQUESTS: COUNTER "stor_volume_io_requests_total"
+        "Reads, writes and flushes completed for clients on the node.";
+    IO_TIME: COUNTER "stor_volume_io_seconds_total"
+        "Sum of the latencies of the requests in stor_volume_io_requests_total.";
+    IO_ERRORS: COUNTER "stor_volume_io_errors_total" "Requests that failed for a client on the node.";
+    IO_LATENCY: HISTOGRAM "stor_volume_io_latency_seconds" "Latency of the requests of clients on the node.";
+    REPLICA_ERRORS: COUNTER "stor_replica_io_errors_total" "Requests to the replica that failed.";
+    REPLICA_LATENCY: HISTOGRAM "stor_replica_io_latency_seconds"
+        "Latency of the requests to the replica, including the network.";
+    HISTOGRAMS_OMITTED: GAUGE "stor_latency_histograms_omitted"
+        "Latency histograms left out of this page to limit its size.";
+
+    // Names of release 0.1.0 that break the Prometheus conventions. They are served beside their replacements.
+    TERM_ALIAS: COUNTER "stor_raft_term" "Alias of stor_raft_terms_total.";
+    APPLIED_ALIAS: COUNTER "stor_raft_applied_index" "Alias of stor_raft_applied_entries_total.";
+    LAST_EVENT_ALIAS: COUNTER "stor_last_event" "Alias of stor_events_total.";
+    PAUSE_LAST_ALIAS: GAUGE "stor_volume_held_last_microseconds"
+        "stor_volume_held_last_seconds in microseconds.";
+    PAUSE_P99_ALIAS: GAUGE "stor_volume_held_p99_microseconds"
+        "stor_volume_held_p99_seconds in microseconds.";
+    PAUSE_LONGEST_ALIAS: GAUGE "stor_volume_held_longest_microseconds"
+        "stor_volume_held_longest_seconds in microseconds.";
+}

@@ -1,0 +1,133 @@
+//! The authenticated page, `/api/v1/metrics`: the volumes and tenant nodes that the caller may see.
+
+use stor_api::objects::{Counters, ReplicaState, Volume};
+use stor_catalogue::load::{self, VolumeFilter};
+use stor_catalogue::row;
+use stor_cluster::cluster::{ClusterError, Context};
+use stor_cluster::observed::Observations;
+use stor_cluster::status;
+
+use super::definitions as metric;
+use super::io::{self, Engine};
+use super::page::{Labels, Metric, Page, saturating_sum};
+
+/// The values of one volume.
+#[derive(Debug, Default)]
+pub(super) struct VolumeSample<'a> {
+    pub(super) labels: Labels<'a>,
+    pub(super) size: u64,
+    pub(super) allocated: u64,
+    pub(super) replicas: u64,
+    pub(super) in_sync: u64,
+    pub(super) is_healthy: bool,
+    pub(super) is_attached: bool,
+    pub(super) resync_remaining: u64,
+    /// The counters of the serving attachment.
+    pub(super) counters: Counters,
+    pub(super) engines: Vec<Engine<'a>>,
+}
+
+impl<'a> VolumeSample<'a> {
+    fn new(row: &'a row::Volume, observed: &'a Observations) -> Self {
+        let volume = status::volume(row, observed);
+        let mut labels = vec![("volume", row.name.as_str())];
+        labels.extend(row.spec.tenant.as_deref().map(|tenant| ("tenant", tenant)));
+        let replicas = &volume.replicas;
+        let attachment = volume.attachments.first();
+        Self {
+            labels,
+            size: volume.size_bytes,
+            allocated: saturating_sum(replicas.iter().map(|replica| replica.allocated_bytes)),
+            replicas: replicas.len() as u64,
+            in_sync: replicas.iter().filter(|replica| replica.in_sync).count() as u64,
+            is_healthy: !replicas.is_empty()
+                && replicas
+                    .iter()
+                    .all(|replica| replica.state == ReplicaState::InSync),
+            is_attached: attachment.is_some(),
+            resync_remaining: resync_remaining(&volume),
+            counters: attachment
+                .map(|attachment| attachment.counters)
+                .unwrap_or_default(),
+            engines: io::engines(row, observed),
+        }
+    }
+}
+
+pub(super) fn resync_remaining(volume: &Volume) -> u64 {
+    saturating_sum(
+        volume
+            .replicas
+            .iter()
+            .filter_map(|replica| replica.resync_left_bytes),
+    )
+}
+
+/// Returns the page for the caller. Cancel-safe.
+pub(crate) async fn page(ctx: &Context) -> Result<String, ClusterError> {
+    let mut view = ctx.read_view().await?;
+    let mut rows = load::volumes_matching(view.rows(), VolumeFilter::All).await?;
+    rows.retain(|row| view.may_see(row.spec.tenant.as_ref()));
+    let mut nodes = load::nodes(view.rows()).await?;
+    nodes.retain(|row| view.may_see(row.tenant.as_ref()));
+    let observed = view.end();
+
+    let mut page = Page::default();
+    let online = nodes.iter().filter_map(|row| {
+        let labels = vec![("node", row.name.as_str()), ("tenant", row.tenant.as_deref()?)];
+        Some((labels, u64::from(observed.online(&row.name))))
+    });
+    page.integers(metric::TENANT_NODE_ONLINE, online);
+    let volumes: Vec<_> = rows.iter().map(|row| VolumeSample::new(row, &observed)).collect();
+    add_volumes(&mut page, &volumes);
+    Ok(page.into_text())
+}
+
+type Value = fn(&VolumeSample<'_>) -> u64;
+
+const INTEGERS: [(Metric, Value); 12] = [
+    (metric::SIZE, |volume| volume.size),
+    (metric::ALLOCATED, |volume| volume.allocated),
+    (metric::VOLUME_REPLICAS, |volume| volume.replicas),
+    (metric::IN_SYNC_REPLICAS, |volume| volume.in_sync),
+    (metric::HEALTHY, |volume| volume.is_healthy.into()),
+    (metric::ATTACHED, |volume| volume.is_attached.into()),
+    (metric::VOLUME_RESYNC_REMAINING, |volume| volume.resync_remaining),
+    (metric::READS, |volume| volume.counters.reads),
+    (metric::READ_BYTES, |volume| volume.counters.read_bytes),
+    (metric::WRITES, |volume| volume.counters.writes),
+    (metric::WRITTEN_BYTES, |volume| volume.counters.written_bytes),
+    (metric::FLUSHES, |volume| volume.counters.flushes),
+];
+
+/// How long snapshots paused writes: the metric in seconds, its alias in microseconds, and the value.
+const WRITE_PAUSES: [(Metric, Metric, Value); 3] = [
+    (metric::PAUSE_LAST, metric::PAUSE_LAST_ALIAS, |volume| {
+        volume.counters.held_last_us
+    }),
+    (metric::PAUSE_P99, metric::PAUSE_P99_ALIAS, |volume| {
+        volume.counters.held_p99_us
+    }),
+    (metric::PAUSE_LONGEST, metric::PAUSE_LONGEST_ALIAS, |volume| {
+        volume.counters.held_longest_us
+    }),
+];
+
+pub(super) fn add_volumes(page: &mut Page, volumes: &[VolumeSample<'_>]) {
+    let samples = |value: Value| {
+        volumes
+            .iter()
+            .map(move |volume| (volume.labels.clone(), value(volume)))
+    };
+    for (metric, value) in INTEGERS {
+        page.integers(metric, samples(value));
+    }
+    for (metric, alias, microseconds) in WRITE_PAUSES {
+        page.durations(metric, samples(microseconds));
+        page.integers(alias, samples(microseconds));
+    }
+    let engines = volumes
+        .iter()
+        .flat_map(|volume| volume.engines.iter().map(move |engine| (&volume.labels, engine)));
+    io::add(page, engines.collect());
+}
