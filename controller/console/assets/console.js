@@ -12,6 +12,7 @@ const TYPING_DELAY_MS = 250;
 let latestRequest = 0;
 let lastRefresh = new Date();
 let typingTimer = 0;
+let isSubmitting = false;
 
 /**
  * Fetches a page. Returns null if a newer request has started meanwhile, or the session has ended.
@@ -40,7 +41,12 @@ function patch(current, fresh) {
   if (current.isEqualNode(fresh) || current instanceof HTMLFormElement && fresh instanceof HTMLFormElement) {
     return;
   }
-  if (!(current instanceof Element && fresh instanceof Element) || current.nodeName !== fresh.nodeName) {
+  // A link with another target is replaced, so that the focus does not stay on a button for another object.
+  if (
+    !(current instanceof Element && fresh instanceof Element) ||
+    current.nodeName !== fresh.nodeName ||
+    current.getAttribute("href") !== fresh.getAttribute("href")
+  ) {
     current.parentNode?.replaceChild(fresh, current);
     return;
   }
@@ -119,9 +125,12 @@ async function applyInput(form) {
   } else if (form.classList.contains("action")) {
     const body = values(form);
     body.set("intent", "preview");
-    // If the preview fails, submitting the form shows why.
-    const result = await load(form.action, { method: "POST", body }).catch(() => null);
-    if (result) update("preview", result.page);
+    const result = await load(form.action, { method: "POST", body }).catch(() => undefined);
+    if (result?.page.getElementById("preview")) {
+      update("preview", result.page);
+    } else if (result !== null) {
+      document.getElementById("preview")?.replaceChildren("No preview: the cluster cannot be reached.");
+    }
   }
 }
 
@@ -157,6 +166,16 @@ document.addEventListener("input", ({ target }) => {
   clearTimeout(typingTimer);
   typingTimer = setTimeout(() => void applyInput(form), TYPING_DELAY_MS);
 });
+
+// A double click must not create a second replica, or replace the page that shows a secret once.
+document.addEventListener("submit", (event) => {
+  if (!(event.target instanceof HTMLFormElement) || event.target.method !== "post") return;
+  if (isSubmitting) event.preventDefault();
+  isSubmitting = true;
+  clearTimeout(typingTimer);
+  setTimeout(() => (isSubmitting = false), REQUEST_TIMEOUT_MS);
+});
+addEventListener("pageshow", () => (isSubmitting = false));
 
 document.addEventListener("DOMContentLoaded", () => {
   const url = new URL(location.href);

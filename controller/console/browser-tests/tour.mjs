@@ -2,7 +2,7 @@
 // and shows a command that storctl accepts. With STOR_SCREENSHOTS=DIR, it saves each page in both themes.
 import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
-import { act, adminToken, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
+import { act, adminToken, directory, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
 
 const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/classes", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
 const WIDE = { width: 1360, height: 800 };
@@ -42,9 +42,22 @@ async function populate(page) {
   await act(page, "Create token", { "Token name": "kc1" });
   await inspect(page, "secret");
   const tenantToken = await page.innerText(".command code");
+  await page.goto("/ui/nodes/s1");
+  await act(page, "Set tags", { Tags: "ssd, fast" });
+  await sees(page, "td .chip", "fast");
+  await act(page, "Clear tags");
+  await page.getByRole("link", { name: "Set tags" }).waitFor();
+  assert.equal(await page.locator("td .chip").count(), 0);
+  shell(`mkdir '${directory}/extra'`);
+  await act(page, "Create pool in a directory", { "Pool name": "extra", Directory: `${directory}/extra` });
+  await sees(page, "tr", /extra.*ready/s);
+  await act(page, "Delete", { "To confirm": "extra" }, page.locator("tr", { hasText: "extra" }));
   await page.goto("/ui/nodes");
-  await act(page, "Add diskless node", { Name: "k2", "Host name": "10.0.0.22" });
+  await act(page, "Add diskless node", { Name: "k2", "Host name": "127.0.0.22" });
   await sees(page, ".command", "stor-satellite run --node k2");
+  await page.goto("/ui/nodes/k2");
+  await act(page, "Delete", { "To confirm": "k2" });
+  await sees(page, "h1", "Nodes");
   shell(`for n in 1 2 3; do storctl node set s$n --property zone=z$n; done
     storctl volume create orders-db 20Gi --class gold && storctl volume set orders-db --property app=orders,env=prod
     storctl volume create kc1.logs 10Gi --tenant kc1 && storctl volume create scratch 1Gi --replicas 1`);
@@ -53,7 +66,7 @@ async function populate(page) {
   await sees(page, "dl", "2.0 GiB");
   await act(page, "Take snapshot", { Name: "empty" });
   await sees(page, "tr", /empty\s*ready/);
-  await act(page, "Roll back", { "To confirm": "scratch" });
+  await act(page, "Roll back", { "To confirm": "scratch@empty" });
   await sees(page, "h1", "scratch healthy");
   await act(page, "Clone", { "Name of the new": "scratch-2" });
   await sees(page, "tr", /scratch-2\s*healthy/);

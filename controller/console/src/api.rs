@@ -5,7 +5,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{Extensions, Method, Request, header};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use stor_api::objects::Page;
+use stor_api::objects::{Identity, Page};
 use stor_api::problem::Problem;
 use tower::ServiceExt as _;
 
@@ -65,6 +65,19 @@ impl Api {
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         decode(&self.call(Method::GET, path, None).await?)
+    }
+
+    /// Verifies the token, and returns what it may do.
+    pub(crate) async fn identity(&self) -> Result<Identity> {
+        self.get("/own-token")
+            .await
+            .map_err(|failure| match failure.status {
+                404 => problem(
+                    503,
+                    "the leading controller runs a release without the console; finish the upgrade",
+                ),
+                _ => failure,
+            })
     }
 
     /// Reads every page of a list. `path` may have a query.

@@ -2,11 +2,10 @@
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::{Extensions, HeaderMap, StatusCode, header};
+use axum::http::{Extensions, HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::html;
 use serde_json::json;
-use stor_api::objects::Identity;
 use stor_api::problem::Problem;
 use stor_pki::AccessToken;
 use stor_rest::ConnectionSecurity;
@@ -17,13 +16,20 @@ use crate::state::Console;
 use crate::{layout, session, widgets};
 
 /// Shows the login form, or logs in with the link in the query.
-pub(crate) async fn form(State(console): State<Console>, extensions: Extensions, query: Params) -> Response {
-    if query.get("link").is_empty() {
+pub(crate) async fn form(
+    State(console): State<Console>,
+    extensions: Extensions,
+    headers: HeaderMap,
+    method: Method,
+    query: Params,
+) -> Response {
+    // A program that only probes the link must not use it up.
+    if query.get("link").is_empty() || method == Method::HEAD {
         return page(query.get("next"), None);
     }
     match console.use_link(query.get("link")) {
         Some(token) => (
-            session::set_cookie(Some(&token), &extensions),
+            session::set_cookie(Some(&token), &headers, &extensions),
             Redirect::to("/ui"),
         )
             .into_response(),
@@ -40,11 +46,12 @@ pub(crate) async fn form(State(console): State<Console>, extensions: Extensions,
 pub(crate) async fn submit(
     State(console): State<Console>,
     extensions: Extensions,
+    headers: HeaderMap,
     Form(form): Form,
 ) -> Response {
     match verify(&console, &extensions, form.get("token")).await {
         Ok(token) => {
-            let cookie = session::set_cookie(Some(&token), &extensions);
+            let cookie = session::set_cookie(Some(&token), &headers, &extensions);
             (cookie, Redirect::to(destination(form.get("next")))).into_response()
         }
         Err(problem) => page(form.get("next"), Some(&problem)),
@@ -56,7 +63,11 @@ pub(crate) async fn logout(extensions: Extensions, headers: HeaderMap, Form(form
     if session::token_in(&headers).is_some_and(|token| !session::has_csrf_token(token, &form)) {
         return (StatusCode::FORBIDDEN, "the form has expired; reload the page\n").into_response();
     }
-    (session::set_cookie(None, &extensions), Redirect::to("/ui/login")).into_response()
+    (
+        session::set_cookie(None, &headers, &extensions),
+        Redirect::to("/ui/login"),
+    )
+        .into_response()
 }
 
 /// Creates a link that logs in once with the request's bearer token.
@@ -100,7 +111,7 @@ async fn verify(console: &Console, extensions: &Extensions, text: &str) -> api::
         token: token.reveal(),
         extensions: extensions.clone(),
     };
-    api.get::<Identity>("/own-token").await?;
+    api.identity().await?;
     Ok(api.token)
 }
 

@@ -15,18 +15,29 @@ use crate::layout::{self, Frame};
 use crate::params::Params;
 use crate::state::Console;
 
-const COOKIE: &str = "stor_session";
+/// The name of the cookie. It includes the port, because a browser shares cookies between the ports of a host,
+/// and two tunnels or quickstarts would replace each other's sessions.
+fn cookie_name(headers: &HeaderMap) -> String {
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let port = host.and_then(|host| host.rsplit(':').next()?.parse::<u16>().ok());
+    format!("stor_session_{}", port.unwrap_or(443))
+}
 
 /// The `Set-Cookie` header that starts a session, or with `None` ends it.
-pub(crate) fn set_cookie(token: Option<&str>, extensions: &Extensions) -> [(header::HeaderName, String); 1] {
+pub(crate) fn set_cookie(
+    token: Option<&str>,
+    headers: &HeaderMap,
+    extensions: &Extensions,
+) -> [(header::HeaderName, String); 1] {
     let is_encrypted = extensions
         .get::<ConnectionSecurity>()
         .is_some_and(|security| security.is_encrypted);
     let secure = if is_encrypted { "; Secure" } else { "" };
+    let name = cookie_name(headers);
     let value = token.unwrap_or("; Max-Age=0");
     [(
         header::SET_COOKIE,
-        format!("{COOKIE}={value}; Path=/ui; HttpOnly; SameSite=Strict{secure}"),
+        format!("{name}={value}; Path=/ui; HttpOnly; SameSite=Strict{secure}"),
     )]
 }
 
@@ -38,7 +49,9 @@ pub(crate) fn token_in(headers: &HeaderMap) -> Option<&str> {
     let mut cookies = lines
         .flat_map(|line| line.split(';'))
         .filter_map(|cookie| cookie.trim().split_once('='));
-    cookies.find(|(name, _)| *name == COOKIE).map(|(_, token)| token)
+    cookies
+        .find(|(name, _)| *name == cookie_name(headers))
+        .map(|(_, token)| token)
 }
 
 /// The value that every form of a session must carry. Another site cannot compute it without the token.
@@ -100,7 +113,7 @@ impl FromRequestParts<Console> for Session {
             token: token_in(&parts.headers).ok_or_else(to_login)?.to_owned(),
             extensions: parts.extensions.clone(),
         };
-        match api.get("/own-token").await {
+        match api.identity().await {
             Ok(identity) => Ok(Self {
                 api,
                 identity,
@@ -108,7 +121,7 @@ impl FromRequestParts<Console> for Session {
                 path: parts.uri.path().to_owned(),
             }),
             Err(problem) if problem.status == 401 => {
-                Err((set_cookie(None, &parts.extensions), to_login()).into_response())
+                Err((set_cookie(None, &parts.headers, &parts.extensions), to_login()).into_response())
             }
             Err(problem) => Err(layout::live_page(None, "Cluster unavailable", Err(problem))),
         }

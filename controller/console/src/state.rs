@@ -10,8 +10,9 @@ use crate::volume_index::VolumeIndex;
 
 /// How long an unused login link is valid.
 const LINK_LIFETIME: Duration = Duration::from_hours(1);
-/// Maximum number of unused login links. A new link replaces the oldest.
-const MAX_LINKS: usize = 64;
+/// Maximum number of unused login links, in all and for one token. A new link replaces the oldest.
+const MAX_LINKS: usize = 1024;
+const MAX_LINKS_PER_TOKEN: usize = 8;
 
 #[derive(Clone)]
 pub(crate) struct Console {
@@ -46,7 +47,11 @@ impl Console {
     /// Lets `secret` be exchanged once for `token`.
     pub(crate) fn add_link(&self, secret: &str, token: String) {
         let mut links = self.links();
-        if links.len() >= MAX_LINKS {
+        if links.iter().filter(|link| link.token == token).count() >= MAX_LINKS_PER_TOKEN
+            && let Some(oldest) = links.iter().position(|link| link.token == token)
+        {
+            links.remove(oldest);
+        } else if links.len() >= MAX_LINKS {
             links.pop_front();
         }
         let (secret, expires) = (blake3::hash(secret.as_bytes()), Instant::now() + LINK_LIFETIME);

@@ -93,7 +93,7 @@ async fn login_sets_a_protected_cookie_and_stays_on_the_console() {
             .await;
         assert_eq!(reply.headers[header::LOCATION], location);
         let cookie = format!(
-            "stor_session={}; Path=/ui; HttpOnly; SameSite=Strict; Secure",
+            "stor_session_3370={}; Path=/ui; HttpOnly; SameSite=Strict; Secure",
             fixture.token
         );
         assert_eq!(reply.headers[header::SET_COOKIE], cookie);
@@ -106,7 +106,7 @@ async fn login_sets_a_protected_cookie_and_stays_on_the_console() {
             .unwrap()
             .starts_with("default-src 'none'")
     );
-    for cookie in ["other=1", "stor_session=revoked"] {
+    for cookie in ["other=1", "stor_session_3370=revoked"] {
         let reply = fixture.send("/ui/nodes", &[("cookie", cookie)], None).await;
         assert_eq!(reply.headers[header::LOCATION], "/ui/login?next=%2Fui%2Fnodes");
     }
@@ -155,7 +155,7 @@ async fn plaintext_from_another_machine_is_redirected_to_tls() {
 #[tokio::test]
 async fn a_deletion_needs_the_csrf_token_the_origin_and_the_name() {
     let fixture = Fixture::new(&["volumes_delete"], TLS);
-    let cookie = format!("theme=dark; stor_session={}", fixture.token);
+    let cookie = format!("theme=dark; stor_session_3370={}", fixture.token);
     let path = "/ui/actions/volume-delete";
     let form = fixture
         .send(
@@ -203,7 +203,7 @@ async fn a_deletion_needs_the_csrf_token_the_origin_and_the_name() {
 #[tokio::test]
 async fn text_in_a_link_stays_text() {
     let fixture = Fixture::new(&["volumes_delete"], TLS);
-    let cookie = format!("stor_session={}", fixture.token);
+    let cookie = format!("stor_session_3370={}", fixture.token);
     let path = "/ui/actions/volume-delete?volume=%22%3E%3Cimg%20src=x%3E";
     let page = fixture.send(path, &[("cookie", &cookie)], None).await.body;
     assert!(

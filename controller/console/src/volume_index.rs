@@ -4,7 +4,7 @@
 //! therefore refreshed in the background, and pages are rendered from the previous one. A list that loads
 //! quickly is always current.
 //!
-//! Guarantees: one list is kept for each tenant and one for the cluster's own roles, which all see the same
+//! Guarantees: one list is kept for each token of a tenant, and one for the cluster's own roles, which all see the same
 //! volumes. The API has authenticated the session before a list is returned.
 
 use std::collections::BTreeMap;
@@ -124,9 +124,9 @@ impl Slot {
     }
 }
 
-/// The lists, by tenant.
+/// The lists, by the hash of a tenant's token. A tenant's name would not do, because it can be reused.
 #[derive(Default)]
-pub(crate) struct VolumeIndex(Mutex<BTreeMap<Option<String>, Arc<Slot>>>);
+pub(crate) struct VolumeIndex(Mutex<BTreeMap<Option<[u8; 32]>, Arc<Slot>>>);
 
 impl VolumeIndex {
     /// The volumes that `api`'s token may see, sorted by name. `tenant` is that of the token. With `must_reload`,
@@ -140,7 +140,11 @@ impl VolumeIndex {
         let slot = {
             let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             slots.retain(|_, slot| Arc::strong_count(slot) > 1 || slot.latest().is_some());
-            Arc::clone(slots.entry(tenant.cloned()).or_default())
+            Arc::clone(
+                slots
+                    .entry(tenant.map(|_| blake3::hash(api.token.as_bytes()).into()))
+                    .or_default(),
+            )
         };
         let cached = || {
             slot.latest()

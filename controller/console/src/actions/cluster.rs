@@ -184,6 +184,18 @@ pub(super) const ACTIONS: &[Action] = &[
         ..ON_NODE
     },
     Action {
+        id: "pool-clear-tags",
+        label: "Clear tags",
+        title: "Remove all tags of {pool} on {node}",
+        description: "Volumes that require a tag get no new replicas here.",
+        operation: "pools_set",
+        request: "PATCH /pools/{pool}/nodes/{node}",
+        command: "pool set {pool} --node {node} --no-tags",
+        fields: &[fixed("pool", Text)],
+        body: |_| serde_json::json!({"tags": []}),
+        ..ON_NODE
+    },
+    Action {
         id: "pool-delete",
         label: "Delete",
         title: "Delete {pool} on {node}",

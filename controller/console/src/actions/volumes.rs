@@ -174,12 +174,12 @@ pub(super) const ACTIONS: &[Action] = &[
     Action {
         id: "replica-remove",
         label: "Remove",
-        title: "Remove replica {replica} of {volume}",
+        title: "Remove the replica of {volume} on {node}",
         description: "The volume keeps one replica fewer.",
         operation: "replicas_delete",
         request: "DELETE /volumes/{volume}/replicas/{replica}",
         command: "replica remove {volume} --id {replica}",
-        confirm: Some("{volume}"),
+        confirm: Some("{volume}/{node}"),
         ..ON_VOLUME
     },
     Action {
@@ -217,7 +217,7 @@ pub(super) const ACTIONS: &[Action] = &[
         operation: "snapshots_rollback",
         request: "POST /snapshots/{volume}/{snapshot}/rollback",
         command: "snapshot rollback {volume}@{snapshot}",
-        confirm: Some("{volume}"),
+        confirm: Some("{volume}@{snapshot}"),
         ..ON_VOLUME
     },
     Action {

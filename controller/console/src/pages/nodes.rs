@@ -151,7 +151,8 @@ fn prerequisites(node: &NodeDetails, pools: &[Pool]) -> Markup {
 
 fn pool_table(session: &Session, pools: &[Pool]) -> Markup {
     let rows = pools.iter().map(|pool| {
-        let params = [("node", pool.node.as_str()), ("pool", &pool.name)];
+        let tags = pool.tags.join(",");
+        let params = [("node", pool.node.as_str()), ("pool", &pool.name), ("tags", &tags)];
         [
             html! { (text(&pool.name)) p.muted { (text(&pool.kind)) " " (text(&pool.dir)) } },
             html! { (badge(&pool.state)) @if !pool.error.is_empty() { p.muted { (widgets::sentence(&pool.error)) } } },
@@ -159,7 +160,9 @@ fn pool_table(session: &Session, pools: &[Pool]) -> Markup {
             bytes(pool.promised_bytes),
             number(pool.replicas),
             chips(&pool.tags),
-            html! { (button(session, "pool-tags", &params)) (button(session, "pool-delete", &params)) },
+            html! { (button(session, "pool-tags", &params))
+                @if !tags.is_empty() { (button(session, "pool-clear-tags", &params)) }
+                (button(session, "pool-delete", &params)) },
         ]
     });
     table(

@@ -1,5 +1,8 @@
 //! The overview: health, I/O, capacity, running work and recent events.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
@@ -15,6 +18,8 @@ use crate::{api, chart};
 
 /// Number of rows in each short list.
 const ROWS: usize = 6;
+/// How long the health waits for the other parts of the page.
+const PART_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn page(State(console): State<Console>, session: Session) -> Response {
     let content = match &session.identity.tenant {
@@ -26,14 +31,28 @@ pub(crate) async fn page(State(console): State<Console>, session: Session) -> Re
 
 async fn cluster(console: &Console, session: &Session) -> api::Result<Markup> {
     let status: Status = session.api.get("/status").await?;
-    let io: IoReport = session.api.get(&format!("/io?limit={ROWS}")).await?;
-    let events = logs::recent_events(session, "", ROWS).await?;
+    // The health is shown even if the rest is slow or fails, which is most likely during an outage.
+    let io_path = format!("/io?limit={ROWS}");
     // The status names the work, and only the volumes have its progress.
-    let volumes = if status.work.is_empty() {
-        None
-    } else {
-        Some(console.volumes.get(&session.api, None, false).await?)
-    };
+    let (index, api, has_work) = (
+        Arc::clone(&console.volumes),
+        session.api.clone(),
+        !status.work.is_empty(),
+    );
+    // A separate task, so that a slow load still fills the index for the next refresh.
+    let progress = tokio::spawn(async move {
+        if has_work {
+            index.get(&api, None, false).await.ok()
+        } else {
+            None
+        }
+    });
+    let (io, events, volumes) = tokio::join!(
+        within_limit(session.api.get::<IoReport>(&io_path)),
+        within_limit(logs::recent_events(session, "", ROWS)),
+        tokio::time::timeout(PART_TIMEOUT, progress),
+    );
+    let volumes = volumes.ok().and_then(Result::ok).flatten();
     let (tone, summary) = match status.health {
         Health::Ok => ("good", "The cluster is healthy"),
         Health::Warn => ("warn", "The cluster needs attention"),
@@ -61,14 +80,24 @@ async fn cluster(console: &Console, session: &Session) -> api::Result<Markup> {
             (tile("/ui/nodes", nodes.diskless_online, nodes.diskless, "diskless nodes online"))
             (tile("/ui/controllers", online, controllers.len() as u64, "controllers online"))
         }
-        (chart::all(&io))
+        (or_problem(&io, chart::all))
         div.columns {
             (card("Capacity", "", table(["Pool", ">Nodes", "Used"], pools, "No pools yet. Open a storage node to create one.")))
-            (busiest(&io))
+            @if let Ok(io) = &io { (busiest(io)) }
         }
         (card("Running work", "", work(&status.work, volumes.as_deref().unwrap_or_default())))
-        (card("Recent events", html! { a href="/ui/events" { "All events" } }, widgets::events(&events, "No events yet.")))
+        (card("Recent events", html! { a href="/ui/events" { "All events" } }, or_problem(&events, |events| widgets::events(events, "No events yet."))))
     })
+}
+
+async fn within_limit<T>(part: impl Future<Output = api::Result<T>>) -> api::Result<T> {
+    let result = tokio::time::timeout(PART_TIMEOUT, part).await;
+    result.unwrap_or_else(|_| Err(api::problem(504, "this part of the page timed out")))
+}
+
+fn or_problem<T>(part: &api::Result<T>, render: impl FnOnce(&T) -> Markup) -> Markup {
+    part.as_ref()
+        .map_or_else(|problem| widgets::problem(problem), render)
 }
 
 /// A tenant may not read the cluster's status, so its health is that of its volumes.

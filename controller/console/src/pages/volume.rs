@@ -89,7 +89,7 @@ fn replica(session: &Session, replica: &Replica) -> Markup {
             @if !replica.reason.is_empty() { span { (widgets::sentence(&replica.reason)) } }
             div.buttons {
                 (button(session, "replica-move", &[("volume", volume), ("from", &replica.node), ("replaces", &id)]))
-                (button(session, "replica-remove", &[("volume", volume), ("replica", &id)]))
+                (button(session, "replica-remove", &[("volume", volume), ("node", &replica.node), ("replica", &id)]))
             }
         }
     }
