@@ -49,6 +49,25 @@ tests:
                 No changes are possible, and writes wait if a replica fails. Start a majority of the
                 controllers, or repair the network between them.
 
+  - name: "StorClusterStateMissing: the followers are scraped and the leader is not"
+    interval: 1m
+    input_series:
+      - series: stor_controller_has_leader{instance="c2"}
+        values: 1x30
+      - series: stor_health_status{instance="c1"}
+        values: 0x9 stale
+    alert_rule_test:
+      - { eval_time: 9m, alertname: StorClusterStateMissing, exp_alerts: [] }
+      - eval_time: 17m
+        alertname: StorClusterStateMissing
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: The Stor leader exports no cluster state
+              description: >-
+                No alert for nodes, pools or volume states can fire. Check that Prometheus scrapes the leader,
+                and read the leader's log.
+
   - name: "StorControllerLost: a restart is ignored and an outage is not"
     interval: 1m
     input_series:
@@ -239,17 +258,18 @@ tests:
   - name: "StorVolumesDegraded: a short resync is ignored"
     interval: 1m
     input_series:
+      - series: stor_health_check{code="VOLUME_DEGRADED",severity="warning"}
+        values: 2x9 stale _x9 2x29
+      # A volume whose replica is being moved has this state too, and is fully redundant.
       - series: stor_volumes_in_state{state="degraded"}
-        values: 2x9 0x9 2x29
-      - series: stor_volumes_in_state{state="healthy"}
-        values: 5x49
+        values: 2x49
     alert_rule_test:
       - { eval_time: 9m, alertname: StorVolumesDegraded, exp_alerts: [] }
       - { eval_time: 19m, alertname: StorVolumesDegraded, exp_alerts: [] }
       - eval_time: 40m
         alertname: StorVolumesDegraded
         exp_alerts:
-          - exp_labels: { severity: warning, state: degraded }
+          - exp_labels: { severity: warning, code: VOLUME_DEGRADED }
             exp_annotations:
               summary: Stor volumes have reduced redundancy
               description: >-

@@ -25,6 +25,15 @@ groups:
           description: >-
             No changes are possible, and writes wait if a replica fails. Start a majority of the controllers,
             or repair the network between them.
+      - alert: StorClusterStateMissing
+        expr: max by (cluster) (stor_controller_has_leader) == 1 unless on (cluster) stor_health_status
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: The Stor leader exports no cluster state
+          description: >-
+            No alert for nodes, pools or volume states can fire. Check that Prometheus scrapes the leader,
+            and read the leader's log.
       - alert: StorControllerLost
         expr: max by (cluster) (max_over_time(stor_controllers_offline[1m])) > 0
         for: 5m
@@ -116,7 +125,7 @@ groups:
   - name: stor-volumes
     rules:
       - alert: StorVolumesDegraded
-        expr: max by (cluster, state) (max_over_time(stor_volumes_in_state{state="degraded"}[1m])) > 0
+        expr: max by (cluster, code) (max_over_time(stor_health_check{code="VOLUME_DEGRADED"}[1m])) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
