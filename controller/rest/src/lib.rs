@@ -15,7 +15,6 @@ mod extract;
 mod handlers;
 mod limits;
 mod metrics;
-mod openapi;
 mod problem;
 mod response;
 mod runtime;
@@ -34,7 +33,7 @@ use tokio::runtime::Handle;
 
 pub use extract::{MAX_BODY, body};
 pub use handlers::backup::remove_temp_backups;
-pub use openapi::openapi;
+pub use handlers::openapi::openapi;
 pub use runtime::ApiRuntime;
 pub use server::leader_proxy::LeaderProxy;
 pub use server::listener::{ApiListener, ConnectionSecurity, copy_connection, listen, listen_local};

@@ -10,7 +10,13 @@ use stor_cluster::cluster::ClusterError;
 use stor_cluster::operations::{Explanation, OperationError};
 use stor_replication::volume_row::Rejection;
 
-use crate::auth::denials::Denied;
+/// Response extension that marks a request as denied by this controller.
+#[derive(Clone, Debug)]
+pub(crate) struct Denied {
+    /// The authenticated caller, if known.
+    pub(crate) actor: Option<String>,
+    pub(crate) reason: String,
+}
 
 /// Header that marks a response as retryable for the leader proxy. It is never sent to clients.
 pub(super) const OUTCOME_HEADER: &str = "x-stor-outcome";

@@ -17,9 +17,9 @@ use stor_cluster::cluster::{Cluster, Context, now};
 use utoipa::openapi::path::{Operation, PathItem};
 
 use super::authenticate::{Caller, Principal, invalid_token, missing_token};
-use super::denials::{DenialLog, Denied, request_line};
+use super::denials::{DenialLog, request_line};
 use super::ownership;
-use crate::problem::Failure;
+use crate::problem::{Denied, Failure};
 
 /// Operations that need no authentication: probes, metrics, the OpenAPI document and the CA certificate.
 pub(crate) const PUBLIC_OPERATIONS: [&str; 5] = [
@@ -385,7 +385,7 @@ mod tests {
 
     #[test]
     fn role_table_names_only_existing_operations() {
-        let document = crate::openapi::generated();
+        let document = crate::handlers::openapi::generated();
         let all: Vec<&str> = document
             .paths
             .paths
@@ -406,7 +406,7 @@ mod tests {
 
     #[test]
     fn public_paths_match_public_operations() {
-        let document = crate::openapi::generated();
+        let document = crate::handlers::openapi::generated();
         for (path, item) in &document.paths.paths {
             for (_, operation) in operations(item) {
                 let name = operation.operation_id.as_deref().unwrap_or_default();

@@ -23,7 +23,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::authenticate::{Caller, Principal, missing_token};
 use crate::extract::Body;
-use crate::problem::{Failure, shortened};
+use crate::problem::{Denied, Failure, shortened};
 use crate::response::{HandlerResult, no_content};
 
 /// The route on which the leader receives denials from other controllers. Clients cannot reach it, because
@@ -37,14 +37,6 @@ const REFILL_INTERVAL: Duration = Duration::from_mins(1);
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of hexadecimal digits in the secret of a token.
 const SECRET_DIGITS: usize = 32;
-
-/// Response extension that marks a request as denied by this controller.
-#[derive(Clone, Debug)]
-pub(crate) struct Denied {
-    /// The authenticated caller, if known.
-    pub(crate) actor: Option<String>,
-    pub(crate) reason: String,
-}
 
 /// A denied request, as it is recorded and sent to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

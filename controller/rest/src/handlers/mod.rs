@@ -13,6 +13,7 @@ mod metrics;
 mod node_cordon;
 mod node_drain;
 mod nodes;
+pub(crate) mod openapi;
 mod orphans;
 mod own_token;
 mod pool_backing;

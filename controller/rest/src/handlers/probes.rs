@@ -35,7 +35,9 @@ pub(crate) async fn ready(State(proxy): State<Arc<LeaderProxy>>) -> Response {
 /// The serialized OpenAPI document, which never changes.
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
     // The document is built from constants, so serializing it cannot fail.
-    serde_json::to_vec(&crate::openapi()).unwrap_or_default().into()
+    serde_json::to_vec(&super::openapi::openapi())
+        .unwrap_or_default()
+        .into()
 });
 
 /// Get the OpenAPI document.

@@ -9,9 +9,9 @@ use stor_pki::AccessToken;
 
 use super::leader_proxy::LeaderProxy;
 use crate::auth::authenticate::{Peer, caller, invalid_token_response, is_public, origin};
-use crate::auth::denials::{Denied, request_line};
+use crate::auth::denials::request_line;
 use crate::auth::token_cache::VerifyError;
-use crate::problem::Failure;
+use crate::problem::{Denied, Failure};
 
 /// Authenticates a request from its headers, before its body is read. Records the requests that this
 /// controller denies without the leader.

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use stor_api::name::MAX_NAME;
 use stor_api::problem::CONTENT_TYPE;
 
+use super::{leader_routes, local_routes};
 use crate::auth::authorize;
-use crate::handlers::{leader_routes, local_routes};
 
 /// Name of the security scheme. Each operation lists its required roles under this name.
 const SECURITY_SCHEME: &str = "token";
