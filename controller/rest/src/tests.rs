@@ -49,7 +49,7 @@ fn every_route_is_in_the_document() {
     let mut served = paths(&leader_router);
     served.extend(paths(&entry_routes()));
     assert!(served.remove(LEADER_PATHS), "{served:?}");
-    let document = super::openapi::generated();
+    let document = crate::handlers::openapi::generated();
     let documented_paths: BTreeSet<String> = document.paths.paths.keys().cloned().collect();
     assert_eq!(served, documented_paths);
 }
