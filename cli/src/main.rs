@@ -96,6 +96,7 @@ async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Fail
         ClusterNoun::Pool { verb } => Box::pin(commands::pool::run(context, verb)).await,
         ClusterNoun::Class { verb } => Box::pin(commands::class::run(context, verb)).await,
         ClusterNoun::Snapshot { verb } => Box::pin(commands::snapshot::run(context, verb)).await,
+        ClusterNoun::Schedule { verb } => Box::pin(commands::schedule::run(context, verb)).await,
         ClusterNoun::Volume { verb } => Box::pin(commands::volume::run(context, verb)).await,
         ClusterNoun::Replica { verb } => Box::pin(commands::replica::run(context, verb)).await,
         ClusterNoun::Rebalance(args) => Box::pin(commands::rebalance::run(context, args)).await,

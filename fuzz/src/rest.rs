@@ -17,6 +17,7 @@ pub(crate) fn bodies(input: &[u8]) {
     body::<objects::ClassSpec>(input);
     body::<objects::VolumeSpec>(input);
     body::<objects::SnapshotsSpec>(input);
+    body::<objects::ScheduleSpec>(input);
     body::<objects::RestoreSpec>(input);
     body::<objects::VolumeAdoption>(input);
     body::<objects::AttachmentSpec>(input);

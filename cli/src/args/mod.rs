@@ -16,7 +16,7 @@ use clap::{
 };
 
 use crate::commands::{
-    class, completion, controller, disk, event, login, node, pool, rebalance, replica, snapshot,
+    class, completion, controller, disk, event, login, node, pool, rebalance, replica, schedule, snapshot,
     support_bundle, tenant, token, top, volume,
 };
 use crate::error::{Exit, Failure};
@@ -124,6 +124,11 @@ pub(crate) enum ClusterNoun {
     Snapshot {
         #[command(subcommand)]
         verb: snapshot::SnapshotVerb,
+    },
+    /// Manage snapshot schedules
+    Schedule {
+        #[command(subcommand)]
+        verb: schedule::ScheduleVerb,
     },
     /// Manage controllers, catalogue backups and the cluster CA
     Controller {

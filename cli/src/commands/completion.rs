@@ -91,6 +91,13 @@ pub(crate) fn snapshots() -> ArgValueCandidates {
     })
 }
 
+/// Completes schedule names.
+pub(crate) fn schedules() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| {
+        fetch_candidates(async |c| Ok(c.schedules().await?.into_iter().map(|s| s.name).collect()))
+    })
+}
+
 /// Completes controller names.
 pub(crate) fn controllers() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {

@@ -12,6 +12,7 @@ pub(super) mod node;
 pub(super) mod pool;
 pub(super) mod rebalance;
 pub(super) mod replica;
+pub(super) mod schedule;
 pub(super) mod snapshot;
 pub(super) mod status;
 pub(super) mod support_bundle;

@@ -6,7 +6,7 @@
 //! below, and check for it where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = PLACEMENT_CONTROLS;
+pub const NEWEST: u32 = SCHEDULES;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -27,3 +27,6 @@ pub const DENIAL_RETENTION: u32 = 4;
 /// A node can be cordoned, and a class and a volume's replica count can be changed. A volume records whether its
 /// minimum of in-sync replicas is explicit.
 pub const PLACEMENT_CONTROLS: u32 = 5;
+
+/// Snapshot schedules can be created.
+pub const SCHEDULES: u32 = 6;

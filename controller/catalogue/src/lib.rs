@@ -18,6 +18,7 @@ mod mutations;
 pub mod outcome;
 mod query;
 pub mod row;
+pub mod schedule;
 pub mod scrub;
 pub mod snapshot;
 mod sql;

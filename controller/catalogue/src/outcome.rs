@@ -59,6 +59,8 @@ pub enum Kind {
     Token,
     /// A client cluster or team.
     Tenant,
+    /// A snapshot schedule.
+    Schedule,
 }
 
 impl Kind {
@@ -76,6 +78,7 @@ impl Kind {
             Self::JoinToken => "join token",
             Self::Token => "token",
             Self::Tenant => "tenant",
+            Self::Schedule => "schedule",
         }
     }
 }

@@ -407,6 +407,57 @@ statements! {
     CLOSE_FINDINGS = "UPDATE scrubs SET open = 0, open_bad = 0 WHERE volume = ?";
     DELETE_SCRUB = "DELETE FROM scrubs WHERE volume = ?";
 
+    /// `?1` is a name, or NULL for all schedules.
+    SCHEDULES = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor FROM schedules \
+        WHERE ?1 IS NULL OR name = ?1 ORDER BY name";
+    SCHEDULE = "SELECT id, name, spec, created, revision, COALESCE(run, 'null') AS run, cursor FROM schedules \
+        WHERE id = ?";
+    INSERT_SCHEDULE = "INSERT INTO schedules (id, name, spec, created, revision) VALUES (?, ?, ?, ?, ?)";
+    DELETE_SCHEDULE = "DELETE FROM schedules WHERE id = ?";
+    START_SCHEDULE_RUN = "UPDATE schedules SET run = ?, cursor = '' WHERE id = ?";
+    SET_SCHEDULE_CURSOR = "UPDATE schedules SET cursor = ? WHERE id = ?";
+    /// The parameters are the cursor, a class or NULL, a JSON object of required properties, and the limit.
+    SCHEDULE_VOLUMES = "SELECT v.name FROM volumes v WHERE v.name > ?1 AND v.retired = 0 \
+        AND (v.phase = 'available' OR v.phase = 'creating' AND v.former IS NOT NULL) \
+        AND (?2 IS NULL OR v.class = ?2) AND NOT EXISTS (SELECT 1 FROM json_each(?3) w WHERE NOT EXISTS (\
+        SELECT 1 FROM json_each(v.properties) p WHERE p.key = w.key AND p.value = w.value)) \
+        ORDER BY v.name LIMIT ?4";
+    /// Whether volume `?1` has a snapshot named `?2`, and whether it has an unfinished one of schedule `?3`.
+    SCHEDULED_SNAPSHOT_CONFLICTS = "SELECT \
+        EXISTS (SELECT 1 FROM snapshots WHERE volume = ?1 AND name = ?2 AND phase <> 'deleting'), \
+        EXISTS (SELECT 1 FROM snapshots WHERE volume = ?1 AND schedule = ?3 AND phase IN ('creating', 'taken'))";
+    OWN_SNAPSHOT = "UPDATE snapshots SET schedule = ?, planned = ?, prune_pending = 1 WHERE id = ?";
+    DISOWN_SNAPSHOTS = "UPDATE snapshots SET schedule = NULL, planned = NULL, prune_pending = 0 WHERE schedule = ?";
+    SNAPSHOT_OWNER = "SELECT o.id, o.name, s.planned, s.volume_name FROM snapshots s \
+        JOIN schedules o ON o.id = s.schedule WHERE s.id = ?";
+    COUNT_SCHEDULE_SNAPSHOTS = "SELECT COUNT(*) FROM snapshots WHERE schedule = ? AND phase = 'ready'";
+    COUNT_SCHEDULED_IN_FLIGHT = "SELECT COUNT(*) FILTER (WHERE phase = 'creating'), \
+        COUNT(*) FILTER (WHERE phase IN ('creating', 'taken')) FROM snapshots WHERE prune_pending = 1";
+    PRUNE_PENDING = "SELECT schedule, id FROM snapshots WHERE prune_pending = 1 AND phase IN ('ready', 'failed') \
+        ORDER BY queued LIMIT ?";
+    END_PRUNE = "UPDATE snapshots SET prune_pending = 0 WHERE id = ? AND schedule = ? AND prune_pending = 1 \
+        AND phase IN ('ready', 'failed')";
+    SNAPSHOT_SERIES = "SELECT s.id, s.planned, s.phase, EXISTS (SELECT 1 FROM snapshot_copies c \
+        WHERE c.snapshot = s.id AND c.phase <> 'deleting') AS has_replicas \
+        FROM snapshots t JOIN snapshots s ON s.schedule = t.schedule AND s.volume = t.volume \
+        WHERE t.id = ? AND s.phase <> 'deleting' ORDER BY s.planned DESC";
+    SCHEDULE_FAILURES = "SELECT volume_name, planned, reason, \
+        (SELECT COUNT(*) FROM schedule_failures WHERE schedule = ?1) AS total \
+        FROM schedule_failures WHERE schedule = ?1 ORDER BY volume_name LIMIT ?2";
+    SET_SCHEDULE_FAILURE = "INSERT INTO schedule_failures (schedule, volume_name, planned, reason) \
+        VALUES (?, ?, ?, ?) ON CONFLICT (schedule, volume_name) \
+        DO UPDATE SET planned = excluded.planned, reason = excluded.reason WHERE excluded.planned >= planned";
+    /// A user's snapshot clears the volume's failures in all schedules. A scheduled one clears only that of its
+    /// own schedule, unless a later run has failed.
+    CLEAR_SCHEDULE_FAILURES = "DELETE FROM schedule_failures AS f \
+        WHERE f.volume_name = (SELECT volume_name FROM snapshots WHERE id = ?1) \
+        AND EXISTS (SELECT 1 FROM snapshots s WHERE s.id = ?1 AND s.clone IS NULL \
+        AND (s.schedule IS NULL OR s.schedule = f.schedule AND s.planned >= f.planned))";
+    /// Deletes the failures of volumes that run `?2` of schedule `?1` no longer covered.
+    DELETE_UNCOVERED_FAILURES = "DELETE FROM schedule_failures WHERE schedule = ?1 AND planned < ?2 \
+        AND volume_name NOT IN (SELECT volume_name FROM snapshots WHERE schedule = ?1 AND planned = ?2)";
+    DELETE_SCHEDULE_FAILURES = "DELETE FROM schedule_failures WHERE schedule = ?";
+
     INSERT_EVENT = "INSERT INTO events (seq, time, severity, kind, object, message) \
         SELECT COALESCE(MAX(seq), 0) + 1, ?, ?, ?, ?, ? FROM events";
     TRIM_EVENTS = "DELETE FROM events WHERE seq <= (SELECT MAX(seq) FROM events) - ?";

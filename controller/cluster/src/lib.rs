@@ -15,6 +15,7 @@ pub mod placement;
 pub mod policy;
 pub mod reconcile;
 pub mod recovery;
+pub mod schedule;
 pub mod security;
 pub mod session;
 pub mod state_space;

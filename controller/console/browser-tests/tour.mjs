@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { act, adminToken, directory, kill, logIn, sees, shell, start, withBrowser } from "./harness.mjs";
 
-const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/classes", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
+const LISTS = ["", "/volumes", "/nodes", "/nodes/s1", "/classes", "/schedules", "/tenants", "/tokens", "/controllers", "/events", "/audit"];
 const WIDE = { width: 1360, height: 800 };
 const forms = new Map();
 
@@ -37,6 +37,8 @@ async function visit(page, stage, paths) {
 async function populate(page) {
   await page.goto("/ui/classes");
   await act(page, "Create class", { Name: "gold", Replicas: "3", Spread: "zone" });
+  await page.goto("/ui/schedules");
+  await act(page, "Create schedule", { Name: "yearly", Cron: "0 2 1 1 *", "Volume properties": "tier=db", Newest: "3" });
   await page.goto("/ui/tenants");
   await act(page, "Create tenant", { Name: "kc1", "Total size": "12Gi", "Number of volumes": "20" });
   await act(page, "Create token", { "Token name": "kc1" });

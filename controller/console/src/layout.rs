@@ -9,11 +9,12 @@ use stor_api::problem::Problem;
 use crate::{api, widgets};
 
 /// The label, the path and the API operation without which the entry is hidden.
-const NAVIGATION: [(&str, &str, &str); 9] = [
+const NAVIGATION: [(&str, &str, &str); 10] = [
     ("Overview", "/ui", "volumes_list"),
     ("Volumes", "/ui/volumes", "volumes_list"),
     ("Nodes", "/ui/nodes", "nodes_list"),
     ("Classes", "/ui/classes", "classes_list"),
+    ("Schedules", "/ui/schedules", "schedules_list"),
     ("Tenants", "/ui/tenants", "tenants_list"),
     ("Tokens", "/ui/tokens", "tokens_list"),
     ("Controllers", "/ui/controllers", "controllers_list"),

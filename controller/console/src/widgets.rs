@@ -20,9 +20,8 @@ pub(crate) fn tone(word: &str) -> &'static str {
     match word {
         "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" => "good",
         "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind" => "bad",
-        "info" | "follower" | "new" | "creating" | "attaching" | "detaching" | "deleting" | "pending" => {
-            "neutral"
-        }
+        "info" | "follower" | "new" | "creating" | "attaching" | "detaching" | "deleting" | "pending"
+        | "running" => "neutral",
         _ => "warn",
     }
 }
@@ -131,6 +130,7 @@ pub(crate) fn object(path: &str) -> Markup {
             "/ui/volumes/{}",
             encode(name.split('@').next().unwrap_or_default())
         ),
+        ["schedule", _] => "/ui/schedules".to_owned(),
         ["controller", _] => "/ui/controllers".to_owned(),
         _ => return text(path),
     };

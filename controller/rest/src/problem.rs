@@ -136,6 +136,7 @@ impl Failure {
             | Kind::Class
             | Kind::Volume
             | Kind::Snapshot
+            | Kind::Schedule
             | Kind::Controller
             | Kind::Token => {
                 format!("run `storctl {} list` to see what exists", kind.word())
@@ -328,6 +329,7 @@ impl From<Rejected> for Failure {
                 | Kind::Class
                 | Kind::Volume
                 | Kind::Snapshot
+                | Kind::Schedule
                 | Kind::Cluster
                 | Kind::Controller
                 | Kind::JoinToken => {
@@ -352,6 +354,7 @@ impl From<Rejected> for Failure {
                     }
                     Kind::Class
                     | Kind::Attachment
+                    | Kind::Schedule
                     | Kind::Cluster
                     | Kind::Controller
                     | Kind::JoinToken

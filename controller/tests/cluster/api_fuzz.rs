@@ -51,6 +51,8 @@ fn plausible_values(field: &str) -> &'static [&'static str] {
         "pool" => &["sp01", "sp01", "sp02"],
         "class" => &["gold", "silver"],
         "controller" => &["c1"],
+        "schedule" => &["gold", "db1"],
+        "cron" => &["0 2 1 1 *", "0 2 30 2 *"],
         "name" => &["s3", "k2", "db1", "db2", "db3", "sp01", "sp02", "gold", "silver"],
         "address" => &["127.0.0.1"],
         "dir" => &["/pools/a", "/pools/b"],

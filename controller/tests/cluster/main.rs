@@ -25,6 +25,7 @@ mod placement_controls;
 mod raft_snapshots;
 mod random;
 mod satellite;
+mod schedules;
 mod scrubs;
 mod sessions;
 mod tenant_isolation;

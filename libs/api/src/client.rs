@@ -29,6 +29,7 @@ mod events;
 mod mutation;
 mod node;
 mod read;
+mod schedule;
 mod settings;
 mod write;
 

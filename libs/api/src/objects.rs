@@ -9,6 +9,7 @@ mod enrollment;
 mod io;
 mod node;
 mod pool;
+mod schedule;
 mod settings;
 mod snapshot;
 mod tenant;
@@ -22,6 +23,7 @@ pub use node::{
     Transport,
 };
 pub use pool::{Class, ClassSpec, Orphan, OrphanRemoval, Pool, PoolChange, PoolSpec, PoolState};
+pub use schedule::{Schedule, ScheduleFailure, ScheduleSpec, ScheduleState, ScheduleTarget};
 pub use settings::{ClassChange, ReplicaCountChange};
 pub use snapshot::{
     RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotPart, SnapshotSpec,

@@ -18,6 +18,7 @@ mod files;
 mod rebuild;
 mod restore_placement;
 mod restored;
+mod schedules;
 
 use std::path::Path;
 

@@ -23,6 +23,7 @@ mod replica_count;
 mod resize_cancel;
 mod revocation;
 mod rollback;
+mod schedule;
 mod scrub;
 mod signing_key;
 mod snapshot;
@@ -327,6 +328,15 @@ impl Apply<'_> {
                 replaces,
             } => Box::pin(self.place_replica(*volume, placement, *replaces)),
             Action::RemoveReplica { volume, replica } => Box::pin(self.remove_replica(*volume, *replica)),
+            Action::CreateSchedule { id, name, spec } => Box::pin(self.create_schedule(*id, name, spec)),
+            Action::DeleteSchedule { name, expect } => Box::pin(self.delete_schedule(name, *expect)),
+            Action::StartScheduleRun { schedule, run } => Box::pin(self.start_schedule_run(*schedule, run)),
+            Action::ContinueScheduleRun(batch) => Box::pin(self.continue_schedule_run(batch)),
+            Action::PruneSnapshots {
+                schedule,
+                after,
+                expired,
+            } => Box::pin(self.prune_snapshots(*schedule, *after, expired)),
             Action::StartRebalance { max_moves } => Box::pin(self.start_rebalance(*max_moves)),
             Action::EndRebalance { finished } => Box::pin(self.end_rebalance(*finished)),
             Action::EvacuateNode { name, mode } => Box::pin(self.evacuate_node(name, *mode)),

@@ -193,6 +193,7 @@ impl Apply<'_> {
             let object = object(&snapshot.volume_name, &snapshot.name);
             self.event(Severity::Warning, "snapshot-failed", &object, &message)
                 .await?;
+            self.report_failure_to_schedule(snapshot.id, reason).await?;
         }
         Ok(())
     }
@@ -321,6 +322,7 @@ impl Apply<'_> {
             let object = object(&snapshot.volume_name, &snapshot.name);
             self.event(Severity::Info, "snapshot-ready", &object, &message)
                 .await?;
+            self.clear_schedule_failures(snapshot.id).await?;
         }
         Ok(())
     }

@@ -20,6 +20,7 @@ mod rebalance;
 mod recovery;
 mod repair_events;
 mod restores;
+pub(crate) mod schedules;
 mod scrubs;
 mod snapshots;
 #[cfg(test)]
@@ -62,7 +63,7 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(2);
 const REJECTION_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum number of proposals in one pass. The rest follow in the next pass.
 const MAX_PROPOSALS_PER_PASS: usize = 256;
-/// Interval of the scan for missing snapshot replicas and of rebalance planning. Both are full scans.
+/// Interval of the full scans: for missing snapshot replicas, for rebalance planning and for schedules.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the Raft node stops. Does work only while this controller is the leader.
@@ -120,6 +121,13 @@ async fn lead(cluster: &Cluster, leadership: &mut watch::Receiver<Leadership>) {
             match rebalance::reconcile(cluster).await {
                 Ok(actions) => drop(propose(cluster, actions).await),
                 Err(error) => tracing::error!(error = %error, "planning the rebalance failed"),
+            }
+            // Snapshots would fail while the satellites still reconnect to a new leader.
+            if settled {
+                match reconcile_schedules(cluster).await {
+                    Ok(actions) => drop(propose(cluster, actions).await),
+                    Err(error) => tracing::error!(error = %error, "cannot run the snapshot schedules"),
+                }
             }
         }
         let ended = tokio::select! {
@@ -254,6 +262,12 @@ async fn reconcile_snapshot_replicas(cluster: &Cluster) -> Result<Vec<Action>, C
     }
     actions.truncate(MAX_PROPOSALS_PER_PASS);
     Ok(actions)
+}
+
+/// Returns the commands that take and prune scheduled snapshots.
+async fn reconcile_schedules(cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
+    let mut view = cluster.local_read_view().await?;
+    Ok(schedules::decide(view.rows(), jiff::Timestamp::now()).await?)
 }
 
 /// Returns the commands that start due scrubs and abort overdue ones.

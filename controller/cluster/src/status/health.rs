@@ -6,7 +6,7 @@ use stor_api::objects::{
     Check, Controller, ControllerRole, Health, NodeState, Pool, PoolState, ReplicaState, Severity, Status,
     VolumeState,
 };
-use stor_api::objects::{Node, Replica, Tombstone, TombstoneState, Volume};
+use stor_api::objects::{Node, Replica, Schedule, Tombstone, TombstoneState, Volume};
 use stor_api::size;
 use stor_catalogue::row;
 use stor_catalogue::snapshot::Snapshot;
@@ -50,6 +50,8 @@ pub struct StatusInputs<'a> {
     pub tombstones: &'a [Tombstone],
     /// The catalogue rows of all snapshots.
     pub snapshots: &'a [Snapshot],
+    /// All snapshot schedules, as API objects.
+    pub schedules: &'a [Schedule],
     /// The latest satellite reports.
     pub observed: &'a Observations,
     /// The catalogue rows of all nodes.
@@ -73,6 +75,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
     checks.extend(super::waits::checks(inputs.rows, inputs.observed));
     checks.extend(super::state_directories::checks(inputs.observed));
     checks.extend(scrubs::checks(inputs.rows));
+    checks.extend(super::schedules::checks(inputs.schedules));
     checks.extend(recovery::checks(&inputs));
     checks.extend(inputs.ca_rotation.and_then(ca_rotation));
     checks.extend(evacuation::checks(&inputs));

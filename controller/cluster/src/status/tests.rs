@@ -231,6 +231,7 @@ fn status(row: &row::Volume, observed: &Observations, controllers: Vec<Controlle
         volumes: &[super::volume(row, observed)],
         tombstones: &[],
         snapshots: &[],
+        schedules: &[],
         observed,
         node_rows: &[],
         evacuation: &[],

@@ -14,6 +14,7 @@ mod dump;
 mod fixture;
 mod replica_count;
 mod rollback;
+mod schedules;
 
 use std::collections::BTreeMap;
 

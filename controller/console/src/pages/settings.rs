@@ -1,9 +1,9 @@
-//! The lists of classes, tenants, tokens and controllers.
+//! The lists of classes, schedules, tenants, tokens and controllers.
 
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
-use stor_api::objects::{Class, Controller, ControllerRole, Tenant, Token};
+use stor_api::objects::{Class, Controller, ControllerRole, Schedule, Tenant, Token};
 use stor_api::size;
 
 use crate::actions::button;
@@ -59,6 +59,48 @@ pub(crate) async fn classes(session: Session) -> Response {
             optional(spec.transport.as_ref()),
             html! { a href={ "/ui/volumes?class=" (spec.name) } { (volumes) } },
             button(&session, "class-delete", &[("class", &spec.name)]),
+        ]
+    };
+    list.page(&session, row).await
+}
+
+pub(crate) async fn schedules(session: Session) -> Response {
+    let list = List {
+        title: "Schedules",
+        path: "/schedules",
+        create: "schedule-create",
+        columns: [
+            "Name",
+            "Cron (UTC)",
+            "Target",
+            "Keep",
+            "State",
+            ">Volumes",
+            ">Snapshots",
+            "Next run",
+            ">",
+        ],
+        empty: "No schedules yet. A schedule takes snapshots at fixed times and deletes its old ones.",
+    };
+    let row = |schedule: &Schedule| {
+        let failure = schedule
+            .failures
+            .first()
+            .map(|one| format!("{}: {}", one.volume, one.reason));
+        let reason = failure.as_ref().or(schedule.missed.as_ref());
+        [
+            text(&schedule.name),
+            html! { code { (schedule.cron) } },
+            text(schedule.target.to_string()),
+            text(schedule.describe_retention()),
+            html! { (badge(&schedule.state)) @if let Some(reason) = reason { " " span.muted { (text(reason)) } } },
+            number(schedule.volumes),
+            number(schedule.snapshots),
+            schedule
+                .next_run
+                .as_deref()
+                .map_or_else(|| text("never"), widgets::time),
+            button(&session, "schedule-delete", &[("schedule", &schedule.name)]),
         ]
     };
     list.page(&session, row).await

@@ -24,6 +24,7 @@ mod rebalance;
 mod recovery;
 mod replicas;
 mod rollback;
+mod schedules;
 mod scrubs;
 mod snapshot_diff;
 mod snapshot_restore;
@@ -98,6 +99,8 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(snapshots::get, snapshots::delete))
         .routes(routes!(snapshot_restore::restore))
         .routes(routes!(snapshot_diff::blocks))
+        .routes(routes!(schedules::list, schedules::create))
+        .routes(routes!(schedules::get, schedules::delete))
         .routes(routes!(clones::create))
         .routes(routes!(rollback::begin, rollback::undo))
         .routes(routes!(recovery::adopt))

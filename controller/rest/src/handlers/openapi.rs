@@ -15,12 +15,13 @@ const JSON: &str = "application/json";
 /// The form of a name that [`stor_api::name::check`] accepts.
 const NAME_PATTERN: &str = r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*$";
 /// The path parameters and request fields that hold the name of an object.
-const NAME_FIELDS: [&str; 8] = [
+const NAME_FIELDS: [&str; 9] = [
     "class",
     "controller",
     "name",
     "node",
     "pool",
+    "schedule",
     "tenant",
     "token",
     "volume",
@@ -139,6 +140,7 @@ fn example(schema: &str) -> Option<Value> {
     Some(match schema {
         "AttachmentSpec" => json!({ "node": "k1" }),
         "ClassSpec" => json!({ "name": "fast", "replicas": 3, "tags": ["nvme"], "spread": "zone" }),
+        "ScheduleSpec" => json!({ "name": "nightly", "cron": "0 2 * * *", "volume": "db1", "keep": 7 }),
         "SnapshotsSpec" => json!({ "snapshots": [{ "volume": "db1", "name": "nightly" }] }),
         "TenantSpec" => json!({ "name": "team-a", "quota_bytes": 1_u64 << 40 }),
         "TokenSpec" => json!({ "name": "ci", "role": "operator", "days": 90 }),

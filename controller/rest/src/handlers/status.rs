@@ -41,6 +41,7 @@ pub(super) async fn summarize(
     let timeline = load::timeline(view.rows()).await?;
     let tombstones = load::tombstones(view.rows(), None).await?;
     let snapshots = snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::All).await?;
+    let schedules = super::schedules::summaries(view).await?;
     let leaving = nodes.iter().filter_map(|node| {
         let lost = node.evacuation? == EvacuationMode::Lost;
         let node = node.name.clone();
@@ -70,6 +71,7 @@ pub(super) async fn summarize(
             .map(|row| status::tombstone(row, observed))
             .collect::<Vec<_>>(),
         snapshots: &snapshots,
+        schedules: &schedules,
         observed,
         node_rows: &nodes,
         evacuation: &evacuation_steps,

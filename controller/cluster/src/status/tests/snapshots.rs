@@ -67,6 +67,7 @@ fn blocked_drain_reports_what_blocks_it() {
             volumes: &[],
             tombstones: &[],
             snapshots: std::slice::from_ref(&snapshot),
+            schedules: &[],
             observed: &observed,
             node_rows: std::slice::from_ref(&drained),
             evacuation,

@@ -1,0 +1,228 @@
+//! The `storctl schedule` commands.
+
+use clap::{ArgGroup, Args, Subcommand};
+use stor_api::objects::{Schedule, ScheduleSpec, ScheduleState};
+
+use crate::commands::completion;
+use crate::commands::event::short_time;
+use crate::context::Context;
+use crate::error::Failure;
+use crate::output::table::{Cell, Column, Fields, Table, Tone};
+use crate::output::{Done, confirm, width};
+use crate::parse;
+
+/// Subcommands of `storctl schedule`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ScheduleVerb {
+    /// Create a schedule that takes snapshots and deletes its old ones
+    Create(CreateArgs),
+    /// List schedules
+    List,
+    /// Show the details of a schedule, and the volumes for which it failed
+    Describe {
+        /// Schedule name
+        #[arg(add = completion::schedules(), value_parser = parse::existing)]
+        name: String,
+    },
+    /// Delete a schedule; its snapshots are kept
+    Delete {
+        /// Schedule names
+        #[arg(required = true, value_name = "NAME", add = completion::schedules(), value_parser = parse::existing)]
+        names: Vec<String>,
+    },
+}
+
+/// Arguments of `storctl schedule create`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("target").required(true), group = ArgGroup::new("retention").required(true).multiple(true))]
+pub(crate) struct CreateArgs {
+    /// Schedule name; the snapshots are named NAME-YYYYMMDD-HHMM
+    name: String,
+    /// When to run, in UTC: minute, hour, day of the month, month and weekday
+    #[arg(long, value_name = "EXPRESSION")]
+    cron: String,
+    /// Take snapshots of this volume
+    #[arg(long, group = "target", add = completion::volumes(), value_parser = parse::existing)]
+    volume: Option<String>,
+    /// Take snapshots of the volumes of this class
+    #[arg(long, group = "target", add = completion::classes(), value_parser = parse::existing)]
+    class: Option<String>,
+    /// Take snapshots of the volumes with this property; repeatable, and all must match
+    #[arg(short = 'l', long, group = "target", value_name = "KEY=VALUE", value_parser = parse::property)]
+    selector: Vec<parse::PropertyList>,
+    /// Keep the newest N snapshots of each volume
+    #[arg(long, group = "retention", value_name = "N")]
+    keep: Option<u16>,
+    /// Keep the newest snapshot of each of the last N days
+    #[arg(long, group = "retention", value_name = "N")]
+    keep_daily: Option<u16>,
+    /// Keep the newest snapshot of each of the last N weeks
+    #[arg(long, group = "retention", value_name = "N")]
+    keep_weekly: Option<u16>,
+    /// Keep the newest snapshot of each of the last N months
+    #[arg(long, group = "retention", value_name = "N")]
+    keep_monthly: Option<u16>,
+}
+
+/// Runs a `storctl schedule` subcommand.
+pub(crate) async fn run(context: &Context, verb: ScheduleVerb) -> Result<(), Failure> {
+    match verb {
+        ScheduleVerb::Create(args) => create(context, args).await,
+        ScheduleVerb::List => context.out.list(
+            context.client.schedules().await?,
+            "no schedules found; see `storctl schedule create --help`",
+            table,
+        ),
+        ScheduleVerb::Describe { name } => {
+            let schedule = context.client.schedule(&name).await?;
+            context
+                .out
+                .object(&schedule, |schedule| describe(schedule, width()))
+        }
+        ScheduleVerb::Delete { names } => {
+            context
+                .for_each(&names, async |context, name| delete(context, name).await)
+                .await
+        }
+    }
+}
+
+async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
+    let mut spec = ScheduleSpec::new(args.name, args.cron);
+    spec.volume = args.volume;
+    spec.class = args.class;
+    spec.selector = parse::properties(args.selector)?;
+    spec.keep = args.keep.unwrap_or(0);
+    spec.keep_daily = args.keep_daily.unwrap_or(0);
+    spec.keep_weekly = args.keep_weekly.unwrap_or(0);
+    spec.keep_monthly = args.keep_monthly.unwrap_or(0);
+    if context.dry_run {
+        return context.out.plan(&context.client.plan_schedule(&spec).await?);
+    }
+    let schedule = context.client.create_schedule(&spec).await?;
+    context.out.object(&schedule, |schedule| {
+        format!(
+            "schedule {} created; next run at {}\n",
+            schedule.name,
+            time(schedule.next_run.as_deref())
+        )
+    })?;
+    if schedule.volumes == 0 {
+        context.out.remark("no volume matches the schedule yet");
+    }
+    Ok(())
+}
+
+async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
+    if context.dry_run {
+        return context
+            .out
+            .plan(&context.client.plan_schedule_deletion(name).await?);
+    }
+    if !context.yes {
+        let snapshots = context.client.schedule(name).await?.snapshots;
+        let question = format!(
+            "Schedule {name} will be deleted. Its {snapshots} snapshots will be kept and no longer pruned."
+        );
+        confirm(&question, &format!("storctl schedule delete {name}"))?;
+    }
+    context.client.delete_schedule(name).await?;
+    context.out.done(
+        &Done::new("schedule", name, "deleted"),
+        &format!("schedule {name} deleted"),
+    )
+}
+
+fn time(time: Option<&str>) -> String {
+    time.map_or_else(|| "never".to_owned(), short_time)
+}
+
+fn state(schedule: &Schedule) -> Cell {
+    let tone = match schedule.state {
+        ScheduleState::Ready | ScheduleState::Running => Tone::Good,
+        ScheduleState::Failed => Tone::Bad,
+        _ => Tone::Warn,
+    };
+    Cell::new(schedule.state.word(), tone)
+}
+
+fn table(schedules: &[Schedule]) -> Table {
+    let mut table = Table::new(&[
+        Column::left("NAME"),
+        Column::left("CRON"),
+        Column::left("TARGET"),
+        Column::left("KEEP"),
+        Column::left("STATE"),
+        Column::right("VOLUMES"),
+        Column::right("SNAPSHOTS"),
+        Column::left("NEXT RUN"),
+    ]);
+    for schedule in schedules {
+        table.row([
+            schedule.name.clone().into(),
+            schedule.cron.clone().into(),
+            schedule.target.to_string().into(),
+            schedule.describe_retention().into(),
+            state(schedule),
+            schedule.volumes.to_string().into(),
+            schedule.snapshots.to_string().into(),
+            time(schedule.next_run.as_deref()).into(),
+        ]);
+    }
+    table
+}
+
+fn describe(schedule: &Schedule, width: Option<usize>) -> String {
+    let mut fields = Fields::default();
+    fields
+        .field("Name", schedule.name.as_str())
+        .field("Cron", format!("{} (UTC)", schedule.cron))
+        .field("Target", schedule.target.to_string())
+        .field("Keep", schedule.describe_retention())
+        .field("State", state(schedule))
+        .optional("Missed", schedule.missed.as_deref().unwrap_or_default())
+        .field("Last run", time(schedule.last_run.as_deref()))
+        .field("Next run", time(schedule.next_run.as_deref()))
+        .field("Volumes", schedule.volumes.to_string())
+        .field("Snapshots", schedule.snapshots.to_string());
+    if schedule.failures.is_empty() {
+        return fields.render();
+    }
+    fields.field("Failed volumes", schedule.failed_volumes.to_string());
+    let mut failures = Table::new(&[
+        Column::left("VOLUME"),
+        Column::left("RUN"),
+        Column::left("REASON"),
+    ]);
+    for failure in &schedule.failures {
+        failures.row([
+            failure.volume.clone().into(),
+            short_time(&failure.run).into(),
+            failure.reason.clone().into(),
+        ]);
+    }
+    format!("{}\n{}", fields.render(), failures.render(width))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_and_describe_output() {
+        let schedule: Schedule = serde_json::from_str(
+            r#"{"name": "nightly", "cron": "0 2 * * *", "target": {"selector": {"tier": "db"}}, "keep": 3,
+            "keep_daily": 0, "keep_weekly": 4, "keep_monthly": 0, "state": "failed", "volumes": 2, "snapshots": 9,
+            "last_run": "2026-03-02T02:00:00Z", "next_run": "2026-03-03T02:00:00Z", "failed_volumes": 1,
+            "failures": [{"volume": "db1", "run": "2026-03-02T02:00:00Z", "reason": "timed out"}],
+            "created": "2026-01-01T00:00:00Z", "revision": 7}"#,
+        )
+        .unwrap();
+        let text = format!(
+            "{}\n{}",
+            table(std::slice::from_ref(&schedule)).render(None),
+            describe(&schedule, None)
+        );
+        insta::assert_snapshot!(anstream::adapter::strip_str(&text).to_string());
+    }
+}

@@ -1,0 +1,200 @@
+//! Stored snapshot schedules and their queries.
+//!
+//! A snapshot's row holds the ID of the schedule that created it. Only that ID makes it the schedule's own, so
+//! neither a similar snapshot name nor a recreated schedule can cause its deletion.
+
+use sqlx::sqlite::SqliteRow;
+use sqlx::{FromRow, Row, SqliteConnection};
+use stor_replication::ids::SnapshotId;
+use uuid::Uuid;
+
+use crate::command::{ScheduleRun, StoredScheduleSpec, Target};
+use crate::query::{Loading, Result, from_columns, integer, json, malformed};
+use crate::sql;
+
+/// Maximum number of schedules. The leader examines all of them every second.
+pub const MAX_SCHEDULES: usize = 256;
+
+/// A schedule with the progress of its latest run.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Schedule {
+    /// Schedule ID. A recreated schedule has another one.
+    pub id: Uuid,
+    /// Schedule name.
+    pub name: String,
+    /// The requested settings.
+    pub spec: StoredScheduleSpec,
+    /// Creation time. No run is planned before it.
+    pub created: String,
+    /// Index of the log entry that created the schedule. Runs do not change it.
+    pub revision: u64,
+    /// The latest run. It is recorded before its first snapshot is requested.
+    pub run: Option<ScheduleRun>,
+    /// While the run has volumes left, the name after which it continues.
+    pub cursor: Option<String>,
+}
+
+/// A volume whose latest scheduled snapshot failed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct VolumeFailure {
+    /// Volume name.
+    pub volume_name: String,
+    /// The planned time of the run, in Unix seconds.
+    pub planned: i64,
+    /// Why the volume has no snapshot of that run.
+    pub reason: String,
+    /// Number of failed volumes of the schedule, including those that were not loaded.
+    pub total: u64,
+}
+
+from_columns!(VolumeFailure {
+    volume_name,
+    planned,
+    reason,
+    total
+});
+
+/// A snapshot that a schedule owns and that is not being deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OwnedSnapshot {
+    /// Snapshot ID.
+    pub id: SnapshotId,
+    /// The planned time of its run, in Unix seconds.
+    pub planned: i64,
+    /// What the snapshot holds.
+    pub content: Content,
+}
+
+/// The state of a snapshot, as far as retention depends on it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Content {
+    /// The snapshot is being created.
+    Pending,
+    /// The snapshot is ready.
+    Good,
+    /// The snapshot is marked as failed, but has replicas that may be complete.
+    Uncertain,
+    /// The snapshot has failed and holds no data.
+    Empty,
+}
+
+impl OwnedSnapshot {
+    /// Whether a newer snapshot among `all` makes it safe to delete this one. Data is given up only for a newer
+    /// good snapshot, so the newest good one is never superseded.
+    pub fn is_superseded(&self, all: &[Self]) -> bool {
+        let mut newer = all.iter().filter(|other| other.planned > self.planned);
+        match self.content {
+            Content::Pending => false,
+            Content::Good | Content::Uncertain => newer.any(|other| other.content == Content::Good),
+            Content::Empty => newer.next().is_some(),
+        }
+    }
+}
+
+fn uuid(row: &SqliteRow, column: &str) -> Result<Uuid> {
+    let text: String = row.try_get(column)?;
+    text.parse().map_err(|_| malformed(column, text))
+}
+
+impl FromRow<'_, SqliteRow> for Schedule {
+    fn from_row(row: &SqliteRow) -> Result<Self> {
+        Ok(Self {
+            id: uuid(row, "id")?,
+            name: row.try_get("name")?,
+            spec: json(row, "spec")?,
+            created: row.try_get("created")?,
+            revision: row.try_get("revision")?,
+            run: json(row, "run")?,
+            cursor: row.try_get("cursor")?,
+        })
+    }
+}
+
+impl FromRow<'_, SqliteRow> for OwnedSnapshot {
+    fn from_row(row: &SqliteRow) -> Result<Self> {
+        let content = match (row.try_get("phase")?, row.try_get("has_replicas")?) {
+            ("creating" | "taken", _) => Content::Pending,
+            ("ready", _) => Content::Good,
+            ("failed", true) => Content::Uncertain,
+            ("failed", false) => Content::Empty,
+            (other, _) => return Err(malformed("phase", other)),
+        };
+        Ok(Self {
+            id: SnapshotId(uuid(row, "id")?),
+            planned: row.try_get("planned")?,
+            content,
+        })
+    }
+}
+
+/// Loads all schedules, ordered by name.
+pub fn schedules(conn: &mut SqliteConnection) -> Loading<'_, Vec<Schedule>> {
+    Box::pin(sqlx::query_as(sql::SCHEDULES).bind(None::<&str>).fetch_all(conn))
+}
+
+/// Loads a schedule by name.
+pub fn named<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Schedule>> {
+    Box::pin(sqlx::query_as(sql::SCHEDULES).bind(name).fetch_optional(conn))
+}
+
+/// Loads up to `limit` names of a target's volumes that sort after `after`. A class or selector omits volumes that
+/// are new or being deleted. A volume that is named is always included, so that its absence is reported.
+pub fn target_volumes<'a>(
+    conn: &'a mut SqliteConnection,
+    target: &'a Target,
+    after: &'a str,
+    limit: u64,
+) -> Loading<'a, Vec<String>> {
+    Box::pin(async move {
+        let (class, selector) = match target {
+            Target::Volume(name) => {
+                return Ok(Vec::from_iter((name.as_str() > after).then(|| name.clone())));
+            }
+            Target::Class(class) => (Some(class), serde_json::Value::Object(serde_json::Map::new())),
+            Target::Selector(properties) => (None, properties.clone().into_iter().collect()),
+        };
+        sqlx::query_scalar(sql::SCHEDULE_VOLUMES)
+            .bind(after)
+            .bind(class)
+            .bind(selector.to_string())
+            .bind(integer(limit))
+            .fetch_all(conn)
+            .await
+    })
+}
+
+/// Loads up to `limit` failed volumes of a schedule, ordered by name.
+pub fn failures(conn: &mut SqliteConnection, schedule: Uuid, limit: u64) -> Loading<'_, Vec<VolumeFailure>> {
+    let query = sqlx::query_as(sql::SCHEDULE_FAILURES).bind(schedule.to_string());
+    Box::pin(query.bind(integer(limit)).fetch_all(conn))
+}
+
+/// Counts the ready snapshots that a schedule owns.
+pub fn count_snapshots(conn: &mut SqliteConnection, schedule: Uuid) -> Loading<'_, u64> {
+    let query = sqlx::query_scalar(sql::COUNT_SCHEDULE_SNAPSHOTS);
+    Box::pin(query.bind(schedule.to_string()).fetch_one(conn))
+}
+
+/// Counts the snapshots of all schedules that have not been taken yet, and those that are not ready yet.
+pub fn count_in_flight(conn: &mut SqliteConnection) -> Loading<'_, (u64, u64)> {
+    Box::pin(sqlx::query_as(sql::COUNT_SCHEDULED_IN_FLIGHT).fetch_one(conn))
+}
+
+/// Loads up to `limit` finished snapshots after which retention has not been applied yet, oldest first, each with
+/// the ID of its schedule.
+pub fn prune_pending(conn: &mut SqliteConnection, limit: u64) -> Loading<'_, Vec<(Uuid, SnapshotId)>> {
+    Box::pin(async move {
+        let query = sqlx::query(sql::PRUNE_PENDING).bind(integer(limit));
+        let ids = |row: &SqliteRow| Ok((uuid(row, "schedule")?, SnapshotId(uuid(row, "id")?)));
+        query.fetch_all(conn).await?.iter().map(ids).collect()
+    })
+}
+
+/// Loads the snapshots with the same schedule ID and volume ID as `snapshot`, newest first.
+pub fn series_of(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Loading<'_, Vec<OwnedSnapshot>> {
+    Box::pin(
+        sqlx::query_as(sql::SNAPSHOT_SERIES)
+            .bind(snapshot.to_string())
+            .fetch_all(conn),
+    )
+}

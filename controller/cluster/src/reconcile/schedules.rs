@@ -1,0 +1,97 @@
+//! Execution of snapshot schedules. Each pass starts the runs that are due, requests the next snapshots of
+//! unfinished runs, and prunes after finished snapshots. All progress is in the catalogue.
+
+use jiff::Timestamp;
+use sqlx::SqliteConnection;
+use stor_catalogue::command::RunBatch;
+use stor_catalogue::schedule::{self, Schedule};
+use stor_catalogue::{Action, load};
+use stor_replication::ids::SnapshotId;
+use uuid::Uuid;
+
+use crate::schedule::{due_run, expired};
+
+/// Maximum number of scheduled snapshots that are being taken at a time. LVM takes the snapshots of a volume
+/// group one after another, and each must finish within the 5 s for which writes may pause.
+const MAX_IN_FLIGHT: u64 = 16;
+/// Maximum number of scheduled snapshots that are not ready yet. It limits the background copies in pools that
+/// cannot share blocks.
+const MAX_UNFINISHED: u64 = 64;
+/// Maximum number of runs that one pass continues. Each may scan the volumes.
+const MAX_BATCHES_PER_PASS: usize = 16;
+/// Maximum number of volumes that one pass prunes. It exceeds [`MAX_IN_FLIGHT`], so that pruning keeps up.
+const MAX_PRUNES_PER_PASS: u64 = 32;
+
+/// Returns the commands for one pass at the time `now`.
+pub(crate) async fn decide(conn: &mut SqliteConnection, now: Timestamp) -> sqlx::Result<Vec<Action>> {
+    let schedules = schedule::schedules(conn).await?;
+    if schedules.is_empty() || load::must_retain(conn).await? {
+        return Ok(Vec::new());
+    }
+    let start = |one: &Schedule| {
+        due_run(one, now).map(|run| Action::StartScheduleRun {
+            schedule: one.id,
+            run,
+        })
+    };
+    let mut actions: Vec<Action> = schedules.iter().filter_map(start).collect();
+    actions.extend(batches(conn, &schedules, now).await?);
+    for (id, after) in schedule::prune_pending(conn, MAX_PRUNES_PER_PASS).await? {
+        if let Some(owner) = schedules.iter().find(|one| one.id == id) {
+            let expired = expired(&schedule::series_of(conn, after).await?, owner.spec.retention);
+            actions.push(Action::PruneSnapshots {
+                schedule: id,
+                after,
+                expired,
+            });
+        }
+    }
+    Ok(actions)
+}
+
+/// Gives the free slots to the unfinished runs. They take turns to be first, so that a run with thousands of
+/// volumes does not hold up the others.
+async fn batches(
+    conn: &mut SqliteConnection,
+    schedules: &[Schedule],
+    now: Timestamp,
+) -> sqlx::Result<Vec<Action>> {
+    let mut unfinished: Vec<_> = schedules
+        .iter()
+        .filter_map(|one| Some((one, one.run.as_ref()?, one.cursor.as_ref()?)))
+        .collect();
+    let Some(first) = usize::try_from(now.as_second())
+        .unwrap_or(0)
+        .checked_rem(unfinished.len())
+    else {
+        return Ok(Vec::new());
+    };
+    unfinished.rotate_left(first);
+    let (not_taken, not_ready) = schedule::count_in_flight(conn).await?;
+    let mut free = MAX_IN_FLIGHT
+        .saturating_sub(not_taken)
+        .min(MAX_UNFINISHED.saturating_sub(not_ready));
+    let mut actions = Vec::new();
+    for (one, run, after) in unfinished.into_iter().take(MAX_BATCHES_PER_PASS) {
+        if free == 0 {
+            break;
+        }
+        let mut names = schedule::target_volumes(conn, &one.spec.target, after, free + 1).await?;
+        let is_last = names.len() as u64 <= free;
+        if !is_last {
+            names.pop();
+        }
+        free -= names.len() as u64;
+        actions.push(Action::ContinueScheduleRun(RunBatch {
+            schedule: one.id,
+            planned: run.planned,
+            after: after.clone(),
+            volumes: names
+                .into_iter()
+                .map(|name| (name, SnapshotId(Uuid::now_v7())))
+                .collect(),
+            is_last,
+        }));
+    }
+    Ok(actions)
+}

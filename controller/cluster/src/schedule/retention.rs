@@ -1,0 +1,126 @@
+//! Retention by count and by calendar period.
+//!
+//! The rules count only good snapshots, and only periods that have one. They do not use the current time, so
+//! neither a series of failed runs nor a wrong clock makes a snapshot expire.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use jiff::civil::Date;
+use jiff::tz::Offset;
+use stor_catalogue::command::Retention;
+use stor_catalogue::schedule::{Content, OwnedSnapshot};
+use stor_replication::ids::SnapshotId;
+
+/// Maps a date to the year and the number of its day, week or month.
+type Period = fn(Date) -> (i16, i16);
+
+/// The snapshots of one volume that no rule keeps. `series` is ordered newest first.
+pub fn expired(series: &[OwnedSnapshot], retention: Retention) -> Vec<SnapshotId> {
+    let good = || series.iter().filter(|snapshot| snapshot.content == Content::Good);
+    let mut kept: BTreeSet<SnapshotId> = good()
+        .take(retention.last.into())
+        .map(|snapshot| snapshot.id)
+        .collect();
+    let rules: [(u16, Period); 3] = [
+        (retention.daily, |date| (date.year(), date.day_of_year())),
+        (retention.weekly, |date| {
+            (date.iso_week_date().year(), date.iso_week_date().week().into())
+        }),
+        (retention.monthly, |date| (date.year(), date.month().into())),
+    ];
+    for (count, period) in rules {
+        let mut seen = BTreeSet::new();
+        let newest_of_period = good().filter(|snapshot| {
+            let time = Timestamp::from_second(snapshot.planned).ok();
+            seen.insert(time.map(|time| period(Offset::UTC.to_datetime(time).date())))
+        });
+        kept.extend(newest_of_period.take(count.into()).map(|snapshot| snapshot.id));
+    }
+    let is_expired =
+        |snapshot: &&OwnedSnapshot| !kept.contains(&snapshot.id) && snapshot.is_superseded(series);
+    series
+        .iter()
+        .filter(is_expired)
+        .map(|snapshot| snapshot.id)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schedule::tests::at;
+
+    fn snapshot(planned: i64, content: Content) -> OwnedSnapshot {
+        let id = SnapshotId(uuid::Uuid::from_u128(planned.unsigned_abs().into()));
+        OwnedSnapshot { id, planned, content }
+    }
+
+    fn rules(last: u16, daily: u16, weekly: u16, monthly: u16) -> Retention {
+        Retention {
+            last,
+            daily,
+            weekly,
+            monthly,
+        }
+    }
+
+    /// Runs twice a day until Tuesday 5 January 2027, prunes after each run, and returns what remains.
+    fn remaining(retention: Retention) -> String {
+        let mut series = Vec::new();
+        for planned in
+            (at("2026-09-01T02:00").as_second()..=at("2027-01-05T14:00").as_second()).step_by(12 * 3600)
+        {
+            series.insert(0, snapshot(planned, Content::Good));
+            let expired = expired(&series, retention);
+            series.retain(|snapshot| !expired.contains(&snapshot.id));
+        }
+        let label = |one: &OwnedSnapshot| {
+            Timestamp::from_second(one.planned)
+                .unwrap()
+                .strftime("%m-%d/%H")
+                .to_string()
+        };
+        series.iter().map(label).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn each_rule_keeps_the_newest_snapshot_of_its_periods() {
+        for (retention, expected) in [
+            (rules(3, 0, 0, 0), "01-05/14 01-05/02 01-04/14"),
+            (rules(0, 3, 0, 0), "01-05/14 01-04/14 01-03/14"),
+            // The week that spans the new year is one period.
+            (rules(0, 0, 3, 0), "01-05/14 01-03/14 12-27/14"),
+            (rules(0, 0, 0, 3), "01-05/14 12-31/14 11-30/14"),
+            (rules(2, 2, 2, 2), "01-05/14 01-05/02 01-04/14 01-03/14 12-31/14"),
+            (rules(0, 0, 0, 0), "01-05/14"),
+        ] {
+            assert_eq!(remaining(retention), expected, "{retention:?}");
+        }
+    }
+
+    #[test]
+    fn only_good_snapshots_displace_data() {
+        use Content::{Empty, Good, Pending, Uncertain};
+        // One snapshot each year, newest first, with the positions of those that expire.
+        for (contents, positions) in [
+            (&[Pending, Good, Good][..], &[][..]),
+            (&[Empty, Empty, Empty, Good, Good], &[1, 2]),
+            (&[Empty, Uncertain, Good], &[]),
+            (&[Good, Uncertain, Pending, Good, Good], &[1, 4]),
+        ] {
+            let series: Vec<_> = (1..10)
+                .rev()
+                .zip(contents)
+                .map(|(year, content)| snapshot(year * 366 * 86_400, *content))
+                .collect();
+            let expected: Vec<_> = positions
+                .iter()
+                .map(|at: &usize| series.get(*at).unwrap().id)
+                .collect();
+            for retention in [rules(2, 0, 0, 0), rules(0, 2, 0, 0)] {
+                assert_eq!(expired(&series, retention), expected, "{contents:?}");
+            }
+        }
+    }
+}

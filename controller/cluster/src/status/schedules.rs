@@ -1,0 +1,155 @@
+//! The API object of a snapshot schedule, and the health checks for failed and missed runs.
+
+use jiff::{SignedDuration, Timestamp};
+use stor_api::objects::{Check, Schedule, ScheduleFailure, ScheduleState, Severity};
+use stor_catalogue::command::Target;
+use stor_catalogue::schedule::{self as row, VolumeFailure};
+
+use super::health::check;
+use crate::schedule::next_run;
+
+/// How late a run may start before it counts as missed. It covers an election and a difference between clocks.
+const MAX_START_DELAY: SignedDuration = SignedDuration::from_mins(5);
+
+fn time(second: i64) -> String {
+    Timestamp::from_second(second).map_or_else(|_| second.to_string(), |time| time.to_string())
+}
+
+/// Builds the API object, without the counts of volumes and snapshots.
+pub fn schedule(row: &row::Schedule, failures: &[VolumeFailure], now: Timestamp) -> Schedule {
+    let mut schedule = Schedule::default();
+    schedule.name.clone_from(&row.name);
+    schedule.cron.clone_from(&row.spec.cron);
+    match &row.spec.target {
+        Target::Volume(name) => schedule.target.volume = Some(name.clone()),
+        Target::Class(name) => schedule.target.class = Some(name.clone()),
+        Target::Selector(properties) => schedule.target.selector.clone_from(properties),
+    }
+    let retention = row.spec.retention;
+    (schedule.keep, schedule.keep_daily) = (retention.last, retention.daily);
+    (schedule.keep_weekly, schedule.keep_monthly) = (retention.weekly, retention.monthly);
+    let next = next_run(row);
+    schedule.last_run = row.run.as_ref().map(|run| time(run.planned));
+    schedule.next_run = next.map(|next| next.to_string());
+    schedule.missed = missed(row, next, now);
+    schedule.failed_volumes = failures.first().map_or(0, |failure| failure.total);
+    schedule.failures = failures
+        .iter()
+        .map(|one| ScheduleFailure::new(one.volume_name.clone(), time(one.planned), one.reason.clone()))
+        .collect();
+    schedule.state = if !failures.is_empty() {
+        ScheduleState::Failed
+    } else if schedule.missed.is_some() {
+        ScheduleState::Missed
+    } else if row.cursor.is_some() {
+        ScheduleState::Running
+    } else {
+        ScheduleState::Ready
+    };
+    schedule.created.clone_from(&row.created);
+    schedule.revision = row.revision;
+    schedule
+}
+
+/// Describes the runs that were skipped or are overdue.
+fn missed(row: &row::Schedule, next: Option<Timestamp>, now: Timestamp) -> Option<String> {
+    let Some(next) = next else {
+        return Some("its cron expression gives no further run".to_owned());
+    };
+    if now.duration_since(next) > MAX_START_DELAY {
+        return Some(format!("the run planned for {next} has not started"));
+    }
+    let run = row.run.as_ref()?;
+    let planned = time(run.planned);
+    if run.planned.saturating_sub(now.as_second()) > MAX_START_DELAY.as_secs() {
+        return Some(format!(
+            "its last run is dated {planned}, which is in the future, and no run starts before that time"
+        ));
+    }
+    let since = time(run.missed_since?);
+    Some(format!(
+        "the runs from {since} until before {planned} were skipped"
+    ))
+}
+
+/// Returns the checks for all schedules.
+pub(super) fn checks(schedules: &[Schedule]) -> Vec<Check> {
+    let mut checks = Vec::new();
+    for schedule in schedules {
+        let name = &schedule.name;
+        let mut warn = |code, message, remedy: &str| {
+            checks.push(check(
+                code,
+                Severity::Warning,
+                message,
+                format!("schedule/{name}"),
+                remedy,
+            ));
+        };
+        if let Some(ScheduleFailure { volume, reason, .. }) = schedule.failures.first() {
+            let others = match schedule.failed_volumes.saturating_sub(1) {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            warn(
+                "SCHEDULE_FAILED",
+                format!("schedule {name} could not take a snapshot of volume {volume}{others}: {reason}"),
+                &format!(
+                    "fix the causes that storctl schedule describe {name} lists, then wait for the next run or \
+                     take the snapshot now: storctl snapshot create {volume}@NAME"
+                ),
+            );
+        }
+        if let Some(missed) = &schedule.missed {
+            warn(
+                "SCHEDULE_MISSED",
+                format!("schedule {name} missed a run: {missed}"),
+                "check that the controllers are running with correct clocks, that no catalogue recovery is \
+                 pending, and that a run ends before the next is due; the next punctual run clears this warning",
+            );
+        }
+    }
+    checks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schedule::due_run;
+    use crate::schedule::tests::{at, nightly};
+
+    fn codes(row: &row::Schedule, failures: &[VolumeFailure], now: &str) -> String {
+        let checks = checks(&[schedule(row, failures, at(now))]);
+        checks.into_iter().map(|check| check.code).collect()
+    }
+
+    #[test]
+    fn missed_run_is_reported_until_a_punctual_one() {
+        let mut row = nightly();
+        assert_eq!(codes(&row, &[], "2026-03-02T02:04"), "");
+        assert_eq!(codes(&row, &[], "2026-03-02T02:06"), "SCHEDULE_MISSED");
+        row.run = due_run(&row, at("2026-03-04T09:00"));
+        assert_eq!(codes(&row, &[], "2026-03-04T09:00"), "SCHEDULE_MISSED");
+        row.run = due_run(&row, at("2026-03-05T02:00"));
+        assert_eq!(codes(&row, &[], "2026-03-05T02:00"), "");
+        assert_eq!(
+            codes(&row, &[], "2026-02-01T00:00"),
+            "SCHEDULE_MISSED",
+            "the clock went back"
+        );
+    }
+
+    #[test]
+    fn failed_volume_is_reported() {
+        let failure = VolumeFailure {
+            volume_name: "v1".into(),
+            planned: 0,
+            reason: "timed out".into(),
+            total: 1,
+        };
+        assert_eq!(
+            codes(&nightly(), &[failure], "2026-03-01T13:00"),
+            "SCHEDULE_FAILED"
+        );
+    }
+}

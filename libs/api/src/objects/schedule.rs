@@ -1,0 +1,190 @@
+//! Snapshot schedules.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Request to create a snapshot schedule. It needs exactly one of `volume`, `class` and `selector`, and at least
+/// one retention rule. A snapshot is kept if any rule selects it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ScheduleSpec {
+    /// Schedule name, of at most 49 characters.
+    pub name: String,
+    /// When to run: minute, hour, day of the month, month and weekday, in UTC.
+    pub cron: String,
+    /// Cover the volume with this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
+    /// Cover the volumes of this class.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    /// Cover the volumes that have all of these properties.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub selector: BTreeMap<String, String>,
+    /// Number of newest snapshots to keep of each volume.
+    #[serde(default)]
+    pub keep: u16,
+    /// Number of days for which the newest snapshot is kept.
+    #[serde(default)]
+    pub keep_daily: u16,
+    /// Number of weeks, from Monday to Sunday, for which the newest snapshot is kept.
+    #[serde(default)]
+    pub keep_weekly: u16,
+    /// Number of months for which the newest snapshot is kept.
+    #[serde(default)]
+    pub keep_monthly: u16,
+}
+
+impl ScheduleSpec {
+    /// A request that has no volumes and no retention rules yet.
+    pub fn new(name: impl Into<String>, cron: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            cron: cron.into(),
+            ..Self::default()
+        }
+    }
+}
+
+/// A snapshot schedule.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Schedule {
+    /// Schedule name.
+    pub name: String,
+    /// When it runs: minute, hour, day of the month, month and weekday, in UTC.
+    pub cron: String,
+    /// The volumes that it covers.
+    pub target: ScheduleTarget,
+    /// Number of newest snapshots that are kept of each volume.
+    pub keep: u16,
+    /// Number of days for which the newest snapshot is kept.
+    pub keep_daily: u16,
+    /// Number of weeks for which the newest snapshot is kept.
+    pub keep_weekly: u16,
+    /// Number of months for which the newest snapshot is kept.
+    pub keep_monthly: u16,
+    /// State of the schedule.
+    pub state: ScheduleState,
+    /// Planned time of the latest run. Absent before the first run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_run: Option<String>,
+    /// Planned time of the next run. It is in the past while that run is due.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_run: Option<String>,
+    /// Description of the runs that were skipped or are overdue, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missed: Option<String>,
+    /// Number of volumes that match now.
+    pub volumes: u64,
+    /// Number of ready snapshots that the schedule owns.
+    pub snapshots: u64,
+    /// Number of volumes whose latest scheduled snapshot failed.
+    pub failed_volumes: u64,
+    /// The first 20 of those volumes, by name.
+    pub failures: Vec<ScheduleFailure>,
+    /// Creation time.
+    pub created: String,
+    /// Revision, for `If-Match`. Runs do not change it.
+    pub revision: u64,
+}
+
+impl Schedule {
+    /// The retention rules as text, such as `last 3, 7 daily`.
+    pub fn describe_retention(&self) -> String {
+        let periods = [
+            (self.keep_daily, "daily"),
+            (self.keep_weekly, "weekly"),
+            (self.keep_monthly, "monthly"),
+        ];
+        let periods = periods
+            .iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, period)| format!("{count} {period}"));
+        let last = (self.keep > 0).then(|| format!("last {}", self.keep));
+        last.into_iter().chain(periods).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// The volumes of a schedule. Exactly one field is present.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ScheduleTarget {
+    /// The volume with this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
+    /// The volumes of this class.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    /// The volumes that have all of these properties.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub selector: BTreeMap<String, String>,
+}
+
+impl fmt::Display for ScheduleTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.volume, &self.class) {
+            (Some(volume), _) => write!(f, "volume {volume}"),
+            (None, Some(class)) => write!(f, "class {class}"),
+            (None, None) => {
+                let terms: Vec<_> = self
+                    .selector
+                    .iter()
+                    .map(|(key, value)| format!("{key}={value}"))
+                    .collect();
+                f.write_str(&terms.join(","))
+            }
+        }
+    }
+}
+
+/// State of a schedule.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ScheduleState {
+    /// The schedule waits for its next run.
+    #[default]
+    Ready,
+    /// A run is requesting its snapshots.
+    Running,
+    /// A run was skipped or is overdue.
+    Missed,
+    /// The latest snapshot of at least one volume failed.
+    Failed,
+}
+
+impl ScheduleState {
+    /// The name of the state in JSON.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Running => "running",
+            Self::Missed => "missed",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+/// A volume whose latest scheduled snapshot failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ScheduleFailure {
+    /// Volume name.
+    pub volume: String,
+    /// Planned time of the run.
+    pub run: String,
+    /// Why the snapshot failed.
+    pub reason: String,
+}
+
+impl ScheduleFailure {
+    /// The failure of `volume` in the run that was planned for the time `run`.
+    pub fn new(volume: String, run: String, reason: String) -> Self {
+        Self { volume, run, reason }
+    }
+}
