@@ -107,10 +107,10 @@ struct NetworkArgs {
     /// Listen for API requests on this address instead of the stored one
     #[arg(long, env = "STOR_API_LISTEN", value_parser = api_listen)]
     api_listen: Option<SocketAddr>,
-    /// New advertised HOST:PORT for controllers and satellites, if it differs from --peer-listen
+    /// New advertised HOST:PORT for controllers and satellites, if that is not its listen address
     #[arg(long, env = "STOR_PEER_ADDRESS")]
     peer_address: Option<String>,
-    /// New advertised HOST:PORT of the API, if it differs from --api-listen
+    /// New advertised HOST:PORT of the API, if that is not its listen address
     #[arg(long, env = "STOR_API_ADDRESS")]
     api_address: Option<String>,
     /// New peer address of another controller, https://HOST:PORT, for when all addresses have changed at

@@ -1,11 +1,13 @@
 //! Request extractors that return problem documents instead of axum's plain-text errors.
 
+use std::collections::BTreeMap;
+
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri, header};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
+use serde_json::value::RawValue;
 use stor_api::problem::Problem;
 use stor_cluster::operations::Options;
 use utoipa::IntoParams;
@@ -40,35 +42,36 @@ pub(super) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     let decoded = matches!(bytes, [0xef | 0xfe | 0xff, ..]).then(|| stor_input::text::decode(bytes));
     let bytes = decoded.as_ref().map_or(bytes, |text| text.as_bytes());
     read_exact(bytes).or_else(|failure| match normalize(bytes) {
-        Some(normalized) => read_exact(normalized.to_string().as_bytes()),
+        Some(normalized) => read_exact(normalized.as_bytes()),
         None => Err(failure),
     })
 }
 
-/// Rewrites two habits of generated clients: `null` for a field that is absent, and `16.0` for a whole number.
-/// Returns `None` if the body has neither.
-fn normalize(bytes: &[u8]) -> Option<Value> {
-    fn whole_numbers(value: &mut Value) {
-        match value {
-            // A float holds every whole number up to 2^53 exactly.
-            Value::Number(number) if number.is_f64() => {
-                let whole = number
-                    .as_f64()
-                    .and_then(|float| float.to_string().parse::<u64>().ok());
-                if let Some(whole) = whole.filter(|whole| *whole <= 1 << 53) {
-                    *number = whole.into();
-                }
+/// Rewrites two habits of generated clients in the top-level fields: `null` for a field that is absent, and
+/// `16.0` for a whole number. Returns `None` if the body has neither.
+///
+/// Nested values stay raw text, because a tree of them takes a hundred times the memory of the body.
+fn normalize(bytes: &[u8]) -> Option<String> {
+    let fields: BTreeMap<&str, &RawValue> = serde_json::from_slice(bytes).ok()?;
+    let (mut kept, mut is_changed) = (Vec::new(), false);
+    for (name, value) in fields {
+        let text = value.get();
+        let float = text
+            .parse::<f64>()
+            .ok()
+            .filter(|_| text.contains(['.', 'e', 'E']));
+        let whole = float.and_then(|float| float.to_string().parse::<u64>().ok());
+        // A float holds every whole number up to 2^53 exactly.
+        match whole.filter(|whole| *whole <= 1 << 53) {
+            Some(whole) => {
+                kept.push(format!("\"{name}\":{whole}"));
+                is_changed = true;
             }
-            Value::Array(items) => items.iter_mut().for_each(whole_numbers),
-            Value::Object(fields) => fields.values_mut().for_each(whole_numbers),
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+            None if text == "null" => is_changed = true,
+            None => kept.push(format!("\"{name}\":{text}")),
         }
     }
-    let original: Value = serde_json::from_slice(bytes).ok()?;
-    let mut value = original.clone();
-    value.as_object_mut()?.retain(|_, field| !field.is_null());
-    whole_numbers(&mut value);
-    (value != original).then_some(value)
+    is_changed.then(|| format!("{{{}}}", kept.join(",")))
 }
 
 fn read_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {

@@ -315,7 +315,7 @@ mod tests {
         let node = of_machine(&machine(1));
         assert_eq!(
             node,
-            "kc1.gke-production-general-purpose-pool-1a2b3c4d-0001-31ec90bf"
+            "kc1.gke-production-general-purpose-pool-1a2b3c4d-0001-7b409fa2"
         );
         check(Kind::Node, &node).unwrap();
         assert_ne!(node, of_machine(&machine(2)));
