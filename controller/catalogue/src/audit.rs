@@ -216,7 +216,7 @@ mod tests {
             // Older logs have no outcome field.
             ("", "done"),
             (r#", "outcome": "begun""#, "begun"),
-            (r#", "outcome": "failed: it is away""#, "failed: it is away"),
+            (r#", "outcome": "failed: it is offline""#, "failed: it is offline"),
         ] {
             let action = format!(r#"{{"action": "note", "name": "{change}"{outcome}}}"#);
             assert_eq!(summarize(&action), (change.clone(), expected.to_owned()));

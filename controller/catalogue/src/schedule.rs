@@ -79,7 +79,7 @@ pub enum Content {
 }
 
 impl OwnedSnapshot {
-    /// Whether a newer snapshot among `all` makes it safe to delete this one. Data is given up only for a newer
+    /// Whether a newer snapshot among `all` makes it safe to delete `self`. Data is given up only for a newer
     /// good snapshot, so the newest good one is never superseded.
     pub fn is_superseded(&self, all: &[Self]) -> bool {
         let mut newer = all.iter().filter(|other| other.planned > self.planned);

@@ -496,8 +496,12 @@ async fn attach_tokens_stay_verifiable_across_leader_changes() {
     client.attach("db1", &on("k1")).await.unwrap();
     let id = client.volume("db1").await.unwrap().id;
     until(
-        "the satellite has the signing key of every controller",
-        async || keyring(&satellites[0]).keys().len() == 3,
+        "both satellites have the signing key of every controller",
+        async || {
+            [&satellites[0], &k1]
+                .iter()
+                .all(|node| keyring(node).keys().len() == 3)
+        },
     )
     .await;
     let before = keyring(&satellites[0]);
