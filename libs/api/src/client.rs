@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 use crate::objects::Page;
 use crate::problem::Problem;
 
+mod backup;
 mod download;
 mod endpoint;
 mod error;
@@ -34,6 +35,7 @@ mod settings;
 mod write;
 
 pub use crate::LOCAL_SOCKET;
+pub use backup::BackupRef;
 pub use download::DownloadError;
 pub use error::{Error, SetupError, Tried};
 pub use events::EventStream;

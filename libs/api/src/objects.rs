@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+mod backup;
 mod enrollment;
 mod io;
 mod node;
 mod pool;
+mod remote;
 mod schedule;
 mod settings;
 mod snapshot;
@@ -16,6 +18,7 @@ mod tenant;
 mod token;
 mod volume;
 
+pub use backup::{Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME};
 pub use enrollment::{Authority, AuthorityBehind, JoinToken, JoinTokenSpec, MemberRole, TokenRenewed};
 pub use io::{IoRates, IoReport, IoSample, NamedIo};
 pub use node::{
@@ -23,7 +26,10 @@ pub use node::{
     Transport,
 };
 pub use pool::{Class, ClassSpec, Orphan, OrphanRemoval, Pool, PoolChange, PoolSpec, PoolState};
-pub use schedule::{Schedule, ScheduleFailure, ScheduleSpec, ScheduleState, ScheduleTarget};
+pub use remote::{AccessKey, Remote, RemoteChange, RemoteSpec, Secret};
+pub use schedule::{
+    SCHEDULE_PROPERTY, Schedule, ScheduleFailure, ScheduleSpec, ScheduleState, ScheduleTarget,
+};
 pub use settings::{ClassChange, ReplicaCountChange};
 pub use snapshot::{
     RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotPart, SnapshotSpec,

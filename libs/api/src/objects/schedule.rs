@@ -6,8 +6,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Request to create a snapshot schedule. It needs exactly one of `volume`, `class` and `selector`, and at least
-/// one retention rule. A snapshot is kept if any rule selects it.
+/// The volume property that adds a volume to the schedule with the given name, whatever that schedule's target is.
+pub const SCHEDULE_PROPERTY: &str = "stor/schedule";
+
+/// Request to create a schedule. It needs exactly one of `volume`, `class`, `selector` and `catalogue`, and at
+/// least one retention rule. A snapshot or backup is kept if any rule selects it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -25,6 +28,13 @@ pub struct ScheduleSpec {
     /// Cover the volumes that have all of these properties.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub selector: BTreeMap<String, String>,
+    /// Back up the catalogue instead of volumes. Needs an administrator, and a `remote` with a passphrase.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub catalogue: bool,
+    /// Back each snapshot up to this remote. The retention rules then apply to the backups, and the cluster keeps
+    /// only the snapshot of the latest backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<String>,
     /// Number of newest snapshots to keep of each volume.
     #[serde(default)]
     pub keep: u16,
@@ -60,6 +70,9 @@ pub struct Schedule {
     pub cron: String,
     /// The volumes that it covers.
     pub target: ScheduleTarget,
+    /// The remote that receives the backups. Absent if the schedule only takes snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<String>,
     /// Number of newest snapshots that are kept of each volume.
     pub keep: u16,
     /// Number of days for which the newest snapshot is kept.
@@ -123,6 +136,9 @@ pub struct ScheduleTarget {
     /// The volumes that have all of these properties.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub selector: BTreeMap<String, String>,
+    /// The catalogue.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub catalogue: bool,
 }
 
 impl fmt::Display for ScheduleTarget {
@@ -130,6 +146,7 @@ impl fmt::Display for ScheduleTarget {
         match (&self.volume, &self.class) {
             (Some(volume), _) => write!(f, "volume {volume}"),
             (None, Some(class)) => write!(f, "class {class}"),
+            (None, None) if self.catalogue => f.write_str("catalogue"),
             (None, None) => {
                 let terms: Vec<_> = self
                     .selector

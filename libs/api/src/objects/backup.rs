@@ -1,0 +1,180 @@
+//! Backups in a remote, and the jobs that create, restore, verify and delete them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Stands for the volume name in backups of the catalogue. No volume can have this name.
+pub const CATALOGUE_VOLUME: &str = "_catalogue";
+
+/// Request to back up the snapshot `volume@name`. The snapshot is taken if it does not exist.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupSpec {
+    /// Volume name.
+    pub volume: String,
+    /// Name of the snapshot and of the backup.
+    pub name: String,
+}
+
+impl BackupSpec {
+    /// A request to back up `volume@name`.
+    pub fn new(volume: impl Into<String>, name: impl Into<String>) -> Self {
+        let (volume, name) = (volume.into(), name.into());
+        Self { volume, name }
+    }
+}
+
+/// A complete backup, as its remote describes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Backup {
+    /// Remote name.
+    pub remote: String,
+    /// Name of the volume that was backed up, or `_catalogue`.
+    pub volume: String,
+    /// Backup name.
+    pub name: String,
+    /// The tenant that owned the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// ID of the volume.
+    pub volume_id: String,
+    /// ID of the snapshot.
+    pub snapshot_id: String,
+    /// ID of the cluster that made the backup.
+    pub cluster_id: String,
+    /// Size of the volume in bytes.
+    pub size_bytes: u64,
+    /// Bytes of the volume that hold data.
+    pub data_bytes: u64,
+    /// Bytes that were read from the pool to make this backup.
+    pub read_bytes: u64,
+    /// Bytes that were uploaded for this backup.
+    pub uploaded_bytes: u64,
+    /// Class of the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    /// Number of replicas of the volume.
+    pub replicas: u8,
+    /// Properties of the volume, which include its Kubernetes claim.
+    pub properties: BTreeMap<String, String>,
+    /// Name of the schedule that made the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// When the snapshot was taken.
+    pub created: String,
+    /// When the backup was completed.
+    pub finished: String,
+    /// Why the backup's description cannot be read. Only `remote`, `volume`, `name` and `tenant` are set then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// What a backup job does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum BackupJobKind {
+    /// Uploads a snapshot.
+    #[default]
+    Backup,
+    /// Fills a new volume from a backup.
+    Restore,
+    /// Downloads a backup and checks every chunk.
+    Verify,
+    /// Deletes backups, and the data that no other backup uses.
+    Delete,
+}
+
+impl BackupJobKind {
+    /// The name of the kind in JSON.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Backup => "backup",
+            Self::Restore => "restore",
+            Self::Verify => "verify",
+            Self::Delete => "delete",
+        }
+    }
+}
+
+/// State of a backup job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum BackupJobState {
+    /// The job waits for its snapshot, for a node or for another job.
+    #[default]
+    Queued,
+    /// A node works on the job.
+    Running,
+    /// The job has succeeded.
+    Done,
+    /// The job has failed or was cancelled.
+    Failed,
+}
+
+impl BackupJobState {
+    /// The name of the state in JSON.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Queued => "queued",
+            Self::Running => "running",
+            Self::Done => "done",
+            Self::Failed => "failed",
+        }
+    }
+
+    /// Whether the job has ended.
+    pub fn is_finished(self) -> bool {
+        matches!(self, Self::Done | Self::Failed)
+    }
+}
+
+/// A backup job. It continues when its client, its node or the leader goes away.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupJob {
+    /// Job ID. Later jobs have IDs that sort later.
+    pub id: String,
+    /// What the job does.
+    pub kind: BackupJobKind,
+    /// State of the job.
+    pub state: BackupJobState,
+    /// Remote name.
+    pub remote: String,
+    /// The volume name of the backup.
+    pub volume: String,
+    /// Backup name. A job that prunes lists several, separated by commas.
+    pub name: String,
+    /// For a restore: name of the new volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// The tenant that owns the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Name of the schedule that started the job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// The nodes that work on the job, or the node that finished it.
+    pub nodes: Vec<String>,
+    /// Progress in bytes, out of `total_bytes`.
+    pub done_bytes: u64,
+    /// Total bytes to process. 0 while that is unknown.
+    pub total_bytes: u64,
+    /// Bytes that were read from the pool.
+    pub read_bytes: u64,
+    /// Bytes that were uploaded.
+    pub uploaded_bytes: u64,
+    /// Why the job waits, retries or has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// When the job was requested.
+    pub created: String,
+    /// When the job ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub finished: Option<String>,
+}

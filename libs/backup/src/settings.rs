@@ -1,0 +1,50 @@
+//! The location of a repository and the secrets that open it.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A credential or a passphrase. Its `Debug` output is redacted.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("[redacted]")
+    }
+}
+
+/// The source of the credentials for S3.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Credentials {
+    /// A fixed access key.
+    AccessKey {
+        /// The access key ID.
+        id: Secret,
+        /// The secret access key.
+        secret: Secret,
+        /// The session token of temporary credentials.
+        session_token: Option<Secret>,
+    },
+    /// The metadata service of the cloud instance. No other setting leads to a request to that service.
+    Instance,
+}
+
+/// The settings of a repository. The catalogue stores their JSON form, and the leader sends it to storage nodes.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Settings {
+    /// `s3://BUCKET/PREFIX` or `file:///PATH`.
+    pub url: String,
+    /// URL of an S3-compatible service. `None` for Amazon S3.
+    pub endpoint: Option<String>,
+    /// S3 region.
+    pub region: Option<String>,
+    /// Required for S3.
+    pub credentials: Option<Credentials>,
+    /// PEM certificates that replace the system's roots.
+    pub ca_certificates: Option<String>,
+    /// The passphrase of an encrypted repository.
+    pub passphrase: Option<Secret>,
+}
