@@ -1,5 +1,5 @@
-//! Device-mapper ioctls: the equivalents of `dmsetup status --noflush` and `dmsetup message`, without
-//! starting a process.
+//! Device-mapper ioctls: the equivalents of `dmsetup status --noflush`, `dmsetup table` and `dmsetup
+//! message`, without starting a process.
 
 use std::fs::File;
 use std::io;
@@ -23,6 +23,8 @@ const MAX_NAME_LEN: usize = 128;
 const VERSION: [u32; 3] = [4, 0, 0];
 
 const SUSPENDED: u32 = 1 << 1;
+/// Request flag: return each target's parameters instead of its status (`DM_STATUS_TABLE_FLAG`).
+const TABLE: u32 = 1 << 4;
 /// Response flag: the buffer was too small (`DM_BUFFER_FULL_FLAG`).
 const BUFFER_FULL: u32 = 1 << 8;
 /// Request flag: a status query must not make a thin pool commit its metadata.
@@ -98,6 +100,19 @@ pub(crate) fn status(device: u64) -> io::Result<Status> {
         events: u32_at(&response, EVENTS_OFFSET),
         targets: targets(&response),
     })
+}
+
+/// Returns the table of a mapped device. [`Target::status`] holds each target's parameters.
+pub fn table(name: &str) -> io::Result<Vec<Target>> {
+    let response = query(&File::open(CONTROL)?, name, |control, buffer| {
+        let field = buffer.iter_mut().skip(FLAGS_OFFSET);
+        field
+            .zip((NO_FLUSH | TABLE).to_ne_bytes())
+            .for_each(|(to, from)| *to = from);
+        // SAFETY: as in `all`.
+        unsafe { call::status(control.as_raw_fd(), buffer.as_mut_ptr()) }
+    })?;
+    Ok(targets(&response))
 }
 
 /// Returns whether an error from opening the control device means that the kernel has no device mapper.

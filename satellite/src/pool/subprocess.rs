@@ -7,7 +7,7 @@
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
@@ -95,6 +95,17 @@ pub enum CommandError {
 /// Runs a program to completion and returns its standard output. Terminates the program if it exceeds
 /// `timeout`.
 pub fn run(program: &Path, arguments: &[&str], timeout: Duration) -> Result<Vec<u8>, CommandError> {
+    stream(program, arguments, timeout, capture).map(Option::unwrap_or_default)
+}
+
+/// Like [`run`], but passes the standard output to `read` on a separate thread while the program runs.
+/// Returns `None` if `read` does not finish soon after the program.
+pub fn stream<T: Send + 'static>(
+    program: &Path,
+    arguments: &[&str],
+    timeout: Duration,
+    read: impl FnOnce(ChildStdout) -> T + Send + 'static,
+) -> Result<Option<T>, CommandError> {
     let start = |source| CommandError::Start {
         program: program.display().to_string(),
         source,
@@ -110,8 +121,8 @@ pub fn run(program: &Path, arguments: &[&str], timeout: Duration) -> Result<Vec<
         .process_group(0)
         .spawn()
         .map_err(start)?;
-    let stdout = spawn_reader(child.stdout.take()).map_err(start)?;
-    let stderr = spawn_reader(child.stderr.take()).map_err(start)?;
+    let stdout = spawn_reader(child.stdout.take(), read).map_err(start)?;
+    let stderr = spawn_reader(child.stderr.take(), capture).map_err(start)?;
     let Some(status) = wait(&mut child, timeout).map_err(start)? else {
         terminate(child);
         return Err(CommandError::Timeout {
@@ -120,7 +131,7 @@ pub fn run(program: &Path, arguments: &[&str], timeout: Duration) -> Result<Vec<
         });
     };
     // A child process of the command may still hold the pipe open.
-    let stdout = stdout.recv_timeout(TERM_TIMEOUT).unwrap_or_default();
+    let stdout = stdout.recv_timeout(TERM_TIMEOUT).ok();
     if status.success() {
         return Ok(stdout);
     }
@@ -133,19 +144,22 @@ pub fn run(program: &Path, arguments: &[&str], timeout: Duration) -> Result<Vec<
 }
 
 /// Reads a pipe to its end on a separate thread, because a full pipe would block the program.
-fn spawn_reader(pipe: Option<impl Read + Send + 'static>) -> io::Result<Receiver<Vec<u8>>> {
+fn spawn_reader<P: Send + 'static, T: Send + 'static>(
+    pipe: Option<P>,
+    read: impl FnOnce(P) -> T + Send + 'static,
+) -> io::Result<Receiver<T>> {
     let (sender, receiver) = sync_channel(1);
     std::thread::Builder::new()
         .name("lvm-output".to_owned())
-        .spawn(move || {
-            let mut bytes = Vec::new();
-            if let Some(pipe) = pipe {
-                // Return whatever was read. The parser detects truncated output.
-                drop(pipe.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes));
-            }
-            drop(sender.send(bytes));
-        })?;
+        .spawn(move || drop(pipe.map(|pipe| sender.send(read(pipe)))))?;
     Ok(receiver)
+}
+
+fn capture(pipe: impl Read) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    // Return whatever was read. The parser detects truncated output.
+    drop(pipe.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes));
+    bytes
 }
 
 fn wait(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {

@@ -1,24 +1,26 @@
 //! Changed-block tracking for backups: finds the non-zero blocks of a snapshot replica, or the blocks that
 //! differ between two snapshot replicas.
 //!
-//! These functions block on disk I/O.
+//! Only the ranges in the [change map](super::changes) are read, so the result is exact and its cost follows
+//! the amount of change. These functions block on disk I/O.
 
 use std::io;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use stor_replication::range::ByteRange;
-use stor_replication::snapshot_rebuild::{Digest, UNIT};
+use stor_replication::snapshot_rebuild::UNIT;
 
+use super::changes::cache::{ChangeMapCache, Query};
 use super::reader::SnapshotFile;
-use super::rebuild::server::MAX_REQUEST_BYTES;
 
 /// Time limit of one scan. When it is reached, the scan returns the offset to resume from.
 const SCAN_TIME_LIMIT: Duration = Duration::from_secs(3);
 /// A scan stops once it has found this many extents.
 const MAX_EXTENTS: usize = 8192;
-/// Length of the range that is searched for data in one step. A range without data is skipped entirely.
-const STRIDE: u64 = 1 << 30;
+/// Length of the range that is looked up in the change map in one step.
+const STRIDE: u64 = 256 << 20;
+/// Maximum length of one read.
+const MAX_READ_BYTES: u64 = 1 << 20;
 
 /// The result of one scan.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -29,68 +31,61 @@ pub(crate) struct ChangedExtents {
     pub(crate) next: u64,
 }
 
-/// Scans `snapshot` from offset `from` for blocks that differ from `base`, or for non-zero blocks if there is
-/// no base. The base is treated as zeroes beyond its end.
-pub(crate) fn find(snapshot: &Path, base: Option<&Path>, from: u64, size: u64) -> io::Result<ChangedExtents> {
-    let (started, snapshot) = (Instant::now(), SnapshotFile::open(snapshot)?);
-    let base = base.map(SnapshotFile::open).transpose()?;
+/// Scans a snapshot of `size` bytes from offset `from` for blocks that differ from the base, or for non-zero
+/// blocks if there is no base. The base is treated as zeroes beyond its end.
+pub(crate) fn find(maps: &ChangeMapCache, query: &Query, from: u64, size: u64) -> io::Result<ChangedExtents> {
+    let map = maps.get(query)?;
+    let open = |key| SnapshotFile::open(&query.store.snapshot_path(key));
+    let (snapshot, base) = (open(query.snapshot)?, query.base.map(open).transpose()?);
+    let (started, first) = (Instant::now(), from - from % UNIT);
+    // Every scan makes progress, however slow the pool is.
+    let is_done = |found: &ChangedExtents| {
+        found.next > first && (found.extents.len() >= MAX_EXTENTS || started.elapsed() >= SCAN_TIME_LIMIT)
+    };
     let mut found = ChangedExtents {
         extents: Vec::new(),
-        next: from - from % UNIT,
+        next: first,
     };
-    while found.next < size && found.extents.len() < MAX_EXTENTS && started.elapsed() < SCAN_TIME_LIMIT {
+    while found.next < size && !is_done(&found) {
         let stride = ByteRange::new(found.next, STRIDE.min(size - found.next));
-        let Some(data) = first_data(&snapshot, base.as_ref(), stride) else {
-            found.next = stride.end();
-            continue;
-        };
-        let window = ByteRange::new(data, MAX_REQUEST_BYTES.min(size - data));
-        let (new, old) = (
-            snapshot.digests(window)?,
-            base.as_ref().map(|base| base_digests(base, window)).transpose()?,
-        );
-        for (index, digest) in new.iter().enumerate() {
-            let changed = match &old {
-                Some(old) => old.get(index) != Some(digest),
-                None => *digest != Digest::Zero,
-            };
-            if changed {
-                let at = window.offset + index as u64 * UNIT;
-                found.add(ByteRange::new(at, UNIT.min(size - at)));
+        for range in map.ranges(stride)? {
+            found.next = found.next.max(range.offset - range.offset % UNIT);
+            let end = range.end().next_multiple_of(UNIT).min(size);
+            while found.next < end {
+                if is_done(&found) {
+                    return Ok(found);
+                }
+                let window = ByteRange::new(found.next, MAX_READ_BYTES.min(end - found.next));
+                compare(&snapshot, base.as_ref(), window, &mut found)?;
+                found.next = window.end();
             }
         }
-        found.next = window.end();
+        found.next = stride.end();
     }
     Ok(found)
 }
 
-/// Returns the start of the first block in `range` in which either snapshot has data.
-fn first_data(snapshot: &SnapshotFile, base: Option<&SnapshotFile>, range: ByteRange) -> Option<u64> {
-    let first_block = |content: &SnapshotFile| {
-        let end = range.end().min(content.size);
-        let clipped = (range.offset < end).then(|| ByteRange::new(range.offset, end - range.offset))?;
-        content
-            .data_extents(clipped)
-            .first()
-            .map(|extent| extent.offset - extent.offset % UNIT)
-    };
-    [first_block(snapshot), base.and_then(first_block)]
-        .into_iter()
-        .flatten()
-        .min()
-}
-
-/// Returns the digests of `range` in the base, padded with zero digests if the base ends earlier.
-fn base_digests(base: &SnapshotFile, range: ByteRange) -> io::Result<Vec<Digest>> {
-    let end = range.end().min(base.size);
-    if range.offset >= end {
-        return Ok(vec![Digest::Zero; range.units(UNIT).count()]);
+/// Adds the blocks of `window` that differ to `found`.
+fn compare(
+    snapshot: &SnapshotFile,
+    base: Option<&SnapshotFile>,
+    window: ByteRange,
+    found: &mut ChangedExtents,
+) -> io::Result<()> {
+    let new = snapshot.read(window)?;
+    let mut old = vec![0; new.len()];
+    if let Some(base) = base.filter(|base| base.size > window.offset) {
+        let len = window.len.min(base.size - window.offset);
+        old = base.read(ByteRange::new(window.offset, len))?;
+        old.resize(new.len(), 0);
     }
-    let mut digests = base.digests(ByteRange::new(range.offset, end - range.offset))?;
-    // A partial last block of the base compares as different. It may be reported needlessly, but a change is
-    // never missed.
-    digests.resize(range.units(UNIT).count(), Digest::Zero);
-    Ok(digests)
+    let unit = usize::try_from(UNIT).map_err(io::Error::other)?;
+    for (index, (new, old)) in window.units(UNIT).zip(new.chunks(unit).zip(old.chunks(unit))) {
+        if new != old {
+            found.add(ByteRange::new(index * UNIT, new.len() as u64));
+        }
+    }
+    Ok(())
 }
 
 impl ChangedExtents {
@@ -106,24 +101,38 @@ impl ChangedExtents {
 mod tests {
     use std::fs::File;
     use std::os::unix::fs::FileExt as _;
+    use std::path::Path;
 
     use super::*;
+    use crate::pool::backing::ReplicaStore;
+    use crate::snapshot::changes::tests::key;
 
     const SIZE: u64 = 40 << 20;
 
-    fn create_snapshot(dir: &Path, name: &str, size: u64, data: &[(u64, usize, u8)]) -> std::path::PathBuf {
-        let path = dir.join(name);
+    fn create_snapshot(dir: &Path, number: u128, size: u64, data: &[(u64, usize, u8)]) -> Query {
+        let store = ReplicaStore::Directory(dir.to_owned());
+        let path = store.snapshot_path(key(number));
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         let file = File::create(&path).unwrap();
         file.set_len(size).unwrap();
         for (at, len, byte) in data {
             file.write_all_at(&vec![*byte; *len], *at).unwrap();
         }
         file.sync_all().unwrap();
-        path
+        Query {
+            store,
+            snapshot: key(number),
+            base: None,
+            base_size: 0,
+        }
     }
 
-    fn scan_all(snapshot: &Path, base: Option<&Path>) -> Vec<(u64, u64)> {
-        let found = find(snapshot, base, 0, SIZE).unwrap();
+    fn scan_all(snapshot: &Query, base: Option<&Query>) -> Vec<(u64, u64)> {
+        let query = Query {
+            base: base.map(|base| base.snapshot),
+            ..snapshot.clone()
+        };
+        let found = find(&ChangeMapCache::default(), &query, 0, SIZE).unwrap();
         assert_eq!(found.next, SIZE);
         found.extents.iter().map(|part| (part.offset, part.len)).collect()
     }
@@ -133,7 +142,7 @@ mod tests {
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
         let old = create_snapshot(
             dir.path(),
-            "old",
+            1,
             SIZE,
             &[(0, 4096, 1), (8 << 20, 1 << 20, 2), (20 << 20, 4096, 3)],
         );
@@ -144,7 +153,7 @@ mod tests {
         // The first extent is unchanged, the second partly overwritten, the third discarded and the last new.
         let new = create_snapshot(
             dir.path(),
-            "new",
+            2,
             SIZE,
             &[
                 (0, 4096, 1),
@@ -161,24 +170,19 @@ mod tests {
     #[test]
     fn reports_data_beyond_the_end_of_a_smaller_base() {
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
-        let old = create_snapshot(dir.path(), "old", 10 << 20, &[(1 << 20, 4096, 1)]);
-        let new = create_snapshot(
-            dir.path(),
-            "new",
-            SIZE,
-            &[(1 << 20, 4096, 1), (12 << 20, 4096, 1)],
-        );
+        let old = create_snapshot(dir.path(), 1, 10 << 20, &[(1 << 20, 4096, 1)]);
+        let new = create_snapshot(dir.path(), 2, SIZE, &[(1 << 20, 4096, 1), (12 << 20, 4096, 1)]);
         assert_eq!(scan_all(&new, Some(&old)), [(12 << 20, UNIT)]);
     }
 
     #[test]
     fn scan_can_start_at_any_offset() {
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
-        let snapshot = create_snapshot(dir.path(), "one", SIZE, &[(0, 4096, 1), (8 << 20, 4096, 2)]);
-        let rest = find(&snapshot, None, 5000 + UNIT, SIZE).unwrap();
+        let snapshot = create_snapshot(dir.path(), 1, SIZE, &[(0, 4096, 1), (8 << 20, 4096, 2)]);
+        let rest = find(&ChangeMapCache::default(), &snapshot, 5000 + UNIT, SIZE).unwrap();
         assert_eq!(rest.extents, [ByteRange::new(8 << 20, UNIT)]);
         assert_eq!(
-            find(&snapshot, None, SIZE, SIZE).unwrap(),
+            find(&ChangeMapCache::default(), &snapshot, SIZE, SIZE).unwrap(),
             ChangedExtents {
                 extents: Vec::new(),
                 next: SIZE

@@ -1,5 +1,6 @@
 //! Snapshots on a storage node: creation, storage, comparison, and rebuild from another node.
 
+pub(crate) mod changes;
 pub(crate) mod copy_on_write;
 pub(crate) mod create;
 pub(crate) mod diff;

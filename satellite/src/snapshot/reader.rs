@@ -4,7 +4,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
@@ -174,6 +174,12 @@ impl SnapshotFile {
     /// Makes all earlier writes durable.
     pub(crate) fn flush(&self) -> io::Result<()> {
         self.file.sync_all()
+    }
+}
+
+impl AsFd for SnapshotFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
     }
 }
 

@@ -2,57 +2,16 @@
 //! systems.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use stor_replication::wire::flags;
+use stor_test_support::LoopMount;
 
 use super::storage::{SIZE, Storage, wait_for};
 
-/// A small private file system that is unmounted on drop.
-struct Disk {
-    dir: tempfile::TempDir,
-}
-
-impl Disk {
-    /// Creates the file system with the command `mkfs` and mounts it. Returns the reason if this machine
-    /// cannot do that.
-    fn new(mkfs: &str, mebibytes: u32) -> Result<Self, String> {
-        let dir = tempfile::tempdir_in("/var/tmp").map_err(|error| error.to_string())?;
-        let (image, mount_point) = (dir.path().join("image"), dir.path().join("disk"));
-        fs::create_dir(&mount_point).map_err(|error| error.to_string())?;
-        let line = format!(
-            "truncate -s {mebibytes}M {0} && {mkfs} {0} && mount -o loop {0} {1}",
-            image.display(),
-            mount_point.display()
-        );
-        let output = Command::new("sh").args(["-c", &line]).output();
-        let output = output.map_err(|error| error.to_string())?;
-        if output.status.success() {
-            Ok(Self { dir })
-        } else {
-            Err(String::from_utf8_lossy(&output.stderr).into_owned())
-        }
-    }
-
-    fn mount_point(&self) -> PathBuf {
-        self.dir.path().join("disk")
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        // The server in this process may still have files open.
-        let done = Command::new("umount").arg("-l").arg(self.mount_point()).status();
-        assert!(
-            done.is_ok_and(|status| status.success()),
-            "cannot unmount the test file system"
-        );
-    }
-}
-
-fn xfs(mebibytes: u32) -> Option<Disk> {
-    Disk::new("mkfs.xfs -q -m reflink=1", mebibytes)
+fn xfs(mebibytes: u32) -> Option<LoopMount> {
+    LoopMount::new("mkfs.xfs -q -m reflink=1", mebibytes)
         .inspect_err(|reason| stor_test_support::skipped("pre_sync", format_args!("no XFS here: {reason}")))
         .ok()
 }
@@ -134,7 +93,7 @@ fn nearly_full_pool_creates_no_pre_sync_clone() {
 
 #[test]
 fn file_system_without_reflink_creates_no_pre_sync_clone() {
-    let disk = match Disk::new("mkfs.ext4 -q", 200) {
+    let disk = match LoopMount::new("mkfs.ext4 -q", 200) {
         Ok(disk) => disk,
         Err(reason) => return stor_test_support::skipped("pre_sync", format_args!("no ext4 here: {reason}")),
     };

@@ -1,8 +1,10 @@
 //! Test helpers that need no cluster. The cluster harness is in `stor-tests`.
 
 pub mod clients;
+mod loop_mount;
 pub mod lossy;
 mod skip;
 pub mod wait;
 
+pub use loop_mount::LoopMount;
 pub use skip::skipped;

@@ -19,6 +19,7 @@ use super::filesystems::grow_under_load;
 use super::thin::{
     FIRST, MIB, SECOND, check_replicas_identical, create, create_pool, delete_all, storctl, used_bytes, with,
 };
+use super::thin_changes;
 
 /// Size of each written file in MiB.
 const FILE_MIB: u64 = 24;
@@ -50,7 +51,7 @@ fn check_same_contents(file: &Path, kept: &Path) -> anyhow::Result<()> {
 
 /// Creates the snapshots at one instant. On a busy machine LVM may take longer than writes can be quiesced;
 /// the command is then retried.
-fn snapshot(cluster: &Cluster, names: &[&str]) -> anyhow::Result<()> {
+pub(super) fn snapshot(cluster: &Cluster, names: &[&str]) -> anyhow::Result<()> {
     wait::that(wait::LONG, &format!("{names:?} is created"), || {
         let (status, stdout, stderr) = cluster.storctl(&[&["snapshot", "create"], names].concat())?;
         if status == 0 {
@@ -174,6 +175,7 @@ fn volume_is_snapshotted_cloned_grown_trimmed_and_rolled_back() -> anyhow::Resul
             println!("the snapshot's exclusive space is reported");
             check_clone(cluster, &first)?;
             println!("cloned");
+            thin_changes::check_changed_blocks(cluster, "db2")?;
             measure_quiesce_time(cluster, &disk)?;
             check_snapshot_rebuild(cluster, volume, &disk, &second)?;
             println!("a missing snapshot replica was rebuilt");

@@ -26,6 +26,7 @@ use crate::pool::lvm::command::Lvm;
 use crate::pool::orphans::Expected;
 use crate::pool::{OpenContext, PoolSpec};
 use crate::replica_server::{ReplicaReport, ReplicaSpec, Server};
+use crate::snapshot::changes::cache::ChangeMapCache;
 use crate::snapshot::file_pool::SnapshotTask;
 use crate::snapshot::rebuild::SnapshotRebuilder;
 use pool_state::Slot;
@@ -72,6 +73,7 @@ pub struct Storage {
     boot: String,
     /// The LVM client. All pools share it and its report cache.
     lvm: Lvm,
+    change_maps: ChangeMapCache,
 }
 
 impl Storage {
@@ -98,6 +100,7 @@ impl Storage {
             done,
             boot: boot.to_owned(),
             lvm: Lvm::of(node),
+            change_maps: ChangeMapCache::default(),
         }
     }
 

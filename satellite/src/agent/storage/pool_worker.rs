@@ -159,9 +159,9 @@ impl PoolWorker {
                 0
             });
             if let ReplicaStore::Thin(store) = pool.store()
-                && let Err(error) = self.exclusive_usage.release_stale_snapshot(&store)
+                && let Err(error) = store.release_stale_metadata_snapshot()
             {
-                tracing::warn!(pool = %spec.name, %error, "cannot clean up an interrupted usage scan; space freed by volumes may stay allocated");
+                tracing::warn!(pool = %spec.name, %error, "cannot clean up an interrupted metadata scan; space freed by volumes may stay allocated");
             }
             self.max_volume = match pool.store() {
                 ReplicaStore::Directory(path) => checks::max_volume(&path),

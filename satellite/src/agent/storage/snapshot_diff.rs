@@ -1,7 +1,5 @@
 //! Changed-block queries on snapshot replicas, requested by a controller.
 
-use std::path::PathBuf;
-
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_satellite::Kind;
 use stor_replication::ids::ReplicaId;
@@ -10,6 +8,7 @@ use tokio::sync::mpsc;
 use super::Storage;
 use crate::desired::snapshots::SnapshotReplicaKey;
 use crate::desired::volume_row;
+use crate::snapshot::changes::cache::Query;
 use crate::snapshot::diff;
 
 impl Storage {
@@ -20,10 +19,11 @@ impl Storage {
         response_sender: mpsc::Sender<proto::FromSatellite>,
     ) {
         let (id, from) = (request.id, request.from);
-        let paths = self.paths_of(request);
+        let (query, maps) = (self.query_of(request), self.change_maps.clone());
         tokio::task::spawn_blocking(move || {
-            let found = paths.and_then(|(path, base, size)| {
-                diff::find(&path, base.as_deref(), from, size)
+            let found = query.and_then(|(query, size)| {
+                let path = query.store.snapshot_path(query.snapshot);
+                diff::find(&maps, &query, from, size)
                     .map_err(|error| format!("cannot read {}: {error}", path.display()))
             });
             let response = match found {
@@ -51,12 +51,8 @@ impl Storage {
         });
     }
 
-    /// Returns the path of the snapshot replica, the path of the base snapshot replica, and the snapshot's
-    /// size in bytes.
-    fn paths_of(
-        &self,
-        request: &proto::FindChangedBlocks,
-    ) -> Result<(PathBuf, Option<PathBuf>, u64), String> {
+    /// Returns the snapshot replicas to compare, and the snapshot's size in bytes.
+    fn query_of(&self, request: &proto::FindChangedBlocks) -> Result<(Query, u64), String> {
         let to_message = |error: volume_row::RowError| error.to_string();
         let volume = volume_row::volume_id(&request.volume_id).map_err(to_message)?;
         let key = |snapshot: &str, replica: u32| -> Result<SnapshotReplicaKey, String> {
@@ -69,14 +65,28 @@ impl Storage {
         let stores = self.stores();
         let find = |key: SnapshotReplicaKey| {
             let copy = self.desired.snapshot_replicas.get(&key);
-            let found = copy.and_then(|copy| Some((stores.get(&copy.pool)?.snapshot_path(key), copy.size)));
+            let found = copy.and_then(|copy| Some((stores.get(&copy.pool)?, copy.size)));
             found.ok_or_else(|| format!("this node has no replica of snapshot {}", key.1))
         };
-        let (copy, size) = find(key(&request.snapshot_id, request.replica)?)?;
+        let snapshot = key(&request.snapshot_id, request.replica)?;
+        let (store, size) = find(snapshot)?;
         let base = match request.base_snapshot_id.as_str() {
             "" => None,
-            base => Some(find(key(base, request.base_replica)?)?.0),
+            base => Some(key(base, request.base_replica)?),
         };
-        Ok((copy, base, size))
+        let (base_store, base_size) = base.map_or(Ok((store, 0)), find)?;
+        if base_store != store {
+            return Err("the replicas of the two snapshots are in different pools".to_owned());
+        }
+        let store = store.clone();
+        Ok((
+            Query {
+                store,
+                snapshot,
+                base,
+                base_size,
+            },
+            size,
+        ))
     }
 }

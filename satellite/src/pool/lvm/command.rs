@@ -13,6 +13,7 @@ use super::config::{self, HostConfig};
 use super::crash_recovery::Repair;
 use super::dm_status::{DmStatus, mapped_name};
 use super::exclusive_usage::ExclusiveBytes;
+use super::metadata_snapshot::{self, METADATA_SCAN_TIMEOUT};
 use super::report::{self, Lv};
 use super::report_cache::ReportCache;
 use crate::failpoint;
@@ -31,10 +32,6 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_hours(12);
 /// Timeout for a device-mapper status query. A query takes microseconds, unless it has to wait for a thin
 /// pool to write its metadata to disk.
 const DM_STATUS_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Timeout for `thin_ls`, which reads all of a thin pool's metadata (at most 16 GiB), possibly from a busy
-/// disk.
-const METADATA_SCAN_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The host's LVM configuration, read once.
 static HOST_CONFIG: OnceLock<HostConfig> = OnceLock::new();
@@ -240,26 +237,18 @@ impl Lvm {
     /// The exclusive bytes of each volume in a thin pool, by thin device id. Reads all of the pool's metadata
     /// from a metadata snapshot, which may take a long time.
     pub fn exclusive(&self, group: &str, pool: &str) -> Result<ExclusiveBytes, ThinError> {
-        let reserve = || send_pool_message(group, pool, "reserve_metadata_snap");
-        // A pool has at most one metadata snapshot, and a killed process may have left one behind.
-        reserve().or_else(|_| release_metadata_snapshot(group, pool).and_then(|()| reserve()))?;
-        let device = format!("/dev/mapper/{}", mapped_name(group, &format!("{pool}_tmeta")));
-        let fields = [
-            "--metadata-snap",
-            "--no-headers",
-            "-o",
-            "DEV,EXCLUSIVE_BYTES",
-            &device,
-        ];
-        let output = run(&self.thin_ls, &fields, METADATA_SCAN_TIMEOUT);
-        release_metadata_snapshot(group, pool)?;
-        Ok(parse_thin_ls(&String::from_utf8_lossy(&output?)))
+        let output = metadata_snapshot::read(group, pool, |device| {
+            let arguments = [
+                "--metadata-snap",
+                "--no-headers",
+                "-o",
+                "DEV,EXCLUSIVE_BYTES",
+                device,
+            ];
+            Ok(run(&self.thin_ls, &arguments, METADATA_SCAN_TIMEOUT)?)
+        })?;
+        Ok(parse_thin_ls(&String::from_utf8_lossy(&output)))
     }
-}
-
-/// Releases the metadata snapshot of a thin pool.
-pub(super) fn release_metadata_snapshot(group: &str, pool: &str) -> Result<(), ThinError> {
-    send_pool_message(group, pool, "release_metadata_snap")
 }
 
 /// Sends a device-mapper message to a thin pool.

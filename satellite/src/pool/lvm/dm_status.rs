@@ -83,6 +83,12 @@ impl DmStatus {
         Some(thin_sectors(thin).saturating_mul(SECTOR))
     }
 
+    /// The device number of the `-tpool` layer, to which the tables of a thin pool's volumes refer.
+    pub(super) fn pool_device(&self, group: &str, pool: &str) -> Option<u64> {
+        let layer = format!("{}-tpool", mapped_name(group, pool));
+        self.0.get(&layer).map(|layer| layer.device)
+    }
+
     /// Whether any device of the group is suspended.
     pub fn has_suspended(&self, group: &str) -> bool {
         self.of_group(group).any(|one| one.suspended)

@@ -34,6 +34,16 @@ pub enum ThinError {
         /// The timeout in seconds.
         seconds: u64,
     },
+    /// The metadata of a thin pool cannot be scanned, or the result is not reliable.
+    #[error("cannot scan the metadata of thin pool {group}/{pool}: {reason}")]
+    MetadataScan {
+        /// The volume group.
+        group: String,
+        /// The thin pool.
+        pool: String,
+        /// The reason.
+        reason: String,
+    },
     /// The volume group does not exist.
     #[error(
         "volume group {group} not found on this node; specify an existing volume group, or disks from \

@@ -9,8 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::ThinError;
-use super::command::release_metadata_snapshot;
 use super::dm_status::DmStatus;
 use super::thin_volumes::ThinStore;
 
@@ -62,17 +60,6 @@ impl ExclusiveUsage {
             }
         }
         state.found.clone()
-    }
-
-    /// Releases the metadata snapshot of a scan whose process was killed. In a pool without snapshots no
-    /// later scan would release it, and space that volumes free would stay allocated.
-    pub fn release_stale_snapshot(&self, store: &ThinStore) -> Result<(), ThinError> {
-        let state = lock(&self.0);
-        let (_, status) = store.mapped()?;
-        if status.has_metadata_snapshot && !state.is_scanning {
-            release_metadata_snapshot(&store.group, &store.pool)?;
-        }
-        Ok(())
     }
 }
 

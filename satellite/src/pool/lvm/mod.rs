@@ -9,6 +9,7 @@
 //! sharing a thin pool, and distinguish a missing pool from one that was never created. A volume group that
 //! Stor did not create is rejected unless the user chose to adopt it. Space usage comes from the kernel.
 
+pub(crate) mod change_bitmap;
 pub mod command;
 mod config;
 pub mod crash_recovery;
@@ -23,10 +24,12 @@ mod error;
 pub mod exclusive_usage;
 mod filter;
 mod health;
+mod metadata_snapshot;
 pub mod report;
 mod report_cache;
 #[cfg(test)]
 pub(crate) mod tests;
+mod thin_delta;
 pub mod thin_volumes;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,269 @@
+//! Comparison of the chunk mappings of two thin volumes with `thin_delta`.
+//!
+//! A missed change would corrupt a backup, so the result is checked against the kernel. The thin device ids
+//! come from the device-mapper tables instead of LVM's cached report, and the output must account for every
+//! chunk that the kernel counts for each volume.
+
+use std::io::{self, BufRead, BufReader};
+use std::path::Path;
+
+use quick_xml::events::{BytesStart, Event};
+use stor_device::device_mapper::{self, Target};
+use stor_replication::range::ByteRange;
+
+use super::ThinError;
+use super::change_bitmap::ChangeBitmap;
+use super::dm_status::mapped_name;
+use super::metadata_snapshot::{self, METADATA_SCAN_TIMEOUT};
+use super::thin_volumes::ThinStore;
+use crate::pool::subprocess;
+
+/// The unit of `data_block_size`.
+const SECTOR: u64 = 512;
+
+/// A thin volume as the kernel knows it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct ThinDevice {
+    id: u64,
+    mapped_bytes: u64,
+}
+
+/// The volumes to compare.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Comparison {
+    volume: ThinDevice,
+    base: Option<ThinDevice>,
+}
+
+impl Comparison {
+    /// The left and right side of `thin_delta`. A volume without a base is compared with itself, which lists
+    /// its mapped chunks as `same`.
+    fn sides(self) -> [ThinDevice; 2] {
+        [self.base.unwrap_or(self.volume), self.volume]
+    }
+}
+
+impl ThinStore {
+    /// The chunks in the first `size` bytes of the volume `name` that it does not share with `base`, or its
+    /// mapped chunks if there is no base. Neither volume may be written. May take minutes.
+    pub(crate) fn changed_chunks(
+        &self,
+        name: &str,
+        base: Option<&str>,
+        size: u64,
+    ) -> Result<ChangeBitmap, ThinError> {
+        let comparison = self.identify(name, base)?;
+        metadata_snapshot::read(&self.group, &self.pool, |device| {
+            // LVM reuses the id of a deleted volume. An id that is the same before and after the reservation
+            // refers to the same volume in the metadata snapshot.
+            if self.identify(name, base)? != comparison {
+                return Err(self.scan_error(format!("{name} or its base has changed")));
+            }
+            let [left, right] = comparison.sides().map(|side| side.id.to_string());
+            let arguments = ["--metadata-snap", "--snap1", &left, "--snap2", &right, device];
+            let parsed = subprocess::stream(
+                Path::new("thin_delta"),
+                &arguments,
+                METADATA_SCAN_TIMEOUT,
+                move |pipe| {
+                    let mut output = BufReader::new(pipe);
+                    let parsed = parse(&mut output, comparison, size);
+                    // Closing the pipe early would kill the program, and that error would hide the parser's.
+                    drop(io::copy(&mut output, &mut io::sink()));
+                    parsed
+                },
+            )?;
+            parsed
+                .unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
+                .map_err(|error| self.scan_error(format!("unexpected output from thin_delta: {error}")))
+        })
+    }
+
+    fn identify(&self, name: &str, base: Option<&str>) -> Result<Comparison, ThinError> {
+        let (mapped, _) = self.mapped()?;
+        let device = |name: &str| {
+            let table = device_mapper::table(&mapped_name(&self.group, name)).map_err(ThinError::Mapper)?;
+            let id = mapped
+                .pool_device(&self.group, &self.pool)
+                .and_then(|pool| thin_id(&table, pool));
+            match (id, mapped.allocated(&self.group, name)) {
+                (Some(id), Some(mapped_bytes)) => Ok(ThinDevice { id, mapped_bytes }),
+                _ => Err(self.scan_error(format!("{name} is not an active thin volume of this pool"))),
+            }
+        };
+        Ok(Comparison {
+            volume: device(name)?,
+            base: base.map(device).transpose()?,
+        })
+    }
+
+    fn scan_error(&self, reason: String) -> ThinError {
+        ThinError::MetadataScan {
+            group: self.group.clone(),
+            pool: self.pool.clone(),
+            reason,
+        }
+    }
+}
+
+/// The thin device id in the table of a volume in the pool with the device number `pool`. Rejects a volume
+/// with an external origin, whose data shows through unmapped chunks.
+fn thin_id(table: &[Target], pool: u64) -> Option<u64> {
+    let [target] = table else { return None };
+    let (device, id) = target.status.trim_end().split_once(' ')?;
+    let pool = format!("{}:{}", rustix::fs::major(pool), rustix::fs::minor(pool));
+    id.parse()
+        .ok()
+        .filter(|_| target.kind == "thin" && device == pool)
+}
+
+/// Parses the output of `thin_delta`:
+///
+/// ```text
+/// <superblock data_block_size="128" …>
+///   <diff left="1" right="2">
+///     <same begin="0" length="10"/>      also: different, left_only, right_only
+/// ```
+fn parse(output: impl BufRead, comparison: Comparison, size: u64) -> io::Result<ChangeBitmap> {
+    let (mut reader, mut buffer) = (quick_xml::Reader::from_reader(output), Vec::new());
+    let mut changed = ChangeBitmap::new(size);
+    let (mut chunk, mut ids, mut mapped_bytes) = (0, None, [0_u64; 2]);
+    loop {
+        buffer.clear();
+        let element = match reader.read_event_into(&mut buffer).map_err(io::Error::other)? {
+            Event::Start(element) | Event::Empty(element) => element,
+            Event::End(element) if element.name().as_ref() == b"superblock" => break,
+            Event::Eof => return Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => continue,
+        };
+        let (is_mapped, differs) = match element.name().as_ref() {
+            b"superblock" => {
+                chunk = number(&element, "data_block_size")?.saturating_mul(SECTOR);
+                continue;
+            }
+            b"diff" => {
+                ids = Some([number(&element, "left")?, number(&element, "right")?]);
+                continue;
+            }
+            b"same" => ([true, true], comparison.base.is_none()),
+            b"different" => ([true, true], true),
+            b"left_only" => ([true, false], true),
+            b"right_only" => ([false, true], true),
+            other => {
+                return Err(io::Error::other(format!(
+                    "unknown element {}",
+                    other.escape_ascii()
+                )));
+            }
+        };
+        let bytes = |name| number(&element, name).map(|chunks| chunks.saturating_mul(chunk));
+        let range = ByteRange::new(bytes("begin")?, bytes("length")?);
+        for (total, _) in mapped_bytes
+            .iter_mut()
+            .zip(is_mapped)
+            .filter(|(_, is_mapped)| *is_mapped)
+        {
+            *total = total.saturating_add(range.len);
+        }
+        if differs {
+            changed.mark(range);
+        }
+    }
+    let sides = comparison.sides();
+    if ids != Some(sides.map(|side| side.id)) || mapped_bytes != sides.map(|side| side.mapped_bytes) {
+        return Err(io::Error::other(format!(
+            "it lists {mapped_bytes:?} mapped bytes for the devices {ids:?}, but the kernel reports {sides:?}"
+        )));
+    }
+    Ok(changed)
+}
+
+fn number(element: &BytesStart<'_>, name: &str) -> io::Result<u64> {
+    let attribute = element.try_get_attribute(name).map_err(io::Error::other)?;
+    attribute
+        .and_then(|attribute| str::from_utf8(&attribute.value).ok()?.parse().ok())
+        .ok_or_else(|| io::Error::other(format!("the attribute {name} is missing or not a number")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CHUNK: u64 = 128 << 10;
+    const DELTA: &str = r#"<superblock uuid="" time="1" transaction="3" data_block_size="256" nr_data_blocks="1000">
+  <diff left="1" right="2">
+    <same begin="0" length="10"/>
+    <different begin="10" length="10"/>
+    <left_only begin="50" length="1"/>
+    <right_only begin="70" length="2"/>
+  </diff>
+</superblock>"#;
+
+    fn device(id: u64, chunks: u64) -> ThinDevice {
+        ThinDevice {
+            id,
+            mapped_bytes: chunks * CHUNK,
+        }
+    }
+
+    fn changed(output: &str, volume: ThinDevice, base: Option<ThinDevice>) -> io::Result<Vec<(u64, u64)>> {
+        let bitmap = parse(output.as_bytes(), Comparison { volume, base }, 100 * CHUNK)?;
+        let ranges = bitmap.ranges(ByteRange::new(0, 100 * CHUNK));
+        Ok(ranges
+            .iter()
+            .map(|range| (range.offset / CHUNK, range.len / CHUNK))
+            .collect())
+    }
+
+    #[test]
+    fn chunks_that_are_not_shared_are_changed() {
+        let found = changed(DELTA, device(2, 22), Some(device(1, 21))).unwrap();
+        assert_eq!(found, [(10, 10), (50, 1), (70, 2)]);
+    }
+
+    #[test]
+    fn mapped_chunks_are_changed_without_a_base() {
+        let output = |runs| {
+            format!(
+                r#"<superblock data_block_size="256"><diff left="2" right="2">{runs}</diff></superblock>"#
+            )
+        };
+        let found = changed(&output(r#"<same begin="3" length="4"/>"#), device(2, 4), None);
+        assert_eq!(found.unwrap(), [(3, 4)]);
+        assert_eq!(changed(&output(""), device(2, 0), None).unwrap(), []);
+    }
+
+    #[test]
+    fn incomplete_or_unexpected_output_is_rejected() {
+        let is_rejected = |output: &str| changed(output, device(2, 22), Some(device(1, 21))).is_err();
+        for length in 0..DELTA.len() {
+            assert!(is_rejected(&DELTA[..length]), "{length}");
+        }
+        for (from, to) in [
+            (r#"<left_only begin="50" length="1"/>"#, ""),
+            (r#"right="2""#, r#"right="3""#),
+            ("different", "moved"),
+            ("256", "0"),
+            ("70", "-70"),
+            (r#"length="2""#, r#"length="18446744073709551615""#),
+        ] {
+            assert!(is_rejected(&DELTA.replace(from, to)), "{from} -> {to}");
+        }
+    }
+
+    #[test]
+    fn thin_id_is_taken_only_from_a_plain_volume_of_the_pool() {
+        let id = |kind: &str, parameters: &str| {
+            let target = Target {
+                sectors: 8,
+                kind: kind.to_owned(),
+                status: parameters.to_owned(),
+            };
+            thin_id(&[target], rustix::fs::makedev(253, 2))
+        };
+        assert_eq!(id("thin", "253:2 7"), Some(7));
+        assert_eq!(id("thin", "253:3 7"), None);
+        assert_eq!(id("thin", "253:2 7 8:16"), None);
+        assert_eq!(id("linear", "253:2 7"), None);
+    }
+}

@@ -1,0 +1,162 @@
+//! Change maps: the ranges in which two snapshot replicas may differ, taken from the pool's metadata.
+//!
+//! A map reads no data. It may report ranges that are equal, but never omits one that differs, because a
+//! backup would silently keep the old data. Whatever the metadata cannot prove equal is reported as changed.
+//!
+//! These functions block on disk I/O.
+
+pub(crate) mod cache;
+mod files;
+#[cfg(test)]
+pub(super) mod tests;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+
+use stor_replication::range::ByteRange;
+
+use super::reader::SnapshotFile;
+use crate::desired::snapshots::SnapshotReplicaKey;
+use crate::pool::backing::ReplicaStore;
+use crate::pool::lvm::change_bitmap::ChangeBitmap;
+use crate::pool::lvm::thin_volumes::ThinStore;
+use files::FilePair;
+
+/// Maximum length of the range in one query. It bounds the memory for extent lists.
+const MAX_QUERY_BYTES: u64 = 1 << 30;
+
+/// The thin pools whose last scan failed. Only the first failure in a row is logged as a warning.
+static FAILING_POOLS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+/// The ranges in which a snapshot replica may differ from a base, or may hold data if there is no base.
+#[derive(Debug)]
+pub(crate) struct ChangeMap {
+    source: Source,
+    /// The offset from which everything is reported as changed, because the snapshot or the base ends there.
+    known_end: u64,
+    snapshot_size: u64,
+}
+
+#[derive(Debug)]
+enum Source {
+    Files(FilePair),
+    Thin(ChangeBitmap),
+    Unknown,
+}
+
+impl ChangeMap {
+    /// Opens the map of two snapshot replicas in the pool `store`. In a thin pool this scans the metadata,
+    /// which may take minutes. If that fails, the map reports everything as changed.
+    pub(crate) fn open(
+        store: &ReplicaStore,
+        snapshot: SnapshotReplicaKey,
+        base: Option<SnapshotReplicaKey>,
+    ) -> io::Result<Self> {
+        let open = |key| SnapshotFile::open(&store.snapshot_path(key));
+        let (snapshot_file, base_file) = (open(snapshot)?, base.map(open).transpose()?);
+        let snapshot_size = snapshot_file.size;
+        let known_end = base_file
+            .as_ref()
+            .map_or(snapshot_size, |base| base.size.min(snapshot_size));
+        let source = match store {
+            ReplicaStore::Directory(_) => Source::Files(FilePair::new(snapshot_file, base_file)?),
+            ReplicaStore::Thin(store) => {
+                // An open thin volume cannot be deleted.
+                drop((snapshot_file, base_file));
+                scan_thin_pool(store, snapshot, base, snapshot_size)
+            }
+        };
+        Ok(Self {
+            source,
+            known_end,
+            snapshot_size,
+        })
+    }
+
+    /// A map that reports everything as changed.
+    pub(crate) fn unknown() -> Self {
+        Self {
+            source: Source::Unknown,
+            known_end: 0,
+            snapshot_size: 0,
+        }
+    }
+
+    /// Passes the size that the catalogue records for the base. A base of at least that size was not
+    /// truncated, so it counts as zeroes beyond its end. Without this call, all the space by which the volume
+    /// has grown is reported as changed.
+    #[must_use]
+    pub(crate) fn with_base_size(mut self, size: u64) -> Self {
+        if self.known_end >= size {
+            self.known_end = self.snapshot_size;
+        }
+        self
+    }
+
+    /// The sorted, merged ranges within `range` that may differ. `range` is at most 1 GiB long.
+    pub(crate) fn ranges(&self, range: ByteRange) -> io::Result<Vec<ByteRange>> {
+        if range.len > MAX_QUERY_BYTES {
+            let message = format!("the range {range} is longer than {MAX_QUERY_BYTES} bytes");
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
+        let (known, rest) = split(range, self.known_end);
+        let mut found = match &self.source {
+            Source::Files(files) => files.ranges(known)?,
+            Source::Thin(bitmap) => bitmap.ranges(known),
+            Source::Unknown => vec![known],
+        };
+        found.push(rest);
+        Ok(merge(found))
+    }
+}
+
+fn scan_thin_pool(
+    store: &ThinStore,
+    snapshot: SnapshotReplicaKey,
+    base: Option<SnapshotReplicaKey>,
+    size: u64,
+) -> Source {
+    let name = |(volume, snapshot, replica)| ThinStore::snapshot_name(volume, snapshot, replica);
+    let result = store.changed_chunks(&name(snapshot), base.map(name).as_deref(), size);
+    let (pool, mut failing) = (
+        store.path(),
+        FAILING_POOLS.lock().unwrap_or_else(PoisonError::into_inner),
+    );
+    match result {
+        Ok(bitmap) => {
+            failing.remove(&pool);
+            Source::Thin(bitmap)
+        }
+        Err(error) => {
+            if failing.insert(pool.clone()) {
+                tracing::warn!(pool = %pool.display(), %error, "cannot get changed blocks from the pool's metadata; snapshots are read in full");
+            }
+            Source::Unknown
+        }
+    }
+}
+
+/// Splits a range at an offset. Either part may be empty.
+fn split(range: ByteRange, at: u64) -> (ByteRange, ByteRange) {
+    let at = at.clamp(range.offset, range.end());
+    (
+        ByteRange::new(range.offset, at - range.offset),
+        ByteRange::new(at, range.end() - at),
+    )
+}
+
+/// Sorts ranges, joins those that touch or overlap, and drops empty ones.
+fn merge(mut ranges: Vec<ByteRange>) -> Vec<ByteRange> {
+    ranges.retain(|range| range.len > 0);
+    ranges.sort_by_key(|range| range.offset);
+    ranges.dedup_by(|next, last| {
+        let touches = next.offset <= last.end();
+        if touches {
+            last.len = last.len.max(next.end() - last.offset);
+        }
+        touches
+    });
+    ranges
+}
