@@ -1,22 +1,24 @@
-//! The `CreateVolume` call: creates an empty volume, restores a snapshot or clones a volume, then applies the
-//! requested settings. A retried call resumes where the previous one stopped.
+//! The `CreateVolume` call: creates an empty volume, restores a snapshot or a backup, or clones a volume, then
+//! applies the requested settings. A retried call resumes where the previous one stopped.
 //!
 //! Kubernetes forgets a volume after an error code that means "nothing was created". Requests that cannot be
 //! satisfied are therefore rejected before anything is created. Once the volume exists, errors use a code
-//! that makes Kubernetes retry. The volume is never deleted here, because it may already be in use.
+//! that makes Kubernetes retry. The volume is not deleted here, because it may already be in use. The only
+//! exception is an unknown schedule: see [`super::schedule`].
 
 use std::collections::HashMap;
 
 use stor_api::client::{Error, Wish};
 use stor_api::name;
 use stor_api::objects::{
-    ClassSpec, Limits, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeSpec, VolumeState,
+    BackupJob, ClassSpec, Limits, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeSpec, VolumeState,
 };
 use stor_proto::csi;
 use stor_proto::csi::volume_content_source::Type as Source;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::backup_id::BackupId;
 use super::parameters::{Attributes, DEFAULT_REPLICAS, Parameters};
 use super::volumes::{at_least, bytes, reason};
 use super::{Controller, names};
@@ -43,63 +45,11 @@ impl Controller {
         }
         self.class_of(&parameters).await?;
         let _guard = self.locks.try_lock(format!("volume {name}"))?;
-        // The source does not determine the replica count or the placement of the new volume.
-        let restore = |bytes, of| RestoreSpec {
-            name: name.clone(),
-            size_bytes: (bytes > of).then_some(bytes),
-            class: parameters.class.clone(),
-            replicas: parameters
-                .replicas
-                .or_else(|| parameters.class.is_none().then_some(DEFAULT_REPLICAS)),
-            pool: parameters.pool.clone(),
-            tags: parameters.tags.clone(),
-            spread: parameters.spread.clone(),
-            together: parameters.together.clone(),
-            min_in_sync: parameters.min_in_sync,
-        };
-        let source = request.volume_content_source.as_ref();
-        let of = source.map(|source| source.r#type.as_ref());
-        let bytes = match of {
-            None => {
-                let bytes = bytes(request.capacity_range.as_ref(), DEFAULT_VOLUME_SIZE)?;
-                let zone = request.accessibility_requirements.as_ref().and_then(zone);
-                self.create_new(&name, bytes, &parameters, zone).await?;
-                bytes
-            }
-            Some(None) => {
-                return Err(Status::invalid_argument(
-                    "volume_content_source specifies neither a snapshot nor a volume",
-                ));
-            }
-            Some(Some(Source::Snapshot(of))) => {
-                let snapshot = self.snapshot(&of.snapshot_id).await?;
-                let bytes = at_least(request.capacity_range.as_ref(), snapshot.size_bytes)?;
-                let result = self
-                    .client
-                    .restore(
-                        &snapshot.volume,
-                        &snapshot.name,
-                        &restore(bytes, snapshot.size_bytes),
-                    )
-                    .await;
-                result.map_err(|error| status(&error))?;
-                bytes
-            }
-            Some(Some(Source::Volume(of))) => {
-                let from = self.volume(&of.volume_id).await?;
-                let bytes = at_least(request.capacity_range.as_ref(), from.size_bytes)?;
-                if !self.is_being_cloned(&from.name, &name).await? {
-                    self.check_placement(&name, bytes, &parameters).await?;
-                }
-                let result = self
-                    .client
-                    .clone_volume(&from.name, &restore(bytes, from.size_bytes))
-                    .await;
-                result.map_err(|error| status(&error))?;
-                self.wait_for_clone(&from.name, &name, until).await?;
-                bytes
-            }
-        };
+        let (bytes, restore) = self.start_creation(request, &name, &parameters, until).await?;
+        self.check_schedule(&name, &parameters).await?;
+        if let Some(job) = restore {
+            self.wait_for_job(job, until).await?;
+        }
         let volume = self.wait_until_ready(&name, until).await?;
         // The volume may have been created by an earlier call that requested a different size.
         let actual_bytes = volume.size_bytes;
@@ -125,6 +75,80 @@ impl Controller {
             content_source: request.volume_content_source.clone(),
             accessible_topology: Vec::new(),
         })
+    }
+
+    /// Creates the volume from its source, unless an earlier call has. Returns its minimum size, and the job
+    /// that fills it if the source is a backup.
+    async fn start_creation(
+        &self,
+        request: &csi::CreateVolumeRequest,
+        name: &str,
+        parameters: &Parameters,
+        until: Instant,
+    ) -> Result<(u64, Option<BackupJob>), Status> {
+        // The source does not determine the replica count or the placement of the new volume.
+        let restore = |bytes, of| RestoreSpec {
+            name: name.to_owned(),
+            size_bytes: (bytes > of).then_some(bytes),
+            class: parameters.class.clone(),
+            replicas: parameters
+                .replicas
+                .or_else(|| parameters.class.is_none().then_some(DEFAULT_REPLICAS)),
+            pool: parameters.pool.clone(),
+            tags: parameters.tags.clone(),
+            spread: parameters.spread.clone(),
+            together: parameters.together.clone(),
+            min_in_sync: parameters.min_in_sync,
+        };
+        let range = request.capacity_range.as_ref();
+        let source = request.volume_content_source.as_ref();
+        let of = source.map(|source| source.r#type.as_ref());
+        let bytes = match of {
+            None => {
+                let bytes = bytes(range, DEFAULT_VOLUME_SIZE)?;
+                let zone = request.accessibility_requirements.as_ref().and_then(zone);
+                self.create_new(name, bytes, parameters, zone).await?;
+                bytes
+            }
+            Some(None) => {
+                return Err(Status::invalid_argument(
+                    "volume_content_source specifies neither a snapshot nor a volume",
+                ));
+            }
+            Some(Some(Source::Snapshot(of))) => {
+                if let Some(backup) = BackupId::parse(&of.snapshot_id) {
+                    let (job, bytes) = self.restore_job(backup, name, range, restore).await?;
+                    return Ok((bytes, Some(job)));
+                }
+                let snapshot = self.snapshot(&of.snapshot_id).await?;
+                let bytes = at_least(range, snapshot.size_bytes)?;
+                let result = self
+                    .client
+                    .restore(
+                        &snapshot.volume,
+                        &snapshot.name,
+                        &restore(bytes, snapshot.size_bytes),
+                    )
+                    .await;
+                result.map_err(|error| status(&error))?;
+                bytes
+            }
+            Some(Some(Source::Volume(of))) => {
+                let from = self.volume(&of.volume_id).await?;
+                let bytes = at_least(range, from.size_bytes)?;
+                if !self.is_being_cloned(&from.name, name).await? {
+                    self.check_placement(name, bytes, parameters).await?;
+                }
+                let result = self
+                    .client
+                    .clone_volume(&from.name, &restore(bytes, from.size_bytes))
+                    .await;
+                result.map_err(|error| status(&error))?;
+                self.wait_for_clone(&from.name, name, until).await?;
+                bytes
+            }
+        };
+        Ok((bytes, None))
     }
 
     async fn create_new(
@@ -253,8 +277,8 @@ impl Controller {
         }
     }
 
-    /// Applies the settings that the create request cannot carry: rate limits and the properties that
-    /// identify the claim.
+    /// Applies the settings that the create request cannot carry: rate limits, and the properties that
+    /// identify the claim and the schedule.
     async fn finish(&self, volume: &Volume, parameters: &Parameters, limits: Limits) -> Result<(), Status> {
         let missing = |(key, value): (&String, &String)| volume.properties.get(key) != Some(value);
         if parameters.properties.iter().any(missing) {

@@ -11,7 +11,7 @@ use stor_proto::csi::group_controller_service_capability::rpc::Type;
 use tonic::{Request, Response, Status};
 
 use super::snapshots::to_csi_snapshot;
-use super::{Controller, names};
+use super::{Controller, names, parameters};
 use crate::fields::required;
 use crate::wait::deadline;
 
@@ -39,6 +39,12 @@ impl csi::group_controller_server::GroupController for Controller {
         let until = deadline(&request);
         let request = request.into_inner();
         let name = names::group(&request.name)?;
+        if parameters::remote(&request.parameters)?.is_some() {
+            return Err(Status::invalid_argument(
+                "a snapshot group cannot be backed up; remove the parameter remote from the \
+                 VolumeGroupSnapshotClass, and back up each claim with a VolumeSnapshot",
+            ));
+        }
         let sources: BTreeSet<&String> = request.source_volume_ids.iter().collect();
         if sources.is_empty() {
             return Err(Status::invalid_argument("source_volume_ids is missing"));

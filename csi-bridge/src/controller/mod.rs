@@ -2,10 +2,13 @@
 //! requests to Stor's controllers.
 //!
 //! The process holds no essential state. Kubernetes identifies a volume by its Stor name, a snapshot by
-//! `VOLUME@NAME`, and a snapshot group by the name that its members share. A lost response or a crash
-//! therefore only costs a retry.
+//! `VOLUME@NAME`, a backup by `backup:REMOTE/VOLUME@NAME`, and a snapshot group by the name that its members
+//! share. A lost response or a crash therefore only costs a retry.
 
 mod attach;
+mod backup_id;
+mod backup_jobs;
+mod backups;
 mod capacity;
 #[cfg(test)]
 mod compatibility_tests;
@@ -14,6 +17,8 @@ mod group_snapshots;
 mod modify;
 mod names;
 mod parameters;
+mod restore;
+mod schedule;
 mod snapshot_metadata;
 mod snapshots;
 mod volumes;
@@ -25,6 +30,7 @@ use stor_proto::csi;
 use stor_proto::csi::controller_service_capability::rpc::Type;
 use tonic::{Request, Response, Status};
 
+use self::backup_id::BackupId;
 use crate::fields::{capabilities, required};
 use crate::identity::Health;
 use crate::operation_lock::OperationLocks;
@@ -69,6 +75,7 @@ pub(crate) struct Controller {
     tenant: String,
     options: Options,
     pending_detaches: attach::PendingDetaches,
+    reported_failures: backup_jobs::ReportedFailures,
     locks: OperationLocks,
 }
 
@@ -79,6 +86,7 @@ impl Controller {
             tenant,
             options,
             pending_detaches: attach::PendingDetaches::default(),
+            reported_failures: backup_jobs::ReportedFailures::default(),
             locks: OperationLocks::default(),
         }
     }
@@ -218,7 +226,11 @@ impl csi::controller_server::Controller for Controller {
         request: Request<csi::CreateSnapshotRequest>,
     ) -> Result<Response<csi::CreateSnapshotResponse>, Status> {
         let until = deadline(&request);
-        let snapshot = self.create_single_snapshot(request.get_ref(), until).await?;
+        let request = request.get_ref();
+        let snapshot = match parameters::remote(&request.parameters)? {
+            Some(remote) => self.create_backup(request, remote, until).await?,
+            None => self.create_single_snapshot(request, until).await?,
+        };
         Ok(Response::new(csi::CreateSnapshotResponse {
             snapshot: Some(snapshot),
         }))
@@ -229,8 +241,12 @@ impl csi::controller_server::Controller for Controller {
         request: Request<csi::DeleteSnapshotRequest>,
     ) -> Result<Response<csi::DeleteSnapshotResponse>, Status> {
         let id = required(&request.get_ref().snapshot_id, "snapshot_id")?;
-        self.check_not_in_group(id).await?;
-        self.delete_snapshot_by_id(id).await?;
+        if let Some(backup) = BackupId::parse(id) {
+            self.delete_backup(backup, deadline(&request)).await?;
+        } else {
+            self.check_not_in_group(id).await?;
+            self.delete_snapshot_by_id(id).await?;
+        }
         Ok(Response::new(csi::DeleteSnapshotResponse {}))
     }
 
@@ -245,9 +261,15 @@ impl csi::controller_server::Controller for Controller {
         &self,
         request: Request<csi::GetSnapshotRequest>,
     ) -> Result<Response<csi::GetSnapshotResponse>, Status> {
-        let snapshot = self.snapshot(required(&request.get_ref().snapshot_id, "snapshot_id")?);
+        let id = required(&request.get_ref().snapshot_id, "snapshot_id")?;
+        let snapshot = if let Some(backup) = BackupId::parse(id) {
+            let found = self.backup_status(backup).await?;
+            found.ok_or_else(|| self.backup_not_found(backup))?
+        } else {
+            snapshots::to_csi_snapshot(&self.snapshot(id).await?)?
+        };
         Ok(Response::new(csi::GetSnapshotResponse {
-            snapshot: Some(snapshots::to_csi_snapshot(&snapshot.await?)?),
+            snapshot: Some(snapshot),
         }))
     }
 

@@ -11,6 +11,11 @@ use tonic::Status;
 const SEPARATOR: char = '@';
 /// Name prefix of snapshots that belong to a group.
 const GROUP_PREFIX: &str = "group.";
+/// Name prefix of the backups that the driver creates, and of their local snapshots.
+const BACKUP_PREFIX: &str = "csi-backup-";
+/// Number of hexadecimal digits after [`BACKUP_PREFIX`]. More would leave too little of a snapshot id for the
+/// remote's name.
+const BACKUP_HASH_DIGITS: usize = 20;
 
 fn checked(requested: &str) -> Result<(), Status> {
     if requested.is_empty() {
@@ -44,11 +49,29 @@ pub(super) fn volume(tenant: &str, requested: &str) -> Result<String, Status> {
 /// Returns the Stor snapshot name, which is unique only within its volume.
 pub(super) fn snapshot(requested: &str) -> Result<String, Status> {
     checked(requested)?;
-    if name::check(Kind::Snapshot, requested).is_ok() && !requested.starts_with(GROUP_PREFIX) {
+    if name::check(Kind::Snapshot, requested).is_ok()
+        && !is_group_snapshot(requested)
+        && !is_backup(requested)
+    {
         Ok(requested.to_owned())
     } else {
         Ok(hashed(requested))
     }
+}
+
+/// Returns the name of a backup and of its local snapshot.
+pub(super) fn backup(requested: &str) -> Result<String, Status> {
+    checked(requested)?;
+    let hash = blake3::hash(requested.as_bytes()).to_hex();
+    let digits = hash.get(..BACKUP_HASH_DIGITS).unwrap_or_default();
+    Ok(format!("{BACKUP_PREFIX}{digits}"))
+}
+
+/// Whether the name of a backup or snapshot is a result of [`backup`].
+pub(super) fn is_backup(name: &str) -> bool {
+    name.strip_prefix(BACKUP_PREFIX).is_some_and(|hash| {
+        hash.len() == BACKUP_HASH_DIGITS && hash.bytes().all(|digit| digit.is_ascii_hexdigit())
+    })
 }
 
 /// Returns the name shared by all snapshots of a group, which is also the group's id.
@@ -84,6 +107,11 @@ pub(super) fn is_volume(id: &str) -> bool {
     name::check(Kind::Volume, id).is_ok()
 }
 
+/// Whether `text` is valid as the name of a remote or a schedule. All names have the same form.
+pub(super) fn is_valid(text: &str) -> bool {
+    is_volume(text)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,6 +131,21 @@ mod tests {
         assert_ne!(volume(&long, "a").unwrap(), volume(&long, "b").unwrap());
         volume("kc1", "").unwrap_err();
         volume("kc1", "a\nb").unwrap_err();
+    }
+
+    #[test]
+    fn only_the_drivers_backups_are_recognized() {
+        let own = backup("snapshot-1").unwrap();
+        assert!(
+            is_backup(&own) && name::check(Kind::Snapshot, &own).is_ok(),
+            "{own}"
+        );
+        assert_ne!(own, backup("snapshot-2").unwrap());
+        assert!(!is_backup(&snapshot(&own).unwrap()));
+        // The last one has the form of a snapshot of the schedule `csi-backup`.
+        for other in ["snapshot-1", "csi-backup-1", "csi-backup-20260101-0200"] {
+            assert!(!is_backup(other), "{other}");
+        }
     }
 
     #[test]

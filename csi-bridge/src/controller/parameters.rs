@@ -1,10 +1,12 @@
-//! Parameters of StorageClasses and VolumeAttributesClasses.
+//! Parameters of StorageClasses, VolumeSnapshotClasses and VolumeAttributesClasses.
 
 use std::collections::{BTreeMap, HashMap};
 
-use stor_api::objects::{ClassSpec, Limits};
+use stor_api::objects::{ClassSpec, Limits, SCHEDULE_PROPERTY};
 use stor_api::size;
 use tonic::Status;
+
+use super::names;
 
 /// Replica count used when none is specified.
 pub(super) const DEFAULT_REPLICAS: u8 = 2;
@@ -36,7 +38,7 @@ pub(super) struct Parameters {
     pub(super) min_in_sync: Option<u8>,
     /// Passed to the node plugin, which creates the file system.
     pub(super) mkfs_options: Option<String>,
-    /// Informational properties to store with the volume.
+    /// Properties to store with the volume: its claim and its schedule.
     pub(super) properties: BTreeMap<String, String>,
 }
 
@@ -97,16 +99,38 @@ impl Parameters {
                 "together" | "replicasOnSame" => parsed.together = text(),
                 "minInSync" => parsed.min_in_sync = Some(count(name, value)?),
                 "mkfsOptions" | "fsOpts" => parsed.mkfs_options = text(),
+                "schedule" if value.is_empty() => {}
+                "schedule" => {
+                    let schedule = object_name("schedule", value)?.to_owned();
+                    parsed.properties.insert(SCHEDULE_PROPERTY.to_owned(), schedule);
+                }
                 _ => {
                     return Err(Status::invalid_argument(format!(
                         "unknown StorageClass parameter {name:?}; the supported parameters are class, \
-                         pool, replicas, tags, spread, together, minInSync and mkfsOptions"
+                         pool, replicas, tags, spread, together, minInSync, mkfsOptions and schedule"
                     )));
                 }
             }
         }
         Ok(parsed)
     }
+}
+
+/// Returns the parameter `remote` of a VolumeSnapshotClass, which turns its snapshots into backups. Other
+/// parameters are ignored, because classes that release 0.1.0 accepted may have any.
+pub(super) fn remote(given: &HashMap<String, String>) -> Result<Option<&str>, Status> {
+    let value = given.get("remote");
+    value.map(|value| object_name("remote", value)).transpose()
+}
+
+/// Validates a parameter that names a Stor object of the same `kind`.
+fn object_name<'a>(kind: &str, value: &'a str) -> Result<&'a str, Status> {
+    if names::is_valid(value) {
+        return Ok(value);
+    }
+    Err(Status::invalid_argument(format!(
+        "invalid value for {kind}: {value:?}; expected a name from `storctl {kind} list`"
+    )))
 }
 
 fn count(name: &str, value: &str) -> Result<u8, Status> {
@@ -212,6 +236,28 @@ mod tests {
             ("class", ""),
         ] {
             Attributes::of(&map(&[bad]), Limits::default()).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn schedule_becomes_a_property_that_survives_a_class_change() {
+        let mut parsed = Parameters::of(&map(&[("schedule", "nightly")])).unwrap();
+        parsed.set_class("gold".to_owned());
+        let schedule = parsed.properties.get(SCHEDULE_PROPERTY);
+        assert_eq!(schedule.map(String::as_str), Some("nightly"));
+        assert_eq!(
+            Parameters::of(&map(&[("schedule", "")])).unwrap(),
+            Parameters::default()
+        );
+        Parameters::of(&map(&[("schedule", "0 2 * * *")])).unwrap_err();
+    }
+
+    #[test]
+    fn invalid_remote_is_rejected_instead_of_taking_a_local_snapshot() {
+        assert_eq!(remote(&map(&[("remote", "offsite")])).unwrap(), Some("offsite"));
+        assert_eq!(remote(&map(&[("other", "1")])).unwrap(), None);
+        for bad in ["", "s3://bucket"] {
+            remote(&map(&[("remote", bad)])).unwrap_err();
         }
     }
 

@@ -9,6 +9,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::backup_id::BackupId;
 use super::{Controller, names};
 use crate::fields::{required, signed};
 use crate::status_codes::status;
@@ -73,6 +74,13 @@ impl Controller {
         (from, max_extents): (i64, i32),
         to_response: impl Fn(ExtentBatch) -> T + Send + 'static,
     ) -> Result<ResponseStream<T>, Status> {
+        // A backup's local snapshot can be deleted at any time, so it is not used either.
+        if let Some(backup) = BackupId::parse(id).or_else(|| base.and_then(BackupId::parse)) {
+            return Err(Status::failed_precondition(format!(
+                "changed-block tracking is not available for {backup}; use a VolumeSnapshotClass without \
+                 the parameter remote"
+            )));
+        }
         let snapshot = self.snapshot(id).await?;
         let since = match base {
             None => None,

@@ -6,6 +6,7 @@ use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::backup_id::BackupId;
 use super::volumes::page;
 use super::{Controller, names};
 use crate::fields::{required, signed};
@@ -54,18 +55,8 @@ impl Controller {
         let source = required(&request.source_volume_id, "source_volume_id")?;
         let _guard = self.locks.try_lock(format!("snapshot {name}"))?;
         let volume = self.volume(source).await?;
-        // Kubernetes requires the name to be unique across all volumes; Stor enforces that only within one
-        // volume.
-        let existing = self.snapshots(None).await?;
-        if let Some(other) = existing
-            .iter()
-            .find(|one| one.name == name && one.volume != volume.name)
-        {
-            return Err(Status::already_exists(format!(
-                "snapshot {} already exists for volume {}",
-                request.name, other.volume
-            )));
-        }
+        self.check_name_is_unused(&request.name, &name, &volume.name)
+            .await?;
         let spec = SnapshotSpec {
             volume: volume.name.clone(),
             name,
@@ -75,6 +66,27 @@ impl Controller {
             .first()
             .ok_or_else(|| Status::aborted("the snapshot no longer exists; retry later"))?;
         to_csi_snapshot(one)
+    }
+
+    /// Fails if a volume other than `volume` has a snapshot `name`. Kubernetes requires the name to be unique
+    /// across all volumes; Stor enforces that only within one volume.
+    pub(super) async fn check_name_is_unused(
+        &self,
+        requested: &str,
+        name: &str,
+        volume: &str,
+    ) -> Result<(), Status> {
+        let existing = self.snapshots(None).await?;
+        match existing
+            .iter()
+            .find(|one| one.name == name && one.volume != volume)
+        {
+            Some(other) => Err(Status::already_exists(format!(
+                "snapshot {requested} already exists for volume {}",
+                other.volume
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Takes snapshots at the same instant and waits until they are ready.
@@ -148,10 +160,31 @@ impl Controller {
         ignore_not_found(self.client.delete_snapshot(volume, name).await)
     }
 
+    /// The `ListSnapshots` call. A backup is found only by its id, so that a listing does not depend on remotes.
     pub(super) async fn list_snapshot_page(
         &self,
         request: &csi::ListSnapshotsRequest,
     ) -> Result<csi::ListSnapshotsResponse, Status> {
+        let mut listed = match BackupId::parse(&request.snapshot_id) {
+            Some(backup) => self.backup_status(backup).await?.into_iter().collect(),
+            None => self.listed_snapshots(request).await?,
+        };
+        let source = &request.source_volume_id;
+        listed.retain(|one| source.is_empty() || one.source_volume_id == *source);
+        let (page, next_token) = page(listed, request.max_entries, &request.starting_token, |one| {
+            &one.snapshot_id
+        })?;
+        let entry = |one| csi::list_snapshots_response::Entry { snapshot: Some(one) };
+        Ok(csi::ListSnapshotsResponse {
+            entries: page.into_iter().map(entry).collect(),
+            next_token,
+        })
+    }
+
+    async fn listed_snapshots(
+        &self,
+        request: &csi::ListSnapshotsRequest,
+    ) -> Result<Vec<csi::Snapshot>, Status> {
         let found = if !request.snapshot_id.is_empty() {
             match self.snapshot(&request.snapshot_id).await {
                 Ok(one) => vec![one],
@@ -165,45 +198,32 @@ impl Controller {
         } else {
             Vec::new()
         };
-        let source = &request.source_volume_id;
-        let listed = found
-            .into_iter()
-            .filter(|one| one.state != SnapshotState::Failed && (source.is_empty() || one.volume == *source))
-            .map(|one| (names::snapshot_id(&one.volume, &one.name), one))
-            .collect();
-        let (page, next_token) = page(listed, request.max_entries, &request.starting_token, |(id, _)| id)?;
-        let entries: Result<_, Status> = page
+        found
             .iter()
-            .map(|(_, one)| {
-                Ok(csi::list_snapshots_response::Entry {
-                    snapshot: Some(to_csi_snapshot(one)?),
-                })
-            })
-            .collect();
-        Ok(csi::ListSnapshotsResponse {
-            entries: entries?,
-            next_token,
-        })
+            .filter(|one| one.state != SnapshotState::Failed && !names::is_backup(&one.name))
+            .map(to_csi_snapshot)
+            .collect()
     }
+}
+
+/// Converts the creation time of the snapshot or backup `name`.
+pub(super) fn creation_time(name: &str, text: &str) -> Result<prost_types::Timestamp, Status> {
+    let invalid = |_| Status::internal(format!("snapshot {name} has an invalid creation time {text:?}"));
+    let created: jiff::Timestamp = text.parse().map_err(invalid)?;
+    Ok(prost_types::Timestamp {
+        seconds: created.as_second(),
+        nanos: created.subsec_nanosecond(),
+    })
 }
 
 /// Converts a snapshot to its CSI representation.
 pub(super) fn to_csi_snapshot(snapshot: &Snapshot) -> Result<csi::Snapshot, Status> {
-    let created: jiff::Timestamp = snapshot.created.parse().map_err(|_| {
-        Status::internal(format!(
-            "snapshot {} has an invalid creation time {:?}",
-            snapshot.name, snapshot.created
-        ))
-    })?;
     let group = names::is_group_snapshot(&snapshot.name);
     Ok(csi::Snapshot {
         size_bytes: signed(snapshot.size_bytes),
         snapshot_id: names::snapshot_id(&snapshot.volume, &snapshot.name),
         source_volume_id: snapshot.volume.clone(),
-        creation_time: Some(prost_types::Timestamp {
-            seconds: created.as_second(),
-            nanos: created.subsec_nanosecond(),
-        }),
+        creation_time: Some(creation_time(&snapshot.name, &snapshot.created)?),
         ready_to_use: snapshot.state == SnapshotState::Ready,
         group_snapshot_id: if group {
             snapshot.name.clone()

@@ -7,6 +7,8 @@ use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::backups::check_no_upload;
+use super::restore::latest_restore;
 use super::{Controller, names};
 use crate::fields::{required, signed};
 use crate::status_codes::{expansion_status, ignore_not_found, status};
@@ -86,13 +88,24 @@ impl Controller {
 
     /// Deletes a volume. The call succeeds as soon as the catalogue records the deletion; offline nodes
     /// remove their replicas when they reconnect. The volume's snapshots are kept, and its data stays on disk
-    /// for as long as they exist.
+    /// for as long as they exist. Its backups are kept too, but need no data on disk.
     pub(super) async fn delete(&self, id: &str) -> Result<(), Status> {
         if !names::is_volume(id) {
             return Ok(());
         }
         let _guard = self.locks.try_lock(format!("volume {id}"))?;
-        ignore_not_found(self.client.retire_volume(id).await)
+        self.delete_locked(id).await
+    }
+
+    /// Like [`Self::delete`], for a caller that holds the volume's lock.
+    pub(super) async fn delete_locked(&self, name: &str) -> Result<(), Status> {
+        let jobs = self.jobs(None).await?;
+        check_no_upload(&jobs, name)?;
+        if let Some(restore) = latest_restore(&jobs, name) {
+            self.cancel_job(restore).await?;
+        }
+        ignore_not_found(self.client.retire_volume(name).await)?;
+        self.delete_local_snapshots(name).await
     }
 
     pub(super) async fn list(

@@ -59,8 +59,8 @@ node:
   tolerations:
     - operator: Exists
 
-# StorageClasses to create. Supported parameters: class, pool, replicas, tags, spread, together, minInSync and
-# mkfsOptions. See docs/admin/kubernetes.md.
+# StorageClasses to create. Supported parameters: class, pool, replicas, tags, spread, together, minInSync,
+# mkfsOptions and schedule, as in `parameters: {schedule: nightly}`. See docs/admin/kubernetes.md.
 storageClasses:
   - name: stor
     default: false
@@ -85,6 +85,13 @@ snapshots:
   always: false
   class: stor
   groups: false       # VolumeGroupSnapshots; they must also be enabled in the snapshot controller
+
+# A second VolumeSnapshotClass, whose snapshots are backups. It is created if `remote` is set, and requires
+# snapshot support. See docs/admin/kubernetes.md.
+backups:
+  remote: ""          # a remote that is granted to the tenant (`storctl remote create`)
+  class: stor-backup
+  deletionPolicy: Delete  # Retain keeps a backup when its VolumeSnapshot or namespace is deleted
 
 # Changed-block tracking: lists the blocks that differ between two snapshots, for backup applications.
 # Requires the SnapshotMetadataService CRD (kubernetes-csi/external-snapshot-metadata) and a TLS certificate.

@@ -41,3 +41,20 @@ driver: {{ .Values.driver }}
 deletionPolicy: Delete
 {{- end }}
 {{- end }}
+{{- /* `helm upgrade --reuse-values` from release 0.1.0 supplies no defaults for `backups`. */}}
+{{- $backups := .Values.backups | default dict }}
+{{- if $backups.remote }}
+{{- if not (include "stor.snapshots" .) }}
+{{- fail "backups.remote requires snapshot support: set snapshots.enabled, and install the snapshot CRDs" }}
+{{- end }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: {{ $backups.class | default "stor-backup" }}
+  labels: {{- include "stor.labels" . | nindent 4 }}
+driver: {{ .Values.driver }}
+deletionPolicy: {{ $backups.deletionPolicy | default "Delete" }}
+parameters:
+  remote: {{ $backups.remote | quote }}
+{{- end }}

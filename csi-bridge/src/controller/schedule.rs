@@ -1,0 +1,51 @@
+//! Validation of the StorageClass parameter `schedule`.
+//!
+//! Tenants cannot see schedules, so the name can be checked only by adding a volume to the schedule. If that
+//! is rejected, the new volume is deleted again. Kubernetes could otherwise never delete it, because it
+//! learns a volume's id only from a successful `CreateVolume` call.
+
+use stor_api::client::{Error, Wish};
+use stor_api::objects::{SCHEDULE_PROPERTY, VolumeChange};
+use tonic::Status;
+
+use super::Controller;
+use super::parameters::Parameters;
+use crate::status_codes::status;
+
+impl Controller {
+    /// Checks with a dry run that the new volume `name` can join its schedule. Deletes the volume if the
+    /// schedule does not exist. The caller holds the volume's lock.
+    pub(super) async fn check_schedule(&self, name: &str, parameters: &Parameters) -> Result<(), Status> {
+        let Some(schedule) = parameters.properties.get(SCHEDULE_PROPERTY) else {
+            return Ok(());
+        };
+        // Other errors are left to the steps that wait for the volume and set its properties.
+        let Ok(volume) = self.volume(name).await else {
+            return Ok(());
+        };
+        // The last step of `CreateVolume` sets these properties, so a volume with one of them may be in use.
+        let mut keys = parameters.properties.keys();
+        if keys.any(|key| volume.properties.contains_key(key)) {
+            return Ok(());
+        }
+        let change = &VolumeChange {
+            properties: Some([(SCHEDULE_PROPERTY.to_owned(), schedule.clone())].into()),
+            ..VolumeChange::default()
+        };
+        let planned = self.client.plan(&Wish::ChangeVolume { name, change }).await;
+        let Err(rejection @ Error::NotFound { .. }) = planned else {
+            return Ok(());
+        };
+        let message = format!(
+            "cannot use the StorageClass parameter schedule={schedule}: {}",
+            status(&rejection).message()
+        );
+        Err(match self.delete_locked(name).await {
+            Ok(()) => Status::invalid_argument(message),
+            Err(error) => Status::aborted(format!(
+                "{message}; volume {name} is not deleted yet: {}",
+                error.message()
+            )),
+        })
+    }
+}
