@@ -1,7 +1,31 @@
-//! Volume backups.
+//! Incremental volume backups in an S3 bucket or a directory.
+//!
+//! A [`Repository`] stores snapshots as compressed, content-addressed chunks. Every backup has a complete
+//! manifest, so backups can be deleted in any order. No operation takes a lock, and volumes share no objects.
+//! `docs/reference/backup-format.md` describes the format and the rules for concurrent access.
+//!
+//! All futures are cancel-safe: a dropped operation leaves the same state as a crash, and the next attempt
+//! continues from it. Work on blocking threads outlives its future until [`Progress::cancel`] stops it.
 
+mod backup;
+mod collect;
+mod data;
+mod error;
+mod format;
+mod location;
+mod progress;
 mod record;
+mod repository;
+mod restore;
 mod settings;
+mod store;
+mod volume;
 
+pub use data::{FileSink, FileSource, Sink, Source};
+pub use error::{Error, ErrorKind};
+pub use format::CHUNK_SIZE;
+pub use progress::{Progress, Throttle};
 pub use record::{BackupName, Description, Entry, Listing, Query, Record, Run};
+pub use repository::Repository;
 pub use settings::{Credentials, Secret, Settings};
+pub use store::Patience;

@@ -3,6 +3,7 @@
 pub mod clients;
 mod loop_mount;
 pub mod lossy;
+pub mod minio;
 mod skip;
 pub mod wait;
 

@@ -1,0 +1,120 @@
+//! The repository file: the format version and the wrapped master key.
+
+use argon2::{Algorithm, Argon2, Params, Version};
+use serde::{Deserialize, Serialize};
+
+use super::keys::{self, Keys};
+use super::{from_hex, to_hex};
+use crate::error::{Error, ErrorKind, Result};
+use crate::settings::Secret;
+
+pub(crate) const MAX_BYTES: u64 = 16 << 10;
+const FORMAT: u64 = 1;
+const KDF: &str = "argon2id";
+const MEMORY_KIB: u32 = 32 << 10;
+const ITERATIONS: u32 = 3;
+/// The limits keep a forged file from exhausting the reader.
+const MAX_MEMORY_KIB: u32 = 128 << 10;
+const MAX_ITERATIONS: u32 = 16;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Header {
+    format: u64,
+    encryption: Option<Encryption>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Encryption {
+    kdf: String,
+    memory_kib: u32,
+    iterations: u32,
+    salt: String,
+    wrapped_key: String,
+}
+
+fn damaged() -> Error {
+    Error::damaged("stor-repository.json is not a valid repository file")
+        .with_remedy("check the URL, or restore the file from a copy")
+}
+
+impl Encryption {
+    fn wrapping_key(&self, passphrase: &Secret) -> Result<[u8; 32]> {
+        let params = Params::new(self.memory_kib, self.iterations, 1, None).map_err(|_| damaged())?;
+        let salt = from_hex(&self.salt).ok_or_else(damaged)?;
+        let mut key = [0; 32];
+        Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
+            .hash_password_into(passphrase.0.as_bytes(), &salt, &mut key)
+            .map_err(|_| damaged())?;
+        Ok(key)
+    }
+}
+
+impl Header {
+    /// Returns the file and the keys for a new repository.
+    pub(crate) fn generate(passphrase: Option<&Secret>) -> Result<(Vec<u8>, Keys)> {
+        let mut header = Self {
+            format: FORMAT,
+            encryption: None,
+        };
+        let mut keys = Keys::Plain;
+        if let Some(passphrase) = passphrase {
+            let master = keys::random::<32>()?;
+            let encryption = header.encryption.insert(Encryption {
+                kdf: KDF.to_owned(),
+                memory_kib: MEMORY_KIB,
+                iterations: ITERATIONS,
+                salt: to_hex(&keys::random::<16>()?),
+                wrapped_key: String::new(),
+            });
+            let wrapped = keys::encrypt(&encryption.wrapping_key(passphrase)?, master.to_vec())?;
+            encryption.wrapped_key = to_hex(&wrapped);
+            keys = Keys::derive(&master);
+        }
+        Ok((serde_json::to_vec_pretty(&header).map_err(Error::local)?, keys))
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
+        // A later format may change every other field.
+        #[derive(Deserialize)]
+        struct Versioned {
+            format: u64,
+        }
+        let Versioned { format } = serde_json::from_slice(bytes).map_err(|_| damaged())?;
+        if format > FORMAT {
+            let message =
+                format!("the repository has format {format}, but this release supports format {FORMAT}");
+            return Err(Error::invalid(message).with_remedy("upgrade Stor"));
+        }
+        let header: Self = serde_json::from_slice(bytes).map_err(|_| damaged())?;
+        let is_supported = |encryption: &Encryption| {
+            encryption.kdf == KDF
+                && encryption.memory_kib <= MAX_MEMORY_KIB
+                && encryption.iterations <= MAX_ITERATIONS
+        };
+        if format != FORMAT || !header.encryption.iter().all(is_supported) {
+            return Err(damaged());
+        }
+        Ok(header)
+    }
+
+    pub(crate) fn unlock(&self, passphrase: Option<&Secret>) -> Result<Keys> {
+        let refused = |message| Error::new(ErrorKind::Passphrase, message);
+        match (&self.encryption, passphrase) {
+            (None, None) => Ok(Keys::Plain),
+            (None, Some(_)) => Err(
+                refused("a passphrase was given, but the repository is not encrypted")
+                    .with_remedy("omit the passphrase, or use a new location for encrypted backups"),
+            ),
+            (Some(_), None) => Err(refused(
+                "the repository is encrypted, but no passphrase was given",
+            )),
+            (Some(encryption), Some(passphrase)) => {
+                let wrapped = from_hex(&encryption.wrapped_key).ok_or_else(damaged)?;
+                let master = keys::decrypt(&encryption.wrapping_key(passphrase)?, wrapped);
+                Ok(Keys::derive(
+                    &master.ok_or_else(|| refused("the passphrase is wrong"))?,
+                ))
+            }
+        }
+    }
+}

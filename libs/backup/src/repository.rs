@@ -1,0 +1,255 @@
+//! The operations on a repository.
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::Semaphore;
+use uuid::Uuid;
+
+use crate::backup::{self, Tuning};
+use crate::data::{Sink, Source};
+use crate::error::{Error, ErrorKind, Result, blocking};
+use crate::format::header::{self, Header};
+use crate::format::keys::Keys;
+use crate::format::records;
+use crate::progress::{Progress, Throttle};
+use crate::record::{BackupName, Description, Entry, Listing, Query, Record};
+use crate::settings::{Secret, Settings};
+use crate::store::{self, Mode, Part, Patience, REPOSITORY_FILE, Store};
+use crate::volume::{Volume, read_record};
+use crate::{collect, restore};
+
+const MAX_PAGE: usize = 1000;
+const CONCURRENT_RECORDS: usize = 32;
+
+/// Limits concurrent key derivations, which take 32 MiB each.
+static KEY_DERIVATIONS: Semaphore = Semaphore::const_new(2);
+
+/// An open repository. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Repository {
+    pub(crate) store: Store,
+    pub(crate) tuning: Tuning,
+    keys: Arc<Keys>,
+    throttle: Arc<Throttle>,
+}
+
+async fn with_passphrase<T: Send + 'static>(
+    settings: &Settings,
+    work: impl FnOnce(Option<&Secret>) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let (passphrase, permit) = (settings.passphrase.clone(), KEY_DERIVATIONS.acquire().await);
+    blocking(move || {
+        let _permit = permit;
+        work(passphrase.as_ref())
+    })
+    .await
+}
+
+/// Returns `None` if the repository file does not exist.
+async fn unlock(store: &Store, settings: &Settings) -> Result<Option<Keys>> {
+    let Some(stored) = store
+        .get(REPOSITORY_FILE, Part::AtMost(header::MAX_BYTES))
+        .await?
+    else {
+        return Ok(None);
+    };
+    let header = Header::decode(&stored)?;
+    with_passphrase(settings, move |passphrase| header.unlock(passphrase))
+        .await
+        .map(Some)
+}
+
+async fn initialize(store: &Store, settings: &Settings) -> Result<Option<Keys>> {
+    // A new repository file would give existing backups the wrong key.
+    let has_backups = match store.list(records::DIRECTORY, "", 1).await {
+        Err(error) if error.kind() == ErrorKind::NoRepository => false,
+        other => !other?.is_empty(),
+    };
+    if has_backups {
+        return unlock(store, settings).await?.map(Some).ok_or_else(|| {
+            let message = format!("{} has backups, but no {REPOSITORY_FILE}", settings.url);
+            Error::new(ErrorKind::NoRepository, message)
+                .with_remedy("restore the file from a copy, or use an empty location")
+        });
+    }
+    let (file, keys) = with_passphrase(settings, Header::generate).await?;
+    match store.put(REPOSITORY_FILE, vec![file.into()], Mode::Create).await {
+        Err(error) if error.kind() == ErrorKind::Exists => unlock(store, settings).await,
+        other => other.map(|()| Some(keys)),
+    }
+}
+
+impl Repository {
+    /// Opens a repository, or initializes an empty location. For a file URL it creates the last directory,
+    /// but not its parents. An existing repository needs no write permission.
+    pub async fn create(settings: &Settings, patience: Patience) -> Result<Self> {
+        patience.limit(Self::connect(settings, patience, true)).await
+    }
+
+    /// Opens an existing repository.
+    pub async fn open(settings: &Settings, patience: Patience) -> Result<Self> {
+        patience.limit(Self::connect(settings, patience, false)).await
+    }
+
+    async fn connect(settings: &Settings, patience: Patience, may_initialize: bool) -> Result<Self> {
+        let settings = settings.clone().normalize()?;
+        let store = Store {
+            backend: store::connect(&settings, patience).await?,
+            patience,
+            progress: Arc::default(),
+        };
+        let mut keys = unlock(&store, &settings).await?;
+        if keys.is_none() && may_initialize {
+            keys = initialize(&store, &settings).await?;
+        }
+        let keys = keys.ok_or_else(|| {
+            let message = format!(
+                "{} is not a backup repository: {REPOSITORY_FILE} is missing",
+                settings.url
+            );
+            Error::new(ErrorKind::NoRepository, message)
+        })?;
+        Ok(Self {
+            store,
+            tuning: Tuning::default(),
+            keys: Arc::new(keys),
+            throttle: Arc::default(),
+        })
+    }
+
+    /// Applies a bandwidth limit to uploads and downloads.
+    #[must_use]
+    pub fn throttled(self, throttle: Arc<Throttle>) -> Self {
+        Self { throttle, ..self }
+    }
+
+    pub(crate) fn volume(&self, id: Uuid, progress: &Arc<Progress>) -> Volume {
+        Volume {
+            id,
+            store: Store {
+                progress: Arc::clone(progress),
+                ..self.store.clone()
+            },
+            keys: Arc::clone(&self.keys),
+            throttle: Arc::clone(&self.throttle),
+            uploaded: Arc::default(),
+        }
+    }
+
+    /// Returns one page of backups. It reads only the records of that page.
+    pub async fn list(&self, query: &Query) -> Result<Listing> {
+        let listing = async {
+            let limit = query.limit.clamp(1, MAX_PAGE);
+            let mut names = self.find(query, limit + 1).await?;
+            let has_more = names.len() > limit;
+            names.truncate(limit);
+            let next = names.last().filter(|_| has_more).map(records::relative_key);
+            let reads = stream::iter(names).map(|backup| self.entry(backup));
+            let entries: Vec<Option<Entry>> = reads.buffered(CONCURRENT_RECORDS).try_collect().await?;
+            let entries = entries.into_iter().flatten().collect();
+            Ok(Listing { entries, next })
+        };
+        self.store.patience.limit(listing).await
+    }
+
+    /// Returns at least `count` names that match the query, if there are that many.
+    async fn find(&self, query: &Query, count: usize) -> Result<Vec<BackupName>> {
+        if !query.after.is_empty() && records::parse_key(&query.after).is_none() {
+            return Err(Error::invalid("the position in the listing is invalid")
+                .with_remedy("pass the value that the previous page returned"));
+        }
+        let (directory, prefix) = match &query.volume {
+            Some(volume) => {
+                records::check_volume(volume)?;
+                (format!("{}/{volume}", records::DIRECTORY), format!("{volume}/"))
+            }
+            None => (records::DIRECTORY.to_owned(), String::new()),
+        };
+        let mut after = match query.after.strip_prefix(&prefix) {
+            Some(rest) => rest.to_owned(),
+            None if query.after < prefix => String::new(),
+            None => return Ok(Vec::new()),
+        };
+        let matches = |backup: &BackupName| {
+            query.name.as_ref().is_none_or(|name| *name == backup.name)
+                && (query.tenant.is_none() || query.tenant == backup.tenant)
+        };
+        let mut found = Vec::new();
+        while found.len() < count {
+            let mut page = self.store.list(&directory, &after, MAX_PAGE).await?;
+            let names = page
+                .iter()
+                .filter_map(|object| records::parse_key(&format!("{prefix}{}", object.name)));
+            found.extend(names.filter(matches));
+            match page.pop() {
+                Some(last) if page.len() + 1 == MAX_PAGE => after = last.name,
+                _ => break,
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns `None` if the backup was deleted after it was listed.
+    async fn entry(&self, backup: BackupName) -> Result<Option<Entry>> {
+        let record = match read_record(&self.store, &self.keys, &backup).await {
+            // An outage says nothing about the record, and a caller might delete one that is "unreadable".
+            Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
+            other => other.map_err(|error| error.to_string()).transpose(),
+        };
+        Ok(record.map(|record| Entry { backup, record }))
+    }
+
+    /// Returns the record of a backup.
+    pub async fn record(&self, backup: &BackupName) -> Result<Record> {
+        records::check_name(backup)?;
+        read_record(&self.store, &self.keys, backup)
+            .await?
+            .ok_or_else(|| restore::not_found(backup))
+    }
+
+    /// Backs up a snapshot, or resumes its interrupted backup. If the backup exists, this returns its record,
+    /// or fails with [`ErrorKind::Exists`] if it holds another snapshot.
+    pub async fn backup(
+        &self,
+        description: &Description,
+        source: Arc<dyn Source>,
+        progress: &Arc<Progress>,
+    ) -> Result<Record> {
+        let volume = self.volume(description.volume_id, progress);
+        Box::pin(backup::run(volume, description, source, self.tuning)).await
+    }
+
+    /// Writes the data of a backup to `sink`, which the caller flushes. All attempts of one restore pass the
+    /// same `reader`, so that they can continue even if the backup is deleted.
+    pub async fn restore(
+        &self,
+        record: &Record,
+        reader: Uuid,
+        sink: Arc<dyn Sink>,
+        progress: &Arc<Progress>,
+    ) -> Result<()> {
+        let volume = self.volume(record.description.volume_id, progress);
+        Box::pin(restore::read(volume, record, reader, Some(sink))).await
+    }
+
+    /// Downloads and checks all data of a backup. The next backup repairs the damage that this finds.
+    pub async fn verify(&self, record: &Record, progress: &Arc<Progress>) -> Result<()> {
+        let volume = self.volume(record.description.volume_id, progress);
+        Box::pin(restore::read(volume, record, Uuid::new_v4(), None)).await
+    }
+
+    /// Deletes backups of one volume, finished or not, and then the data that nothing else needs. Each backup
+    /// is given with its snapshot ID. A record of another snapshot is kept, and an unreadable one is deleted.
+    pub async fn delete(
+        &self,
+        volume_id: Uuid,
+        backups: &[(BackupName, Uuid)],
+        progress: &Arc<Progress>,
+    ) -> Result<()> {
+        backups
+            .iter()
+            .try_for_each(|(backup, _)| records::check_name(backup))?;
+        Box::pin(collect::delete(&self.volume(volume_id, progress), backups)).await
+    }
+}

@@ -1,0 +1,376 @@
+//! An S3 bucket as an object store. Nothing is taken from the environment, and no redirect is followed.
+
+use std::error::Error as StdError;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::client::{HttpClient, HttpConnector, HttpError};
+use object_store::path::Path;
+use object_store::{
+    BackoffConfig, ClientConfigKey, ClientOptions, GetOptions, ObjectStore as _, ObjectStoreExt as _,
+    PutMode, PutPayload, RetryConfig,
+};
+
+use super::{Backend, Mode, Object, Part, Patience, too_large};
+use crate::error::{Error, ErrorKind, Result};
+use crate::settings::{Credentials, Settings};
+
+const CERTIFICATE_REMEDY: &str =
+    "install the package ca-certificates, or give the remote the CA certificate of the endpoint";
+
+/// The error codes that are reported. The rest of a response is dropped, because it can repeat a credential.
+const CODES: &[(&str, ErrorKind, &str)] = &[
+    (
+        "NoSuchBucket",
+        ErrorKind::NoRepository,
+        "the bucket does not exist",
+    ),
+    (
+        "InvalidBucketName",
+        ErrorKind::Invalid,
+        "the bucket name is invalid",
+    ),
+    (
+        "InvalidAccessKeyId",
+        ErrorKind::Denied,
+        "the access key ID is unknown",
+    ),
+    (
+        "SignatureDoesNotMatch",
+        ErrorKind::Denied,
+        "the secret access key is wrong",
+    ),
+    ("ExpiredToken", ErrorKind::Denied, "the session token has expired"),
+    ("InvalidToken", ErrorKind::Denied, "the session token is invalid"),
+    (
+        "RequestTimeTooSkewed",
+        ErrorKind::Denied,
+        "the clocks of this machine and the service differ",
+    ),
+    (
+        "InvalidObjectState",
+        ErrorKind::Denied,
+        "the object is in an archive storage class",
+    ),
+    ("AccessDenied", ErrorKind::Denied, "access is denied"),
+    (
+        "AuthorizationHeaderMalformed",
+        ErrorKind::Invalid,
+        "the region or the access key ID is wrong",
+    ),
+    ("QuotaExceeded", ErrorKind::Full, "the quota is exceeded"),
+    (
+        "XMinioAdminBucketQuotaExceeded",
+        ErrorKind::Full,
+        "the quota is exceeded",
+    ),
+    (
+        "XMinioStorageFull",
+        ErrorKind::Full,
+        "the service has no space left",
+    ),
+    (
+        "SlowDown",
+        ErrorKind::Unavailable,
+        "the service is throttling requests",
+    ),
+    ("RequestTimeout", ErrorKind::Unavailable, "the request timed out"),
+];
+
+#[derive(Debug)]
+struct Connector {
+    patience: Patience,
+    /// `None` selects the system's roots.
+    roots: Option<Vec<reqwest::Certificate>>,
+}
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        // reqwest panics without a default provider. An error means that one is installed already.
+        #[expect(deprecated, reason = "all crates use the ring provider")]
+        drop(rustls::crypto::ring::default_provider().install_default());
+        let (connect, request) = match self.patience {
+            Patience::Interactive => (3, 6),
+            Patience::Background => (10, 200),
+        };
+        let allow_http = options.get_config_value(&ClientConfigKey::AllowHttp);
+        let mut builder = reqwest::Client::builder()
+            .https_only(allow_http.as_deref() != Some("true"))
+            .http1_only()
+            .connect_timeout(Duration::from_secs(connect))
+            .timeout(Duration::from_secs(request))
+            .redirect(reqwest::redirect::Policy::none())
+            .user_agent(concat!("stor/", env!("CARGO_PKG_VERSION")))
+            .no_proxy();
+        if let Some(roots) = &self.roots {
+            builder = builder.tls_certs_only(roots.clone());
+        }
+        let client = builder.build().map_err(|error| object_store::Error::Generic {
+            store: "S3",
+            source: error.into(),
+        })?;
+        Ok(HttpClient::new(client))
+    }
+}
+
+pub(super) struct S3 {
+    client: AmazonS3,
+    bucket: String,
+    /// Empty, or ends with a slash.
+    prefix: String,
+}
+
+/// Omits the client, which holds the credentials.
+impl std::fmt::Debug for S3 {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "s3://{}/{}", self.bucket, self.prefix)
+    }
+}
+
+fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    std::iter::successors(Some(error), |error| (*error).source())
+}
+
+fn root_cause(error: &object_store::Error) -> String {
+    causes(error).last().map(ToString::to_string).unwrap_or_default()
+}
+
+/// Returns the HTTP status of a failed request. `object_store` exposes it only as text.
+fn status(error: &object_store::Error) -> Option<u16> {
+    let text = error.to_string();
+    text.split_once("status code: ")?.1.get(..3)?.parse().ok()
+}
+
+fn has_code(error: &object_store::Error, code: &str) -> bool {
+    error.to_string().contains(&format!("<Code>{code}</Code>"))
+}
+
+fn is_absent(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::NotFound { .. }) && !has_code(error, "NoSuchBucket")
+}
+
+impl S3 {
+    pub(super) fn new(
+        settings: &Settings,
+        bucket: String,
+        prefix: &[String],
+        patience: Patience,
+    ) -> Result<Self> {
+        let is_http = settings
+            .endpoint
+            .as_ref()
+            .is_some_and(|url| url.starts_with("http://"));
+        let roots = match &settings.ca_certificates {
+            Some(pem) => Some(
+                reqwest::Certificate::from_pem_bundle(pem.as_bytes())
+                    .map_err(|_| Error::invalid("the CA certificates are not in PEM format"))?,
+            ),
+            None => is_http.then(Vec::new),
+        };
+        let (max_retries, seconds) = match patience {
+            Patience::Interactive => (2, 3),
+            Patience::Background => (10, 60),
+        };
+        let mut builder = AmazonS3Builder::new()
+            .with_bucket_name(&bucket)
+            .with_allow_http(is_http)
+            // TLS protects the payload already, so it is not hashed again.
+            .with_unsigned_payload(!is_http)
+            .with_disable_bulk_delete(true)
+            .with_http_connector(Connector { patience, roots })
+            .with_retry(RetryConfig {
+                backoff: BackoffConfig::default(),
+                max_retries,
+                retry_timeout: Duration::from_secs(seconds),
+            });
+        if let Some(endpoint) = &settings.endpoint {
+            builder = builder.with_endpoint(endpoint);
+        }
+        if let Some(region) = &settings.region {
+            builder = builder.with_region(region);
+        }
+        match &settings.credentials {
+            Some(Credentials::AccessKey {
+                id,
+                secret,
+                session_token,
+            }) => {
+                builder = builder
+                    .with_access_key_id(&id.0)
+                    .with_secret_access_key(&secret.0);
+                if let Some(token) = session_token {
+                    builder = builder.with_token(&token.0);
+                }
+            }
+            // A builder without a key uses the metadata service.
+            Some(Credentials::Instance) => {}
+            None => return Err(Error::invalid("an S3 URL needs credentials")),
+        }
+        let client = builder.build().map_err(|error| {
+            Error::invalid(format!("cannot set up TLS: {}", root_cause(&error)))
+                .with_remedy(CERTIFICATE_REMEDY)
+        })?;
+        let prefix = prefix.iter().flat_map(|segment| [segment, "/"]).collect();
+        Ok(Self {
+            client,
+            bucket,
+            prefix,
+        })
+    }
+
+    fn path(&self, key: &str) -> Result<Path> {
+        Path::parse(format!("{}{key}", self.prefix))
+            .map_err(|_| Error::invalid(format!("invalid key {key:?}")))
+    }
+
+    fn classify(&self, action: &str, key: &str, error: &object_store::Error) -> Error {
+        let failed =
+            |kind, reason: &str| Error::new(kind, format!("cannot {action} {self:?}{key}: {reason}"));
+        if let Some((code, kind, reason)) = CODES.iter().find(|(code, ..)| has_code(error, code)) {
+            return failed(*kind, &format!("{reason} ({code})"));
+        }
+        if causes(error).any(<dyn StdError>::is::<HttpError>) {
+            let cause = root_cause(error);
+            return if cause.contains("invalid peer certificate") {
+                failed(ErrorKind::Invalid, &cause).with_remedy(CERTIFICATE_REMEDY)
+            } else if cause.contains("corrupt message") {
+                failed(ErrorKind::Invalid, "the endpoint does not use TLS")
+                    .with_remedy("check the port, or begin the endpoint with http://")
+            } else {
+                failed(ErrorKind::Unavailable, &cause)
+            };
+        }
+        let status = status(error).or_else(|| error.to_string().contains("Received redirect").then_some(301));
+        let (kind, reason) = match status {
+            Some(300..=399) => (
+                ErrorKind::Invalid,
+                "the bucket is in another region or at another endpoint",
+            ),
+            Some(401 | 403) => (ErrorKind::Denied, "access is denied"),
+            Some(404) => (ErrorKind::NoRepository, "the bucket does not exist"),
+            Some(507) => (ErrorKind::Full, "the service has no space left"),
+            Some(429) => (ErrorKind::Unavailable, "the service is throttling requests"),
+            Some(408 | 409 | 500..) => (ErrorKind::Unavailable, "the service is unavailable"),
+            Some(_) => (ErrorKind::Invalid, "the service rejected the request"),
+            None => return failed(ErrorKind::Unavailable, "the response is not a valid S3 response"),
+        };
+        failed(kind, &format!("{reason} (HTTP {})", status.unwrap_or_default()))
+    }
+}
+
+impl Backend for S3 {
+    fn put<'a>(&'a self, key: &'a str, data: Vec<Bytes>, mode: Mode) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (path, payload) = (self.path(key)?, PutPayload::from_iter(data));
+            let failed = |error| self.classify("write", key, &error);
+            if mode == Mode::Create {
+                let exists = || Error::new(ErrorKind::Exists, format!("{self:?}{key} exists already"));
+                // Some services reject a conditional write, and others ignore the condition.
+                if self.exists(key).await? {
+                    return Err(exists());
+                }
+                match self
+                    .client
+                    .put_opts(&path, payload.clone(), PutMode::Create.into())
+                    .await
+                {
+                    Ok(_) => return Ok(()),
+                    Err(error) if status(&error) == Some(501) || has_code(&error, "NotImplemented") => {}
+                    Err(error) if matches!(status(&error), Some(304 | 412)) => return Err(exists()),
+                    Err(error) => return Err(failed(error)),
+                }
+            }
+            self.client.put(&path, payload).await.map(drop).map_err(failed)
+        })
+    }
+
+    fn get<'a>(&'a self, key: &'a str, part: Part) -> BoxFuture<'a, Result<Option<Bytes>>> {
+        Box::pin(async move {
+            let failed = |error| self.classify("read", key, &error);
+            let (range, limit) = match part {
+                Part::AtMost(limit) => (None, limit),
+                Part::Range(range) => (Some(range.clone()), range.end - range.start),
+            };
+            let options = GetOptions::new().with_range(range);
+            let response = match self.client.get_opts(&self.path(key)?, options).await {
+                Ok(response) => response,
+                Err(error) if is_absent(&error) => return Ok(None),
+                // The range starts after the end of the object.
+                Err(error) if status(&error) == Some(416) => return Ok(Some(Bytes::new())),
+                Err(error) => return Err(failed(error)),
+            };
+            let length = response.range.end.saturating_sub(response.range.start);
+            if length > limit {
+                return Err(too_large(key, limit));
+            }
+            let mut data = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
+            let mut body = response.into_stream();
+            while let Some(bytes) = body.try_next().await.map_err(failed)? {
+                if (data.len() + bytes.len()) as u64 > limit {
+                    return Err(too_large(key, limit));
+                }
+                data.extend_from_slice(&bytes);
+            }
+            Ok(Some(data.into()))
+        })
+    }
+
+    fn exists<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            match self.client.head(&self.path(key)?).await {
+                Ok(_) => Ok(true),
+                Err(error) if is_absent(&error) => Ok(false),
+                Err(error) => Err(self.classify("read", key, &error)),
+            }
+        })
+    }
+
+    fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match self.client.delete(&self.path(key)?).await {
+                Err(error) if !is_absent(&error) => Err(self.classify("delete", key, &error)),
+                _ => Ok(()),
+            }
+        })
+    }
+
+    fn list<'a>(
+        &'a self,
+        directory: &'a str,
+        after: &'a str,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<Object>>> {
+        Box::pin(async move {
+            let path = self.path(directory)?;
+            let mut objects = if after.is_empty() {
+                self.client.list(Some(&path))
+            } else {
+                self.client
+                    .list_with_offset(Some(&path), &self.path(&format!("{directory}/{after}"))?)
+            };
+            let (prefix, mut found) = (format!("{path}/"), Vec::new());
+            while found.len() < limit
+                && let Some(object) = objects.next().await
+            {
+                let object = object.map_err(|error| self.classify("list", directory, &error))?;
+                if let Some(name) = object.location.as_ref().strip_prefix(&prefix)
+                    && name > after
+                {
+                    found.push(Object {
+                        name: name.to_owned(),
+                        size: object.size,
+                        modified: object.last_modified.into(),
+                    });
+                }
+            }
+            Ok(found)
+        })
+    }
+
+    fn page_size(&self) -> usize {
+        1000
+    }
+}
