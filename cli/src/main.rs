@@ -72,7 +72,12 @@ async fn run(invocation: Invocation) -> Result<(), Failure> {
         Noun::Man { directory } => {
             return commands::about::man(&global, &out, args::for_man_pages(), &directory);
         }
-        Noun::Cluster(noun) => *noun,
+        Noun::Cluster(noun) => match *noun {
+            ClusterNoun::Backup { verb } if verb.needs_no_cluster() => {
+                return Box::pin(commands::backup::run_without_cluster(&global, &out, verb)).await;
+            }
+            noun => noun,
+        },
     };
     let context = Context::new(&global, out)?;
     let Some(matches) = invocation.watched else {
@@ -97,6 +102,8 @@ async fn run_on_cluster(context: &Context, noun: ClusterNoun) -> Result<(), Fail
         ClusterNoun::Class { verb } => Box::pin(commands::class::run(context, verb)).await,
         ClusterNoun::Snapshot { verb } => Box::pin(commands::snapshot::run(context, verb)).await,
         ClusterNoun::Schedule { verb } => Box::pin(commands::schedule::run(context, verb)).await,
+        ClusterNoun::Remote { verb } => Box::pin(commands::remote::run(context, verb)).await,
+        ClusterNoun::Backup { verb } => Box::pin(commands::backup::run(context, verb)).await,
         ClusterNoun::Volume { verb } => Box::pin(commands::volume::run(context, verb)).await,
         ClusterNoun::Replica { verb } => Box::pin(commands::replica::run(context, verb)).await,
         ClusterNoun::Rebalance(args) => Box::pin(commands::rebalance::run(context, args)).await,

@@ -627,3 +627,32 @@ fn wipe_confirmation_hint_repeats_the_full_command() {
         "{stderr}"
     );
 }
+
+fn backup_job(state: &str) -> (u16, String) {
+    let job = serde_json::json!({
+        "id": "j1", "kind": "verify", "state": state, "remote": "r", "volume": "db1", "name": "a", "nodes": [],
+        "done_bytes": 0, "total_bytes": 0, "read_bytes": 0, "uploaded_bytes": 0, "created": "", "reason": "1 bad chunk",
+    });
+    (200, job.to_string())
+}
+
+#[test]
+fn failed_backup_job_exits_with_1_and_prints_the_reason() {
+    let controller = fake(vec![
+        backup_job("queued"),
+        backup_job("running"),
+        backup_job("failed"),
+    ]);
+    let output = storctl(&controller.url, "backup verify db1@a --remote r");
+    assert_eq!((output.status.code(), out(&output).as_str()), (Some(1), ""));
+    assert!(
+        err(&output).contains("verification of db1@a failed\n  1 bad chunk"),
+        "{}",
+        err(&output)
+    );
+    let output = storctl(
+        &controller.url,
+        "backup verify db1@a --remote r --no-wait -o name",
+    );
+    assert_eq!(out(&output), "j1\n");
+}

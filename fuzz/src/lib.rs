@@ -17,6 +17,8 @@
 
 mod bytes;
 #[cfg(feature = "daemons")]
+mod credentials;
+#[cfg(feature = "daemons")]
 mod daemons;
 mod engine;
 mod kernel;
@@ -83,6 +85,8 @@ pub const ENTRIES: &[Entry] = &[
     entry("mountinfo", mountinfo::table, 16, 4 << 10),
     #[cfg(feature = "daemons")]
     entry("sizes-and-names", text::sizes_and_names, 256, 4 << 10),
+    #[cfg(feature = "daemons")]
+    entry("credentials", credentials::file, 256, 16 << 10),
     #[cfg(feature = "daemons")]
     entry("rest-bodies", rest::bodies, 256, 64 << 10),
     #[cfg(feature = "daemons")]

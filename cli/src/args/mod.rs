@@ -16,8 +16,8 @@ use clap::{
 };
 
 use crate::commands::{
-    class, completion, controller, disk, event, login, node, pool, rebalance, replica, schedule, snapshot,
-    support_bundle, tenant, token, top, volume,
+    backup, class, completion, controller, disk, event, login, node, pool, rebalance, remote, replica,
+    schedule, snapshot, support_bundle, tenant, token, top, volume,
 };
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
@@ -125,7 +125,17 @@ pub(crate) enum ClusterNoun {
         #[command(subcommand)]
         verb: snapshot::SnapshotVerb,
     },
-    /// Manage snapshot schedules
+    /// Manage remotes (buckets and directories that hold backups)
+    Remote {
+        #[command(subcommand)]
+        verb: remote::RemoteVerb,
+    },
+    /// Back up volumes to remotes, and restore them
+    Backup {
+        #[command(subcommand)]
+        verb: backup::BackupVerb,
+    },
+    /// Manage snapshot and backup schedules
     Schedule {
         #[command(subcommand)]
         verb: schedule::ScheduleVerb,
@@ -164,7 +174,7 @@ fn with_shared_options() -> Command {
         "context" => noun.mut_subcommand("list", |list| Selection::add_options("context", list)),
         name => noun.mut_subcommands(|verb| match verb.get_name() {
             "list" => watch::add_option(Selection::add_options(name, verb)),
-            "describe" => watch::add_option(verb),
+            "describe" | "jobs" => watch::add_option(verb),
             _ => verb,
         }),
     })
@@ -336,6 +346,21 @@ mod tests {
     }
 
     #[test]
+    fn options_that_would_be_ignored_are_rejected() {
+        for line in [
+            "backup list --passphrase-file p",
+            "backup list --remote r --endpoint http://e",
+            "backup list --remote r --from file:///b",
+            "backup list --from file:///b --watch",
+            "schedule create n --cron @daily --keep 7 --catalogue",
+            "remote set r",
+            "remote set r --bandwidth-limit 50",
+        ] {
+            assert!(parsed(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
     fn output_format_is_extracted_from_an_invalid_command_line() {
         let format = |line: &str| requested_format(line.split(' ').map(str::to_owned));
         for line in [
@@ -410,6 +435,15 @@ mod tests {
             "snapshot delete db1@a --yes",
             "snapshot rollback db1@a --yes",
             "snapshot rollback db1@a --undo",
+            "remote create r s3://b/p --endpoint http://e --region r --credentials-file c --passphrase-file p",
+            "remote create r file:///mnt/b",
+            "backup create db1@a --remote r -o json",
+            "backup list --remote r --volume db1 --tenant t",
+            "backup list --from file:///mnt/b --passphrase-file p",
+            "backup restore db1@a --remote r --as db2 --class fast",
+            "backup export _catalogue@a f --from s3://b/p --endpoint http://e --ca-file c",
+            "schedule create n --cron @daily --keep 7 --remote r -l a=b",
+            "schedule create n --cron @daily --keep 7 --remote r --catalogue",
             "controller list",
             "controller add c4",
             "controller add c4 --dir /d --peer-listen 10.0.0.4:3369 --api-listen 10.0.0.4:3370",

@@ -98,6 +98,26 @@ pub(crate) fn schedules() -> ArgValueCandidates {
     })
 }
 
+/// Completes remote names.
+pub(crate) fn remotes() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| {
+        fetch_candidates(async |c| Ok(c.remotes().await?.into_iter().map(|r| r.name).collect()))
+    })
+}
+
+/// Completes the IDs of unfinished backup jobs.
+pub(crate) fn backup_jobs() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| {
+        fetch_candidates(async |c| {
+            let all = c.backup_jobs(&Filter::default()).await?.into_iter();
+            Ok(all
+                .filter(|job| !job.state.is_finished())
+                .map(|job| job.id)
+                .collect())
+        })
+    })
+}
+
 /// Completes controller names.
 pub(crate) fn controllers() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {

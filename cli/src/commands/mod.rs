@@ -1,6 +1,7 @@
 //! The subcommands of `storctl`, one module for each kind of object.
 
 pub(super) mod about;
+pub(super) mod backup;
 pub(super) mod class;
 pub(super) mod completion;
 pub(super) mod controller;
@@ -11,6 +12,7 @@ pub(super) mod login;
 pub(super) mod node;
 pub(super) mod pool;
 pub(super) mod rebalance;
+pub(super) mod remote;
 pub(super) mod replica;
 pub(super) mod schedule;
 pub(super) mod snapshot;

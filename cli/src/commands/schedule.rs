@@ -14,7 +14,7 @@ use crate::parse;
 /// Subcommands of `storctl schedule`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScheduleVerb {
-    /// Create a schedule that takes snapshots and deletes its old ones
+    /// Create a schedule that takes snapshots or backups and deletes its old ones
     Create(CreateArgs),
     /// List schedules
     List,
@@ -24,7 +24,7 @@ pub(crate) enum ScheduleVerb {
         #[arg(add = completion::schedules(), value_parser = parse::existing)]
         name: String,
     },
-    /// Delete a schedule; its snapshots are kept
+    /// Delete a schedule; its snapshots and backups are kept
     Delete {
         /// Schedule names
         #[arg(required = true, value_name = "NAME", add = completion::schedules(), value_parser = parse::existing)]
@@ -50,6 +50,13 @@ pub(crate) struct CreateArgs {
     /// Take snapshots of the volumes with this property; repeatable, and all must match
     #[arg(short = 'l', long, group = "target", value_name = "KEY=VALUE", value_parser = parse::property)]
     selector: Vec<parse::PropertyList>,
+    /// Back up the catalogue instead of volumes; the remote must have a passphrase
+    #[arg(long, group = "target", requires = "remote")]
+    catalogue: bool,
+    /// Back each snapshot up to this remote; the --keep options then count backups, and only the snapshot of the
+    /// latest backup is kept
+    #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
+    remote: Option<String>,
     /// Keep the newest N snapshots of each volume
     #[arg(long, group = "retention", value_name = "N")]
     keep: Option<u16>,
@@ -92,6 +99,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     spec.volume = args.volume;
     spec.class = args.class;
     spec.selector = parse::properties(args.selector)?;
+    spec.catalogue = args.catalogue;
+    spec.remote = args.remote;
     spec.keep = args.keep.unwrap_or(0);
     spec.keep_daily = args.keep_daily.unwrap_or(0);
     spec.keep_weekly = args.keep_weekly.unwrap_or(0);
@@ -107,7 +116,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
             time(schedule.next_run.as_deref())
         )
     })?;
-    if schedule.volumes == 0 {
+    if schedule.volumes == 0 && !schedule.target.catalogue {
         context.out.remark("no volume matches the schedule yet");
     }
     Ok(())
@@ -120,9 +129,15 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
             .plan(&context.client.plan_schedule_deletion(name).await?);
     }
     if !context.yes {
-        let snapshots = context.client.schedule(name).await?.snapshots;
+        let schedule = context.client.schedule(name).await?;
+        let snapshots = schedule.snapshots;
+        let backups = if schedule.remote.is_some() {
+            " and its backups"
+        } else {
+            ""
+        };
         let question = format!(
-            "Schedule {name} will be deleted. Its {snapshots} snapshots will be kept and no longer pruned."
+            "Schedule {name} will be deleted. Its {snapshots} snapshots{backups} will be kept and no longer pruned."
         );
         confirm(&question, &format!("storctl schedule delete {name}"))?;
     }
@@ -151,6 +166,7 @@ fn table(schedules: &[Schedule]) -> Table {
         Column::left("NAME"),
         Column::left("CRON"),
         Column::left("TARGET"),
+        Column::optional("REMOTE"),
         Column::left("KEEP"),
         Column::left("STATE"),
         Column::right("VOLUMES"),
@@ -162,6 +178,7 @@ fn table(schedules: &[Schedule]) -> Table {
             schedule.name.clone().into(),
             schedule.cron.clone().into(),
             schedule.target.to_string().into(),
+            schedule.remote.clone().unwrap_or_default().into(),
             schedule.describe_retention().into(),
             state(schedule),
             schedule.volumes.to_string().into(),
@@ -178,6 +195,7 @@ fn describe(schedule: &Schedule, width: Option<usize>) -> String {
         .field("Name", schedule.name.as_str())
         .field("Cron", format!("{} (UTC)", schedule.cron))
         .field("Target", schedule.target.to_string())
+        .optional("Remote", schedule.remote.as_deref().unwrap_or_default())
         .field("Keep", schedule.describe_retention())
         .field("State", state(schedule))
         .optional("Missed", schedule.missed.as_deref().unwrap_or_default())

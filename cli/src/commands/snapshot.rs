@@ -92,7 +92,8 @@ pub(crate) fn existing(text: &str) -> Result<Name, String> {
     }
 }
 
-fn new_snapshot(text: &str) -> Result<Name, String> {
+/// Parses the name of a snapshot that may not exist yet.
+pub(crate) fn new_snapshot(text: &str) -> Result<Name, String> {
     let snapshot = existing(text)?;
     name::check(Kind::Snapshot, &snapshot.name).map_err(|e| e.to_string())?;
     Ok(snapshot)

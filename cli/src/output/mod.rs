@@ -230,6 +230,10 @@ fn names(object: &Value) -> Option<String> {
     if field("token").is_some() {
         return None;
     }
+    // A backup job has the names of its backup too, but commands take its ID.
+    if let (Some(id), Some(_)) = (field("id"), field("remote")) {
+        return Some(format!("{}\n", printable(id)));
+    }
     let name = match (field("volume"), field("name").or(field("path")), field("node")) {
         (Some(volume), Some(snapshot), _) => format!("{volume}@{snapshot}"),
         (Some(volume), None, Some(node)) => format!("{volume}/{node}"),

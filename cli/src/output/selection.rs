@@ -135,7 +135,7 @@ impl Selection {
             let help = format!("Show only entries {}", filter.help);
             list = list.arg(arg.value_parser(ValueParser::new(filter.parse)).help(help));
         }
-        if matches!(noun, "volume" | "node") {
+        if matches!(noun, "volume" | "node" | "backup") {
             let help = "Select by property: KEY=VALUE, KEY!=VALUE, KEY or !KEY; all terms must match";
             let arg = repeatable("selector").short('l').value_name("SELECTOR");
             list = list.arg(arg.value_parser(Requirement::parse).help(help));

@@ -7,6 +7,7 @@
 //! the cause. An error quotes at most 80 characters of the input.
 
 pub mod address;
+pub mod credentials;
 pub mod duration;
 pub mod property;
 pub mod text;

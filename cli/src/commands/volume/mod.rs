@@ -295,8 +295,8 @@ async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     })
 }
 
-/// Formats the result message for a volume created from a snapshot or another volume.
-fn created_from_message(volume: &Volume, source: &str, done: bool) -> String {
+/// Formats the result message for a volume created from a snapshot, a backup or another volume.
+pub(crate) fn created_from_message(volume: &Volume, source: &str, done: bool) -> String {
     let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
     let (name, size) = (&volume.name, size::format(volume.size_bytes));
     let outcome = if done { "created" } else { "is being created" };

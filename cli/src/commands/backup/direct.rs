@@ -1,0 +1,273 @@
+//! `backup export` and `backup list --from`, which read a remote from this machine and use no cluster.
+
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Args, ValueHint};
+use serde::Serialize;
+use stor_api::objects::{self, Backup};
+use stor_api::size;
+use stor_backup::{
+    Credentials, Entry, ErrorKind, FileSink, Patience, Query, Record, Repository, Secret, Settings,
+};
+use tokio::signal::unix::{SignalKind, signal};
+use uuid::Uuid;
+
+use super::image_file::{ImageFile, write_failure};
+use super::progress::Progress;
+use super::{BackupVerb, ListArgs, backup_name, render};
+use crate::commands::remote::access::AccessArgs;
+use crate::commands::snapshot::Name;
+use crate::error::{Exit, Failure};
+use crate::global_options::Global;
+use crate::output::Output;
+use crate::parse;
+
+const PAGE_SIZE: usize = 500;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Arguments of `storctl backup export`.
+#[derive(Debug, Args)]
+pub(crate) struct ExportArgs {
+    /// Backup name
+    #[arg(value_name = "VOLUME@NAME", value_parser = backup_name)]
+    backup: Name,
+    /// Image file to create; it is sparse, and only you can read it
+    #[arg(value_hint = ValueHint::FilePath)]
+    file: PathBuf,
+    /// Location of the backups: `s3://BUCKET/PREFIX` or `file:///PATH`
+    #[arg(long, value_name = "URL")]
+    from: String,
+    #[command(flatten)]
+    access: AccessArgs,
+    /// Tenant that owns the backup, if several have one of this name
+    #[arg(long, value_parser = parse::existing)]
+    tenant: Option<String>,
+    /// Replace the file if it exists
+    #[arg(long)]
+    force: bool,
+}
+
+/// The result of an export, as printed.
+#[derive(Debug, Serialize)]
+struct Exported {
+    file: PathBuf,
+    #[serde(flatten)]
+    backup: Backup,
+}
+
+/// Runs a subcommand for which [`BackupVerb::needs_no_cluster`] is true.
+pub(crate) async fn run(global: &Global, out: &Output, verb: BackupVerb) -> Result<(), Failure> {
+    match verb {
+        BackupVerb::Export(args) => export(global, out, *args).await,
+        BackupVerb::List(args) => list(global, out, *args).await,
+        _ => Err(Failure::failed("the command needs a cluster")),
+    }
+}
+
+impl From<stor_backup::Error> for Failure {
+    fn from(error: stor_backup::Error) -> Self {
+        let exit = match error.kind() {
+            ErrorKind::Invalid => Exit::Usage,
+            ErrorKind::NotFound | ErrorKind::NoRepository => Exit::NotFound,
+            ErrorKind::Denied | ErrorKind::Passphrase => Exit::Unauthorized,
+            _ => Exit::Failed,
+        };
+        Self::new(exit, error.to_string()).help(error.remedy())
+    }
+}
+
+fn settings(global: &Global, mut access: AccessArgs, url: &str) -> Result<Settings, Failure> {
+    // No controller is contacted, so `--ca-file` can only mean the endpoint. Its variable means the cluster.
+    let variable = std::env::var("STOR_CA_FILE").ok();
+    let flag = global
+        .connection
+        .ca_file
+        .as_ref()
+        .filter(|path| Some(*path) != variable.as_ref());
+    access.endpoint_ca_file = access.endpoint_ca_file.or_else(|| flag.map(PathBuf::from));
+    let spec = access.read(url)?;
+    let secret = |secret: objects::Secret| Secret(secret.0);
+    let key = spec.credentials.map(|key| Credentials::AccessKey {
+        id: secret(key.access_key_id),
+        secret: secret(key.secret_access_key),
+        session_token: key.session_token.map(secret),
+    });
+    Ok(Settings {
+        url: spec.url,
+        endpoint: spec.endpoint,
+        region: spec.region,
+        credentials: key.or(spec.instance_credentials.then_some(Credentials::Instance)),
+        ca_certificates: spec.ca_certificates,
+        passphrase: spec.passphrase.map(secret),
+    })
+}
+
+/// Reads every page of a listing.
+async fn entries(settings: &Settings, query: Query) -> Result<Vec<Entry>, Failure> {
+    let repository = Repository::open(settings, Patience::Interactive).await?;
+    let (mut all, mut query) = (
+        Vec::new(),
+        Query {
+            limit: PAGE_SIZE,
+            ..query
+        },
+    );
+    loop {
+        let page = repository.list(&query).await?;
+        all.extend(page.entries);
+        match page.next {
+            Some(next) => query.after = next,
+            None => return Ok(all),
+        }
+    }
+}
+
+/// The backup as the API would describe it, with the URL in place of the remote's name.
+fn to_object(url: &str, entry: Entry) -> Backup {
+    let mut backup = Backup::default();
+    url.clone_into(&mut backup.remote);
+    (backup.volume, backup.name, backup.tenant) =
+        (entry.backup.volume, entry.backup.name, entry.backup.tenant);
+    match entry.record {
+        Err(error) => backup.error = Some(error),
+        Ok(record) => {
+            let description = record.description;
+            backup.volume_id = description.volume_id.to_string();
+            backup.snapshot_id = description.snapshot_id.to_string();
+            backup.cluster_id = description.cluster_id.to_string();
+            backup.size_bytes = description.size_bytes;
+            backup.data_bytes = record.data_bytes;
+            backup.read_bytes = record.read_bytes;
+            backup.uploaded_bytes = record.uploaded_bytes;
+            backup.class = description.class;
+            backup.replicas = description.replicas;
+            backup.properties = description.properties;
+            backup.schedule = description.run.map(|run| run.schedule);
+            backup.created = description.created;
+            backup.finished = record.finished;
+        }
+    }
+    backup
+}
+
+async fn list(global: &Global, out: &Output, args: ListArgs) -> Result<(), Failure> {
+    let settings = settings(global, args.access, &args.from.unwrap_or_default())?;
+    let query = Query {
+        volume: args.volume,
+        tenant: args.tenant,
+        ..Query::default()
+    };
+    let found = entries(&settings, query).await?.into_iter();
+    let backups = found.map(|entry| to_object(&settings.url, entry)).collect();
+    out.list(backups, "no backups found", render::table)
+}
+
+/// Finds the one backup with this name. Without `tenant`, a backup that has no owner comes first.
+async fn find(settings: &Settings, name: &Name, tenant: Option<String>) -> Result<Entry, Failure> {
+    let query = Query {
+        volume: Some(name.volume.clone()),
+        name: Some(name.name.clone()),
+        tenant,
+        ..Query::default()
+    };
+    let mut found = entries(settings, query).await?;
+    if found.iter().any(|entry| entry.backup.tenant.is_none()) {
+        found.retain(|entry| entry.backup.tenant.is_none());
+    }
+    if found.len() > 1 {
+        let owners: Vec<_> = found
+            .into_iter()
+            .filter_map(|entry| entry.backup.tenant)
+            .collect();
+        return Err(
+            Failure::new(Exit::Conflict, format!("several tenants have a backup {name}"))
+                .help(format!("pass --tenant with one of: {}", owners.join(", "))),
+        );
+    }
+    found.pop().ok_or_else(|| {
+        Failure::new(
+            Exit::NotFound,
+            format!("backup {name} not found in {}", settings.url),
+        )
+        .help("list the backups with `storctl backup list --from URL`")
+    })
+}
+
+async fn export(global: &Global, out: &Output, args: ExportArgs) -> Result<(), Failure> {
+    let (name, path) = (&args.backup, &args.file);
+    ImageFile::check(path, args.force)?;
+    let settings = settings(global, args.access, &args.from)?;
+    let entry = find(&settings, name, args.tenant).await?;
+    let record = entry
+        .record
+        .clone()
+        .map_err(|error| Failure::failed(format!("cannot read backup {name}")).detail(error))?;
+    let [size, data] = [record.description.size_bytes, record.data_bytes].map(size::format);
+    if global.dry_run {
+        return out.step(format!(
+            "write backup {name} to {}: {size}, with {data} of data",
+            path.display()
+        ));
+    }
+    let repository = Repository::open(&settings, Patience::Background).await?;
+    // The handlers come first, so that no signal leaves the temporary file behind.
+    let catch =
+        |kind| signal(kind).map_err(|error| Failure::failed(format!("cannot handle signals: {error}")));
+    let (mut interrupt, mut terminate) = (catch(SignalKind::interrupt())?, catch(SignalKind::terminate())?);
+    let (image, file) = ImageFile::create(path, record.description.size_bytes, args.force)?;
+    let write = async {
+        let sink = FileSink::new(file.try_clone().map_err(|error| write_failure(path, &error))?);
+        download(
+            &repository,
+            &record,
+            sink,
+            Progress::new(out.format, &format!("export of {name}")),
+        )
+        .await?;
+        let synced = tokio::task::spawn_blocking(move || file.sync_all()).await;
+        synced
+            .unwrap_or_else(|error| Err(error.into()))
+            .map_err(|error| write_failure(path, &error))
+    };
+    let interrupted = || {
+        Err(Failure::failed(format!(
+            "interrupted; {} was not written",
+            path.display()
+        )))
+    };
+    tokio::select! {
+        result = write => result,
+        _ = interrupt.recv() => interrupted(),
+        _ = terminate.recv() => interrupted(),
+    }?;
+    image.commit()?;
+    let exported = Exported {
+        file: path.clone(),
+        backup: to_object(&settings.url, entry),
+    };
+    out.object(&exported, |_| {
+        format!(
+            "backup {name} written to {}: {size}, with {data} of data\n",
+            path.display()
+        )
+    })
+}
+
+async fn download(
+    repository: &Repository,
+    record: &Record,
+    sink: FileSink,
+    mut display: Progress,
+) -> Result<(), Failure> {
+    let progress = Arc::new(stor_backup::Progress::default());
+    let mut restore = pin!(repository.restore(record, Uuid::new_v4(), Arc::new(sink), &progress));
+    loop {
+        match tokio::time::timeout(PROGRESS_INTERVAL, &mut restore).await {
+            Ok(result) => return Ok(result?),
+            Err(_) => display.update(progress.done_bytes(), progress.total_bytes(), "downloading"),
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Waiting for backup jobs, and cancelling them.
+//!
+//! A wait has no time limit of its own: a job can take days, and the cluster fails one that makes no progress.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use stor_api::client::Error;
+use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState};
+
+use super::progress::Progress;
+use super::render;
+use crate::context::Context;
+use crate::error::{Exit, Failure};
+use crate::output::confirm;
+
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the controllers may be unavailable before a wait ends. It covers an election or a reboot.
+const OUTAGE_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// Waits for jobs, and knows which one an interruption leaves running.
+#[derive(Default)]
+pub(super) struct Follower {
+    unfinished: Cell<Option<String>>,
+}
+
+/// Runs `command` until it ends or the user presses Ctrl-C.
+pub(super) async fn interruptible<T>(
+    command: impl AsyncFnOnce(&Follower) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let follower = Follower::default();
+    tokio::select! {
+        biased;
+        Ok(()) = tokio::signal::ctrl_c() => Err(match follower.unfinished.take() {
+            Some(id) => Failure::failed(format!("interrupted; job {id} continues")).help(follow_or_cancel(&id)),
+            None => Failure::failed("interrupted").help("see what is still running with `storctl backup jobs`"),
+        }),
+        result = command(&follower) => result,
+    }
+}
+
+fn follow_or_cancel(id: &str) -> String {
+    format!("follow it with `storctl backup jobs {id} --watch`, or stop it with `storctl backup cancel {id}`")
+}
+
+impl Follower {
+    /// Waits until `job` has succeeded. A job that fails is an error.
+    pub(super) async fn wait(&self, context: &Context, mut job: BackupJob) -> Result<BackupJob, Failure> {
+        let (id, operation) = (job.id.clone(), render::operation(&job));
+        self.unfinished.set(Some(id.clone()));
+        let mut progress = Progress::new(context.out.format, &operation);
+        let mut interval = INITIAL_POLL_INTERVAL;
+        while !job.state.is_finished() {
+            progress.update(job.done_bytes, job.total_bytes, &status(&job));
+            tokio::time::sleep(interval).await;
+            interval = (interval * 3 / 2).min(MAX_POLL_INTERVAL);
+            let report =
+                |cause: &str| progress.update(job.done_bytes, job.total_bytes, &format!("{cause}; retrying"));
+            job = through_outage(report, async || context.client.backup_job(&id).await)
+                .await
+                .map_err(|failure| {
+                    failure
+                        .with_context(&format!("cannot follow job {id}"))
+                        .help(follow_or_cancel(&id))
+                })?;
+        }
+        self.unfinished.set(None);
+        if job.state == BackupJobState::Done {
+            return Ok(job);
+        }
+        Err(Failure::failed(format!("{operation} failed")).detail(job.reason.unwrap_or_default()))
+    }
+}
+
+fn status(job: &BackupJob) -> String {
+    match &job.reason {
+        Some(reason) => reason.clone(),
+        None if job.nodes.is_empty() => job.state.word().to_owned(),
+        None => format!("{} on {}", job.state.word(), job.nodes.join(", ")),
+    }
+}
+
+/// Repeats a read while the controllers are unavailable, and passes each cause to `report`.
+pub(super) async fn through_outage<T>(
+    mut report: impl FnMut(&str),
+    read: impl AsyncFn() -> Result<T, Error>,
+) -> Result<T, Failure> {
+    let started = Instant::now();
+    loop {
+        match read().await.map_err(Failure::from) {
+            Err(failure)
+                if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
+                    && started.elapsed() < OUTAGE_TIMEOUT =>
+            {
+                report(&failure.title);
+            }
+            result => return result,
+        }
+        tokio::time::sleep(MAX_POLL_INTERVAL).await;
+    }
+}
+
+pub(super) async fn cancel(context: &Context, id: &str) -> Result<(), Failure> {
+    if context.dry_run {
+        return context
+            .out
+            .plan(&context.client.plan_backup_job_cancellation(id).await?);
+    }
+    let before = context.client.backup_job(id).await?;
+    let was_finished = before.state.is_finished();
+    if !context.yes && !was_finished && before.kind == BackupJobKind::Restore {
+        let question = format!(
+            "The {} will be cancelled, and the new volume deleted.",
+            render::operation(&before)
+        );
+        confirm(&question, &format!("storctl backup cancel {id}"))?;
+    }
+    let job = context.client.cancel_backup_job(id).await?;
+    context.out.object(&job, |job| {
+        if was_finished || job.state == BackupJobState::Done {
+            format!(
+                "job {id} has already ended ({}); nothing was changed\n",
+                job.state.word()
+            )
+        } else {
+            format!("{} cancelled\n", render::operation(job))
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_is_repeated_while_no_controller_is_reachable() {
+        let (attempts, mut reports) = (Cell::new(0), 0);
+        let read = async || match attempts.replace(attempts.get() + 1) {
+            0 => Err(Error::Unreachable { tried: Vec::new() }),
+            attempt => Ok(attempt),
+        };
+        assert_eq!(through_outage(|_| reports += 1, read).await.unwrap(), 1);
+        assert_eq!(reports, 1);
+    }
+}

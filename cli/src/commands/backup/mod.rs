@@ -1,0 +1,365 @@
+//! The `storctl backup` commands.
+
+mod direct;
+mod image_file;
+mod job;
+mod progress;
+mod render;
+
+use clap::{Args, Subcommand};
+use stor_api::client::{BackupRef, Filter};
+use stor_api::objects::{BackupJob, BackupSpec, RestoreSpec};
+use stor_api::size;
+
+use crate::commands::remote::access::AccessArgs;
+use crate::commands::snapshot::{self, Name};
+use crate::commands::{completion, volume};
+use crate::context::Context;
+use crate::error::{Exit, Failure};
+use crate::output::{Done, confirm};
+use crate::{parse, watch};
+pub(crate) use direct::run as run_without_cluster;
+use job::{Follower, through_outage};
+
+/// Subcommands of `storctl backup`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupVerb {
+    /// Back a snapshot up to a remote; the snapshot is taken if it does not exist
+    Create {
+        /// Snapshot to back up
+        #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot::new_snapshot)]
+        backup: Name,
+        /// Remote to upload to [default: the only remote]
+        #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
+        remote: Option<String>,
+    },
+    /// List the backups in a remote
+    List(Box<ListArgs>),
+    /// Show the details of a backup
+    Describe(OneBackup),
+    /// Create a new volume from a backup
+    Restore(Box<RestoreArgs>),
+    /// Download a backup on a storage node and check every chunk
+    Verify(OneBackup),
+    /// Write a backup to a raw image file; needs no cluster
+    Export(Box<direct::ExportArgs>),
+    /// Delete a backup; other backups are not affected
+    Delete {
+        /// Backups to delete
+        #[arg(required = true, value_name = "VOLUME@NAME", value_parser = backup_name)]
+        backups: Vec<Name>,
+        #[command(flatten)]
+        location: Location,
+    },
+    /// List the running and recent backup, restore, verify and delete jobs
+    Jobs {
+        /// Show only the job with this ID
+        #[arg(add = completion::backup_jobs(), value_parser = parse::existing)]
+        job: Option<String>,
+        /// Show only the jobs for backups of this volume
+        #[arg(long, conflicts_with = "job", add = completion::volumes(), value_parser = parse::existing)]
+        volume: Option<String>,
+    },
+    /// Cancel a job; the volume of an unfinished restore is deleted
+    Cancel {
+        /// Job ID
+        #[arg(add = completion::backup_jobs(), value_parser = parse::existing)]
+        job: String,
+    },
+}
+
+impl BackupVerb {
+    /// Whether the command reads the remote itself.
+    pub(crate) fn needs_no_cluster(&self) -> bool {
+        matches!(self, Self::Export(_)) || matches!(self, Self::List(args) if args.from.is_some())
+    }
+}
+
+/// The options that say where an existing backup is.
+#[derive(Debug, Args)]
+pub(crate) struct Location {
+    /// Remote that has the backup [default: the only remote]
+    #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
+    remote: Option<String>,
+    /// Tenant that owns the backup, if several have one of this name
+    #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
+    tenant: Option<String>,
+}
+
+impl Location {
+    fn of<'a>(&'a self, remote: &'a str, backup: &'a Name) -> BackupRef<'a> {
+        let mut reference = BackupRef::new(remote, &backup.volume, &backup.name);
+        reference.tenant = self.tenant.as_deref();
+        reference
+    }
+}
+
+/// The arguments that select one backup.
+#[derive(Debug, Args)]
+pub(crate) struct OneBackup {
+    /// Backup name
+    #[arg(value_name = "VOLUME@NAME", value_parser = backup_name)]
+    backup: Name,
+    #[command(flatten)]
+    location: Location,
+}
+
+/// Arguments of `storctl backup list`.
+#[derive(Debug, Args)]
+#[command(mut_group("access", |group| group.requires("from").conflicts_with("remote")))]
+pub(crate) struct ListArgs {
+    /// Remote to list [default: the only remote]
+    #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
+    remote: Option<String>,
+    /// Show only the backups of this volume
+    #[arg(long, add = completion::volumes(), value_parser = parse::existing)]
+    volume: Option<String>,
+    /// Show only the backups of this tenant
+    #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
+    tenant: Option<String>,
+    /// Read `s3://BUCKET/PREFIX` or `file:///PATH` from this machine, without a cluster
+    #[arg(long, value_name = "URL", conflicts_with_all = ["remote", watch::FLAG])]
+    from: Option<String>,
+    #[command(flatten)]
+    access: AccessArgs,
+}
+
+/// Arguments of `storctl backup restore`.
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    source: OneBackup,
+    /// Name of the new volume
+    #[arg(long = "as", value_name = "NEW", value_parser = parse::volume_name)]
+    name: String,
+    /// Size of the new volume [default and minimum: the size of the backup]
+    #[arg(long, value_parser = parse::volume_size)]
+    size: Option<parse::VolumeSize>,
+    /// Class that supplies defaults for the other options [default: the backup's, if this cluster has it]
+    #[arg(long, add = completion::classes(), value_parser = parse::existing)]
+    class: Option<String>,
+    /// Number of replicas [default: from the class, otherwise from the backup]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
+    replicas: Option<u8>,
+    /// Pool to allocate replicas from [default: from the class, otherwise any]
+    #[arg(long, add = completion::pools(), value_parser = parse::existing)]
+    pool: Option<String>,
+    /// Tag that the pool must have; repeatable
+    #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
+    tag: Vec<String>,
+    /// Node property, such as zone, that must differ between replicas
+    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
+    spread: Option<String>,
+    /// Node property that must be the same for all replicas
+    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
+    together: Option<String>,
+    /// Minimum number of in-sync replicas [default: 1, or 2 with 3 or more replicas]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
+    min_in_sync: Option<u8>,
+}
+
+fn backup_name(text: &str) -> Result<Name, String> {
+    snapshot::existing(text).map_err(|_| format!("invalid backup name {text:?}; expected VOLUME@NAME"))
+}
+
+/// Runs a `storctl backup` subcommand that needs a cluster.
+pub(crate) async fn run(context: &Context, verb: BackupVerb) -> Result<(), Failure> {
+    let (client, out) = (&context.client, &context.out);
+    match verb {
+        BackupVerb::Create { backup, remote } => create(context, &backup, remote.as_deref()).await,
+        BackupVerb::List(args) => {
+            let remote = select_remote(context, args.remote.as_deref()).await?;
+            let filter = Filter {
+                node: None,
+                volume: args.volume,
+                tenant: args.tenant,
+            };
+            let empty = format!("no backups found in remote {remote}");
+            out.list(client.backups(&remote, &filter).await?, &empty, render::table)
+        }
+        BackupVerb::Describe(OneBackup { backup, location }) => {
+            let remote = select_remote(context, location.remote.as_deref()).await?;
+            out.object(
+                &client.describe_backup(location.of(&remote, &backup)).await?,
+                render::describe,
+            )
+        }
+        BackupVerb::Restore(args) => restore(context, *args).await,
+        BackupVerb::Verify(args) => verify(context, &args).await,
+        BackupVerb::Export(_) => Err(Failure::failed("`backup export` does not use a cluster")),
+        BackupVerb::Delete { backups, location } => delete(context, &backups, &location).await,
+        BackupVerb::Jobs { job: Some(id), .. } => {
+            out.object(&client.backup_job(&id).await?, render::describe_job)
+        }
+        BackupVerb::Jobs { job: None, volume } => {
+            let filter = Filter {
+                volume,
+                ..Filter::default()
+            };
+            out.list(
+                client.backup_jobs(&filter).await?,
+                "no backup jobs found",
+                render::job_table,
+            )
+        }
+        BackupVerb::Cancel { job } => job::cancel(context, &job).await,
+    }
+}
+
+/// The remote that was named, or else the only one that the caller may use.
+async fn select_remote(context: &Context, named: Option<&str>) -> Result<String, Failure> {
+    if let Some(name) = named {
+        return Ok(name.to_owned());
+    }
+    let remotes = context.client.remotes().await?;
+    let names: Vec<&str> = remotes.iter().map(|remote| remote.name.as_str()).collect();
+    match names[..] {
+        [only] => Ok(only.to_owned()),
+        [] => Err(Failure::new(Exit::NotFound, "no remotes found").help(
+            "an administrator creates one with `storctl remote create`, and grants it to a tenant with \
+             `storctl remote grant`",
+        )),
+        _ => Err(Failure::new(Exit::Usage, "there are several remotes")
+            .help(format!("pass --remote with one of: {}", names.join(", ")))),
+    }
+}
+
+/// The output of `--no-wait`.
+fn print_started(context: &Context, job: &BackupJob) -> Result<(), Failure> {
+    context.out.object(job, |job| {
+        format!("{} started as job {}\n", render::operation(job), job.id)
+    })
+}
+
+async fn create(context: &Context, name: &Name, remote: Option<&str>) -> Result<(), Failure> {
+    let (client, remote) = (&context.client, select_remote(context, remote).await?);
+    let spec = BackupSpec::new(&name.volume, &name.name);
+    if context.dry_run {
+        return context.out.plan(&client.plan_backup(&remote, &spec).await?);
+    }
+    let job = client.create_backup(&remote, &spec).await?;
+    if context.no_wait {
+        return print_started(context, &job);
+    }
+    let mut reference = BackupRef::new(&remote, &name.volume, &name.name);
+    reference.tenant = job.tenant.as_deref();
+    let backup = job::interruptible(async |follower| {
+        follower.wait(context, job.clone()).await?;
+        through_outage(|_| {}, async || client.describe_backup(reference).await).await
+    })
+    .await?;
+    context.out.object(&backup, |backup| {
+        let [read, uploaded] = [backup.read_bytes, backup.uploaded_bytes].map(size::format);
+        format!("backup {name} created in remote {remote}: {read} read, {uploaded} uploaded\n")
+    })
+}
+
+async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
+    let (client, OneBackup { backup, location }) = (&context.client, &args.source);
+    let remote = select_remote(context, location.remote.as_deref()).await?;
+    let spec = RestoreSpec {
+        name: args.name,
+        size_bytes: args.size.map(|size| size.bytes),
+        class: args.class,
+        replicas: args.replicas,
+        pool: args.pool,
+        tags: args.tag,
+        spread: args.spread,
+        together: args.together,
+        min_in_sync: args.min_in_sync,
+    };
+    let reference = location.of(&remote, backup);
+    if context.dry_run {
+        return context
+            .out
+            .plan(&client.plan_backup_restore(reference, &spec).await?);
+    }
+    let job = client.restore_backup(reference, &spec).await?;
+    if context.no_wait {
+        return print_started(context, &job);
+    }
+    let volume = job::interruptible(async |follower| {
+        follower.wait(context, job).await?;
+        // The job may have taken longer than --timeout.
+        let mut context = context.clone();
+        context.deadline = std::time::Instant::now() + context.timeout;
+        volume::wait_until_created(&context, &spec.name).await
+    })
+    .await?;
+    context.out.object(&volume, |volume| {
+        volume::created_from_message(volume, &format!("backup {backup}"), true)
+    })
+}
+
+async fn verify(context: &Context, OneBackup { backup, location }: &OneBackup) -> Result<(), Failure> {
+    let remote = select_remote(context, location.remote.as_deref()).await?;
+    let reference = location.of(&remote, backup);
+    if context.dry_run {
+        return context
+            .out
+            .plan(&context.client.plan_backup_verification(reference).await?);
+    }
+    let job = context.client.verify_backup(reference).await?;
+    if context.no_wait {
+        return print_started(context, &job);
+    }
+    let job = job::interruptible(async |follower| follower.wait(context, job).await).await?;
+    context
+        .out
+        .object(&job, |_| format!("backup {backup} is intact\n"))
+}
+
+async fn delete(context: &Context, backups: &[Name], location: &Location) -> Result<(), Failure> {
+    let remote = select_remote(context, location.remote.as_deref()).await?;
+    // One question for all names: Ctrl-C no longer ends a prompt once `interruptible` has caught the signal.
+    if !context.yes && !context.dry_run {
+        for backup in backups {
+            context
+                .client
+                .describe_backup(location.of(&remote, backup))
+                .await?;
+        }
+        let names: Vec<String> = backups.iter().map(Name::to_string).collect();
+        let question = format!(
+            "{} will be deleted from remote {remote}. This cannot be undone.",
+            names.join(", ")
+        );
+        let tenant = location
+            .tenant
+            .as_ref()
+            .map(|tenant| format!(" --tenant {tenant}"))
+            .unwrap_or_default();
+        confirm(
+            &question,
+            &format!(
+                "storctl backup delete {} --remote {remote}{tenant}",
+                names.join(" ")
+            ),
+        )?;
+    }
+    job::interruptible(async |follower| {
+        let one = async |context: &Context, backup: &Name| {
+            delete_one(context, follower, location.of(&remote, backup)).await
+        };
+        context.for_each(backups, one).await
+    })
+    .await
+}
+
+async fn delete_one(context: &Context, follower: &Follower, backup: BackupRef<'_>) -> Result<(), Failure> {
+    if context.dry_run {
+        return context
+            .out
+            .plan(&context.client.plan_backup_deletion(backup).await?);
+    }
+    let job = context.client.delete_backup(backup).await?;
+    if context.no_wait {
+        return print_started(context, &job);
+    }
+    follower.wait(context, job).await?;
+    let name = format!("{}@{}", backup.volume, backup.name);
+    context.out.done(
+        &Done::new("backup", &name, "deleted"),
+        &format!("backup {name} deleted"),
+    )
+}

@@ -1,0 +1,88 @@
+//! Progress of a transfer on standard error: a bar on a terminal, otherwise occasional lines.
+
+use std::io::IsTerminal as _;
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use stor_api::size;
+use stor_input::text::printable;
+
+use crate::output::{Format, note};
+
+/// Minimum time before the first line and between two lines.
+const MIN_LINE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which a line is printed although the status is the same.
+const MAX_LINE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The display of one transfer. The bar is removed when it is dropped.
+pub(super) struct Progress {
+    operation: String,
+    display: Display,
+}
+
+enum Display {
+    Bar(ProgressBar),
+    Lines {
+        shown: String,
+        at: Instant,
+    },
+    /// With JSON or YAML output, standard error carries only the error document.
+    Hidden,
+}
+
+impl Progress {
+    pub(super) fn new(format: Format, operation: &str) -> Self {
+        let display = if format != Format::Table {
+            Display::Hidden
+        } else if std::io::stderr().is_terminal() {
+            let style = ProgressStyle::with_template("{spinner:.cyan} [{bar:20}] {elapsed} {msg}");
+            let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
+            let bar = ProgressBar::new(1).with_style(style.progress_chars("=> "));
+            bar.enable_steady_tick(Duration::from_millis(100));
+            Display::Bar(bar)
+        } else {
+            Display::Lines {
+                shown: String::new(),
+                at: Instant::now(),
+            }
+        };
+        let operation = operation.to_owned();
+        Self { operation, display }
+    }
+
+    /// `total` is 0 while it is unknown.
+    pub(super) fn update(&mut self, done: u64, total: u64, status: &str) {
+        let amount = match total {
+            0 => String::new(),
+            _ => format!("{} of {}, ", size::format(done), size::format(total)),
+        };
+        let line = printable(&format!("{}: {amount}{status}", self.operation)).into_owned();
+        match &mut self.display {
+            Display::Bar(bar) => {
+                bar.set_length(total.max(1));
+                bar.set_position(done.min(total));
+                bar.set_message(line);
+            }
+            Display::Lines { shown, at } => {
+                let interval = if shown == status {
+                    MAX_LINE_INTERVAL
+                } else {
+                    MIN_LINE_INTERVAL
+                };
+                if at.elapsed() >= interval {
+                    note(&line);
+                    (*shown, *at) = (status.to_owned(), Instant::now());
+                }
+            }
+            Display::Hidden => {}
+        }
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if let Display::Bar(bar) = &self.display {
+            bar.finish_and_clear();
+        }
+    }
+}

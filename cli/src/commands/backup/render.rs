@@ -1,0 +1,193 @@
+//! Tables and descriptions of backups and backup jobs.
+
+use stor_api::objects::{Backup, BackupJob, BackupJobKind, BackupJobState};
+use stor_api::size;
+
+use crate::commands::event::short_time;
+use crate::output::table::{Cell, Column, Fields, Table, Tone};
+
+fn or_empty(value: Option<&String>) -> &str {
+    value.map_or("", String::as_str)
+}
+
+pub(super) fn table(backups: &[Backup]) -> Table {
+    let mut table = Table::new(&[
+        Column::left("NAME"),
+        Column::optional("TENANT"),
+        Column::right("SIZE"),
+        Column::right("DATA"),
+        Column::right("UPLOADED"),
+        Column::left("CREATED"),
+        Column::optional("SCHEDULE"),
+        Column::optional("ERROR"),
+    ]);
+    for backup in backups {
+        let known = |text: String| {
+            Cell::from(if backup.error.is_some() {
+                "-".to_owned()
+            } else {
+                text
+            })
+        };
+        table.row([
+            format!("{}@{}", backup.volume, backup.name).into(),
+            or_empty(backup.tenant.as_ref()).into(),
+            known(size::format(backup.size_bytes)),
+            known(size::format(backup.data_bytes)),
+            known(size::format(backup.uploaded_bytes)),
+            known(short_time(&backup.created)),
+            or_empty(backup.schedule.as_ref()).into(),
+            Cell::new(or_empty(backup.error.as_ref()), Tone::Bad),
+        ]);
+    }
+    table
+}
+
+pub(super) fn describe(backup: &Backup) -> String {
+    let mut fields = Fields::default();
+    fields
+        .field("Name", format!("{}@{}", backup.volume, backup.name))
+        .field("Remote", backup.remote.as_str())
+        .optional("Tenant", or_empty(backup.tenant.as_ref()));
+    if let Some(error) = &backup.error {
+        return fields.field("Error", Cell::new(error, Tone::Bad)).render();
+    }
+    let properties: Vec<String> = backup
+        .properties
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    fields
+        .field("Size", size::format(backup.size_bytes))
+        .field("Data", size::format(backup.data_bytes))
+        .field("Read", size::format(backup.read_bytes))
+        .field("Uploaded", size::format(backup.uploaded_bytes))
+        .optional("Class", or_empty(backup.class.as_ref()))
+        .field("Replicas", backup.replicas.to_string())
+        .optional("Properties", &properties.join("\n"))
+        .optional("Schedule", or_empty(backup.schedule.as_ref()))
+        .field("Created", short_time(&backup.created))
+        .field("Finished", short_time(&backup.finished))
+        .field("Volume id", backup.volume_id.as_str())
+        .field("Cluster id", backup.cluster_id.as_str())
+        .render()
+}
+
+/// The backup of a job, and the volume that it is restored to.
+fn subject(job: &BackupJob) -> String {
+    match &job.target {
+        Some(target) => format!("{}@{} as {target}", job.volume, job.name),
+        None => format!("{}@{}", job.volume, job.name),
+    }
+}
+
+/// What a job does, such as "verification of db1@monday".
+pub(super) fn operation(job: &BackupJob) -> String {
+    let noun = match job.kind {
+        BackupJobKind::Verify => "verification",
+        BackupJobKind::Delete => "deletion",
+        other => other.word(),
+    };
+    format!("{noun} of {}", subject(job))
+}
+
+fn state(job: &BackupJob) -> Cell {
+    let tone = match job.state {
+        BackupJobState::Done => Tone::Good,
+        BackupJobState::Failed => Tone::Bad,
+        _ => Tone::Warn,
+    };
+    Cell::new(job.state.word(), tone)
+}
+
+fn progress(job: &BackupJob) -> String {
+    if job.state.is_finished() || job.total_bytes == 0 {
+        return String::new();
+    }
+    let percent = u128::from(job.done_bytes) * 100 / u128::from(job.total_bytes);
+    format!("{percent} % of {}", size::format(job.total_bytes))
+}
+
+pub(super) fn job_table(jobs: &[BackupJob]) -> Table {
+    let mut table = Table::new(&[
+        Column::left("ID"),
+        Column::left("KIND"),
+        Column::left("BACKUP"),
+        Column::left("REMOTE"),
+        Column::left("STATE"),
+        Column::optional("PROGRESS"),
+        Column::left("CREATED"),
+        Column::optional("REASON"),
+    ]);
+    for job in jobs {
+        table.row([
+            job.id.clone().into(),
+            job.kind.word().into(),
+            subject(job).into(),
+            job.remote.clone().into(),
+            state(job),
+            progress(job).into(),
+            short_time(&job.created).into(),
+            or_empty(job.reason.as_ref()).into(),
+        ]);
+    }
+    table
+}
+
+pub(super) fn describe_job(job: &BackupJob) -> String {
+    let mut fields = Fields::default();
+    fields
+        .field("Job", job.id.as_str())
+        .field("Operation", operation(job))
+        .field("Remote", job.remote.as_str())
+        .optional("Tenant", or_empty(job.tenant.as_ref()))
+        .optional("Schedule", or_empty(job.schedule.as_ref()))
+        .field("State", state(job))
+        .optional("Reason", or_empty(job.reason.as_ref()))
+        .optional("Progress", &progress(job))
+        .optional("Nodes", &job.nodes.join(", "));
+    if job.kind == BackupJobKind::Backup {
+        fields
+            .field("Read", size::format(job.read_bytes))
+            .field("Uploaded", size::format(job.uploaded_bytes));
+    }
+    fields
+        .field("Created", short_time(&job.created))
+        .optional(
+            "Finished",
+            &job.finished.as_deref().map(short_time).unwrap_or_default(),
+        )
+        .render()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_and_job_output() {
+        let backup: Backup = serde_json::from_str(
+            r#"{"remote": "offsite", "volume": "db1", "name": "monday", "volume_id": "v", "snapshot_id": "s",
+            "cluster_id": "c", "size_bytes": 10737418240, "data_bytes": 2147483648, "read_bytes": 1048576,
+            "uploaded_bytes": 524288, "replicas": 2, "properties": {"app": "db"}, "schedule": "nightly",
+            "created": "2026-03-02T02:00:00Z", "finished": "2026-03-02T02:00:09Z"}"#,
+        )
+        .unwrap();
+        let mut unreadable = Backup::default();
+        (unreadable.volume, unreadable.name) = ("db1".to_owned(), "sunday".to_owned());
+        unreadable.error = Some("the record is damaged".to_owned());
+        let job: BackupJob = serde_json::from_str(
+            r#"{"id": "7", "kind": "restore", "state": "running", "remote": "offsite", "volume": "db1",
+            "name": "monday", "target": "db2", "nodes": ["s1", "s2"], "done_bytes": 1024, "total_bytes": 4096,
+            "read_bytes": 0, "uploaded_bytes": 0, "reason": "retrying", "created": "2026-03-02T08:00:00Z"}"#,
+        )
+        .unwrap();
+        let text = [
+            describe(&backup),
+            table(&[backup, unreadable]).render(None),
+            describe_job(&job),
+            job_table(&[job]).render(None),
+        ];
+        insta::assert_snapshot!(anstream::adapter::strip_str(&text.join("\n")).to_string());
+    }
+}

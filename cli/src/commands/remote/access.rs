@@ -1,0 +1,157 @@
+//! The options that say how to reach a bucket, and the secrets in the files that they name.
+//!
+//! Secrets come from files or variables, never from arguments, which other users can see.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueHint};
+use stor_api::objects::{AccessKey, RemoteSpec, Secret};
+use stor_input::{credentials, text};
+
+use crate::error::{Exit, Failure};
+
+const CREDENTIALS_HELP: &str = "use an AWS credentials file, the JSON file of AWS or MinIO, the lines \
+                                AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=…, or KEY:SECRET";
+
+/// The options of `remote create`, and of the commands that read a remote without a cluster.
+#[derive(Debug, Args)]
+#[group(id = "access")]
+pub(crate) struct AccessArgs {
+    /// URL of an S3-compatible service [default: Amazon S3]
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// S3 region [default: us-east-1]
+    #[arg(long)]
+    region: Option<String>,
+    /// File with the S3 access key [default: the variables `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    credentials_file: Option<PathBuf>,
+    /// Get the S3 credentials from the metadata service of the cloud instance
+    #[arg(long, conflicts_with = "credentials_file")]
+    instance_credentials: bool,
+    /// File with the passphrase that encrypts the backups
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    passphrase_file: Option<PathBuf>,
+    /// CA bundle for the certificate of the endpoint [default: the system's]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub(crate) endpoint_ca_file: Option<PathBuf>,
+}
+
+impl AccessArgs {
+    /// Reads the files, and describes the remote at `url`.
+    pub(crate) fn read(&self, url: &str) -> Result<RemoteSpec, Failure> {
+        let mut spec = RemoteSpec::default();
+        url.trim().clone_into(&mut spec.url);
+        spec.endpoint.clone_from(&self.endpoint);
+        spec.region.clone_from(&self.region);
+        spec.instance_credentials = self.instance_credentials;
+        let is_s3 = spec.url.to_ascii_lowercase().starts_with("s3://");
+        spec.credentials = match &self.credentials_file {
+            Some(path) => Some(read_credentials(path)?),
+            None if is_s3 && !self.instance_credentials => Some(credentials_from_variables()?),
+            None => None,
+        };
+        spec.passphrase = self.passphrase_file.as_deref().map(read_passphrase).transpose()?;
+        spec.ca_certificates = self
+            .endpoint_ca_file
+            .as_deref()
+            .map(read_certificates)
+            .transpose()?;
+        Ok(spec)
+    }
+}
+
+fn unusable(what: &str, path: &Path, reason: impl std::fmt::Display) -> Failure {
+    Failure::new(
+        Exit::Usage,
+        format!("cannot use the {what} file {}: {reason}", path.display()),
+    )
+}
+
+pub(super) fn read_credentials(path: &Path) -> Result<AccessKey, Failure> {
+    // The message omits the path of a missing file: it may be the key itself, given by mistake.
+    let text = text::read(path).map_err(|error| unreadable("--credentials-file", &error))?;
+    let key = credentials::AccessKey::parse(&text)
+        .map_err(|error| unusable("credentials", path, error).help(CREDENTIALS_HELP))?;
+    Ok(to_request(key))
+}
+
+fn unreadable(flag: &str, error: &std::io::Error) -> Failure {
+    Failure::new(Exit::Usage, format!("cannot read the file of {flag}: {error}")).help(format!(
+        "give {flag} the path of a file; /dev/stdin reads standard input"
+    ))
+}
+
+fn credentials_from_variables() -> Result<AccessKey, Failure> {
+    let [id, secret, token] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"]
+        .map(|name| std::env::var(name).unwrap_or_default());
+    let key = credentials::AccessKey::new(&id, &secret, Some(&token)).map_err(|error| {
+        Failure::new(Exit::Usage, "an S3 URL needs credentials")
+            .detail(format!("cannot use the environment: {error}"))
+            .help("pass --credentials-file FILE, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+    })?;
+    Ok(to_request(key))
+}
+
+fn to_request(key: credentials::AccessKey) -> AccessKey {
+    let mut request = AccessKey::default();
+    request.access_key_id = Secret(key.id);
+    request.secret_access_key = Secret(key.secret);
+    request.session_token = key.session_token.map(Secret);
+    request
+}
+
+fn read_passphrase(path: &Path) -> Result<Secret, Failure> {
+    let text = text::read(path).map_err(|error| unreadable("--passphrase-file", &error))?;
+    let passphrase = credentials::passphrase(&text).map_err(|error| {
+        unusable("passphrase", path, error).help("write the passphrase on its first line")
+    })?;
+    Ok(Secret(passphrase.to_owned()))
+}
+
+/// Reads the certificates of a PEM file. Anything else in it, such as a private key, is left out.
+fn read_certificates(path: &Path) -> Result<String, Failure> {
+    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    const END: &str = "-----END CERTIFICATE-----";
+    let bytes = File::open(path)
+        .and_then(text::read_bytes)
+        .map_err(|error| unusable("CA", path, error))?;
+    let text = text::decode(&bytes);
+    let bodies = text.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
+    let lines: Vec<&str> = bodies
+        .flat_map(|(body, _)| [BEGIN].into_iter().chain(body.split_whitespace()).chain([END]))
+        .collect();
+    if lines.is_empty() {
+        return Err(unusable("CA", path, "it has no PEM certificate")
+            .help("convert a DER file with `openssl x509 -inform der -in FILE`"));
+    }
+    Ok(lines.join("\n") + "\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_certificates_are_taken_from_a_ca_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let key = "-----BEGIN PRIVATE KEY-----\nKKKK\n-----END PRIVATE KEY-----\n";
+        std::fs::write(&file, key).unwrap();
+        assert_eq!(read_certificates(file.path()).unwrap_err().exit, Exit::Usage);
+        let pem = "-----BEGIN CERTIFICATE-----\nAAAA\nBB==\n-----END CERTIFICATE-----\n";
+        std::fs::write(&file, format!("{key}{pem}").replace('\n', "\r\n  ")).unwrap();
+        assert_eq!(read_certificates(file.path()).unwrap(), pem);
+    }
+
+    #[test]
+    fn a_secret_in_place_of_a_path_is_not_shown() {
+        let path = Path::new("id:hunter2");
+        for failure in [
+            read_credentials(path).unwrap_err(),
+            read_passphrase(path).unwrap_err(),
+        ] {
+            assert!(!failure.render().contains("hunter2"));
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! The `storctl remote` commands.
+
+pub(super) mod access;
+
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, Subcommand, ValueHint};
+use stor_api::objects::{Remote, RemoteChange};
+use stor_api::size;
+
+use crate::commands::completion;
+use crate::commands::event::short_time;
+use crate::context::Context;
+use crate::error::Failure;
+use crate::output::table::{Column, Fields, Table};
+use crate::output::{Done, confirm};
+use crate::parse;
+use access::AccessArgs;
+
+/// Subcommands of `storctl remote`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum RemoteVerb {
+    /// Register a bucket or a shared directory for backups; the storage nodes test it first
+    Create(Box<CreateArgs>),
+    /// List remotes
+    List,
+    /// Show the details of a remote
+    Describe {
+        /// Remote name
+        #[arg(add = completion::remotes(), value_parser = parse::existing)]
+        name: String,
+    },
+    /// Change the credentials or the bandwidth limit of a remote
+    #[command(group = ArgGroup::new("change").required(true).multiple(true))]
+    Set {
+        /// Remote name
+        #[arg(add = completion::remotes(), value_parser = parse::existing)]
+        name: String,
+        /// File with the new S3 access key
+        #[arg(long, group = "change", value_name = "FILE", value_hint = ValueHint::FilePath)]
+        credentials_file: Option<PathBuf>,
+        /// Maximum bytes per second for each storage node, such as 50Mi; 0 means no limit
+        #[arg(long, group = "change", value_name = "RATE", value_parser = bandwidth_limit)]
+        bandwidth_limit: Option<u64>,
+    },
+    /// Allow tenants to use a remote; each sees only its own backups
+    Grant(TenantArgs),
+    /// Stop tenants from using a remote; their backups are kept
+    Revoke(TenantArgs),
+    /// Remove a remote from the cluster; its backups are kept
+    Delete {
+        /// Remote names
+        #[arg(required = true, value_name = "NAME", add = completion::remotes(), value_parser = parse::existing)]
+        names: Vec<String>,
+    },
+}
+
+/// Arguments of `storctl remote create`.
+#[derive(Debug, Args)]
+pub(crate) struct CreateArgs {
+    /// Remote name
+    name: String,
+    /// `s3://BUCKET/PREFIX`, or `file:///PATH` for a directory that all storage nodes have mounted
+    #[arg(value_name = "URL")]
+    location: String,
+    #[command(flatten)]
+    access: AccessArgs,
+    /// Maximum bytes per second for each storage node, such as 50Mi [default: no limit]
+    #[arg(long, value_name = "RATE", value_parser = bandwidth_limit)]
+    bandwidth_limit: Option<u64>,
+    /// Tenant that may use the remote; repeatable
+    #[arg(long, value_delimiter = ',', add = completion::tenants(), value_parser = parse::existing)]
+    tenant: Vec<String>,
+}
+
+/// Arguments of `storctl remote grant` and `revoke`.
+#[derive(Debug, Args)]
+pub(crate) struct TenantArgs {
+    /// Remote name
+    #[arg(add = completion::remotes(), value_parser = parse::existing)]
+    remote: String,
+    /// Tenant names
+    #[arg(required = true, value_name = "TENANT", value_delimiter = ',', add = completion::tenants(), value_parser = parse::existing)]
+    tenants: Vec<String>,
+}
+
+/// A limit below this many bytes per second is probably missing its unit.
+const MIN_BANDWIDTH_LIMIT: u64 = 64 << 10;
+
+fn bandwidth_limit(text: &str) -> Result<u64, String> {
+    match size::parse_rate(text).map_err(|error| error.to_string())? {
+        1..MIN_BANDWIDTH_LIMIT => Err("the minimum is 64Ki; add a unit, as in 50Mi".to_owned()),
+        bytes => Ok(bytes),
+    }
+}
+
+/// Runs a `storctl remote` subcommand.
+pub(crate) async fn run(context: &Context, verb: RemoteVerb) -> Result<(), Failure> {
+    let mut change = RemoteChange::default();
+    let name = match verb {
+        RemoteVerb::Create(args) => return create(context, *args).await,
+        RemoteVerb::List => {
+            let empty = "no remotes found; see `storctl remote create --help`";
+            return context.out.list(context.client.remotes().await?, empty, table);
+        }
+        RemoteVerb::Describe { name } => {
+            return context.out.object(&context.client.remote(&name).await?, describe);
+        }
+        RemoteVerb::Delete { names } => {
+            return context
+                .for_each(&names, async |context, name| delete(context, name).await)
+                .await;
+        }
+        RemoteVerb::Set {
+            name,
+            credentials_file,
+            bandwidth_limit,
+        } => {
+            change.credentials = credentials_file
+                .as_deref()
+                .map(access::read_credentials)
+                .transpose()?;
+            change.max_bytes_per_second = bandwidth_limit;
+            name
+        }
+        RemoteVerb::Grant(args) => {
+            change.grant = args.tenants;
+            args.remote
+        }
+        RemoteVerb::Revoke(args) => {
+            change.revoke = args.tenants;
+            args.remote
+        }
+    };
+    if context.dry_run {
+        return context
+            .out
+            .plan(&context.client.plan_remote_change(&name, &change).await?);
+    }
+    let remote = context.client.change_remote(&name, &change).await?;
+    context.out.object(&remote, |remote| {
+        if change.grant.is_empty() && change.revoke.is_empty() {
+            format!("remote {name} changed\n")
+        } else if remote.tenants.is_empty() {
+            format!("remote {name} is granted to no tenant\n")
+        } else {
+            format!("remote {name} is granted to {}\n", remote.tenants.join(", "))
+        }
+    })
+}
+
+async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
+    let mut spec = args.access.read(&args.location)?;
+    spec.name = args.name;
+    spec.max_bytes_per_second = args.bandwidth_limit.filter(|limit| *limit > 0);
+    spec.tenants = args.tenant;
+    if context.dry_run {
+        return context.out.plan(&context.client.plan_remote(&spec).await?);
+    }
+    let remote = context.client.create_remote(&spec).await?;
+    context
+        .out
+        .object(&remote, |remote| format!("remote {} created\n", remote.name))?;
+    if remote.encrypted {
+        context
+            .out
+            .remark("keep the passphrase outside the cluster; no backup can be restored without it");
+    }
+    Ok(())
+}
+
+async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
+    if context.dry_run {
+        return context
+            .out
+            .plan(&context.client.plan_remote_deletion(name).await?);
+    }
+    if !context.yes {
+        let secrets = if context.client.remote(name).await?.encrypted {
+            " and its passphrase"
+        } else {
+            ""
+        };
+        let question =
+            format!("Remote {name}{secrets} will be removed from the cluster. Its backups will be kept.");
+        confirm(&question, &format!("storctl remote delete {name}"))?;
+    }
+    context.client.delete_remote(name).await?;
+    context.out.done(
+        &Done::new("remote", name, "deleted"),
+        &format!("remote {name} deleted"),
+    )
+}
+
+fn limit(remote: &Remote) -> String {
+    let rate = remote
+        .max_bytes_per_second
+        .map(|bytes| format!("{}/s", size::format(bytes)));
+    rate.unwrap_or_default()
+}
+
+fn encrypted(remote: &Remote) -> &'static str {
+    if remote.encrypted { "yes" } else { "no" }
+}
+
+fn table(remotes: &[Remote]) -> Table {
+    let mut table = Table::new(&[
+        Column::left("NAME"),
+        Column::optional("URL"),
+        Column::optional("ENDPOINT"),
+        Column::left("ENCRYPTED"),
+        Column::optional("LIMIT"),
+        Column::optional("TENANTS"),
+    ]);
+    for remote in remotes {
+        table.row([
+            remote.name.clone().into(),
+            remote.url.clone().unwrap_or_default().into(),
+            remote.endpoint.clone().unwrap_or_default().into(),
+            encrypted(remote).into(),
+            limit(remote).into(),
+            remote.tenants.join(", ").into(),
+        ]);
+    }
+    table
+}
+
+fn describe(remote: &Remote) -> String {
+    let mut fields = Fields::default();
+    fields
+        .field("Name", remote.name.as_str())
+        .optional("URL", remote.url.as_deref().unwrap_or_default())
+        .optional("Endpoint", remote.endpoint.as_deref().unwrap_or_default())
+        .optional("Region", remote.region.as_deref().unwrap_or_default());
+    if remote.instance_credentials {
+        fields.field("Credentials", "from each node's cloud instance");
+    }
+    fields
+        .field("Encrypted", encrypted(remote))
+        .optional("Limit per node", &limit(remote))
+        .optional("Tenants", &remote.tenants.join(", "))
+        .field("Created", short_time(&remote.created))
+        .render()
+}
