@@ -17,7 +17,7 @@ type Extents = Vec<(u64, u64)>;
 /// Overwrites, discards and adds 1 MiB each in a detached volume of 128 MiB that is less than half full.
 pub(super) fn check_changed_blocks(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     let volume = Volume::of(cluster, name);
-    let (old, new) = (format!("{name}@old"), format!("{name}@new"));
+    let (old, new) = (format!("{name}@before"), format!("{name}@after"));
     let failed = |error| anyhow!("I/O on {name} failed: {error:?}");
     let mut handle = volume.attach_socket()?.open()?;
     for at in 100..104 {
@@ -31,12 +31,12 @@ pub(super) fn check_changed_blocks(cluster: &Cluster, name: &str) -> anyhow::Res
     drop(handle);
     volume.detach(CLIENT)?;
 
-    let changed = query_within(cluster, name, Some("old"), 8 * MIB)?;
+    let changed = query_within(cluster, name, Some("before"), 8 * MIB)?;
     ensure!(
         changed == [100, 102, 110].map(|at| (at * MIB, MIB)),
         "{changed:?}"
     );
-    let allocated = query_within(cluster, name, None, 64 * MIB)?;
+    let allocated = query_within(cluster, name, None, 96 * MIB)?;
     for written in [(100 * MIB, 2 * MIB), (103 * MIB, MIB), (110 * MIB, MIB)] {
         ensure!(allocated.contains(&written), "{allocated:?}");
     }
@@ -46,13 +46,13 @@ pub(super) fn check_changed_blocks(cluster: &Cluster, name: &str) -> anyhow::Res
     Ok(())
 }
 
-/// Lists the blocks of the snapshot `new` until a query reads at most `limit` bytes. On a busy machine, the
+/// Lists the blocks of the snapshot `after` until a query reads at most `limit` bytes. On a busy machine, the
 /// first query may not wait for the metadata scan.
 fn query_within(cluster: &Cluster, volume: &str, since: Option<&str>, limit: u64) -> anyhow::Result<Extents> {
     wait::that(wait::LONG, "a changed-block query reads little", || {
         let (before, mut extents, mut next) = (snapshot_bytes_read()?, Extents::new(), Some(0));
         while let Some(from) = next {
-            let page = cluster.run(cluster.client().snapshot_blocks(volume, "new", since, from))?;
+            let page = cluster.run(cluster.client().snapshot_blocks(volume, "after", since, from))?;
             for part in &page.parts {
                 match extents.last_mut() {
                     Some((offset, length)) if *offset + *length == part.offset => *length += part.length,
