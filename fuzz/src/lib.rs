@@ -97,6 +97,10 @@ pub const ENTRIES: &[Entry] = &[
     entry("desired", daemons::desired, 256, 64 << 10),
     #[cfg(feature = "daemons")]
     entry("disks", daemons::disks, 256, 64 << 10),
+    #[cfg(feature = "daemons")]
+    entry("backup-objects", stor_backup::fuzzing::objects, 256, 512 << 10),
+    #[cfg(feature = "daemons")]
+    entry("backup-settings", stor_backup::fuzzing::settings, 256, 64 << 10),
 ];
 
 #[cfg(test)]

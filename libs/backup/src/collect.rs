@@ -24,14 +24,20 @@ pub(crate) async fn delete(volume: &Volume, backups: &[(BackupName, Uuid)]) -> R
     if volume.id.is_nil() {
         return Ok(());
     }
-    let listed = volume.manifests().await?;
-    delete_manifests(volume, &listed, backups, None).await?;
-    // A running backup may have written its record just before it lost its manifest.
-    delete_records(volume, backups).await?;
+    for _ in 0..MAX_LISTINGS {
+        let listed = volume.manifests().await?;
+        delete_manifests(volume, &listed, backups, None).await?;
+        // A running backup may have written its record just before it lost its manifest.
+        if !delete_records(volume, backups).await? {
+            break;
+        }
+    }
     collect(volume).await
 }
 
-async fn delete_records(volume: &Volume, backups: &[(BackupName, Uuid)]) -> Result<()> {
+/// Returns whether any of the records existed.
+async fn delete_records(volume: &Volume, backups: &[(BackupName, Uuid)]) -> Result<bool> {
+    let mut found = false;
     for (backup, snapshot) in backups {
         volume.progress().step()?;
         let is_selected = match unless_damaged(volume.record(backup).await)? {
@@ -40,9 +46,10 @@ async fn delete_records(volume: &Volume, backups: &[(BackupName, Uuid)]) -> Resu
         };
         if is_selected {
             volume.store.delete(&records::key(backup)).await?;
+            found = true;
         }
     }
-    Ok(())
+    Ok(found)
 }
 
 /// Deletes the listed manifests and checkpoints of these backups. Returns whether there were any.

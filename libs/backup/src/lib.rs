@@ -9,9 +9,13 @@
 
 mod backup;
 mod collect;
+#[cfg(test)]
+mod compatibility_tests;
 mod data;
 mod error;
 mod format;
+#[doc(hidden)]
+pub mod fuzzing;
 mod location;
 mod progress;
 mod record;
@@ -19,6 +23,8 @@ mod repository;
 mod restore;
 mod settings;
 mod store;
+#[cfg(test)]
+mod tests;
 mod volume;
 
 pub use data::{FileSink, FileSource, Sink, Source};

@@ -66,6 +66,10 @@ pub(crate) async fn run(
         // Another attempt that finishes first deletes this one's checkpoint.
         if let Err(error) = result {
             if !matches!(volume.record(&description.backup).await, Ok(Some(_))) {
+                // A concurrent deletion has missed the packs that were uploaded after it.
+                if matches!(volume.has_manifest(attempt.name).await, Ok(false)) {
+                    best_effort("collect garbage", collect(&volume).await);
+                }
                 return Err(error);
             }
             has_garbage = true;

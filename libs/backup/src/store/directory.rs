@@ -53,7 +53,7 @@ fn sync_directory(path: &Path) -> io::Result<()> {
     }
 }
 
-pub(super) fn classify(action: &str, path: &Path, error: &io::Error) -> Error {
+fn classify(action: &str, path: &Path, error: &io::Error) -> Error {
     let kind = match error.kind() {
         Io::StorageFull | Io::QuotaExceeded | Io::FileTooLarge => ErrorKind::Full,
         Io::PermissionDenied | Io::ReadOnlyFilesystem => ErrorKind::Denied,
@@ -270,8 +270,7 @@ impl Backend for Directory {
     fn exists<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<bool>> {
         self.run("read", key, |this, path| {
             // NFS revalidates its cache when a file is opened, but not for `stat`.
-            let exists = this.read(path, Part::Range(0..0))?.is_some();
-            Ok(exists)
+            Ok(this.read(path, Part::Range(0..0))?.is_some())
         })
     }
 
@@ -299,5 +298,22 @@ impl Backend for Directory {
     /// Every request reads the whole directory, so pages are large.
     fn page_size(&self) -> usize {
         1 << 16
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn lack_of_space_is_reported_as_full() {
+        for errno in [Errno::NOSPC, Errno::DQUOT] {
+            assert_eq!(
+                classify("write", Path::new("/x"), &errno.into()).kind(),
+                ErrorKind::Full
+            );
+        }
     }
 }

@@ -1,0 +1,10 @@
+//! Tests of whole operations. `harness` has the volumes and the fault injection.
+
+mod concurrency;
+mod cost;
+mod damage;
+pub(crate) mod harness;
+mod model;
+mod parsers;
+mod repository;
+mod s3;

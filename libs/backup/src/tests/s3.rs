@@ -1,0 +1,177 @@
+//! The S3 backend, against MinIO and against scripted servers on loopback.
+
+use std::sync::Arc;
+
+use stor_test_support::minio::Minio;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpListener;
+
+use super::harness::{Image, MIB, Snapshot, VOLUME, files};
+use super::repository::check_listing;
+use crate::store::Mode;
+use crate::{Credentials, ErrorKind, Patience, Repository, Secret, Settings};
+
+fn settings(url: &str, endpoint: &str, id: &str, secret: &str) -> Settings {
+    Settings {
+        url: url.to_owned(),
+        endpoint: Some(endpoint.to_owned()),
+        credentials: Some(Credentials::AccessKey {
+            id: Secret(id.to_owned()),
+            secret: Secret(secret.to_owned()),
+            session_token: None,
+        }),
+        ..Settings::default()
+    }
+}
+
+#[tokio::test]
+async fn minio_stores_lists_repairs_and_rejects() {
+    let Some(minio) = Minio::start() else { return };
+    let (id, secret) = (minio.access_key(), minio.secret_key());
+    let url = format!("s3://{}/some prefix/a+b", minio.bucket());
+    let mut right = settings(&url, minio.endpoint(), id, secret);
+    right.passphrase = Some(Secret("passphrase".to_owned()));
+    let error = Repository::open(&right, Patience::Background).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NoRepository);
+    Repository::create(&right, Patience::Background).await.unwrap();
+    let repository = Repository::open(&right, Patience::Background).await.unwrap();
+    assert!(!format!("{repository:?}").contains(secret));
+
+    let first = Snapshot::first(Image::new(100 * MIB).write(1, 900..1100));
+    first.back_up(&repository).await.unwrap();
+    let volume = repository.volume(VOLUME, &Arc::default());
+    let pack = volume.key("packs", volume.packs().await.unwrap()[2].0);
+    let result = volume.store.put(&pack, vec!["short".into()], Mode::Create).await;
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::Exists);
+    volume
+        .store
+        .put(&pack, vec!["short".into()], Mode::Overwrite)
+        .await
+        .unwrap();
+    assert_eq!(
+        first.verify(&repository).await.unwrap_err().kind(),
+        ErrorKind::Damaged
+    );
+    let second = first.next(|image| image.write(2, [5]));
+    second.back_up(&repository).await.unwrap();
+    for snapshot in [first, second] {
+        snapshot.assert_restores(&repository).await;
+        snapshot.delete(&repository).await.unwrap();
+    }
+    assert_eq!(files(&minio.data_dir().join(minio.bucket())).len(), 1);
+    check_listing(&repository).await;
+
+    for (url, id, secret, kind, message) in [
+        (
+            url.as_str(),
+            "unknown-id",
+            secret,
+            ErrorKind::Denied,
+            "the access key ID is unknown",
+        ),
+        (
+            &url,
+            id,
+            "wrong-secret",
+            ErrorKind::Denied,
+            "the secret access key is wrong",
+        ),
+        (
+            "s3://missing",
+            id,
+            secret,
+            ErrorKind::NoRepository,
+            "the bucket does not exist",
+        ),
+    ] {
+        let settings = settings(url, minio.endpoint(), id, secret);
+        let error = Repository::create(&settings, Patience::Background)
+            .await
+            .unwrap_err();
+        let text = format!("{error:?}");
+        assert!(error.kind() == kind && text.contains(message), "{text}");
+        assert!(!text.contains(id) && !text.contains(secret), "{text}");
+    }
+}
+
+/// Creates a repository on a server that sends these responses and then hangs.
+async fn create_with(responses: Vec<(u16, String)>, patience: Patience) -> Result<Repository, crate::Error> {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let server = tokio::spawn(async move {
+        for (status, body) in responses {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let mut head = String::new();
+            while stream.read_line(&mut head).await.unwrap() > 2 {}
+            let length = head
+                .lines()
+                .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            stream
+                .read_exact(&mut vec![0; length.unwrap_or(0)])
+                .await
+                .unwrap();
+            let response = format!(
+                "HTTP/1.1 {status} X\r\nConnection: close\r\nETag: \"1\"\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+        std::future::pending::<()>().await;
+    });
+    let result = Repository::create(&settings("s3://bucket", &endpoint, "KEYID", "secret"), patience).await;
+    server.abort();
+    result
+}
+
+fn failure(status: u16, code: &str) -> (u16, String) {
+    (
+        status,
+        format!("<Error><Code>{code}</Code><AWSAccessKeyId>KEYID</AWSAccessKeyId></Error>"),
+    )
+}
+
+#[tokio::test]
+async fn throttling_is_retried() {
+    let responses = vec![
+        failure(503, "SlowDown"),
+        failure(429, ""),
+        (200, r#"{"format":1}"#.to_owned()),
+    ];
+    create_with(responses, Patience::Background).await.unwrap();
+}
+
+#[tokio::test]
+async fn service_without_conditional_writes_is_supported() {
+    let empty_listing = (200, "<ListBucketResult></ListBucketResult>".to_owned());
+    let mut responses = vec![failure(404, "NoSuchKey"), empty_listing, (404, String::new())];
+    responses.extend([failure(501, "NotImplemented"), (200, String::new())]);
+    create_with(responses, Patience::Background).await.unwrap();
+}
+
+#[tokio::test]
+async fn error_responses_are_classified_and_not_repeated() {
+    for (status, code, kind) in [
+        (503, "SlowDown", ErrorKind::Unavailable),
+        (507, "XMinioStorageFull", ErrorKind::Full),
+        (403, "QuotaExceeded", ErrorKind::Full),
+        (403, "KEYID", ErrorKind::Denied),
+        (400, "AuthorizationHeaderMalformed", ErrorKind::Invalid),
+        (301, "PermanentRedirect", ErrorKind::Invalid),
+    ] {
+        let error = create_with(vec![failure(status, code); 3], Patience::Interactive)
+            .await
+            .unwrap_err();
+        assert_eq!(error.kind(), kind, "{error}");
+        assert!(!format!("{error:?}").contains("KEYID"), "{error}");
+    }
+    let error = create_with(vec![(200, " ".repeat(20_000))], Patience::Background)
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Damaged, "{error}");
+}
+
+#[tokio::test]
+async fn silent_server_times_out() {
+    let error = create_with(Vec::new(), Patience::Interactive).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+}
