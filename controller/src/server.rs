@@ -240,7 +240,7 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
             return Err(error.into());
         }
     };
-    stor_rest::remove_temp_backups(dir);
+    stor_cluster::catalogue_backup::remove_temp_backups(dir);
     let listening = {
         let _guard = api_runtime.enter();
         stor_rest::listen_local(dir)

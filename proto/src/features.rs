@@ -18,9 +18,12 @@ impl Features {
     /// The satellite can fetch a snapshot into a pool without a replica of its volume, and restore from it there.
     pub const SNAPSHOT_TRANSFER: Self = Self(1 << 9);
 
+    /// The satellite runs backup jobs and requests to remotes.
+    pub const BACKUPS: Self = Self(1 << 10);
+
     /// Every feature of this version.
     pub const SUPPORTED: Self =
-        Self(Self::FAULT_REPORTS.0 | Self::POOL_REPLACEMENT.0 | Self::SNAPSHOT_TRANSFER.0);
+        Self(Self::FAULT_REPORTS.0 | Self::POOL_REPLACEMENT.0 | Self::SNAPSHOT_TRANSFER.0 | Self::BACKUPS.0);
 
     /// The features that this version shares with a peer that announced `bits`.
     pub fn shared_with(bits: u64) -> Self {

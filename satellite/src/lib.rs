@@ -3,6 +3,7 @@
 
 pub mod agent;
 pub mod attach;
+mod backup;
 pub mod catalogue_requests;
 mod channel;
 pub mod desired;

@@ -144,6 +144,7 @@ impl World {
             in_sync: true,
             delete: false,
             source: None,
+            from_backup: false,
         }
     }
 

@@ -90,6 +90,7 @@ impl Storage {
                 create: Some(true),
                 cache: CacheId(Uuid::new_v4()),
                 source: None,
+                downloaded: false,
                 snapshots: std::collections::BTreeSet::new(),
             };
             let peers = Peers::default();

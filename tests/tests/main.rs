@@ -2,6 +2,7 @@
 //!
 //! They are one binary, so that they are linked once. A new suite needs a `mod` line here.
 
+mod backups;
 mod catalogue;
 mod clients;
 mod console;

@@ -121,6 +121,29 @@ impl Subject {
             Action::StartScrub { volume, .. }
             | Action::EndScrub { volume, .. }
             | Action::AcknowledgeScrub { volume } => named(volume, String::new()),
+            Action::ChangeRemote { spec, .. } => named(&spec.name, String::new()),
+            Action::CreateBackup(job) => named(
+                &job.subject.volume,
+                format!("@{} to {}", job.subject.name, job.remote),
+            ),
+            Action::RestoreBackup(job) => named(
+                &job.subject.record.description.backup.to_string(),
+                format!(" from {} as {}", job.remote, job.subject.new.name),
+            ),
+            Action::VerifyBackup(job) => named(
+                &job.subject.description.backup.to_string(),
+                format!(" in {}", job.remote),
+            ),
+            Action::DeleteBackup(job) => {
+                let names: Vec<_> = job
+                    .subject
+                    .backups
+                    .iter()
+                    .map(|(name, _)| name.to_string())
+                    .collect();
+                named(&names.join(" "), format!(" in {}", job.remote))
+            }
+            Action::CancelBackupJob { id } => named(&id.to_string(), String::new()),
             _ => None,
         }
     }

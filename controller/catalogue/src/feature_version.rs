@@ -6,7 +6,7 @@
 //! below, and check for it where the command is applied.
 
 /// The newest feature version that this release supports.
-pub const NEWEST: u32 = SCHEDULES;
+pub const NEWEST: u32 = BACKUPS;
 
 /// A node holds at most one replica of a volume, except during a move between its pools. A replaced replica
 /// is removed when all remaining replicas are in sync, and a replica is not moved while it has mismatches
@@ -30,3 +30,6 @@ pub const PLACEMENT_CONTROLS: u32 = 5;
 
 /// Snapshot schedules can be created.
 pub const SCHEDULES: u32 = 6;
+
+/// Remotes and backup jobs can be created, and a volume can join a schedule through a property.
+pub const BACKUPS: u32 = 7;

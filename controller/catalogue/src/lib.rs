@@ -10,6 +10,7 @@
 pub mod api_token;
 mod apply;
 pub mod audit;
+pub mod backup;
 pub mod ca;
 pub mod command;
 pub mod feature_version;

@@ -61,6 +61,12 @@ pub enum Kind {
     Tenant,
     /// A snapshot schedule.
     Schedule,
+    /// A bucket or directory that holds backups.
+    Remote,
+    /// A backup in a remote; named `VOLUME@NAME`.
+    Backup,
+    /// A backup job; named by its ID.
+    BackupJob,
 }
 
 impl Kind {
@@ -79,6 +85,9 @@ impl Kind {
             Self::Token => "token",
             Self::Tenant => "tenant",
             Self::Schedule => "schedule",
+            Self::Remote => "remote",
+            Self::Backup => "backup",
+            Self::BackupJob => "backup job",
         }
     }
 }

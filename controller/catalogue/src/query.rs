@@ -27,6 +27,11 @@ pub(crate) fn json<T: DeserializeOwned>(row: &SqliteRow, column: &str) -> Result
     serde_json::from_str(&text).map_err(|_| malformed(column, text))
 }
 
+pub(crate) fn uuid(row: &SqliteRow, column: &str) -> Result<uuid::Uuid> {
+    let text: String = row.try_get(column)?;
+    text.parse().map_err(|_| malformed(column, text))
+}
+
 /// Implements `FromRow` for a struct whose fields are the columns of the same names.
 macro_rules! from_columns {
     ($name:ident { $($field:ident),+ $(,)? }) => {

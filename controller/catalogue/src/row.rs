@@ -251,6 +251,19 @@ pub struct Tombstone {
 }
 
 impl Volume {
+    /// The number of replicas, without those that are being removed or replaced.
+    pub fn lasting_replicas(&self) -> usize {
+        let is_replaced = |id: &ReplicaId| {
+            self.locations
+                .values()
+                .any(|location| location.replaces == Some(*id))
+        };
+        let replicas = self.row.replicas.iter();
+        replicas
+            .filter(|(id, member)| !member.pending_removal && !is_replaced(id))
+            .count()
+    }
+
     /// The class whose placement rules apply to the volume, given the `current` settings of its class. A change
     /// of the class does not reach the volume until the class is applied to it again, so that it cannot block a
     /// rebuild.

@@ -5,11 +5,12 @@
 
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
+use stor_api::objects::{CATALOGUE_VOLUME, SCHEDULE_PROPERTY};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
 use crate::command::{ScheduleRun, StoredScheduleSpec, Target};
-use crate::query::{Loading, Result, from_columns, integer, json, malformed};
+use crate::query::{Loading, Result, from_columns, integer, json, malformed, uuid};
 use crate::sql;
 
 /// Maximum number of schedules. The leader examines all of them every second.
@@ -91,11 +92,6 @@ impl OwnedSnapshot {
     }
 }
 
-fn uuid(row: &SqliteRow, column: &str) -> Result<Uuid> {
-    let text: String = row.try_get(column)?;
-    text.parse().map_err(|_| malformed(column, text))
-}
-
 impl FromRow<'_, SqliteRow> for Schedule {
     fn from_row(row: &SqliteRow) -> Result<Self> {
         Ok(Self {
@@ -137,27 +133,36 @@ pub fn named<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, O
     Box::pin(sqlx::query_as(sql::SCHEDULES).bind(name).fetch_optional(conn))
 }
 
-/// Loads up to `limit` names of a target's volumes that sort after `after`. A class or selector omits volumes that
-/// are new or being deleted. A volume that is named is always included, so that its absence is reported.
+/// Loads up to `limit` names of a schedule's volumes that sort after `after`: those of its target, and those that
+/// name the schedule in a property. Volumes that are new or being deleted are omitted. A target that is one volume
+/// is always included, so that its absence is reported.
 pub fn target_volumes<'a>(
     conn: &'a mut SqliteConnection,
-    target: &'a Target,
+    (schedule, target): (&'a str, &'a Target),
     after: &'a str,
     limit: u64,
 ) -> Loading<'a, Vec<String>> {
     Box::pin(async move {
-        let (class, selector) = match target {
-            Target::Volume(name) => {
-                return Ok(Vec::from_iter((name.as_str() > after).then(|| name.clone())));
+        let (volume, class, selector) = match target {
+            Target::Catalogue => {
+                return Ok(Vec::from_iter(
+                    after.is_empty().then(|| CATALOGUE_VOLUME.to_owned()),
+                ));
             }
-            Target::Class(class) => (Some(class), serde_json::Value::Object(serde_json::Map::new())),
-            Target::Selector(properties) => (None, properties.clone().into_iter().collect()),
+            Target::Volume(name) => (Some(name), None, None),
+            Target::Class(class) => (None, Some(class), None),
+            Target::Selector(properties) => {
+                (None, None, Some(serde_json::Value::from_iter(properties.clone())))
+            }
         };
         sqlx::query_scalar(sql::SCHEDULE_VOLUMES)
             .bind(after)
             .bind(class)
-            .bind(selector.to_string())
+            .bind(selector.map(|selector| selector.to_string()))
             .bind(integer(limit))
+            .bind(volume)
+            .bind(SCHEDULE_PROPERTY)
+            .bind(schedule)
             .fetch_all(conn)
             .await
     })

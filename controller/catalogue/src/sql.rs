@@ -416,12 +416,14 @@ statements! {
     DELETE_SCHEDULE = "DELETE FROM schedules WHERE id = ?";
     START_SCHEDULE_RUN = "UPDATE schedules SET run = ?, cursor = '' WHERE id = ?";
     SET_SCHEDULE_CURSOR = "UPDATE schedules SET cursor = ? WHERE id = ?";
-    /// The parameters are the cursor, a class or NULL, a JSON object of required properties, and the limit.
+    /// The parameters are the cursor, a class, a JSON object of required properties, the limit, a volume name, and
+    /// the key and value of the property that adds a volume. Two of class, properties and volume name are NULL.
     SCHEDULE_VOLUMES = "SELECT v.name FROM volumes v WHERE v.name > ?1 AND v.retired = 0 \
         AND (v.phase = 'available' OR v.phase = 'creating' AND v.former IS NOT NULL) \
-        AND (?2 IS NULL OR v.class = ?2) AND NOT EXISTS (SELECT 1 FROM json_each(?3) w WHERE NOT EXISTS (\
+        AND (v.class = ?2 OR ?3 IS NOT NULL AND NOT EXISTS (SELECT 1 FROM json_each(?3) w WHERE NOT EXISTS (\
         SELECT 1 FROM json_each(v.properties) p WHERE p.key = w.key AND p.value = w.value)) \
-        ORDER BY v.name LIMIT ?4";
+        OR EXISTS (SELECT 1 FROM json_each(v.properties) p WHERE p.key = ?6 AND p.value = ?7)) \
+        UNION SELECT ?5 WHERE ?5 > ?1 ORDER BY 1 LIMIT ?4";
     /// Whether volume `?1` has a snapshot named `?2`, and whether it has an unfinished one of schedule `?3`.
     SCHEDULED_SNAPSHOT_CONFLICTS = "SELECT \
         EXISTS (SELECT 1 FROM snapshots WHERE volume = ?1 AND name = ?2 AND phase <> 'deleting'), \
@@ -447,16 +449,72 @@ statements! {
     SET_SCHEDULE_FAILURE = "INSERT INTO schedule_failures (schedule, volume_name, planned, reason) \
         VALUES (?, ?, ?, ?) ON CONFLICT (schedule, volume_name) \
         DO UPDATE SET planned = excluded.planned, reason = excluded.reason WHERE excluded.planned >= planned";
-    /// A user's snapshot clears the volume's failures in all schedules. A scheduled one clears only that of its
-    /// own schedule, unless a later run has failed.
+    /// A user's snapshot clears the volume's failures in all schedules without a remote. A scheduled one clears
+    /// only that of its own schedule, unless a later run has failed.
     CLEAR_SCHEDULE_FAILURES = "DELETE FROM schedule_failures AS f \
         WHERE f.volume_name = (SELECT volume_name FROM snapshots WHERE id = ?1) \
+        AND f.schedule NOT IN (SELECT id FROM schedules WHERE spec ->> 'remote' IS NOT NULL) \
         AND EXISTS (SELECT 1 FROM snapshots s WHERE s.id = ?1 AND s.clone IS NULL \
         AND (s.schedule IS NULL OR s.schedule = f.schedule AND s.planned >= f.planned))";
     /// Deletes the failures of volumes that run `?2` of schedule `?1` no longer covered.
     DELETE_UNCOVERED_FAILURES = "DELETE FROM schedule_failures WHERE schedule = ?1 AND planned < ?2 \
         AND volume_name NOT IN (SELECT volume_name FROM snapshots WHERE schedule = ?1 AND planned = ?2)";
     DELETE_SCHEDULE_FAILURES = "DELETE FROM schedule_failures WHERE schedule = ?";
+    /// Like `CLEAR_SCHEDULE_FAILURES`, for a backup of volume `?1` to remote `?2` by run `?4` of schedule `?3`.
+    CLEAR_BACKUP_FAILURES = "DELETE FROM schedule_failures WHERE volume_name = ?1 \
+        AND schedule IN (SELECT id FROM schedules WHERE spec ->> 'remote' = ?2) \
+        AND (?3 IS NULL OR schedule = ?3 AND planned <= ?4)";
+    /// The snapshots of volume `?1` that belong to a schedule with a remote, or to the schedule named `?2`.
+    DISPOSABLE_SNAPSHOTS = "SELECT s.id FROM snapshots s JOIN schedules o ON o.id = s.schedule WHERE s.volume = ?1 \
+        AND (o.name = ?2 OR o.spec ->> 'remote' IS NOT NULL) ORDER BY s.queued";
+
+    REMOTES = "SELECT spec, created, revision FROM remotes WHERE ?1 IS NULL OR name = ?1 ORDER BY name";
+    SET_REMOTE = "INSERT INTO remotes (name, spec, created, revision) VALUES (?, ?, ?, ?) \
+        ON CONFLICT (name) DO UPDATE SET spec = excluded.spec, revision = excluded.revision";
+    DELETE_REMOTE = "DELETE FROM remotes WHERE name = ?";
+    BACKUP_JOB = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
+        FROM backup_jobs WHERE id = ?";
+    /// The parameters are the cursor, a tenant or NULL, a volume name or NULL, and the limit.
+    BACKUP_JOBS = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
+        FROM backup_jobs WHERE id > ?1 AND (?2 IS NULL OR tenant = ?2) AND (?3 IS NULL OR volume_name = ?3) \
+        ORDER BY id LIMIT ?4";
+    /// The newest job of remote `?1` and kind `?2` for the backup `?3@?4` of tenant `?5`.
+    LATEST_BACKUP_JOB = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
+        FROM backup_jobs WHERE remote = ?1 AND kind = ?2 AND volume_name = ?3 AND names = ?4 AND tenant IS ?5 \
+        ORDER BY ended IS NULL DESC, id DESC LIMIT 1";
+    RESTORE_JOB = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
+        FROM backup_jobs WHERE target = ?";
+    /// The unfinished restores, and the other unfinished jobs that have a node.
+    RUNNING_BACKUP_JOBS = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
+        FROM backup_jobs WHERE ended IS NULL AND (node IS NOT NULL OR kind = 'restore') ORDER BY id";
+    BACKUP_JOBS_ON = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
+        FROM backup_jobs WHERE ended IS NULL AND node = ? ORDER BY id";
+    /// The oldest `?2` restores for which node `?1` has a replica to fill.
+    RESTORE_JOBS_ON = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
+        FROM backup_jobs j WHERE ended IS NULL AND target IS NOT NULL AND EXISTS (SELECT 1 FROM replicas r \
+        WHERE r.volume = j.target AND r.node = ?1 AND r.phase = 'creating') ORDER BY id LIMIT ?2";
+    RESTORE_TARGETS = "SELECT target FROM backup_jobs WHERE ended IS NULL AND target IS NOT NULL";
+    /// Up to `?2` queued jobs after `?1` that wait for no other job. A volume's backups start in order. Only one
+    /// job at a time changes its backups in a remote, and none deletes a backup that is being read.
+    READY_BACKUP_JOBS = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
+        FROM backup_jobs j WHERE ended IS NULL AND node IS NULL AND kind <> 'restore' AND id > ?1 \
+        AND NOT EXISTS (SELECT 1 FROM backup_jobs o WHERE o.ended IS NULL AND o.volume = j.volume \
+        AND o.remote = j.remote AND (j.kind <> 'verify' AND o.kind <> 'verify' AND o.node IS NOT NULL \
+        OR j.kind = 'backup' AND o.kind = 'backup' AND o.id < j.id \
+        OR j.kind = 'delete' AND o.kind IN ('restore', 'verify') AND instr(j.snapshots, o.snapshots))) \
+        ORDER BY id LIMIT ?2";
+    /// Counts the unfinished jobs of remote `?1`, or of all remotes, and those among them of tenant `?2`.
+    COUNT_BACKUP_JOBS = "SELECT COUNT(*), COUNT(*) FILTER (WHERE tenant = ?2) FROM backup_jobs \
+        WHERE ended IS NULL AND (?1 IS NULL OR remote = ?1)";
+    /// An unfinished backup of volume `?1` that reads snapshot `?2` or belongs to schedule `?3`.
+    UNFINISHED_BACKUP = "SELECT id FROM backup_jobs WHERE ended IS NULL AND volume = ?1 AND kind = 'backup' \
+        AND (snapshots = ?2 OR schedule = ?3) ORDER BY id LIMIT 1";
+    INSERT_BACKUP_JOB = "INSERT INTO backup_jobs (id, remote, task, kind, volume, volume_name, names, snapshots, \
+        target, schedule, tenant, created) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
+    ASSIGN_BACKUP_JOB = "UPDATE backup_jobs SET node = ?, task = ? WHERE id = ?";
+    END_BACKUP_JOB = "UPDATE backup_jobs SET result = ?, ended = ? WHERE id = ?";
+    TRIM_BACKUP_JOBS = "DELETE FROM backup_jobs WHERE ended <= (SELECT ended FROM backup_jobs \
+        WHERE ended IS NOT NULL ORDER BY ended DESC LIMIT 1 OFFSET ?)";
 
     INSERT_EVENT = "INSERT INTO events (seq, time, severity, kind, object, message) \
         SELECT COALESCE(MAX(seq), 0) + 1, ?, ?, ?, ?, ? FROM events";

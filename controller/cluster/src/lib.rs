@@ -4,6 +4,7 @@
 //! [`operations`] turn requests into catalogue commands, and [`reconcile`] proposes the commands that need no
 //! request. [`placement`], [`recovery`] and [`status`] are pure functions of catalogue rows and observations.
 
+pub mod catalogue_backup;
 pub mod cluster;
 pub mod credentials;
 mod io_rates;

@@ -17,7 +17,7 @@ use stor_catalogue::{is_newer_view, row};
 use stor_pki::RevokedKeys;
 use stor_proto::Features;
 use stor_proto::satellite::{
-    Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotReplicaState,
+    BackupJobStatus, Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotReplicaState,
     SnapshotReplicaStatus, StateDirectory, Status,
 };
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, SnapshotId, View, VolumeId};
@@ -62,6 +62,8 @@ pub struct NodeReport {
     pub engines: HashMap<VolumeId, EngineStatus>,
     /// Snapshot replica status by snapshot and replica id.
     pub copies: HashMap<(SnapshotId, ReplicaId), SnapshotReplicaStatus>,
+    /// Backup job status by job ID.
+    pub backup_jobs: HashMap<Uuid, BackupJobStatus>,
     /// Snapshots for which the node should hold a snapshot replica but cannot find it.
     pub missing: BTreeSet<SnapshotId>,
     /// Replicas that recovered from damaged metadata when they were opened.
@@ -135,6 +137,11 @@ impl NodeReport {
                     let id = Uuid::from_str(&copy.snapshot_id).ok().map(SnapshotId)?;
                     Some(((id, ReplicaId(copy.replica)), copy))
                 })
+                .collect(),
+            backup_jobs: status
+                .backup_jobs
+                .into_iter()
+                .filter_map(|job| Some((job.id.parse().ok()?, job)))
                 .collect(),
             unreleased_pools: status.left_pools,
             state_directory: status.state_directory,
@@ -233,6 +240,19 @@ impl Observations {
     /// The last report of a node, however old.
     pub fn last(&self, node: &str) -> Option<&NodeReport> {
         self.nodes.get(node).map(Arc::as_ref)
+    }
+
+    /// Whether a node is online and can run backup jobs.
+    pub fn runs_backups(&self, node: &str) -> bool {
+        self.node(node)
+            .is_some_and(|report| report.features.contains(Features::BACKUPS))
+    }
+
+    /// What the online nodes report about a backup job, each with its name.
+    pub fn backup_job(&self, id: Uuid) -> impl Iterator<Item = (&String, &BackupJobStatus)> {
+        self.nodes
+            .keys()
+            .filter_map(move |node| Some((node, self.node(node)?.backup_jobs.get(&id)?)))
     }
 
     /// The report of a node that is online.

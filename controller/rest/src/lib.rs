@@ -32,7 +32,6 @@ use stor_cluster::cluster::Cluster;
 use tokio::runtime::Handle;
 
 pub use extract::{MAX_BODY, body};
-pub use handlers::backup::remove_temp_backups;
 pub use handlers::openapi::openapi;
 pub use runtime::ApiRuntime;
 pub use server::leader_proxy::LeaderProxy;

@@ -138,10 +138,13 @@ impl Failure {
             | Kind::Snapshot
             | Kind::Schedule
             | Kind::Controller
+            | Kind::Remote
+            | Kind::Backup
             | Kind::Token => {
                 format!("run `storctl {} list` to see what exists", kind.word())
             }
             Kind::Attachment => "run `storctl volume list` to see where volumes are attached".to_owned(),
+            Kind::BackupJob => "run `storctl backup jobs` to see the recent jobs".to_owned(),
             Kind::Cluster | Kind::JoinToken | Kind::Tenant => String::new(),
         };
         let object = Object::new(kind, name.as_ref());
@@ -279,6 +282,12 @@ impl From<OperationError> for Failure {
         };
         match error {
             OperationError::Invalid(explanation) => Self::invalid(explanation),
+            OperationError::Malformed(explanation) => {
+                Self::invalid(explanation.title).remedy(explanation.remedy)
+            }
+            OperationError::Remote(explanation) => {
+                explained(StatusCode::UNPROCESSABLE_ENTITY, "remote", explanation)
+            }
             OperationError::NotFound(object) => Self::not_found(object.kind, object.name),
             error @ OperationError::NoReplica { .. } => {
                 Self::new(StatusCode::NOT_FOUND, NOT_FOUND, error.to_string())
@@ -324,7 +333,10 @@ impl From<Rejected> for Failure {
                 Kind::Token => {
                     "choose another name, or delete the existing token first: storctl token delete NAME"
                 }
+                Kind::Backup => "choose another name, or delete the existing backup first",
                 Kind::Node
+                | Kind::Remote
+                | Kind::BackupJob
                 | Kind::Tenant
                 | Kind::Class
                 | Kind::Volume
@@ -352,7 +364,12 @@ impl From<Rejected> for Failure {
                     Kind::Snapshot => {
                         "retry when the operation that uses the snapshot has finished".to_owned()
                     }
+                    Kind::Remote => {
+                        "delete its schedules, and wait for or cancel the jobs that `storctl backup jobs` lists".to_owned()
+                    }
                     Kind::Class
+                    | Kind::Backup
+                    | Kind::BackupJob
                     | Kind::Attachment
                     | Kind::Schedule
                     | Kind::Cluster

@@ -271,7 +271,10 @@ fn handle_message(
                 ..ChangedBlocks::default()
             }));
         }
-        from_controller::Kind::RemoveOrphans(_) | from_controller::Kind::FindChangedBlocks(_) => {}
+        from_controller::Kind::RemoveOrphans(_)
+        | from_controller::Kind::FindChangedBlocks(_)
+        | from_controller::Kind::BackupJobs(_)
+        | from_controller::Kind::RemoteRequest(_) => {}
     }
     None
 }

@@ -16,6 +16,7 @@ mod error;
 mod format;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod job;
 mod location;
 mod progress;
 mod record;

@@ -201,8 +201,10 @@ impl Node {
                 Command::FindChanges(find, response_sender) => {
                     self.storage.find_changes(&find, response_sender);
                 }
+                Command::SetBackupJobs(jobs) => self.storage.set_backup_jobs(&jobs),
                 Command::Quarantine if self.quarantined => {}
                 Command::Quarantine => {
+                    self.storage.set_backup_jobs(&proto::BackupJobs::default());
                     if let Some(restricted) = self.quarantine() {
                         self.storage.set(&restricted);
                     }
@@ -336,6 +338,7 @@ impl Node {
             } else {
                 ""
             })),
+            backup_jobs: self.storage.backup_jobs(),
             ublk_exhausted: transports::is_ublk_exhausted(),
             // The session fills in these two fields.
             trust_digest: String::new(),
@@ -486,6 +489,9 @@ fn without_counters(status: &proto::Status) -> proto::Status {
     }
     for copy in &mut status.snapshots {
         (copy.allocated_bytes, copy.exclusive_bytes, copy.exclusive_unknown) = (0, 0, false);
+    }
+    for job in &mut status.backup_jobs {
+        job.done_bytes = 0;
     }
     for engine in &mut status.engines {
         engine.counters = None;

@@ -163,6 +163,8 @@ pub enum Command {
     Remove(proto::RemoveOrphans),
     /// Find the allocated or changed extents of a snapshot replica, and send the response to this channel.
     FindChanges(proto::FindChangedBlocks, mpsc::Sender<proto::FromSatellite>),
+    /// Run these backup jobs and no others.
+    SetBackupJobs(proto::BackupJobs),
     /// Stop acting as the node, because another machine has the same identity.
     Quarantine,
 }
@@ -496,6 +498,13 @@ impl Session {
             Some(FromController::FindChangedBlocks(find)) => {
                 let command = Command::FindChanges(find, connection.outgoing.clone());
                 self.forward_command(command).await
+            }
+            Some(FromController::BackupJobs(jobs)) => {
+                self.forward_command(Command::SetBackupJobs(jobs)).await
+            }
+            Some(FromController::RemoteRequest(request)) => {
+                crate::backup::request::spawn(request, connection.outgoing.clone());
+                Ok(())
             }
             // An unknown message from a newer release.
             None => Ok(()),

@@ -69,6 +69,8 @@ pub struct DesiredReplica {
     pub action: ReplicaAction,
     /// The snapshot that a new replica is cloned from. Without one, it starts empty.
     pub source: Option<Source>,
+    /// A backup job provides the data of the new replica.
+    pub from_backup: bool,
 }
 
 /// What the node should do with a replica.
@@ -258,11 +260,12 @@ fn decode_replica(from: proto::Replica) -> Result<DesiredReplica, RowError> {
     let source = from.source.as_ref().map(snapshots::source).transpose()?;
     Ok(DesiredReplica {
         source,
+        from_backup: from.from_backup && !from.delete,
         volume_name: from.volume_name,
         pool: from.pool,
         size: volume_row::size(from.size_bytes)?,
         lineage: volume_row::lineage(&from.lineage)?,
-        action: match (from.delete, from.create) {
+        action: match (from.delete, from.create || from.from_backup) {
             (true, _) => ReplicaAction::Delete,
             (false, true) => ReplicaAction::Create {
                 in_sync: from.in_sync,

@@ -322,6 +322,7 @@ fn merge_older(current: &proto::Desired, older: proto::Desired) -> proto::Desire
             .map(|replica| proto::Replica {
                 delete: false,
                 create: replica.create && !replica.delete,
+                from_backup: replica.from_backup && !replica.delete,
                 ..replica.clone()
             }),
     );

@@ -119,6 +119,7 @@ mod tests {
             lineage: Lineage(Uuid::from_u128(3)),
             create: None,
             source: None,
+            downloaded: false,
             cache: CacheId::default(),
             snapshots: BTreeSet::new(),
         }

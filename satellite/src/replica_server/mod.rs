@@ -63,6 +63,8 @@ pub struct ReplicaSpec {
     pub create: Option<bool>,
     /// The snapshot replica in the same pool from which a new replica's data is initialized.
     pub source: Option<PathBuf>,
+    /// With `create`: the unfinished data file or thin volume holds the initial data, and is flushed.
+    pub downloaded: bool,
     /// The write cache id of the pool.
     pub cache: CacheId,
     /// The snapshots that may currently be created from this replica.

@@ -146,19 +146,12 @@ pub(super) fn create_if_requested(spec: &ReplicaSpec, progress: &RestoreProgress
         return Err(OpenError::Missing);
     };
     let (data, meta) = (unfinished(&spec.data), unfinished(&spec.meta));
-    for leftover in [&data, &meta, &spec.data] {
-        remove(leftover)?;
-    }
-    pre_resync_clone::remove_all(&spec.data).map_err(at("remove", &pre_sync_path(&spec.data)))?;
-    match &spec.source {
-        None => {
-            let created = file::open_data(&data, OpenData::Create { size: spec.size })?;
-            rustix::fs::fsync(&created.fd).map_err(|error| at("flush", &data)(error.into()))?;
-        }
-        Some(snapshot) => {
-            create::restore(snapshot, &data, spec.size, progress)
-                .map_err(at("restore the replica from snapshot", snapshot))?;
-        }
+    remove(&meta)?;
+    if !spec.downloaded {
+        create_data(spec, &data, progress)?;
+    } else if !exists(&data)? {
+        // An earlier attempt failed after it had renamed the download.
+        fs::rename(&spec.data, &data).map_err(at("find the downloaded data in", &data))?;
     }
     failpoint::point("replica-data");
     create_meta(spec, &meta, in_sync).map_err(at("create", &meta))?;
@@ -170,6 +163,20 @@ pub(super) fn create_if_requested(spec: &ReplicaSpec, progress: &RestoreProgress
     sync_parent(&spec.meta)?;
     failpoint::point("replica-made");
     Ok(())
+}
+
+/// Creates the unfinished data file `data`, empty or from a snapshot.
+fn create_data(spec: &ReplicaSpec, data: &Path, progress: &RestoreProgress) -> Result<(), OpenError> {
+    remove(data)?;
+    remove(&spec.data)?;
+    pre_resync_clone::remove_all(&spec.data).map_err(at("remove", &pre_sync_path(&spec.data)))?;
+    if let Some(snapshot) = &spec.source {
+        create::restore(snapshot, data, spec.size, progress)
+            .map_err(at("restore the replica from snapshot", snapshot))?;
+        return Ok(());
+    }
+    let created = file::open_data(data, OpenData::Create { size: spec.size })?;
+    rustix::fs::fsync(&created.fd).map_err(|error| at("flush", data)(error.into()))
 }
 
 /// The initial contents of the metadata, and its total length. The contents are the first superblock followed

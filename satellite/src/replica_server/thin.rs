@@ -32,10 +32,15 @@ pub(super) fn create_if_requested(spec: &ReplicaSpec, store: &ThinStore) -> Resu
     let Some(in_sync) = spec.create else {
         return Err(OpenError::Missing);
     };
+    if spec.downloaded {
+        // Only the metadata can be left over from an interrupted attempt.
+        found.data.take().ok_or(OpenError::Missing)?;
+    }
     store.remove(&found)?;
     let (pages, meta_len) = first_pages(spec, in_sync);
     let name = |part| ThinStore::name(spec.volume, spec.replica, part);
     match &spec.source {
+        None if spec.downloaded => {}
         None => store.create_volume(&name(Part::Data), spec.size)?,
         Some(snapshot) => restore(store, snapshot, &name(Part::Data), spec.size)?,
     }
@@ -182,6 +187,7 @@ mod tests {
             lineage: Lineage(Uuid::from_u128(3)),
             create: None,
             source: None,
+            downloaded: false,
             cache: CacheId::default(),
             snapshots: BTreeSet::new(),
         }

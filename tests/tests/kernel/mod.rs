@@ -12,6 +12,7 @@ mod pods;
 mod power;
 mod thin;
 mod thin_adopt;
+mod thin_backup;
 mod thin_changes;
 mod thin_cleanup;
 mod thin_discard;

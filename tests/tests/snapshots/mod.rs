@@ -10,7 +10,7 @@
 
 mod btrfs;
 mod clones;
-mod consistency;
+pub(crate) mod consistency;
 mod copy_on_write;
 mod crashes;
 mod every_step;

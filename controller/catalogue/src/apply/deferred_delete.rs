@@ -48,6 +48,7 @@ impl Apply<'_> {
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)
             .await?;
+        self.release_scheduled_snapshots(&volume).await?;
         let message = format!("Volume {name} {DELETION_DEFERRED}.");
         self.event(Severity::Info, "volume-retired", &object, &message)
             .await?;

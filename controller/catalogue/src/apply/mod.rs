@@ -6,6 +6,8 @@ mod accept_rollback;
 mod api_token;
 mod attachment;
 mod audit;
+mod backup_job;
+mod backup_request;
 mod ca_rotation;
 mod class_change;
 mod clones;
@@ -18,6 +20,7 @@ mod pool;
 mod pool_failure;
 mod rebalance;
 mod recovery;
+mod remote;
 mod replica;
 mod replica_count;
 mod resize_cancel;
@@ -39,6 +42,7 @@ pub use recovery::is_newer_view;
 
 use futures_util::future::BoxFuture;
 use sqlx::SqliteConnection;
+use stor_backup::job::Task;
 use stor_replication::ids::VolumeId;
 
 use super::command::{Action, Command};
@@ -337,6 +341,22 @@ impl Apply<'_> {
                 after,
                 expired,
             } => Box::pin(self.prune_snapshots(*schedule, *after, expired)),
+            Action::CreateRemote(spec) => Box::pin(self.create_remote(spec)),
+            Action::ChangeRemote { spec, expect } => Box::pin(self.change_remote(spec, *expect)),
+            Action::DeleteRemote { name, expect } => Box::pin(self.delete_remote(name, *expect)),
+            Action::CreateBackup(job) => Box::pin(self.create_backup(job)),
+            Action::RestoreBackup(job) => Box::pin(self.restore_backup(job)),
+            Action::VerifyBackup(job) => {
+                Box::pin(self.request_backup_job((job.id, &job.remote), Task::Verify(job.subject.clone())))
+            }
+            Action::DeleteBackup(job) => {
+                Box::pin(self.request_backup_job((job.id, &job.remote), Task::Delete(job.subject.clone())))
+            }
+            Action::AssignBackupJob { id, from, to } => {
+                Box::pin(self.assign_backup_job(*id, from.as_deref(), to.as_deref()))
+            }
+            Action::FinishBackupJob(end) => Box::pin(self.finish_backup_job(end)),
+            Action::CancelBackupJob { id } => Box::pin(self.cancel_backup_job(*id)),
             Action::StartRebalance { max_moves } => Box::pin(self.start_rebalance(*max_moves)),
             Action::EndRebalance { finished } => Box::pin(self.end_rebalance(*finished)),
             Action::EvacuateNode { name, mode } => Box::pin(self.evacuate_node(name, *mode)),

@@ -153,7 +153,7 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    async fn touch_all(&mut self) -> ApplyResult<()> {
+    pub(super) async fn touch_all(&mut self) -> ApplyResult<()> {
         sqlx::query(sql::TOUCH_ALL)
             .bind(integer(self.index))
             .execute(&mut *self.conn)

@@ -4,12 +4,13 @@
 //! it continues from, and moves it in the transaction that requests its snapshots. A command from a deposed leader
 //! therefore cannot repeat a run or a part of one.
 
+use stor_backup::Run;
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
 use super::{Apply, ApplyError, ApplyResult, Severity, expect_revision, json};
 use crate::command::{NewSnapshot, RunBatch, ScheduleRun, StoredScheduleSpec, Target};
-use crate::feature_version::SCHEDULES;
+use crate::feature_version::{BACKUPS, SCHEDULES};
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::schedule::{self, MAX_SCHEDULES, Schedule};
@@ -32,13 +33,15 @@ impl Apply<'_> {
         spec: &StoredScheduleSpec,
     ) -> ApplyResult {
         let object = object(name);
-        self.require_feature_version(SCHEDULES, &object)?;
+        self.require_feature_version(if spec.remote.is_some() { BACKUPS } else { SCHEDULES }, &object)?;
         let all = schedule::schedules(self.conn).await?;
         if let Some(existing) = all.iter().find(|schedule| schedule.name == name) {
             let difference = if existing.spec.cron != spec.cron {
                 format!("its cron expression is {:?}", existing.spec.cron)
             } else if existing.spec.target != spec.target {
                 "it covers other volumes".to_owned()
+            } else if existing.spec.remote != spec.remote {
+                "it has another remote".to_owned()
             } else if existing.spec != *spec {
                 "it has other retention rules".to_owned()
             } else {
@@ -54,6 +57,22 @@ impl Apply<'_> {
             return Err(wrong_state(name, state));
         }
         self.require_target(&spec.target).await?;
+        if let Some(remote) = &spec.remote
+            && self
+                .require_remote(remote)
+                .await?
+                .spec
+                .settings
+                .passphrase
+                .is_none()
+            && spec.target == Target::Catalogue
+        {
+            let state = format!(
+                "cannot back up the catalogue to remote {remote}: the catalogue holds credentials, so the remote \
+                 needs a passphrase"
+            );
+            return Err(wrong_state(name, state));
+        }
         if self.dry_run {
             return Ok(Outcome::Created);
         }
@@ -79,7 +98,7 @@ impl Apply<'_> {
             Target::Class(name) if load::class(self.conn, name).await?.is_none() => {
                 Object::new(Kind::Class, name)
             }
-            Target::Volume(_) | Target::Class(_) | Target::Selector(_) => return Ok(()),
+            Target::Volume(_) | Target::Class(_) | Target::Selector(_) | Target::Catalogue => return Ok(()),
         };
         Err(Rejected::NotFound { object }.into())
     }
@@ -179,7 +198,7 @@ impl Apply<'_> {
                 volume: volume.clone(),
                 name: run.snapshot_name.clone(),
             };
-            match self.create_scheduled_snapshot(&id, run.planned, new).await {
+            match self.run_for_volume(&schedule, run.planned, new).await {
                 Ok(()) => {}
                 // One volume must not keep the others from getting their snapshots.
                 Err(ApplyError::Rejected(rejected)) => {
@@ -196,7 +215,7 @@ impl Apply<'_> {
             .bind(&id)
             .execute(&mut *self.conn)
             .await?;
-        if batch.is_last {
+        if batch.is_last && schedule.spec.target != Target::Catalogue {
             sqlx::query(sql::DELETE_UNCOVERED_FAILURES)
                 .bind(&id)
                 .bind(run.planned)
@@ -204,6 +223,37 @@ impl Apply<'_> {
                 .await?;
         }
         Ok(Outcome::Changed)
+    }
+
+    /// Requests the snapshot of one volume, and its backup if the schedule has a remote. The job gets the ID of
+    /// the snapshot. A rejection has written nothing.
+    async fn run_for_volume(
+        &mut self,
+        schedule: &Schedule,
+        planned: i64,
+        new: NewSnapshot,
+    ) -> ApplyResult<()> {
+        let id = schedule.id.to_string();
+        let Some(remote) = &schedule.spec.remote else {
+            return self.create_scheduled_snapshot(&id, planned, new).await;
+        };
+        let run = Run {
+            schedule_id: schedule.id,
+            schedule: schedule.name.clone(),
+            planned,
+        };
+        let snapshot = new.id;
+        self.require_job_slot(remote).await?;
+        if schedule.spec.target == Target::Catalogue {
+            return self
+                .queue_catalogue_backup((snapshot.0, remote), &new.name, run)
+                .await;
+        }
+        let volume = self.source_volume(&new).await?.row.volume;
+        self.require_earlier_run_finished((volume.0, &new.volume), schedule.id)
+            .await?;
+        self.create_scheduled_snapshot(&id, planned, new).await?;
+        self.queue_backup((snapshot.0, remote), snapshot, Some(run)).await
     }
 
     /// Requests one snapshot and records the schedule as its owner. A rejection has written nothing.
@@ -243,7 +293,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    async fn record_schedule_failure(
+    pub(super) async fn record_schedule_failure(
         &mut self,
         (id, name): (&str, &str),
         planned: i64,
@@ -257,7 +307,7 @@ impl Apply<'_> {
             .bind(reason)
             .execute(&mut *self.conn)
             .await?;
-        let message = format!("Schedule {name} could not take a snapshot of volume {volume}: {reason}.");
+        let message = format!("Schedule {name} failed for volume {volume}: {reason}.");
         self.event(Severity::Warning, "schedule-failed", &object(name), &message)
             .await
     }
@@ -307,11 +357,8 @@ impl Apply<'_> {
         let series = schedule::series_of(self.conn, after).await?;
         for snapshot in &series {
             if expired.contains(&snapshot.id) && snapshot.is_superseded(&series) {
-                match self.delete_snapshot(snapshot.id, None).await {
-                    // A snapshot that a restore still reads is pruned after the next run.
-                    Ok(_) | Err(ApplyError::Rejected(_)) => {}
-                    Err(error @ ApplyError::Database(_)) => return Err(error),
-                }
+                // A snapshot that is in use is pruned after the next run.
+                self.delete_snapshot_if_unused(snapshot.id).await?;
             }
         }
         Ok(Outcome::Changed)

@@ -346,6 +346,10 @@ impl Apply<'_> {
             );
             return Err(Rejected::InUse { object, by }.into());
         }
+        if let Some(job) = self.unfinished_backup(snapshot.volume.0, Some(id), None).await? {
+            let by = format!("backup job {job} uploads it");
+            return Err(Rejected::InUse { object, by }.into());
+        }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }

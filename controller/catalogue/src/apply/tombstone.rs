@@ -61,6 +61,7 @@ impl Apply<'_> {
         }
         self.remove_failed_snapshots(&snapshots).await?;
         self.drop_secondaries(&volume).await?;
+        self.end_restore(volume.row.volume, false).await?;
         self.replace_with_tombstones(&volume, force).await?;
         let mut nodes: Vec<&str> = volume.row.replicas.values().map(|m| m.node.as_str()).collect();
         nodes.sort_unstable();

@@ -186,7 +186,10 @@ impl Apply<'_> {
             .await?;
         match phase {
             VolumePhase::Creating => Ok(()),
-            VolumePhase::Available | VolumePhase::Deleting => self.release_previous_state(volume).await,
+            VolumePhase::Available | VolumePhase::Deleting => {
+                self.end_restore(volume, phase == VolumePhase::Available).await?;
+                self.release_previous_state(volume).await
+            }
         }
     }
 

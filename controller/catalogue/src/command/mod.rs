@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use stor_attach_token::PublicKey;
+use stor_backup::Record;
+use stor_backup::job::Deletion;
 use stor_replication::ids::{Epoch, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::Change;
 use uuid::Uuid;
@@ -21,6 +23,7 @@ use crate::ca::CaRotation;
 pub use attach::{Attach, Purpose, SecondaryChange};
 
 pub(super) mod attach;
+mod backup;
 mod node;
 mod pool;
 mod recovery;
@@ -28,6 +31,7 @@ mod schedule;
 mod snapshot;
 mod volume;
 
+pub use backup::{BackupRestore, JobEnd, JobResult, NewBackup, NewJob, StoredRemoteSpec};
 pub use node::{EvacuationMode, NewToken, NodeKind, Probe, ReportedNodeInfo, StoredNodeSpec};
 pub use pool::{Device, DiskIdentity, PoolKind, StoredPoolSpec, WipeConfirmation};
 pub use recovery::{AdoptedOwner, AdoptedReplica, Adoption, NewTimeline};
@@ -741,5 +745,45 @@ pub enum Action {
         /// The view in which those replicas were in sync. `None` skips the check.
         #[serde(default)]
         expect: Option<View>,
+    },
+    /// Creates a remote.
+    CreateRemote(Box<StoredRemoteSpec>),
+    /// Replaces the settings of a remote.
+    ChangeRemote {
+        /// The new settings.
+        spec: Box<StoredRemoteSpec>,
+        /// The revision from which they were derived.
+        expect: u64,
+    },
+    /// Deletes a remote, but not its backups.
+    DeleteRemote {
+        /// Remote name.
+        name: String,
+        /// Expected revision.
+        expect: Option<u64>,
+    },
+    /// Queues the backup of a snapshot.
+    CreateBackup(NewBackup),
+    /// Creates a volume whose replicas are filled from a backup.
+    RestoreBackup(Box<NewJob<BackupRestore>>),
+    /// Queues the verification of a backup.
+    VerifyBackup(Box<NewJob<Record>>),
+    /// Queues the deletion of backups.
+    DeleteBackup(NewJob<Deletion>),
+    /// Gives a job to a node, or returns it to the queue.
+    AssignBackupJob {
+        /// Job ID.
+        id: Uuid,
+        /// The job's node as read by the proposer.
+        from: Option<String>,
+        /// The new node.
+        to: Option<String>,
+    },
+    /// Records the end of a job.
+    FinishBackupJob(Box<JobEnd>),
+    /// Cancels a job.
+    CancelBackupJob {
+        /// Job ID.
+        id: Uuid,
     },
 }

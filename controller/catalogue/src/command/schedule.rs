@@ -15,6 +15,9 @@ pub struct StoredScheduleSpec {
     pub target: Target,
     /// The snapshots to keep of each volume.
     pub retention: Retention,
+    /// The remote to which the snapshots are backed up. `retention` then applies to the backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<String>,
 }
 
 /// The volumes of a schedule. Each run evaluates the target again.
@@ -27,6 +30,8 @@ pub enum Target {
     Class(String),
     /// The volumes that have all of these properties.
     Selector(BTreeMap<String, String>),
+    /// The catalogue instead of volumes.
+    Catalogue,
 }
 
 /// Retention rules. A snapshot is kept if any rule selects it.

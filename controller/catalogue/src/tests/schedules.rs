@@ -20,6 +20,7 @@ fn create(id: Uuid, target: Target) -> Action {
         cron: "0 2 * * *".into(),
         target,
         retention,
+        remote: None,
     };
     Action::CreateSchedule {
         id,
@@ -294,7 +295,7 @@ async fn class_and_selector_match_available_volumes() {
         (selector(&[("a.b/c", "1"), ("tier", "db")]), "", &["v1"]),
         (selector(&[("a.b/c", "2"), ("tier", "db")]), "", &[]),
     ] {
-        let names = schedule::target_volumes(&mut c.conn, &target, after, 9)
+        let names = schedule::target_volumes(&mut c.conn, ("nightly", &target), after, 9)
             .await
             .unwrap();
         assert_eq!(names, expected, "{target:?}");

@@ -5,6 +5,7 @@ mod context;
 mod followers;
 mod grpc;
 mod liveness;
+mod pending;
 mod registration_limit;
 mod sessions;
 

@@ -5,10 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use stor_proto::satellite::{ChangedBlocks, FindChangedBlocks, FromController, from_controller};
-use tokio::sync::{mpsc, oneshot, watch};
+use stor_proto::satellite::{
+    ChangedBlocks, FindChangedBlocks, FromController, RemoteRequest, RemoteResponse, from_controller,
+};
+use tokio::sync::{mpsc, watch};
 
 use super::Liveness;
+use super::pending::Pending;
 use super::registration_limit::RegistrationLimiter;
 
 /// The queue of messages to one satellite.
@@ -18,22 +21,14 @@ pub(crate) type Outgoing = mpsc::Sender<Result<FromController, tonic::Status>>;
 #[derive(Debug, Default)]
 pub struct Sessions {
     open: Mutex<BTreeMap<String, OpenSession>>,
-    diffs: Mutex<PendingDiffs>,
+    diffs: Pending<ChangedBlocks>,
+    remote_requests: Pending<RemoteResponse>,
     /// Rate limit on the registration updates that nodes report.
     pub(crate) registration_limiter: RegistrationLimiter,
 }
 
-/// The pending snapshot diff requests, each with its node and the channel for its response.
-#[derive(Debug, Default)]
-struct PendingDiffs {
-    next: u64,
-    waiting: BTreeMap<u64, (String, oneshot::Sender<ChangedBlocks>)>,
-}
-
 /// Timeout for a snapshot diff request. A node works on one for three seconds, and may also be busy.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of concurrent snapshot diff requests.
-const MAX_PENDING_DIFFS: usize = 64;
 
 #[derive(Debug)]
 struct OpenSession {
@@ -146,17 +141,9 @@ impl Sessions {
         node: &str,
         mut request: FindChangedBlocks,
     ) -> Result<ChangedBlocks, String> {
-        let (sender, response) = oneshot::channel();
-        {
-            let mut pending = self.pending_diffs();
-            pending.waiting.retain(|_, (_, waiter)| !waiter.is_closed());
-            if pending.waiting.len() >= MAX_PENDING_DIFFS {
-                return Err("too many concurrent snapshot diff requests; retry later".to_owned());
-            }
-            request.id = pending.next;
-            pending.next += 1;
-            pending.waiting.insert(request.id, (node.to_owned(), sender));
-        }
+        let pending = self.diffs.register(node);
+        let (id, response) = pending.ok_or("too many concurrent snapshot diff requests; retry later")?;
+        request.id = id;
         if !self.send(node, from_controller::Kind::FindChangedBlocks(request)) {
             return Err(format!("node {node} is not connected"));
         }
@@ -169,17 +156,29 @@ impl Sessions {
 
     /// Delivers a node's snapshot diff response to the waiting request.
     pub(crate) fn complete_diff(&self, node: &str, changed: ChangedBlocks) {
-        let mut pending = self.pending_diffs();
-        if pending.waiting.get(&changed.id).is_some_and(|(of, _)| of == node)
-            && let Some((_, waiter)) = pending.waiting.remove(&changed.id)
-        {
-            // The requester may have stopped waiting.
-            drop(waiter.send(changed));
-        }
+        self.diffs.complete(node, changed.id, changed);
     }
 
-    fn pending_diffs(&self) -> std::sync::MutexGuard<'_, PendingDiffs> {
-        self.diffs.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Has a node perform a request to a remote, and returns the encoded response. The error is a human-readable
+    /// message. Cancel-safe; the caller sets the deadline.
+    pub(crate) async fn ask_remote(&self, node: &str, request: Vec<u8>) -> Result<Vec<u8>, String> {
+        let pending = self.remote_requests.register(node);
+        let (id, response) = pending.ok_or("too many concurrent requests to remotes")?;
+        if !self.send(
+            node,
+            from_controller::Kind::RemoteRequest(RemoteRequest { id, request }),
+        ) {
+            return Err(format!("node {node} is not connected"));
+        }
+        let response = response
+            .await
+            .map_err(|_| format!("node {node} did not respond"))?;
+        Ok(response.response)
+    }
+
+    /// Delivers a node's response to the waiting request to a remote.
+    pub(crate) fn complete_remote_request(&self, node: &str, response: RemoteResponse) {
+        self.remote_requests.complete(node, response.id, response);
     }
 
     /// Number of open sessions.

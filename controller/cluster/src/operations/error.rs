@@ -14,6 +14,9 @@ pub enum OperationError {
     /// The request is malformed.
     #[error("{0}")]
     Invalid(String),
+    /// Like `Invalid`, with a remedy.
+    #[error("{0}")]
+    Malformed(Box<Explanation>),
     /// The object does not exist or is not visible to the caller.
     #[error("{0} not found")]
     NotFound(Object),
@@ -40,6 +43,9 @@ pub enum OperationError {
     /// A setting or the state of the volume is in the way of the change.
     #[error("{0}")]
     Conflict(Box<Explanation>),
+    /// A remote cannot be reached, or has refused the request.
+    #[error("{0}")]
+    Remote(Box<Explanation>),
     /// The catalogue rejected the command.
     #[error(transparent)]
     Refused(Box<Rejected>),

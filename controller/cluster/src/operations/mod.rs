@@ -5,11 +5,14 @@
 //! Nothing here knows HTTP: REST handlers and reconcilers call the same functions.
 
 pub mod accept_rollback;
+pub mod backup;
 mod class_change;
 mod error;
 pub mod io;
 pub mod lookup;
 mod placing;
+pub mod remote;
+mod remote_request;
 pub mod replica_count;
 mod replica_steps;
 pub mod replicas;

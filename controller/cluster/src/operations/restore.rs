@@ -221,18 +221,8 @@ async fn place(
 /// The number of replicas of the snapshot's volume, without those that are being removed or replaced.
 async fn source_replica_count(view: &mut ReadView, row: &Snapshot) -> Result<Option<usize>> {
     let found = load::volumes(view.rows(), &[row.volume.to_string()]).await?;
-    let Some(volume) = found.first() else {
-        return Ok(None);
-    };
-    let stays = |id: &ReplicaId| {
-        volume
-            .locations
-            .values()
-            .all(|location| location.replaces != Some(*id))
-    };
-    let replicas = volume.row.replicas.iter();
-    let count = replicas
-        .filter(|(id, member)| !member.pending_removal && stays(id))
-        .count();
-    Ok(Some(count).filter(|count| *count > 0))
+    Ok(found
+        .first()
+        .map(Volume::lasting_replicas)
+        .filter(|count| *count > 0))
 }

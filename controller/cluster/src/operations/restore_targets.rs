@@ -7,7 +7,7 @@ use stor_proto::satellite::SnapshotReplicaState;
 
 use crate::observed::Observations;
 use crate::placement::failed_pools::failure;
-use crate::placement::{FULL_PERCENT, Node, Report};
+use crate::placement::{FULL_PERCENT, Node, Pool, Report};
 
 /// Whether a connected node can serve the snapshot to others. A full pool can.
 pub(super) fn is_readable(snapshot: &Snapshot, observed: &Observations) -> bool {
@@ -41,9 +41,6 @@ pub(super) fn targets(
                 .get_or_insert_with(|| "its satellite is too old to fetch a snapshot".to_owned());
         }
         for pool in &mut node.pools {
-            let Report::Space { capacity, free } = pool.report else {
-                continue;
-            };
             let mut copies = snapshot.replicas.values();
             let local = copies
                 .any(|copy| copy.phase == SnapshotReplicaPhase::Ready && copy.is_at(&node.name, &pool.name));
@@ -56,16 +53,24 @@ pub(super) fn targets(
                 (false, false) if transfer => 2,
                 _ => 1,
             });
-            // The placement rejects a pool that is already full, with its own message.
-            let usable = free.saturating_sub(capacity / 100 * (100 - FULL_PERCENT));
-            if usable > 0 && needed > usable {
-                pool.report = Report::Failed(format!(
-                    "the restore needs {}, but only {} remain before the pool is {FULL_PERCENT} % full",
-                    size::format(needed),
-                    size::format(usable)
-                ));
-            }
+            exclude_if_filled(pool, needed);
         }
     }
     nodes
+}
+
+/// Excludes a pool that `needed` more bytes would fill.
+pub(super) fn exclude_if_filled(pool: &mut Pool, needed: u64) {
+    let Report::Space { capacity, free } = pool.report else {
+        return;
+    };
+    // The placement rejects a pool that is already full, with its own message.
+    let usable = free.saturating_sub(capacity / 100 * (100 - FULL_PERCENT));
+    if usable > 0 && needed > usable {
+        pool.report = Report::Failed(format!(
+            "the restore needs {}, but only {} remain before the pool is {FULL_PERCENT} % full",
+            size::format(needed),
+            size::format(usable)
+        ));
+    }
 }

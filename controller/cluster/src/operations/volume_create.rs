@@ -16,6 +16,7 @@ use super::{
     Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, preview, propose_placed,
 };
 use crate::cluster::{Context, ReadView};
+use crate::observed::Observations;
 use crate::placement;
 
 /// Creates a volume. A tenant's volume always belongs to that tenant.
@@ -27,30 +28,53 @@ pub fn create(ctx: &Context, spec: VolumeSpec, options: Options) -> Running<'_> 
         if let Some(tenant) = ctx.tenant() {
             validated.tenant = Some(tenant.to_owned());
         }
-        let mut reports = ctx.cluster().observed.changes();
-        let mut attempts = 0;
-        while attempts < MAX_ATTEMPTS {
-            let mut view = ctx.read_view().await?;
-            let (new, placement) = match draft(&mut view, &name, &validated, &near).await {
-                Ok(draft) => draft,
-                Err(error) => {
-                    retry_if_nodes_may_connect(ctx, view, &mut reports, error).await?;
-                    continue;
-                }
-            };
-            let steps = describe(&new);
-            let action = Action::CreateVolume(new);
-            if options.dry_run {
-                return preview(&mut view, &action, Plan { steps, placement }).await;
-            }
-            drop(view);
-            if let Some(outcome) = propose_placed(ctx, action).await? {
-                return Ok(Done::Applied(outcome));
-            }
-            attempts += 1;
-        }
-        Err(contended())
+        let needs = Needs {
+            near: &near,
+            restrict: &|_, _| {},
+        };
+        place(ctx, (&name, &validated), &needs, &Action::CreateVolume, options).await
     })
+}
+
+/// What a new volume needs of its nodes, in addition to its spec.
+pub(super) struct Needs<'a> {
+    /// The properties of the nodes to prefer.
+    pub(super) near: &'a BTreeMap<String, String>,
+    /// Excludes a node, or some of its pools.
+    pub(super) restrict: &'a (dyn Fn(&mut placement::Node, &Observations) + Sync),
+}
+
+/// Places a new volume and proposes the command that `action` builds for it.
+pub(super) async fn place(
+    ctx: &Context,
+    (name, spec): (&str, &StoredVolumeSpec),
+    needs: &Needs<'_>,
+    action: &(dyn Fn(NewVolume) -> Action + Sync),
+    options: Options,
+) -> Result<Done> {
+    let mut reports = ctx.cluster().observed.changes();
+    let mut attempts = 0;
+    while attempts < MAX_ATTEMPTS {
+        let mut view = ctx.read_view().await?;
+        let (new, placement) = match draft(&mut view, name, spec, needs).await {
+            Ok(draft) => draft,
+            Err(error) => {
+                retry_if_nodes_may_connect(ctx, view, &mut reports, error).await?;
+                continue;
+            }
+        };
+        let steps = describe(&new);
+        let action = action(new);
+        if options.dry_run {
+            return preview(&mut view, &action, Plan { steps, placement }).await;
+        }
+        drop(view);
+        if let Some(outcome) = propose_placed(ctx, action).await? {
+            return Ok(Done::Applied(outcome));
+        }
+        attempts += 1;
+    }
+    Err(contended())
 }
 
 /// Checks a number of replicas.
@@ -96,11 +120,11 @@ async fn draft(
     view: &mut ReadView,
     name: &str,
     spec: &StoredVolumeSpec,
-    near: &BTreeMap<String, String>,
+    needs: &Needs<'_>,
 ) -> Result<(NewVolume, Vec<PlacementVerdict>)> {
     let class = class_of(view, spec).await?;
     let placement_spec = placement::PlacementSpec {
-        near: near.clone(),
+        near: needs.near.clone(),
         ..placement::placement_spec(spec, class.as_ref())
     };
     let min_in_sync = min_in_sync(spec.min_in_sync, placement_spec.replicas)?;
@@ -115,7 +139,10 @@ async fn draft(
     if load::volume_named(view.rows(), name).await?.is_some() {
         return Ok((new, Vec::new()));
     }
-    let nodes = inventory(view).await?;
+    let mut nodes = inventory(view).await?;
+    for node in &mut nodes {
+        (needs.restrict)(node, &view.observations);
+    }
     let found = placement::place(&placement_spec, &nodes).map_err(|rejection| {
         let title = format!(
             "cannot place volume {name}: only {} of {} replicas can be placed",

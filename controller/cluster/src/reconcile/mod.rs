@@ -6,6 +6,8 @@
 //! becomes a command with its own preconditions, so a deposed leader does no harm. The loop keeps no state
 //! that a new leader cannot rebuild.
 
+pub(crate) mod backups;
+mod catalogue_upload;
 mod clones;
 mod drain_and_rebuild;
 #[cfg(test)]
@@ -78,7 +80,7 @@ pub async fn run(cluster: Arc<Cluster>) {
     }
 }
 
-async fn lead(cluster: &Cluster, leadership: &mut watch::Receiver<Leadership>) {
+async fn lead(cluster: &Arc<Cluster>, leadership: &mut watch::Receiver<Leadership>) {
     let (mut applied, mut reports) = (cluster.raft.applied(), cluster.observed.changes());
     let (mut resync, mut groups, mut scrub_timer) = (
         OfflineResync::new(cluster.policy.timeouts),
@@ -88,6 +90,7 @@ async fn lead(cluster: &Cluster, leadership: &mut watch::Receiver<Leadership>) {
     let mut repair_events = RepairEvents::default();
     let mut last_full_scan: Option<Instant> = None;
     let mut clones = Clones::default();
+    let mut backups = backups::Dispatcher::default();
     let mut waits = waits::Scanner::default();
     let mut tick = tokio::time::interval(PASS_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -108,6 +111,15 @@ async fn lead(cluster: &Cluster, leadership: &mut watch::Receiver<Leadership>) {
         match clones.reconcile(cluster).await {
             Ok(()) | Err(ClusterError::NotLeader) => {}
             Err(error) => tracing::error!(error = %error, "cannot reconcile clones"),
+        }
+        match backups.reconcile(cluster).await {
+            Ok(actions) if actions.is_empty() => {}
+            Ok(actions) => {
+                if !propose(cluster, actions).await {
+                    pause = REJECTION_BACKOFF;
+                }
+            }
+            Err(error) => tracing::error!(error = %error, "cannot dispatch the backup jobs"),
         }
         if let Err(error) = waits.scan_if_due(cluster).await {
             tracing::error!(error = %error, "the scan for overdue operations failed");

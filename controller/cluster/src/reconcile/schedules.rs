@@ -38,7 +38,11 @@ pub(crate) async fn decide(conn: &mut SqliteConnection, now: Timestamp) -> sqlx:
     actions.extend(batches(conn, &schedules, now).await?);
     for (id, after) in schedule::prune_pending(conn, MAX_PRUNES_PER_PASS).await? {
         if let Some(owner) = schedules.iter().find(|one| one.id == id) {
-            let expired = expired(&schedule::series_of(conn, after).await?, owner.spec.retention);
+            // With a remote, retention applies to the backups, and the end of each backup deletes snapshots.
+            let expired = match owner.spec.remote {
+                Some(_) => Vec::new(),
+                None => expired(&schedule::series_of(conn, after).await?, owner.spec.retention),
+            };
             actions.push(Action::PruneSnapshots {
                 schedule: id,
                 after,
@@ -76,7 +80,8 @@ async fn batches(
         if free == 0 {
             break;
         }
-        let mut names = schedule::target_volumes(conn, &one.spec.target, after, free + 1).await?;
+        let mut names =
+            schedule::target_volumes(conn, (&one.name, &one.spec.target), after, free + 1).await?;
         let is_last = names.len() as u64 <= free;
         if !is_last {
             names.pop();

@@ -54,6 +54,7 @@ pub(crate) mod tests {
                 cron: "0 2 * * *".into(),
                 target: Target::Volume("v1".into()),
                 retention: Retention::default(),
+                remote: None,
             },
             created: "2026-03-01T12:00:00.250Z".into(),
             revision: 1,

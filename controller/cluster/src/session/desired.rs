@@ -1,6 +1,7 @@
 //! The desired state of a node, built from the catalogue.
 
 use sqlx::SqliteConnection;
+use stor_catalogue::backup;
 use stor_catalogue::load::{self, VolumeFilter};
 use stor_catalogue::row::{Attachment, NodePool, ReplicaPhase, TokenSigningKey, Tombstone, Volume};
 use stor_catalogue::scrub::Scrub;
@@ -29,6 +30,12 @@ pub async fn load(
     let tombstones = load::tombstones(conn, Some(node)).await?;
     let addresses = addresses(conn).await?;
     let mut desired = desired(node, row.desired, pools, &volumes, &addresses);
+    let restoring = backup::restore_targets(conn).await?;
+    for replica in &mut desired.replicas {
+        if replica.create && replica.in_sync && restoring.contains(&replica.volume_id) {
+            (replica.create, replica.from_backup) = (false, true);
+        }
+    }
     desired.replicas.extend(tombstones.iter().map(removal));
     let snapshots = snapshot::snapshots(conn, snapshot::SnapshotFilter::Node(node)).await?;
     let sources = snapshot::sources_on(conn, node).await?;
@@ -244,6 +251,7 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
                     && member.state == SyncState::InSync,
                 delete: location.phase == ReplicaPhase::Deleting,
                 source: None,
+                from_backup: false,
             })
         })
 }
@@ -262,6 +270,7 @@ fn removal(tombstone: &Tombstone) -> proto::Replica {
         in_sync: false,
         delete: !tombstone.held,
         source: None,
+        from_backup: false,
     }
 }
 

@@ -9,6 +9,7 @@
 //! and may close at any moment.
 
 mod admission;
+mod backup_jobs;
 pub mod desired;
 mod limits;
 mod notify;
@@ -27,8 +28,8 @@ use stor_pki::{Caller, KeyId, Role};
 use stor_proto::Features;
 use stor_proto::satellite::satellites_server::Satellites;
 use stor_proto::satellite::{
-    Desired, FindChangedBlocks, FromController, FromSatellite, TrustUpdate, Welcome, from_controller,
-    from_satellite,
+    BackupJobs, Desired, FindChangedBlocks, FromController, FromSatellite, TrustUpdate, Welcome,
+    from_controller, from_satellite,
 };
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::StreamExt;
@@ -177,6 +178,7 @@ async fn run(
         })),
         stuck: CancellationToken::new(),
         sent: None,
+        sent_jobs: None,
         sent_trust: None,
         retain: false,
         token_period: Seconds::default(),
@@ -209,6 +211,8 @@ struct Session<'a> {
     stuck: CancellationToken,
     /// The desired state that was sent last, without its revision.
     sent: Option<Desired>,
+    /// The backup jobs that were sent last.
+    sent_jobs: Option<BackupJobs>,
     /// The digest of the trust bundle that was sent last, and whether the satellite had to retain its own
     /// revocations.
     sent_trust: Option<(String, bool)>,
@@ -382,6 +386,10 @@ impl Session<'_> {
                 self.cluster.sessions.complete_diff(self.node, changed);
                 Ok(())
             }
+            Some(from_satellite::Kind::RemoteResponse(response)) => {
+                self.cluster.sessions.complete_remote_request(self.node, response);
+                Ok(())
+            }
             Some(from_satellite::Kind::Hello(_)) => {
                 Err(Status::invalid_argument("unexpected second hello message"))
             }
@@ -424,7 +432,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Sends the node's desired state if it differs from the one sent last.
+    /// Sends the node's desired state and its backup jobs, if they differ from those sent last.
     async fn send_desired(&mut self) -> Result<(), Status> {
         let issuer = Issuer::new(&self.cluster.signer, self.node);
         let mut view = self
@@ -433,6 +441,12 @@ impl Session<'_> {
             .await
             .map_err(|t| error_status(self.cluster, &t))?;
         let loaded = desired::load(view.rows(), self.node, issuer).await;
+        let jobs = if self.features.contains(Features::BACKUPS) && !self.is_tenant_node {
+            let jobs = backup_jobs::load(view.rows(), self.node).await;
+            Some(jobs.map_err(|e| error_status(self.cluster, &e.into()))?)
+        } else {
+            None
+        };
         drop(view);
         let Some(mut desired) = loaded.map_err(|e| error_status(self.cluster, &e.into()))? else {
             return Err(Status::not_found(format!("node {} was deleted", self.node)));
@@ -444,11 +458,14 @@ impl Session<'_> {
         };
         self.token_period = issuer.period();
         self.retain = content.keep;
-        if self.sent.as_ref() == Some(&content) {
-            return Ok(());
+        if self.sent.as_ref() != Some(&content) {
+            self.send(from_controller::Kind::Desired(desired)).await?;
+            self.sent = Some(content);
         }
-        self.send(from_controller::Kind::Desired(desired)).await?;
-        self.sent = Some(content);
+        if let Some(jobs) = jobs.filter(|jobs| self.sent_jobs.as_ref() != Some(jobs)) {
+            self.send(from_controller::Kind::BackupJobs(jobs.clone())).await?;
+            self.sent_jobs = Some(jobs);
+        }
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Status: builds API objects and health checks from catalogue rows and satellite reports. All functions are
 //! pure.
 
+pub mod backup;
 mod duplicates;
 mod evacuation;
 mod fsck;

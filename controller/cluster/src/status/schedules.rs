@@ -24,7 +24,9 @@ pub fn schedule(row: &row::Schedule, failures: &[VolumeFailure], now: Timestamp)
         Target::Volume(name) => schedule.target.volume = Some(name.clone()),
         Target::Class(name) => schedule.target.class = Some(name.clone()),
         Target::Selector(properties) => schedule.target.selector.clone_from(properties),
+        Target::Catalogue => schedule.target.catalogue = true,
     }
+    schedule.remote.clone_from(&row.spec.remote);
     let retention = row.spec.retention;
     (schedule.keep, schedule.keep_daily) = (retention.last, retention.daily);
     (schedule.keep_weekly, schedule.keep_monthly) = (retention.weekly, retention.monthly);
@@ -91,12 +93,22 @@ pub(super) fn checks(schedules: &[Schedule]) -> Vec<Check> {
                 0 => String::new(),
                 more => format!(" and {more} more"),
             };
+            let (failed, now) = match &schedule.remote {
+                Some(_) if schedule.target.catalogue => ("back up the catalogue".to_owned(), String::new()),
+                Some(remote) => (
+                    format!("back up volume {volume}"),
+                    format!(" or make the backup now: storctl backup create {volume}@NAME --remote {remote}"),
+                ),
+                None => (
+                    format!("take a snapshot of volume {volume}"),
+                    format!(" or take the snapshot now: storctl snapshot create {volume}@NAME"),
+                ),
+            };
             warn(
                 "SCHEDULE_FAILED",
-                format!("schedule {name} could not take a snapshot of volume {volume}{others}: {reason}"),
+                format!("schedule {name} could not {failed}{others}: {reason}"),
                 &format!(
-                    "fix the causes that storctl schedule describe {name} lists, then wait for the next run or \
-                     take the snapshot now: storctl snapshot create {volume}@NAME"
+                    "fix the causes that storctl schedule describe {name} lists, then wait for the next run{now}"
                 ),
             );
         }

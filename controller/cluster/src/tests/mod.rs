@@ -7,6 +7,7 @@
     reason = "tests"
 )]
 
+mod backups;
 mod class_change;
 #[path = "../../../catalogue/src/tests/dump.rs"]
 mod dump;

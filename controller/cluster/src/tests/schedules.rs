@@ -15,6 +15,7 @@ async fn create(c: &mut Catalogue, target: Target) {
         cron: "0 2 * * *".into(),
         target,
         retention,
+        remote: None,
     };
     let (id, name) = (uuid::Uuid::nil(), "nightly".into());
     c.run(Action::CreateSchedule { id, name, spec }).await.unwrap();

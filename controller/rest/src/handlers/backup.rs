@@ -3,7 +3,6 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use axum::Extension;
@@ -12,14 +11,11 @@ use axum::extract::State;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use stor_api::backup::{self, Description};
 use stor_api::problem::Problem;
 use stor_catalogue::api_token::Role;
-use stor_catalogue::{Catalogue, load};
-use stor_cluster::cluster::now;
+use stor_cluster::catalogue_backup::{BackupError, CatalogueBackup};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use uuid::Uuid;
 
 use crate::auth::authenticate::Caller;
 use crate::auth::authorize::{self, Requirement};
@@ -30,9 +26,6 @@ use crate::server::leader_proxy::LeaderProxy;
 const CHUNK_SIZE: usize = 256 << 10;
 /// Number of chunks that are read ahead of the connection.
 const READ_AHEAD_CHUNKS: usize = 4;
-/// Name prefix of temporary backup files in the controller's directory. Files left by a crash are removed at
-/// the next start.
-const TEMP_FILE_PREFIX: &str = "backup-";
 
 /// Query parameters of a backup request.
 #[derive(Clone, Copy, Debug, Deserialize, utoipa::IntoParams)]
@@ -68,90 +61,20 @@ pub(crate) async fn download(
     }
     let authorized = authorize::admit(&proxy.cluster, Some(&caller), Requirement::role(Role::Admin)).await;
     authorized.map_err(IntoResponse::into_response)?;
-    let temp_path = proxy
-        .cluster
-        .raft
-        .dir()
-        .join(format!("{TEMP_FILE_PREFIX}{}.tmp", Uuid::new_v4()));
-    let created = create_backup(&proxy, &temp_path, !params.local).await;
-    if created.is_err() {
-        discard(&temp_path);
+    match CatalogueBackup::create(&proxy.cluster, !params.local).await {
+        Ok(backup) => Ok(stream(backup.header, backup.database)),
+        Err(error) => Err(failure(error).into_response()),
     }
-    let (header_bytes, file) = created.map_err(IntoResponse::into_response)?;
-    Ok(stream(header_bytes, file))
 }
 
-/// Creates a backup. Returns its header and the database as an open file that is already unlinked.
-async fn create_backup(
-    proxy: &LeaderProxy,
-    temp_path: &Path,
-    complete: bool,
-) -> Result<(Vec<u8>, File), Failure> {
-    let raft = &proxy.cluster.raft;
-    raft.backup(temp_path).await?;
-    let origin = stor_raft::examine::<Catalogue>(temp_path)
-        .await
-        .map_err(|error| {
-            tracing::error!(%error, "the new backup is not usable");
+fn failure(error: BackupError) -> Failure {
+    match error {
+        BackupError::Uninitialized => Failure::conflict("state", error.to_string()),
+        BackupError::Cluster(error) => error.into(),
+        BackupError::Copy(_) => {
+            tracing::error!(%error, "cannot back up the catalogue");
             Failure::internal()
-        })?;
-    let mut conn = open(temp_path).await?;
-    let (Some(cluster), Some(history)) = (
-        load::cluster_id(&mut conn).await?,
-        load::timeline(&mut conn).await?,
-    ) else {
-        return Err(Failure::conflict(
-            "state",
-            "the cluster is still being initialized",
-        ));
-    };
-    sqlx::Connection::close(conn).await?;
-    let mut controllers: Vec<String> = origin.members.into_iter().map(|member| member.name).collect();
-    controllers.sort();
-    let description = Description {
-        cluster_id: cluster.to_string(),
-        history: history.id.to_string(),
-        generation: history.generation,
-        applied: origin.index,
-        at: now(),
-        version: env!("CARGO_PKG_VERSION").into(),
-        controller: raft.me().name.clone(),
-        complete,
-        controllers,
-    };
-    let temp_path = temp_path.to_owned();
-    let finished = tokio::task::spawn_blocking(move || finish(&description, &temp_path)).await;
-    finished
-        .map_err(std::io::Error::other)
-        .flatten()
-        .map_err(|error| {
-            tracing::error!(%error, "cannot create a backup");
-            Failure::internal()
-        })
-}
-
-async fn open(temp_path: &Path) -> Result<sqlx::SqliteConnection, sqlx::Error> {
-    use sqlx::ConnectOptions;
-    sqlx::sqlite::SqliteConnectOptions::new()
-        .filename(temp_path)
-        .read_only(true)
-        .immutable(true)
-        .connect()
-        .await
-}
-
-fn finish(description: &Description, temp_path: &PathBuf) -> std::io::Result<(Vec<u8>, File)> {
-    let header_bytes = backup::head(description, temp_path).map_err(std::io::Error::other)?;
-    let file = File::open(temp_path)?;
-    std::fs::remove_file(temp_path)?;
-    Ok((header_bytes, file))
-}
-
-fn discard(temp_path: &Path) {
-    if let Err(error) = std::fs::remove_file(temp_path)
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
-        tracing::warn!(path = %temp_path.display(), %error, "cannot remove a temporary backup file");
+        }
     }
 }
 
@@ -178,25 +101,4 @@ fn stream(header_bytes: Vec<u8>, mut file: File) -> Response {
         HeaderValue::from_static("application/octet-stream"),
     );
     response
-}
-
-/// Removes the temporary files of interrupted backups.
-pub fn remove_temp_backups(dir: &Path) {
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) => {
-            tracing::warn!(path = %dir.display(), %error, "cannot scan the directory for temporary backup files");
-            return;
-        }
-    };
-    // An entry that cannot be read is left for the next start.
-    for entry in entries.flatten() {
-        if entry
-            .file_name()
-            .to_str()
-            .is_some_and(|name| name.starts_with(TEMP_FILE_PREFIX))
-        {
-            discard(&entry.path());
-        }
-    }
 }

@@ -52,7 +52,8 @@ async fn public_page(proxy: &LeaderProxy) -> Result<String, Failure> {
     // A leader that has lost its majority exports no cluster state: it would contradict the new leader.
     if is_leader && let Ok(mut view) = cluster.read_view().await {
         let (status, volumes) = summarize(cluster, &mut view).await?;
-        text.push_str(&cluster::of_leader(view, &status, &volumes).await?);
+        let schedules = super::schedules::summaries(&mut view).await?;
+        text.push_str(&cluster::of_leader(view, &status, &volumes, &schedules).await?);
     }
     Ok(text)
 }

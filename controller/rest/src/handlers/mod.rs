@@ -22,6 +22,7 @@ mod pools;
 mod probes;
 mod rebalance;
 mod recovery;
+mod remotes;
 mod replicas;
 mod rollback;
 mod schedules;
@@ -32,6 +33,7 @@ mod snapshots;
 mod status;
 mod tenants;
 mod tokens;
+mod volume_backups;
 mod volume_delete;
 mod volume_update;
 mod volumes;
@@ -101,6 +103,14 @@ pub(crate) fn leader_routes() -> OpenApiRouter {
         .routes(routes!(snapshot_diff::blocks))
         .routes(routes!(schedules::list, schedules::create))
         .routes(routes!(schedules::get, schedules::delete))
+        .routes(routes!(remotes::list, remotes::create))
+        .routes(routes!(remotes::get, remotes::set, remotes::delete))
+        .routes(routes!(volume_backups::list, volume_backups::create))
+        .routes(routes!(volume_backups::get, volume_backups::delete))
+        .routes(routes!(volume_backups::verify))
+        .routes(routes!(volume_backups::restore))
+        .routes(routes!(volume_backups::jobs))
+        .routes(routes!(volume_backups::job, volume_backups::cancel))
         .routes(routes!(clones::create))
         .routes(routes!(rollback::begin, rollback::undo))
         .routes(routes!(recovery::adopt))

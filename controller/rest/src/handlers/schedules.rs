@@ -6,8 +6,9 @@ use jiff::Timestamp;
 use stor_api::name;
 use stor_api::objects::{Page, Schedule, ScheduleSpec};
 use stor_api::problem::Problem;
+use stor_catalogue::api_token::Role;
 use stor_catalogue::command::{Retention, StoredScheduleSpec, Target};
-use stor_catalogue::feature_version::SCHEDULES;
+use stor_catalogue::feature_version::{BACKUPS, SCHEDULES};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, load, schedule};
 use stor_cluster::cluster::{Context, ReadView};
@@ -15,6 +16,8 @@ use stor_cluster::schedule::{Cron, MAX_NAME};
 use stor_cluster::status;
 use uuid::Uuid;
 
+use crate::auth::authenticate::Caller;
+use crate::auth::authorize::{self, Requirement};
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, check_supported, created, no_content, object, page};
@@ -41,18 +44,21 @@ pub(super) async fn summaries(view: &mut ReadView) -> Result<Vec<Schedule>, Fail
 
 async fn to_api(view: &mut ReadView, row: &schedule::Schedule) -> Result<Schedule, Failure> {
     let mut item = summary(view, row).await?;
-    item.volumes = count_volumes(view, &row.spec.target).await?;
+    item.volumes = count_volumes(view, &row.name, &row.spec.target).await?;
     item.snapshots = schedule::count_snapshots(view.rows(), row.id).await?;
     Ok(item)
 }
 
-async fn count_volumes(view: &mut ReadView, target: &Target) -> Result<u64, Failure> {
-    if let Target::Volume(name) = target {
-        return Ok(load::volume_named(view.rows(), name).await?.is_some().into());
+async fn count_volumes(view: &mut ReadView, schedule: &str, target: &Target) -> Result<u64, Failure> {
+    let mut names = schedule::target_volumes(view.rows(), (schedule, target), "", u64::MAX).await?;
+    match target {
+        Target::Catalogue => names.clear(),
+        Target::Volume(name) if load::volume_named(view.rows(), name).await?.is_none() => {
+            names.retain(|one| one != name);
+        }
+        Target::Volume(_) | Target::Class(_) | Target::Selector(_) => {}
     }
-    Ok(schedule::target_volumes(view.rows(), target, "", u64::MAX)
-        .await?
-        .len() as u64)
+    Ok(names.len() as u64)
 }
 
 /// List snapshot schedules, sorted by name.
@@ -94,11 +100,13 @@ async fn show_schedule(ctx: &Context, name: &str, status: StatusCode) -> Handler
 ///
 /// Each run takes a snapshot named `NAME-YYYYMMDD-HHMM` of every volume that matches at that time. When a
 /// snapshot is ready, the schedule deletes its older snapshots of that volume that no retention rule keeps.
+/// With a remote, each snapshot is backed up, and the rules apply to the backups.
 #[utoipa::path(post, path = "/api/v1/schedules", operation_id = "schedules_create", tag = "schedules", params(MutationOptions), request_body = ScheduleSpec,
     responses((status = 201, body = Schedule), (status = 200, body = Schedule, description = "The schedule already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
+    Extension(caller): Extension<Caller>,
     Params(options): Params<MutationOptions>,
     Body(request): Body<ScheduleSpec>,
 ) -> HandlerResult {
@@ -109,15 +117,20 @@ pub(super) async fn create(
         cron: request.cron.split_whitespace().collect::<Vec<_>>().join(" "),
         target: target(&request)?,
         retention: retention(&request)?,
+        remote: request.remote.clone(),
     };
-    let volumes = count_volumes(&mut ctx.read_view().await?, &spec.target).await?;
+    if request.catalogue {
+        authorize::admit(ctx.cluster(), Some(&caller), Requirement::role(Role::Admin)).await?;
+    }
+    let version = if spec.remote.is_some() { BACKUPS } else { SCHEDULES };
+    let volumes = count_volumes(&mut ctx.read_view().await?, name, &spec.target).await?;
     let step = format!("create schedule {name} (first run: {first_run}, matching volumes: {volumes})");
     let action = Action::CreateSchedule {
         id: Uuid::now_v7(),
         name: name.clone(),
         spec,
     };
-    check_supported(&ctx, SCHEDULES, &action).await?;
+    check_supported(&ctx, version, &action).await?;
     change(&ctx, options, action, step, |outcome| {
         show_schedule(&ctx, name, created(&outcome))
     })
@@ -146,6 +159,10 @@ fn first_run(cron: &str) -> Result<Timestamp, Failure> {
 
 fn target(request: &ScheduleSpec) -> Result<Target, Failure> {
     match (&request.volume, &request.class, request.selector.is_empty()) {
+        (None, None, true) if request.catalogue && request.remote.is_some() => Ok(Target::Catalogue),
+        _ if request.catalogue => Err(Failure::invalid(
+            "a schedule for the catalogue needs a remote, and takes no volume, class or selector",
+        )),
         (Some(volume), None, true) => {
             name::check(name::Kind::Volume, volume).map_err(Failure::invalid)?;
             Ok(Target::Volume(volume.clone()))

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use stor_api::objects::{Check, Health, Severity, Status, Volume, VolumeState};
+use stor_api::objects::{Check, Health, Schedule, ScheduleState, Severity, Status, Volume, VolumeState};
 use stor_catalogue::load;
 use stor_cluster::cluster::{Cluster, ClusterError, ReadView};
 use stor_cluster::observed::Observations;
@@ -65,6 +65,7 @@ pub(crate) async fn of_leader(
     mut view: ReadView,
     status: &Status,
     volumes: &[Volume],
+    schedules: &[Schedule],
 ) -> Result<String, ClusterError> {
     // The nodes come from the catalogue, because a new leader has no report from a node that is down.
     let nodes = load::nodes(view.rows()).await?;
@@ -96,6 +97,26 @@ pub(crate) async fn of_leader(
     page.single(
         metric::RESYNC_REMAINING,
         saturating_sum(volumes.iter().map(resync_remaining)),
+    );
+    let states = [
+        ScheduleState::Ready,
+        ScheduleState::Running,
+        ScheduleState::Missed,
+        ScheduleState::Failed,
+    ];
+    let count = |state| {
+        schedules
+            .iter()
+            .filter(|schedule| schedule.state == state)
+            .count() as u64
+    };
+    page.integers(
+        metric::SCHEDULES_IN_STATE,
+        states.map(|state| (vec![("state", state.word())], count(state))),
+    );
+    page.single(
+        metric::SCHEDULE_FAILURES,
+        saturating_sum(schedules.iter().map(|one| one.failed_volumes)),
     );
     Ok(page.into_text())
 }

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::inventory::{Inventory, InventoryChange, InventoryError, PoolRecord};
+use crate::backup::BackupJobs;
 use crate::desired::snapshots::{SnapshotAction, SnapshotReplicaKey};
 use crate::desired::{Desired, DesiredReplica, ReplicaAction};
 use crate::pool::backing::ReplicaStore;
@@ -69,6 +70,7 @@ pub struct Storage {
     abandoned: BTreeSet<Key>,
     /// The snapshot rebuilds on this node.
     rebuilds: SnapshotRebuilder,
+    backups: BackupJobs,
     done: mpsc::Sender<JobResult>,
     boot: String,
     /// The LVM client. All pools share it and its report cache.
@@ -97,6 +99,7 @@ impl Storage {
             deleted: BTreeSet::new(),
             abandoned: BTreeSet::new(),
             rebuilds: SnapshotRebuilder::new(peers.unwrap_or_default()),
+            backups: BackupJobs::default(),
             done,
             boot: boot.to_owned(),
             lvm: Lvm::of(node),
@@ -149,7 +152,7 @@ impl Storage {
             slot.removing = leaving;
         }
         self.serve();
-        self.advance_rebuilds();
+        self.advance_transfers();
         self.start_all();
     }
 
@@ -179,16 +182,31 @@ impl Storage {
         self.pools.iter().filter_map(open).collect()
     }
 
-    /// Advances the snapshot rebuilds, and lets other nodes read the snapshot replicas that they rebuild
-    /// from. Returns whether the status has changed.
-    fn advance_rebuilds(&mut self) -> bool {
+    /// Advances the snapshot rebuilds and the backup jobs. Returns whether the status has changed.
+    fn advance_transfers(&mut self) -> bool {
         let stores = self.stores();
-        let changed = self.rebuilds.reconcile(&self.desired, &stores);
+        let rebuilds_changed = self.rebuilds.reconcile(&self.desired, &stores);
+        let changed = self.backups.reconcile(&self.desired, &stores) || rebuilds_changed;
         if changed {
-            // Run the pool jobs to detect the rebuilt snapshot replicas.
+            // Run the pool jobs to detect the rebuilt snapshot replicas and to complete the downloaded replicas.
             self.start_all();
         }
         changed
+    }
+
+    /// Replaces the list of backup jobs. They start at the next poll.
+    pub fn set_backup_jobs(&mut self, jobs: &proto::BackupJobs) {
+        self.backups.set(jobs);
+    }
+
+    /// Returns the status of the backup jobs.
+    pub fn backup_jobs(&self) -> Vec<proto::BackupJobStatus> {
+        self.backups.status()
+    }
+
+    /// Whether a replica must not be created yet, because its data has not been downloaded from a backup.
+    fn awaits_download(&self, key: Key, replica: &DesiredReplica) -> bool {
+        replica.from_backup && !self.inventory.was_created(key.0, key.1) && !self.backups.is_downloaded(key)
     }
 
     fn start_all(&mut self) {
@@ -301,11 +319,16 @@ impl Storage {
             .iter()
             .filter(|(_, replica)| replica.pool == pool)
             .filter_map(|(key, replica)| match replica.action {
-                ReplicaAction::Create { .. } if self.awaited_source(replica).is_some() => None,
+                ReplicaAction::Create { .. }
+                    if self.awaited_source(replica).is_some() || self.awaits_download(*key, replica) =>
+                {
+                    None
+                }
                 ReplicaAction::Create { .. } if !self.inventory.was_created(key.0, key.1) => {
                     Some((*key, Work::Create))
                 }
                 ReplicaAction::Serve | ReplicaAction::Create { .. } => Some((*key, Work::Prepare)),
+                ReplicaAction::Delete if self.backups.is_writing(*key) => None,
                 // Wait until the replica server has closed the files.
                 ReplicaAction::Delete
                     if open.contains(key) || self.specs.contains_key(key) || self.deleted.contains(key) =>
@@ -468,7 +491,9 @@ impl Storage {
                     changes.push(InventoryChange::Deleted(key.0, key.1));
                 }
                 (ReplicaAction::Serve | ReplicaAction::Create { .. }, Ok(work))
-                    if !work.deleted && !self.abandoned.contains(key) =>
+                    if !work.deleted
+                        && !self.abandoned.contains(key)
+                        && !self.awaits_download(*key, wanted) =>
                 {
                     let spec = self.spec(*key, wanted, report);
                     self.specs.insert(*key, spec);

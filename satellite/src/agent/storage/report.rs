@@ -192,6 +192,9 @@ impl Storage {
             }
             status.unrecoverable = matches!(report.state, ReplicaState::Damaged(_) | ReplicaState::Missing);
         }
+        if let Some(progress) = self.backups.progress_of(key) {
+            (status.done_bytes, status.total_bytes) = progress;
+        }
         if let Some((source, size)) = self.awaited_source(wanted) {
             match self.rebuilds.stage(&source) {
                 Stage::Waiting(cause) if !cause.is_empty() => {

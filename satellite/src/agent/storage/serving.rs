@@ -60,6 +60,7 @@ impl Storage {
                     .store
                     .snapshot_path((source.volume, source.snapshot, source.replica))
             }),
+            downloaded: wanted.from_backup,
             snapshots: snapshots_with_action(&self.desired, key, SnapshotAction::Create),
             cache: report.cache,
         }
@@ -77,13 +78,13 @@ impl Storage {
 
     /// Polls the replica server. Returns whether anything changed.
     pub fn poll_server(&mut self) -> Result<bool, InventoryError> {
-        let rebuilds_changed = self.advance_rebuilds();
+        let transfers_changed = self.advance_transfers();
         let Some(server) = &self.server else {
-            return Ok(rebuilds_changed);
+            return Ok(transfers_changed);
         };
         let reports = server.report();
         if reports == self.reports {
-            return Ok(rebuilds_changed);
+            return Ok(transfers_changed);
         }
         for report in &reports {
             if let ReplicaState::Failed(reason) | ReplicaState::Damaged(reason) = &report.state

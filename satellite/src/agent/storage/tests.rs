@@ -36,6 +36,7 @@ fn desired(pool: &Path, key: Key, action: ReplicaAction) -> Desired {
         lineage: Lineage::default(),
         action,
         source: None,
+        from_backup: false,
     };
     Desired {
         pools: BTreeMap::from([("sp01".to_owned(), spec)]),

@@ -44,6 +44,7 @@ fn spec(pool: &Path) -> ReplicaSpec {
         lineage: Lineage(Uuid::from_u128(3)),
         create: Some(true),
         source: None,
+        downloaded: false,
         cache: CacheId(Uuid::from_u128(4)),
         snapshots: BTreeSet::new(),
     }

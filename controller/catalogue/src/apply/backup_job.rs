@@ -1,0 +1,259 @@
+//! The assignment and the end of backup jobs, and what an end means for a volume, its snapshots and its schedule.
+
+use stor_api::objects::SCHEDULE_PROPERTY;
+use stor_backup::job::Task;
+use stor_backup::{Description, Run};
+use stor_replication::ids::{SnapshotId, VolumeId};
+use uuid::Uuid;
+
+use super::{Apply, ApplyError, ApplyResult, Severity, json};
+use crate::backup::{self, Job};
+use crate::command::{JobEnd, JobResult};
+use crate::feature_version::BACKUPS;
+use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::query::integer;
+use crate::row::Volume;
+use crate::{load, schedule, sql};
+
+/// Number of finished jobs that are kept.
+const MAX_FINISHED_JOBS: u64 = 1_000;
+
+impl Apply<'_> {
+    async fn require_backup_job(&mut self, id: Uuid) -> ApplyResult<Job> {
+        let found = backup::job(self.conn, id).await?;
+        let object = Object::new(Kind::BackupJob, id.to_string());
+        Ok(found
+            .filter(|job| self.can_see(job.backup.tenant.as_deref()))
+            .ok_or(Rejected::NotFound { object })?)
+    }
+
+    /// Loads a job that is unfinished and still on `node`, so that a late command changes nothing.
+    async fn job_on(&mut self, id: Uuid, node: Option<&str>) -> ApplyResult<Job> {
+        let job = self.require_backup_job(id).await?;
+        if job.result.is_none() && job.node.as_deref() == node {
+            return Ok(job);
+        }
+        let object = Object::new(Kind::BackupJob, id.to_string());
+        let state = "has ended or moved to another node".to_owned();
+        Err(Rejected::State { object, state }.into())
+    }
+
+    pub(super) async fn assign_backup_job(
+        &mut self,
+        id: Uuid,
+        from: Option<&str>,
+        to: Option<&str>,
+    ) -> ApplyResult {
+        let mut job = self.job_on(id, from).await?;
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        // This flag is known only once the snapshot has been taken.
+        if let Task::Backup(description) = &mut job.task {
+            description.unformatted = self
+                .snapshot_is_unformatted(SnapshotId(description.snapshot_id))
+                .await?;
+        }
+        sqlx::query(sql::ASSIGN_BACKUP_JOB)
+            .bind(to)
+            .bind(json(&job.task)?)
+            .bind(id.to_string())
+            .execute(&mut *self.conn)
+            .await?;
+        for node in from.into_iter().chain(to) {
+            self.touch(node).await?;
+        }
+        Ok(Outcome::Changed)
+    }
+
+    pub(super) async fn finish_backup_job(&mut self, end: &JobEnd) -> ApplyResult {
+        let job = self.job_on(end.id, end.node.as_deref()).await?;
+        self.conclude(&job, &end.result).await?;
+        // A deleted schedule prunes nothing.
+        if let Some(prune) = end.prune.as_ref().filter(|_| !self.dry_run)
+            && self.schedule_exists(job.task.run()).await?
+        {
+            let task = Task::Delete(prune.subject.clone());
+            self.insert_backup_job((prune.id, &job.remote), &task).await?;
+        }
+        Ok(Outcome::Changed)
+    }
+
+    pub(super) async fn cancel_backup_job(&mut self, id: Uuid) -> ApplyResult {
+        let job = self.require_backup_job(id).await?;
+        if job.result.is_some() {
+            return Ok(Outcome::Unchanged);
+        }
+        self.conclude(&job, &JobResult::failed("the job was cancelled"))
+            .await?;
+        Ok(Outcome::Changed)
+    }
+
+    /// Ends a job. A restore can only fail in this way, and its volume is deleted with it.
+    async fn conclude(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
+        if let Task::Restore { target_name, .. } = &job.task {
+            self.delete_unrestored_volume(target_name, job, result).await
+        } else if self.dry_run {
+            Ok(())
+        } else {
+            self.record_job_end(job, result).await?;
+            self.update_schedule(job, result).await
+        }
+    }
+
+    async fn delete_unrestored_volume(
+        &mut self,
+        name: &str,
+        job: &Job,
+        result: &JobResult,
+    ) -> ApplyResult<()> {
+        // Check first, because a rejection must not follow a write.
+        let dry_run = std::mem::replace(&mut self.dry_run, true);
+        let checked = self.delete_volume(name, None, false).await;
+        self.dry_run = dry_run;
+        checked?;
+        if !dry_run {
+            self.record_job_end(job, result).await?;
+            self.delete_volume(name, None, false).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the restore of a volume, if it has one, because the volume has become available or is being deleted.
+    pub(super) async fn end_restore(&mut self, volume: VolumeId, is_available: bool) -> ApplyResult<()> {
+        let Some(job) = backup::restore_of(self.conn, volume)
+            .await?
+            .filter(|job| job.result.is_none())
+        else {
+            return Ok(());
+        };
+        let result = if is_available {
+            JobResult::default()
+        } else {
+            JobResult::failed("the new volume was deleted")
+        };
+        self.record_job_end(&job, &result).await
+    }
+
+    async fn record_job_end(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
+        let stored = JobResult {
+            finished: self.at.to_owned(),
+            ..result.clone()
+        };
+        sqlx::query(sql::END_BACKUP_JOB)
+            .bind(json(&stored)?)
+            .bind(integer(self.index))
+            .bind(job.id.to_string())
+            .execute(&mut *self.conn)
+            .await?;
+        sqlx::query(sql::TRIM_BACKUP_JOBS)
+            .bind(integer(MAX_FINISHED_JOBS))
+            .execute(&mut *self.conn)
+            .await?;
+        if let Some(node) = &job.node {
+            self.touch(node).await?;
+        }
+        let (name, remote) = (&job.backup, &job.remote);
+        let (kind, verb) = match &job.task {
+            Task::Backup(_) => ("backup-created", "created"),
+            Task::Restore { .. } => ("backup-restored", "restored"),
+            Task::Verify(_) => ("backup-verified", "verified"),
+            Task::Delete(_) => ("backup-deleted", "deleted"),
+        };
+        let (severity, kind, message) = match &result.error {
+            None => (
+                Severity::Info,
+                kind,
+                format!("Backup {name} in remote {remote} was {verb}."),
+            ),
+            Some(error) => (
+                Severity::Warning,
+                "backup-job-failed",
+                format!("Backup {name} in remote {remote} could not be {verb}: {error}."),
+            ),
+        };
+        self.event(
+            severity,
+            kind,
+            &Object::new(Kind::Backup, name.to_string()),
+            &message,
+        )
+        .await
+    }
+
+    async fn schedule_exists(&mut self, run: Option<&Run>) -> ApplyResult<bool> {
+        let Some(run) = run else { return Ok(false) };
+        let found = schedule::named(self.conn, &run.schedule).await?;
+        Ok(found.is_some_and(|schedule| schedule.id == run.schedule_id))
+    }
+
+    /// Records or clears the failure of a run, and deletes the snapshots that the schedule no longer needs.
+    async fn update_schedule(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
+        let run = job.task.run();
+        if matches!((&job.task, &result.error), (Task::Backup(_), None)) {
+            sqlx::query(sql::CLEAR_BACKUP_FAILURES)
+                .bind(&job.backup.volume)
+                .bind(&job.remote)
+                .bind(run.map(|run| run.schedule_id.to_string()))
+                .bind(run.map(|run| run.planned))
+                .execute(&mut *self.conn)
+                .await?;
+        }
+        let exists = self.schedule_exists(run).await?;
+        let Some(run) = run.filter(|_| exists) else {
+            return Ok(());
+        };
+        if let Some(error) = &result.error {
+            let reason = match job.task {
+                Task::Delete(_) => format!("its expired backups were not deleted: {error}"),
+                _ => error.clone(),
+            };
+            let schedule = (&*run.schedule_id.to_string(), &*run.schedule);
+            self.record_schedule_failure(schedule, run.planned, &job.backup.volume, &reason)
+                .await?;
+        }
+        match &job.task {
+            Task::Backup(description) => self.release_snapshots(description, result.error.is_none()).await,
+            Task::Restore { .. } | Task::Verify(_) | Task::Delete(_) => Ok(()),
+        }
+    }
+
+    /// Keeps only the snapshot of the schedule's latest successful backup, against which the next one finds the
+    /// changed blocks. A deleted volume has no next backup.
+    async fn release_snapshots(&mut self, backup: &Description, succeeded: bool) -> ApplyResult<()> {
+        let latest = SnapshotId(backup.snapshot_id);
+        let volume = load::volume(self.conn, VolumeId(backup.volume_id)).await?;
+        let is_deleted = volume.is_some_and(|volume| volume.deletion_deferred);
+        for snapshot in schedule::series_of(self.conn, latest).await? {
+            if is_deleted || (snapshot.id == latest) != succeeded {
+                self.delete_snapshot_if_unused(snapshot.id).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the snapshots that would otherwise keep a deleted volume for ever: those kept for incremental
+    /// backups, and those of the schedule that the volume joined through its property.
+    pub(super) async fn release_scheduled_snapshots(&mut self, volume: &Volume) -> ApplyResult<()> {
+        if self.feature_version < BACKUPS {
+            return Ok(());
+        }
+        let ids: Vec<String> = sqlx::query_scalar(sql::DISPOSABLE_SNAPSHOTS)
+            .bind(volume.row.volume.to_string())
+            .bind(volume.properties.get(SCHEDULE_PROPERTY))
+            .fetch_all(&mut *self.conn)
+            .await?;
+        for id in ids.iter().filter_map(|id| id.parse().ok()) {
+            self.delete_snapshot_if_unused(SnapshotId(id)).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes a snapshot unless a restore or a backup still reads it.
+    pub(super) async fn delete_snapshot_if_unused(&mut self, id: SnapshotId) -> ApplyResult<()> {
+        match self.delete_snapshot(id, None).await {
+            Ok(_) | Err(ApplyError::Rejected(_)) => Ok(()),
+            Err(error @ ApplyError::Database(_)) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Creation, change and deletion of remotes.
+
+use super::node::count;
+use super::{Apply, ApplyResult, Severity, expect_revision, json};
+use crate::backup::{self, Remote};
+use crate::command::StoredRemoteSpec;
+use crate::feature_version::BACKUPS;
+use crate::outcome::{Kind, Object, Outcome, Rejected};
+use crate::query::integer;
+use crate::{schedule, sql};
+
+/// Maximum number of remotes.
+const MAX_REMOTES: usize = 256;
+
+impl Apply<'_> {
+    /// Loads a remote that the principal may use.
+    pub(super) async fn require_remote(&mut self, name: &str) -> ApplyResult<Remote> {
+        let found = backup::remote(self.conn, name).await?;
+        let object = Object::new(Kind::Remote, name);
+        Ok(found
+            .filter(|remote| remote.is_granted_to(self.tenant))
+            .ok_or(Rejected::NotFound { object })?)
+    }
+
+    pub(super) async fn create_remote(&mut self, spec: &StoredRemoteSpec) -> ApplyResult {
+        let object = Object::new(Kind::Remote, &spec.name);
+        self.require_feature_version(BACKUPS, &object)?;
+        let all = backup::remotes(self.conn).await?;
+        if let Some(existing) = all.iter().find(|remote| remote.spec.name == spec.name) {
+            if existing.spec == *spec {
+                return Ok(Outcome::Unchanged);
+            }
+            let difference = if existing.spec.settings.url == spec.settings.url {
+                "it has other settings".to_owned()
+            } else {
+                format!("its URL is {}", existing.spec.settings.url)
+            };
+            return Err(Rejected::Exists { object, difference }.into());
+        }
+        if all.len() >= MAX_REMOTES {
+            let state = format!("cannot be created: the cluster has the maximum of {MAX_REMOTES} remotes");
+            return Err(Rejected::State { object, state }.into());
+        }
+        self.store_remote(spec, ("remote-created", "created")).await?;
+        Ok(Outcome::Created)
+    }
+
+    pub(super) async fn change_remote(&mut self, spec: &StoredRemoteSpec, expect: u64) -> ApplyResult {
+        let remote = self.require_remote(&spec.name).await?;
+        if remote.spec == *spec {
+            return Ok(Outcome::Unchanged);
+        }
+        expect_revision(
+            &Object::new(Kind::Remote, &spec.name),
+            Some(expect),
+            remote.revision,
+        )?;
+        self.store_remote(spec, ("remote-changed", "changed")).await?;
+        if !self.dry_run {
+            // Running jobs get the new credentials and rate limit.
+            self.touch_all().await?;
+        }
+        Ok(Outcome::Changed)
+    }
+
+    async fn store_remote(
+        &mut self,
+        spec: &StoredRemoteSpec,
+        (event, verb): (&str, &str),
+    ) -> ApplyResult<()> {
+        for tenant in &spec.tenants {
+            self.require_tenant(tenant).await?;
+        }
+        if self.dry_run {
+            return Ok(());
+        }
+        self.write_remote(spec).await?;
+        let message = format!("Remote {} was {verb}.", spec.name);
+        self.event(
+            Severity::Info,
+            event,
+            &Object::new(Kind::Remote, &spec.name),
+            &message,
+        )
+        .await
+    }
+
+    async fn write_remote(&mut self, spec: &StoredRemoteSpec) -> ApplyResult<()> {
+        sqlx::query(sql::SET_REMOTE)
+            .bind(&spec.name)
+            .bind(json(spec)?)
+            .bind(self.at)
+            .bind(integer(self.index))
+            .execute(&mut *self.conn)
+            .await?;
+        Ok(())
+    }
+
+    /// Revokes the grants of a deleted tenant, so that a new tenant with its name does not get its backups.
+    pub(super) async fn revoke_remotes(&mut self, tenant: &str) -> ApplyResult<()> {
+        for Remote { mut spec, .. } in backup::remotes(self.conn).await? {
+            if spec.tenants.remove(tenant) {
+                self.write_remote(&spec).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete_remote(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
+        let object = Object::new(Kind::Remote, name);
+        let remote = self.require_remote(name).await?;
+        expect_revision(&object, expect, remote.revision)?;
+        let schedules = schedule::schedules(self.conn).await?;
+        if let Some(user) = schedules
+            .iter()
+            .find(|one| one.spec.remote.as_deref() == Some(name))
+        {
+            let by = format!("schedule {} backs up to it", user.name);
+            return Err(Rejected::InUse { object, by }.into());
+        }
+        let (jobs, _) = self.count_backup_jobs(Some(name)).await?;
+        if jobs > 0 {
+            let by = format!("it has {}", count(jobs, "unfinished job"));
+            return Err(Rejected::InUse { object, by }.into());
+        }
+        if self.dry_run {
+            return Ok(Outcome::Changed);
+        }
+        sqlx::query(sql::DELETE_REMOTE)
+            .bind(name)
+            .execute(&mut *self.conn)
+            .await?;
+        let message = format!("Remote {name} was deleted. Its backups are kept.");
+        self.event(Severity::Info, "remote-deleted", &object, &message)
+            .await?;
+        Ok(Outcome::Changed)
+    }
+}

@@ -1,0 +1,337 @@
+//! Finds backups in a remote, and queues the jobs that create, restore, verify and delete them.
+
+use futures_util::future::BoxFuture;
+use stor_api::name;
+use stor_api::objects::{BackupJobKind, BackupSpec, CATALOGUE_VOLUME, Plan, RestoreSpec};
+use stor_backup::job::Deletion;
+use stor_backup::{BackupName, Entry, Listing, Query, Record};
+use stor_catalogue::backup::{self, Job};
+use stor_catalogue::command::{BackupRestore, NewJob, NewSnapshot};
+use stor_catalogue::outcome::{Kind, Object};
+use stor_catalogue::{Action, Outcome, Rejected, load, snapshot, tenant};
+use stor_proto::Features;
+use stor_replication::ids::SnapshotId;
+use stor_replication::volume_row::MAX_REPLICAS;
+use uuid::Uuid;
+
+use super::remote_request::{self, MAX_PAGE};
+use super::restore_targets::exclude_if_filled;
+use super::volume_create::{self, Needs};
+use super::{Done, Explanation, OperationError, Options, Result, plan, preview, remote, restore};
+use crate::cluster::Context;
+
+/// The names in a request for one backup.
+#[derive(Clone, Copy, Debug)]
+pub struct Address<'a> {
+    /// Remote name.
+    pub remote: &'a str,
+    /// Volume name.
+    pub volume: &'a str,
+    /// Backup name.
+    pub name: &'a str,
+    /// The owner, if the request names one.
+    pub tenant: Option<&'a str>,
+}
+
+/// The result of a request for a job.
+#[derive(Debug)]
+pub enum Queued {
+    /// A dry run: what the job would do.
+    Planned(Plan),
+    /// The job, which is new unless the outcome is `Unchanged`.
+    Job(Box<Job>, Outcome),
+}
+
+/// Lists the backups that match `query` and that the caller may see.
+pub fn list<'a>(ctx: &'a Context, remote: &'a str, mut query: Query) -> BoxFuture<'a, Result<Listing>> {
+    Box::pin(async move {
+        let remote = remote::require(&mut ctx.read_view().await?, remote).await?;
+        if let Some(own) = ctx.tenant() {
+            if query.tenant.as_deref().is_some_and(|other| other != own) {
+                return Ok(Listing::default());
+            }
+            query.tenant = Some(own.to_owned());
+        }
+        if let Some(volume) = query
+            .volume
+            .as_deref()
+            .filter(|volume| *volume != CATALOGUE_VOLUME)
+        {
+            name::check(name::Kind::Volume, volume).map_err(OperationError::invalid)?;
+        }
+        for (kind, text) in [
+            (name::Kind::Snapshot, &query.name),
+            (name::Kind::Tenant, &query.tenant),
+        ] {
+            text.as_deref()
+                .map_or(Ok(()), |text| name::check(kind, text))
+                .map_err(OperationError::invalid)?;
+        }
+        query.limit = query.limit.min(MAX_PAGE);
+        remote_request::list(ctx, &remote.spec, query).await
+    })
+}
+
+async fn matching(ctx: &Context, address: Address<'_>) -> Result<Vec<Entry>> {
+    let query = Query {
+        volume: Some(address.volume.to_owned()),
+        name: Some(address.name.to_owned()),
+        tenant: address.tenant.map(str::to_owned),
+        after: String::new(),
+        limit: MAX_PAGE,
+    };
+    Ok(list(ctx, address.remote, query).await?.entries)
+}
+
+/// Finds one backup. If the request names no tenant, a backup without one is preferred.
+pub fn find<'a>(ctx: &'a Context, address: Address<'a>) -> BoxFuture<'a, Result<Entry>> {
+    Box::pin(async move {
+        let label = format!("{}@{}", address.volume, address.name);
+        let mut entries = matching(ctx, address).await?;
+        if entries.iter().any(|entry| entry.backup.tenant.is_none()) {
+            entries.retain(|entry| entry.backup.tenant.is_none());
+        }
+        if entries.len() > 1 {
+            let owners: Vec<_> = entries
+                .into_iter()
+                .filter_map(|entry| entry.backup.tenant)
+                .collect();
+            return Err(OperationError::Conflict(Explanation::boxed(
+                format!("several tenants have a backup named {label}"),
+                format!("They are {}.", owners.join(", ")),
+                "choose one with --tenant",
+            )));
+        }
+        entries
+            .pop()
+            .ok_or_else(|| OperationError::not_found(Kind::Backup, &label))
+    })
+}
+
+async fn find_record(ctx: &Context, address: Address<'_>) -> Result<Record> {
+    let Entry { backup, record } = find(ctx, address).await?;
+    record.map_err(|reason| {
+        let title = format!("the record of backup {backup} is unreadable");
+        OperationError::Remote(Explanation::boxed(
+            title,
+            reason,
+            "use another backup, and delete this one",
+        ))
+    })
+}
+
+fn new_job<T>(remote: &str, subject: T) -> NewJob<T> {
+    NewJob {
+        id: Uuid::now_v7(),
+        remote: remote.to_owned(),
+        subject,
+    }
+}
+
+/// Proposes `action`, and returns the job that it has created or found.
+async fn queue(
+    ctx: &Context,
+    action: Action,
+    (remote, kind, name): (&str, BackupJobKind, &BackupName),
+    step: String,
+    options: Options,
+) -> Result<Queued> {
+    let done = if options.dry_run {
+        preview(&mut ctx.read_view().await?, &action, plan(vec![step])).await?
+    } else {
+        Done::Applied(ctx.propose(action).await??)
+    };
+    match done {
+        Done::Planned(plan) => Ok(Queued::Planned(plan)),
+        Done::Applied(outcome) => {
+            let job = backup::latest_job(ctx.read_view().await?.rows(), remote, kind, name).await?;
+            let job = job.ok_or_else(|| OperationError::not_found(Kind::BackupJob, &name.to_string()))?;
+            Ok(Queued::Job(Box::new(job), outcome))
+        }
+    }
+}
+
+/// Queues the backup of a snapshot, which is taken if it does not exist.
+pub fn create<'a>(
+    ctx: &'a Context,
+    remote: &'a str,
+    spec: &'a BackupSpec,
+    options: Options,
+) -> BoxFuture<'a, Result<Queued>> {
+    Box::pin(async move {
+        let BackupSpec { volume, name, .. } = spec;
+        name::check(name::Kind::Volume, volume).map_err(OperationError::invalid)?;
+        name::check(name::Kind::Snapshot, name).map_err(OperationError::invalid)?;
+        let new = NewSnapshot {
+            id: SnapshotId(Uuid::now_v7()),
+            volume: volume.clone(),
+            name: name.clone(),
+        };
+        let action = Action::CreateBackup(new_job(remote, new));
+        let mut view = ctx.read_view().await?;
+        view.check(&action).await??;
+        let existing = snapshot::snapshot_named(view.rows(), volume, name)
+            .await?
+            .filter(snapshot::Snapshot::is_live);
+        let owner = load::volume_named(view.rows(), volume)
+            .await?
+            .and_then(|volume| volume.spec.tenant);
+        drop(view);
+        let backup = BackupName {
+            volume: volume.clone(),
+            name: name.clone(),
+            tenant: owner,
+        };
+        // This reports an unreachable remote or a name in use before a snapshot is taken.
+        let tenant = backup.tenant.as_deref();
+        let entries = matching(
+            ctx,
+            Address {
+                remote,
+                volume,
+                name,
+                tenant,
+            },
+        )
+        .await?;
+        let is_other = |entry: &Entry| {
+            let snapshot = entry
+                .record
+                .as_ref()
+                .ok()
+                .map(|record| SnapshotId(record.description.snapshot_id));
+            entry.backup == backup && (snapshot.is_none() || snapshot != existing.as_ref().map(|one| one.id))
+        };
+        if entries.iter().any(is_other) {
+            let object = Object::new(Kind::Backup, backup.to_string());
+            let difference = "it was made from another snapshot".to_owned();
+            return Err(Rejected::Exists { object, difference }.into());
+        }
+        let step = match existing {
+            Some(_) => format!("back up snapshot {backup} to remote {remote}"),
+            None => format!("take snapshot {backup} and back it up to remote {remote}"),
+        };
+        queue(
+            ctx,
+            action,
+            (remote, BackupJobKind::Backup, &backup),
+            step,
+            options,
+        )
+        .await
+    })
+}
+
+/// Queues the verification of a backup.
+pub fn verify<'a>(ctx: &'a Context, address: Address<'a>, options: Options) -> BoxFuture<'a, Result<Queued>> {
+    Box::pin(async move {
+        let record = find_record(ctx, address).await?;
+        let (remote, backup) = (address.remote, record.description.backup.clone());
+        let step = format!("download and check backup {backup} in remote {remote}");
+        let action = Action::VerifyBackup(Box::new(new_job(remote, record)));
+        queue(
+            ctx,
+            action,
+            (remote, BackupJobKind::Verify, &backup),
+            step,
+            options,
+        )
+        .await
+    })
+}
+
+/// Queues the deletion of a backup.
+pub fn delete<'a>(ctx: &'a Context, address: Address<'a>, options: Options) -> BoxFuture<'a, Result<Queued>> {
+    Box::pin(async move {
+        let Entry { backup, record } = find(ctx, address).await?;
+        let (remote, description) = (address.remote, record.unwrap_or_default().description);
+        let deletion = Deletion {
+            volume_id: description.volume_id,
+            backups: vec![(backup.clone(), description.snapshot_id)],
+            run: None,
+        };
+        let step = format!("delete backup {backup} from remote {remote}");
+        let action = Action::DeleteBackup(new_job(remote, deletion));
+        queue(
+            ctx,
+            action,
+            (remote, BackupJobKind::Delete, &backup),
+            step,
+            options,
+        )
+        .await
+    })
+}
+
+/// Creates a volume whose replicas are filled from a backup.
+pub fn restore<'a>(
+    ctx: &'a Context,
+    address: Address<'a>,
+    spec: &'a RestoreSpec,
+    options: Options,
+) -> BoxFuture<'a, Result<Queued>> {
+    Box::pin(async move {
+        name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
+        if address.volume == CATALOGUE_VOLUME {
+            return Err(OperationError::Malformed(Explanation::boxed(
+                "a backup of the catalogue cannot be restored to a volume".to_owned(),
+                "",
+                "write it to a file with `storctl backup export`, and pass that to `storctl controller restore`",
+            )));
+        }
+        let record = find_record(ctx, address).await?;
+        let source = &record.description;
+        let size = stor_api::size::check_volume(source.size_bytes).map_err(OperationError::invalid)?;
+        let mut view = ctx.read_view().await?;
+        let mut stored = restore::volume_spec(spec, size, None)?;
+        if let Some(owner) = &source.backup.tenant {
+            stored.tenant = tenant::tenant(view.rows(), owner).await?.map(|_| owner.clone());
+        }
+        if let (None, Some(class)) = (&spec.class, &source.class) {
+            stored.class = load::class(view.rows(), class).await?.map(|_| class.clone());
+        }
+        drop(view);
+        if stored.class.is_none() && (1..=MAX_REPLICAS).contains(&source.replicas.into()) {
+            stored.replicas.get_or_insert(source.replicas);
+        }
+        let needs = Needs {
+            near: &std::collections::BTreeMap::new(),
+            restrict: &|node, observed| {
+                if observed
+                    .node(&node.name)
+                    .is_some_and(|report| !report.features.contains(Features::BACKUPS))
+                {
+                    node.excluded
+                        .get_or_insert_with(|| "its satellite is too old to restore a backup".to_owned());
+                }
+                for pool in &mut node.pools {
+                    exclude_if_filled(pool, record.data_bytes);
+                }
+            },
+        };
+        let action = |new| {
+            let record = record.clone();
+            Action::RestoreBackup(Box::new(new_job(address.remote, BackupRestore { record, new })))
+        };
+        match volume_create::place(ctx, (&spec.name, &stored), &needs, &action, options).await? {
+            Done::Planned(mut plan) => {
+                if !plan.steps.is_empty() {
+                    plan.steps
+                        .push(format!("fill the replicas from backup {}", source.backup));
+                }
+                Ok(Queued::Planned(plan))
+            }
+            Done::Applied(outcome) => {
+                let mut view = ctx.read_view().await?;
+                let missing = || OperationError::not_found(Kind::Volume, &spec.name);
+                let volume = load::volume_named(view.rows(), &spec.name)
+                    .await?
+                    .ok_or_else(missing)?;
+                let job = backup::restore_of(view.rows(), volume.row.volume)
+                    .await?
+                    .ok_or_else(missing)?;
+                Ok(Queued::Job(Box::new(job), outcome))
+            }
+        }
+    })
+}

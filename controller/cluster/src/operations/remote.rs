@@ -1,0 +1,134 @@
+//! Creates and changes remotes. Storage nodes test new settings before they are stored.
+
+use stor_api::objects::{AccessKey, RemoteChange, RemoteSpec};
+use stor_api::{name, size};
+use stor_backup::job::Operation;
+use stor_backup::{Credentials, Secret, Settings};
+use stor_catalogue::backup::{self, Remote};
+use stor_catalogue::command::StoredRemoteSpec;
+use stor_catalogue::outcome::Kind;
+use stor_catalogue::{Action, Outcome};
+
+use super::{Done, Explanation, OperationError, Options, Result, Running, plan, preview, remote_request};
+use crate::cluster::{Context, ReadView};
+
+/// The lowest rate limit. Below it, the transfer of one pack would outlast the timeouts of a job.
+const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
+
+/// Loads a remote that the caller may use.
+pub async fn require(view: &mut ReadView, name: &str) -> Result<Remote> {
+    let found = backup::remote(view.rows(), name).await?;
+    let found = found.filter(|remote| remote.is_granted_to(view.tenant()));
+    found.ok_or_else(|| OperationError::not_found(Kind::Remote, name))
+}
+
+/// Creates a remote, and initializes its location if that is empty.
+pub fn create(ctx: &Context, request: RemoteSpec, options: Options) -> Running<'_> {
+    Box::pin(async move {
+        if name::check(name::Kind::Class, &request.name).is_err() {
+            let shown: String = request.name.chars().take(name::MAX_NAME).collect();
+            return Err(OperationError::invalid(format!(
+                "invalid remote name {shown:?}: use {}",
+                name::NAME_FORM
+            )));
+        }
+        let credentials = match (request.credentials, request.instance_credentials) {
+            (Some(_), true) => {
+                return Err(OperationError::invalid(
+                    "a remote needs an access key or instance credentials, not both",
+                ));
+            }
+            (Some(key), false) => Some(credentials(key)),
+            (None, instance) => instance.then_some(Credentials::Instance),
+        };
+        let spec = StoredRemoteSpec {
+            name: request.name,
+            settings: normalize(Settings {
+                url: request.url,
+                endpoint: request.endpoint,
+                region: request.region,
+                credentials,
+                ca_certificates: request.ca_certificates,
+                passphrase: request.passphrase.map(|secret| Secret(secret.0)),
+            })?,
+            max_bytes_per_second: rate_limit(request.max_bytes_per_second)?,
+            tenants: request.tenants.into_iter().collect(),
+        };
+        let action = Action::CreateRemote(Box::new(spec.clone()));
+        let mut view = ctx.read_view().await?;
+        if options.dry_run {
+            let step = format!(
+                "test {} from the storage nodes and create remote {}",
+                spec.settings.url, spec.name
+            );
+            return preview(&mut view, &action, plan(vec![step])).await;
+        }
+        // This also keeps the command from a controller that cannot decode it.
+        if view.check(&action).await?? == Outcome::Unchanged {
+            return Ok(Done::Applied(Outcome::Unchanged));
+        }
+        drop(view);
+        remote_request::test(ctx, &spec, Operation::Create).await?;
+        Ok(Done::Applied(ctx.propose(action).await??))
+    })
+}
+
+/// Changes a remote. `expect` is the revision that the caller has read.
+pub fn change<'a>(
+    ctx: &'a Context,
+    name: &'a str,
+    change: RemoteChange,
+    expect: Option<u64>,
+    options: Options,
+) -> Running<'a> {
+    Box::pin(async move {
+        let mut view = ctx.read_view().await?;
+        let old = require(&mut view, name).await?;
+        let mut spec = old.spec.clone();
+        if let Some(key) = change.credentials {
+            spec.settings.credentials = Some(credentials(key));
+            spec.settings = normalize(spec.settings)?;
+        }
+        if change.max_bytes_per_second.is_some() {
+            spec.max_bytes_per_second = rate_limit(change.max_bytes_per_second)?;
+        }
+        spec.tenants.extend(change.grant);
+        spec.tenants.retain(|tenant| !change.revoke.contains(tenant));
+        let action = Action::ChangeRemote {
+            spec: Box::new(spec.clone()),
+            expect: expect.unwrap_or(old.revision),
+        };
+        if options.dry_run {
+            return preview(&mut view, &action, plan(vec![format!("change remote {name}")])).await;
+        }
+        drop(view);
+        if spec.settings != old.spec.settings {
+            remote_request::test(ctx, &spec, Operation::Open).await?;
+        }
+        Ok(Done::Applied(ctx.propose(action).await??))
+    })
+}
+
+fn credentials(key: AccessKey) -> Credentials {
+    Credentials::AccessKey {
+        id: Secret(key.access_key_id.0),
+        secret: Secret(key.secret_access_key.0),
+        session_token: key.session_token.map(|token| Secret(token.0)),
+    }
+}
+
+fn normalize(settings: Settings) -> Result<Settings> {
+    settings
+        .normalize()
+        .map_err(|error| OperationError::Malformed(Explanation::boxed(error.to_string(), "", error.remedy())))
+}
+
+fn rate_limit(limit: Option<u64>) -> Result<Option<u64>> {
+    match limit {
+        Some(1..MIN_BYTES_PER_SECOND) => Err(OperationError::invalid(format!(
+            "the bandwidth limit must be at least {} per second, or 0 for no limit",
+            size::format(MIN_BYTES_PER_SECOND)
+        ))),
+        _ => Ok(limit.filter(|limit| *limit > 0)),
+    }
+}

@@ -1,0 +1,126 @@
+//! Short requests to a remote. A storage node performs them, because controllers need neither a route to the
+//! bucket nor the mounted directory.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use stor_backup::job::{Failure, Operation, Request, Response};
+use stor_backup::{Listing, Query};
+use stor_catalogue::command::{NodeKind, StoredRemoteSpec};
+use stor_catalogue::load;
+use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
+
+use super::{Explanation, OperationError, Result};
+use crate::cluster::Context;
+
+/// Time limit for the requests of one API call. A node gives up sooner, and the API's own limit is longer.
+const TIMEOUT: Duration = Duration::from_secs(11);
+/// A failed listing is repeated on another node only during this time.
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
+/// Maximum number of nodes that a listing tries.
+const MAX_ATTEMPTS: usize = 3;
+/// Maximum number of nodes that test a remote.
+const MAX_TESTING_NODES: usize = 16;
+/// Maximum number of backups in a listing. Their records must fit in one message.
+pub(super) const MAX_PAGE: usize = 100;
+
+/// Lists backups.
+pub(super) async fn list(ctx: &Context, remote: &StoredRemoteSpec, query: Query) -> Result<Listing> {
+    let started = Instant::now();
+    let (first, others) = nodes(ctx, remote, started).await?;
+    let operation = Operation::List(query);
+    let mut result = ask(ctx, &first, remote, &operation, started).await;
+    for node in others.iter().take(MAX_ATTEMPTS - 1) {
+        if result.is_ok() || started.elapsed() > RETRY_PERIOD {
+            break;
+        }
+        result = ask(ctx, node, remote, &operation, started).await;
+    }
+    result
+}
+
+/// Performs `operation` on one node, and then opens the repository on the others. This finds a directory that is
+/// not shared.
+pub(super) async fn test(ctx: &Context, remote: &StoredRemoteSpec, operation: Operation) -> Result<()> {
+    let started = Instant::now();
+    let (first, others) = nodes(ctx, remote, started).await?;
+    ask(ctx, &first, remote, &operation, started).await?;
+    let open = |node| ask(ctx, node, remote, &Operation::Open, started);
+    let results = join_all(
+        others
+            .iter()
+            .map(String::as_str)
+            .take(MAX_TESTING_NODES - 1)
+            .map(open),
+    )
+    .await;
+    results.into_iter().try_for_each(|result| result.map(drop))
+}
+
+/// The nodes that can perform a request, starting at a random one.
+async fn nodes(ctx: &Context, remote: &StoredRemoteSpec, started: Instant) -> Result<(String, Vec<String>)> {
+    let cluster = ctx.cluster();
+    let mut reports = cluster.observed.changes();
+    loop {
+        let mut view = cluster.read_view().await?;
+        let mut nodes = load::nodes(view.rows()).await?;
+        let observed = view.end();
+        nodes.retain(|node| node.kind == NodeKind::Storage && observed.runs_backups(&node.name));
+        let mut names: Vec<String> = nodes.into_iter().map(|node| node.name).collect();
+        let offset = usize::from(Uuid::new_v4().as_fields().1).checked_rem(names.len());
+        names.rotate_left(offset.unwrap_or(0));
+        if let Some(first) = names.pop() {
+            return Ok((first, names));
+        }
+        // Satellites take a moment to connect to a new leader.
+        if cluster.grace_period_over()
+            || !matches!(timeout_at(started + TIMEOUT, reports.changed()).await, Ok(Ok(())))
+        {
+            return Err(OperationError::Remote(Explanation::boxed(
+                format!(
+                    "cannot access remote {}: no storage node is available",
+                    remote.name
+                ),
+                "Storage nodes access the remote on behalf of the controllers.",
+                "bring a storage node online, or upgrade the satellites",
+            )));
+        }
+    }
+}
+
+async fn ask(
+    ctx: &Context,
+    node: &str,
+    remote: &StoredRemoteSpec,
+    operation: &Operation,
+    started: Instant,
+) -> Result<Listing> {
+    let request = Request {
+        settings: remote.settings.clone(),
+        operation: operation.clone(),
+    };
+    let exchange = async {
+        let request = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
+        let response = ctx.cluster().sessions.ask_remote(node, request).await?;
+        serde_json::from_slice::<Response>(&response).map_err(|error| format!("invalid response: {error}"))
+    };
+    let response = timeout_at(started + TIMEOUT, exchange).await;
+    let response = response.unwrap_or_else(|_| Err(format!("no response within {} s", TIMEOUT.as_secs())));
+    let response = response.unwrap_or_else(|message| {
+        let remedy = "check that the storage nodes can reach the remote, and retry".to_owned();
+        Err(Failure { message, remedy })
+    });
+    response.map_err(|Failure { message, remedy }| {
+        // Tenants do not know the storage nodes.
+        let detail = match ctx.tenant() {
+            Some(_) => String::new(),
+            None => format!("The request was made from node {node}."),
+        };
+        OperationError::Remote(Explanation::boxed(
+            format!("cannot access remote {}: {message}", remote.name),
+            detail,
+            remedy,
+        ))
+    })
+}

@@ -1,0 +1,348 @@
+//! Dispatch of backup jobs. The leader gives queued jobs to storage nodes, moves them when a node fails, and
+//! records their results. A job that is moved resumes from its checkpoint in the remote.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sqlx::SqliteConnection;
+use stor_api::objects::CATALOGUE_VOLUME;
+use stor_backup::BackupName;
+use stor_backup::job::{Deletion, Summary, Task};
+use stor_catalogue::backup::{self, Job};
+use stor_catalogue::command::{JobEnd, JobResult, NewJob, NodeKind};
+use stor_catalogue::row::ReplicaPhase;
+use stor_catalogue::schedule::{self, Content, OwnedSnapshot};
+use stor_catalogue::snapshot::{self, SnapshotPhase, SnapshotReplicaPhase};
+use stor_catalogue::{Action, load};
+use stor_proto::satellite::BackupJobState;
+use stor_replication::ids::{SnapshotId, VolumeId};
+use uuid::Uuid;
+
+use super::catalogue_upload::Upload;
+use crate::cluster::{Cluster, ClusterError};
+use crate::observed::Observations;
+use crate::schedule::expired;
+
+/// Maximum number of jobs on one node, without restores.
+const MAX_JOBS_PER_NODE: usize = 2;
+/// A job returns to the queue when its node has been silent for this long.
+const REASSIGN_AFTER: Duration = Duration::from_secs(10);
+/// A job fails when the nodes that it needs have been silent for this long.
+const NODE_TIMEOUT: Duration = Duration::from_mins(30);
+/// Number of queued jobs that one pass examines. The next pass continues after them.
+const QUEUE_PAGE: u64 = 128;
+/// Minimum time between passes while that many jobs are queued.
+const LONG_QUEUE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The leader's memory between passes. A new leader starts without it and at worst repeats an attempt.
+#[derive(Debug, Default)]
+pub(crate) struct Dispatcher {
+    /// For each unfinished job, the nodes on which it has failed for a local reason, with that reason.
+    failed_on: BTreeMap<Uuid, BTreeMap<String, String>>,
+    /// The job after which the examination of the queue continues.
+    cursor: String,
+    /// When a pass last found a long queue.
+    long_queue: Option<Instant>,
+    /// The backup of the catalogue that this controller is uploading.
+    upload: Option<Upload>,
+}
+
+impl Dispatcher {
+    /// Returns the commands for one pass.
+    pub(super) async fn reconcile(&mut self, cluster: &Arc<Cluster>) -> Result<Vec<Action>, ClusterError> {
+        if self
+            .long_queue
+            .is_some_and(|at| at.elapsed() < LONG_QUEUE_INTERVAL)
+        {
+            return Ok(Vec::new());
+        }
+        let mut view = cluster.local_read_view().await?;
+        let observed = view.observations.clone();
+        let conn = view.rows();
+        let (mut actions, catalogue_job) = self.decide(conn, &observed).await?;
+        if let Some(upload) = &mut self.upload {
+            match backup::job(conn, upload.job)
+                .await?
+                .filter(|job| job.result.is_none())
+            {
+                Some(job) => {
+                    if let Some(result) = upload.result() {
+                        actions.push(finish(conn, &job, result).await?);
+                    }
+                }
+                None => self.upload = None,
+            }
+        } else if let Some(job) = catalogue_job
+            && let (Some(remote), Task::Backup(description)) =
+                (backup::remote(conn, &job.remote).await?, job.task)
+        {
+            self.upload = Some(Upload::start(
+                Arc::clone(cluster),
+                job.id,
+                remote.spec,
+                description,
+            ));
+        }
+        Ok(actions)
+    }
+
+    /// Returns the commands for the jobs of the nodes, and a queued backup of the catalogue.
+    pub(crate) async fn decide(
+        &mut self,
+        conn: &mut SqliteConnection,
+        observed: &Observations,
+    ) -> sqlx::Result<(Vec<Action>, Option<Job>)> {
+        let mut actions = Vec::new();
+        let mut jobs_on = BTreeMap::<String, usize>::new();
+        for job in backup::running_jobs(conn).await? {
+            actions.extend(match &job.node {
+                Some(node) => {
+                    *jobs_on.entry(node.clone()).or_default() += 1;
+                    self.check_running(conn, &job, node, observed).await?
+                }
+                None => check_restore(conn, &job, observed).await?,
+            });
+        }
+        for id in self.failed_on.keys().copied().collect::<Vec<_>>() {
+            if backup::job(conn, id)
+                .await?
+                .is_none_or(|job| job.result.is_some())
+            {
+                self.failed_on.remove(&id);
+            }
+        }
+        let queued = backup::ready_jobs(conn, &self.cursor, QUEUE_PAGE).await?;
+        let last = queued.last().filter(|_| queued.len() as u64 == QUEUE_PAGE);
+        self.cursor = last.map(|job| job.id.to_string()).unwrap_or_default();
+        self.long_queue = last.map(|_| Instant::now());
+        let (mut started, mut catalogue_job) = (BTreeSet::new(), None);
+        for job in queued {
+            if matches!(job.task, Task::Backup(_)) && job.backup.volume == CATALOGUE_VOLUME {
+                catalogue_job.get_or_insert(job);
+                continue;
+            }
+            // The query sees a job's effect on the others of its volume only in the next pass.
+            if started.contains(&job.backup.volume) {
+                continue;
+            }
+            match self.choose_node(conn, &job, observed, &jobs_on).await? {
+                Ok(Some(node)) => {
+                    *jobs_on.entry(node.clone()).or_default() += 1;
+                    started.insert(job.backup.volume.clone());
+                    actions.push(assign(&job, Some(node)));
+                }
+                Ok(None) => {}
+                Err(reason) => actions.push(finish(conn, &job, Err(reason)).await?),
+            }
+        }
+        Ok((actions, catalogue_job))
+    }
+
+    async fn check_running(
+        &mut self,
+        conn: &mut SqliteConnection,
+        job: &Job,
+        node: &str,
+        observed: &Observations,
+    ) -> sqlx::Result<Option<Action>> {
+        let Some(status) = observed
+            .node(node)
+            .and_then(|report| report.backup_jobs.get(&job.id))
+        else {
+            let is_downgraded = observed.node(node).is_some() && !observed.runs_backups(node);
+            return Ok((is_downgraded || observed.silence(node) >= REASSIGN_AFTER).then(|| assign(job, None)));
+        };
+        let result = match status.state() {
+            BackupJobState::Running => return Ok(None),
+            BackupJobState::FailedLocally => {
+                self.failed_on
+                    .entry(job.id)
+                    .or_default()
+                    .insert(node.to_owned(), status.error.clone());
+                return Ok(Some(assign(job, None)));
+            }
+            BackupJobState::Failed => Err(status.error.clone()),
+            BackupJobState::Done => serde_json::from_slice(&status.summary)
+                .map_err(|error| format!("node {node} reported an invalid result: {error}")),
+        };
+        finish(conn, job, result).await.map(Some)
+    }
+
+    /// Chooses the least busy node for a job. Returns `None` if the job must wait, or the reason why it fails.
+    async fn choose_node(
+        &self,
+        conn: &mut SqliteConnection,
+        job: &Job,
+        observed: &Observations,
+        jobs_on: &BTreeMap<String, usize>,
+    ) -> sqlx::Result<Result<Option<String>, String>> {
+        let mut nodes = match candidates(conn, job).await? {
+            Ok(Some(nodes)) => nodes,
+            other => return Ok(other.map(|_| None)),
+        };
+        let failed = self.failed_on.get(&job.id);
+        nodes.retain(|node| failed.is_none_or(|failed| !failed.contains_key(node)));
+        let may_return =
+            |node: &String| observed.node(node).is_none() && observed.silence(node) < NODE_TIMEOUT;
+        if !nodes
+            .iter()
+            .any(|node| observed.runs_backups(node) || may_return(node))
+        {
+            return Ok(Err(match failed.and_then(BTreeMap::last_key_value) {
+                Some((_, reason)) => reason.clone(),
+                None => {
+                    "the nodes that could run the job are offline, or their satellites are too old".to_owned()
+                }
+            }));
+        }
+        let load = |node: &String| jobs_on.get(node).copied().unwrap_or(0);
+        nodes.retain(|node| observed.runs_backups(node) && load(node) < MAX_JOBS_PER_NODE);
+        Ok(Ok(nodes.into_iter().min_by_key(load)))
+    }
+}
+
+/// The nodes that have what a job needs. Returns `None` while its snapshot is being created, or the reason why
+/// the job fails.
+async fn candidates(
+    conn: &mut SqliteConnection,
+    job: &Job,
+) -> sqlx::Result<Result<Option<Vec<String>>, String>> {
+    let Task::Backup(description) = &job.task else {
+        let storage = load::nodes(conn)
+            .await?
+            .into_iter()
+            .filter(|node| node.kind == NodeKind::Storage);
+        return Ok(Ok(Some(storage.map(|node| node.name).collect())));
+    };
+    let Some(snapshot) = snapshot::snapshot(conn, SnapshotId(description.snapshot_id)).await? else {
+        return Ok(Err("the snapshot was deleted".to_owned()));
+    };
+    Ok(match snapshot.phase {
+        SnapshotPhase::Creating | SnapshotPhase::Taken => Ok(None),
+        SnapshotPhase::Failed => Err(format!("the snapshot failed: {}", snapshot.reason)),
+        SnapshotPhase::Deleting => Err("the snapshot was deleted".to_owned()),
+        SnapshotPhase::Ready => {
+            let ready = snapshot
+                .replicas
+                .into_values()
+                .filter(|one| one.phase == SnapshotReplicaPhase::Ready);
+            Ok(Some(ready.map(|one| one.node).collect()))
+        }
+    })
+}
+
+/// Fails a restore if the download of a replica has failed, or its node is gone.
+async fn check_restore(
+    conn: &mut SqliteConnection,
+    job: &Job,
+    observed: &Observations,
+) -> sqlx::Result<Option<Action>> {
+    let Task::Restore { target, .. } = &job.task else {
+        return Ok(None);
+    };
+    let Some(volume) = load::volume(conn, VolumeId(*target))
+        .await?
+        .filter(|volume| !volume.unverified)
+    else {
+        return Ok(None);
+    };
+    let failure = volume.row.in_sync().find_map(|id| {
+        volume
+            .locations
+            .get(&id)
+            .filter(|location| location.phase == ReplicaPhase::Creating)?;
+        let node = &volume.row.replicas.get(&id)?.node;
+        if observed.silence(node) >= NODE_TIMEOUT {
+            return Some(format!("node {node} is offline"));
+        }
+        let status = observed.node(node)?.backup_jobs.get(&job.id)?;
+        matches!(
+            status.state(),
+            BackupJobState::Failed | BackupJobState::FailedLocally
+        )
+        .then(|| status.error.clone())
+    });
+    match failure {
+        Some(reason) => finish(conn, job, Err(reason)).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+fn assign(job: &Job, to: Option<String>) -> Action {
+    Action::AssignBackupJob {
+        id: job.id,
+        from: job.node.clone(),
+        to,
+    }
+}
+
+async fn finish(
+    conn: &mut SqliteConnection,
+    job: &Job,
+    result: Result<Summary, String>,
+) -> sqlx::Result<Action> {
+    let (result, prune) = match result {
+        Ok(summary) => {
+            let result = JobResult {
+                read_bytes: summary.read_bytes,
+                uploaded_bytes: summary.uploaded_bytes,
+                ..JobResult::default()
+            };
+            (result, prune(conn, job, summary).await?)
+        }
+        Err(reason) => (JobResult::failed(reason), None),
+    };
+    Ok(Action::FinishBackupJob(Box::new(JobEnd {
+        id: job.id,
+        node: job.node.clone(),
+        result,
+        prune,
+    })))
+}
+
+/// The job that deletes the backups that have expired with a new scheduled one.
+async fn prune(
+    conn: &mut SqliteConnection,
+    job: &Job,
+    summary: Summary,
+) -> sqlx::Result<Option<NewJob<Deletion>>> {
+    let (Task::Backup(new), Some(run)) = (&job.task, job.task.run()) else {
+        return Ok(None);
+    };
+    let Some(schedule) = schedule::named(conn, &run.schedule)
+        .await?
+        .filter(|one| one.id == run.schedule_id)
+    else {
+        return Ok(None);
+    };
+    let mut owned = summary.owned;
+    owned.sort_by_key(|backup| std::cmp::Reverse(backup.planned));
+    let series: Vec<_> = owned
+        .iter()
+        .map(|backup| OwnedSnapshot {
+            id: SnapshotId(backup.snapshot_id),
+            planned: backup.planned,
+            content: Content::Good,
+        })
+        .collect();
+    let expired = expired(&series, schedule.spec.retention);
+    owned
+        .retain(|backup| expired.contains(&SnapshotId(backup.snapshot_id)) && backup.name != new.backup.name);
+    let named = |name| BackupName {
+        name,
+        ..new.backup.clone()
+    };
+    Ok((!owned.is_empty()).then(|| NewJob {
+        id: Uuid::now_v7(),
+        remote: job.remote.clone(),
+        subject: Deletion {
+            volume_id: new.volume_id,
+            backups: owned
+                .into_iter()
+                .map(|backup| (named(backup.name), backup.snapshot_id))
+                .collect(),
+            run: Some(run.clone()),
+        },
+    }))
+}

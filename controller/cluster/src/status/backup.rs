@@ -1,0 +1,99 @@
+//! The API objects of remotes, backups and backup jobs.
+
+use stor_api::objects::{Backup, BackupJob, BackupJobState, Remote};
+use stor_backup::job::Task;
+use stor_backup::{Credentials, Entry};
+use stor_catalogue::backup::{self as row, Job};
+
+use crate::observed::Observations;
+
+/// Builds the API object of a remote, without its secrets. A tenant sees neither its location nor other tenants.
+pub fn remote(row: &row::Remote, tenant: Option<&str>) -> Remote {
+    let settings = &row.spec.settings;
+    let mut remote = Remote::default();
+    remote.name.clone_from(&row.spec.name);
+    remote.encrypted = settings.passphrase.is_some();
+    remote.max_bytes_per_second = row.spec.max_bytes_per_second;
+    remote.created.clone_from(&row.created);
+    remote.revision = row.revision;
+    if let Some(tenant) = tenant {
+        remote.tenants = vec![tenant.to_owned()];
+        return remote;
+    }
+    remote.url = Some(settings.url.clone());
+    remote.endpoint.clone_from(&settings.endpoint);
+    remote.region.clone_from(&settings.region);
+    remote.instance_credentials = settings.credentials == Some(Credentials::Instance);
+    remote.tenants = row.spec.tenants.iter().cloned().collect();
+    remote
+}
+
+/// Builds the API object of a backup.
+pub fn backup(remote: &str, entry: Entry) -> Backup {
+    let mut backup = Backup::default();
+    remote.clone_into(&mut backup.remote);
+    (backup.volume, backup.name, backup.tenant) =
+        (entry.backup.volume, entry.backup.name, entry.backup.tenant);
+    let record = match entry.record {
+        Ok(record) => record,
+        Err(reason) => {
+            backup.error = Some(reason);
+            return backup;
+        }
+    };
+    let description = record.description;
+    backup.volume_id = description.volume_id.to_string();
+    backup.snapshot_id = description.snapshot_id.to_string();
+    backup.cluster_id = description.cluster_id.to_string();
+    (backup.size_bytes, backup.data_bytes) = (description.size_bytes, record.data_bytes);
+    (backup.read_bytes, backup.uploaded_bytes) = (record.read_bytes, record.uploaded_bytes);
+    (backup.class, backup.replicas) = (description.class, description.replicas);
+    backup.properties = description.properties;
+    backup.schedule = description.run.map(|run| run.schedule);
+    (backup.created, backup.finished) = (description.created, record.finished);
+    backup
+}
+
+/// Builds the API object of a job. A tenant does not see the storage nodes.
+pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob {
+    let mut job = BackupJob::default();
+    (job.id, job.kind) = (row.id.to_string(), row::kind_of(&row.task));
+    job.schedule = row.task.run().map(|run| run.schedule.clone());
+    if let Task::Restore { target_name, .. } = row.task {
+        job.target = Some(target_name);
+    }
+    (job.remote, job.created) = (row.remote, row.created);
+    (job.volume, job.name, job.tenant) = (row.backup.volume, row.backup.name, row.backup.tenant);
+    job.nodes.extend(row.node.clone());
+    if let Some(result) = row.result {
+        job.state = result
+            .error
+            .as_ref()
+            .map_or(BackupJobState::Done, |_| BackupJobState::Failed);
+        (job.read_bytes, job.uploaded_bytes) = (result.read_bytes, result.uploaded_bytes);
+        (job.reason, job.finished) = (result.error, Some(result.finished));
+    } else {
+        let is_current = |node: &String| job.target.is_some() || row.node.as_ref() == Some(node);
+        let reports: Vec<_> = observed
+            .backup_job(row.id)
+            .filter(|(node, _)| is_current(node))
+            .collect();
+        // A restore is as far as its slowest replica.
+        if let Some((_, slowest)) = reports.iter().min_by_key(|(_, status)| status.done_bytes) {
+            (job.done_bytes, job.total_bytes) = (slowest.done_bytes, slowest.total_bytes);
+            job.nodes = reports.iter().map(|(node, _)| (*node).clone()).collect();
+        }
+        job.reason = reports
+            .iter()
+            .map(|(_, status)| &status.error)
+            .find(|error| !error.is_empty())
+            .cloned();
+        if !job.nodes.is_empty() {
+            job.state = BackupJobState::Running;
+        }
+    }
+    if tenant.is_some() {
+        job.nodes.clear();
+    }
+    job
+}

@@ -1,0 +1,109 @@
+//! Handlers for remotes.
+
+use axum::Extension;
+use axum::http::StatusCode;
+use stor_api::objects::{Page, Remote, RemoteChange, RemoteSpec};
+use stor_api::problem::Problem;
+use stor_catalogue::{Action, backup};
+use stor_cluster::cluster::Context;
+use stor_cluster::operations::{Done, remote};
+use stor_cluster::status;
+
+use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::problem::Failure;
+use crate::response::{HandlerResult, change, created, no_content, object, paginate, plan};
+
+/// List remotes, sorted by name.
+#[utoipa::path(get, path = "/api/v1/remotes", operation_id = "remotes_list", tag = "remotes", params(ListParams),
+    responses((status = 200, body = Page<Remote>), (status = "default", body = Problem)))]
+pub(super) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let rows = backup::remotes(ctx.read_view().await?.rows()).await?;
+    let granted = rows.iter().filter(|row| row.is_granted_to(ctx.tenant()));
+    let items = granted
+        .map(|row| status::backup::remote(row, ctx.tenant()))
+        .collect();
+    Ok(paginate(items, &list, |item: &Remote| item.name.clone()))
+}
+
+/// Get a remote. No response contains its credentials or its passphrase.
+#[utoipa::path(get, path = "/api/v1/remotes/{remote}", operation_id = "remotes_get", tag = "remotes",
+    params(("remote" = String, Path)), responses((status = 200, body = Remote), (status = "default", body = Problem)))]
+pub(super) async fn get(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    _: Params<NoParams>,
+) -> HandlerResult {
+    show(&ctx, &name, StatusCode::OK).await
+}
+
+async fn show(ctx: &Context, name: &str, code: StatusCode) -> HandlerResult {
+    let row = remote::require(&mut ctx.read_view().await?, name).await?;
+    Ok(object(
+        code,
+        row.revision,
+        &status::backup::remote(&row, ctx.tenant()),
+    ))
+}
+
+/// Create a remote. The storage nodes test it first, and initialize it if it is empty.
+#[utoipa::path(post, path = "/api/v1/remotes", operation_id = "remotes_create", tag = "remotes", params(MutationOptions),
+    request_body = RemoteSpec,
+    responses((status = 201, body = Remote), (status = 200, body = Remote, description = "The remote already exists"),
+        (status = "default", body = Problem)))]
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
+    Params(options): Params<MutationOptions>,
+    Body(request): Body<RemoteSpec>,
+) -> HandlerResult {
+    let name = request.name.clone();
+    match remote::create(&ctx, request, options.into()).await? {
+        Done::Planned(planned) => Ok(plan(planned.steps, planned.placement)),
+        Done::Applied(outcome) => show(&ctx, &name, created(&outcome))
+            .await
+            .map_err(Failure::after_change),
+    }
+}
+
+/// Change the credentials, the bandwidth limit or the tenants of a remote.
+#[utoipa::path(patch, path = "/api/v1/remotes/{remote}", operation_id = "remotes_set", tag = "remotes",
+    params(("remote" = String, Path), MutationOptions), request_body = RemoteChange,
+    responses((status = 200, body = Remote), (status = "default", body = Problem)))]
+pub(super) async fn set(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    IfMatch(expect): IfMatch,
+    Body(request): Body<RemoteChange>,
+) -> HandlerResult {
+    match remote::change(&ctx, &name, request, expect, options.into()).await? {
+        Done::Planned(planned) => Ok(plan(planned.steps, planned.placement)),
+        Done::Applied(_) => show(&ctx, &name, StatusCode::OK)
+            .await
+            .map_err(Failure::after_change),
+    }
+}
+
+/// Remove a remote from the cluster. Its backups are kept.
+#[utoipa::path(delete, path = "/api/v1/remotes/{remote}", operation_id = "remotes_delete", tag = "remotes",
+    params(("remote" = String, Path), MutationOptions), responses((status = 204), (status = "default", body = Problem)))]
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    IfMatch(expect): IfMatch,
+) -> HandlerResult {
+    // A cluster with a remote has no controller that is too old for the command.
+    remote::require(&mut ctx.read_view().await?, &name).await?;
+    let step = format!("delete remote {name} and keep its backups");
+    change(
+        &ctx,
+        options,
+        Action::DeleteRemote { name, expect },
+        step,
+        |_| async { Ok(no_content()) },
+    )
+    .await
+}

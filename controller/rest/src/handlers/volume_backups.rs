@@ -1,0 +1,251 @@
+//! Handlers for the backups in a remote, and for backup jobs.
+
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use axum::{Extension, Json};
+use serde::Deserialize;
+use stor_api::objects::{Backup, BackupJob, BackupSpec, Page, RestoreSpec};
+use stor_api::problem::Problem;
+use stor_backup::Query;
+use stor_catalogue::outcome::Kind;
+use stor_catalogue::{Action, Outcome, backup as rows};
+use stor_cluster::cluster::Context;
+use stor_cluster::operations::Options;
+use stor_cluster::operations::backup::{self, Address, Queued};
+use stor_cluster::status;
+
+use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams, flag};
+use crate::problem::Failure;
+use crate::response::{HandlerResult, change, page, plan};
+
+/// The remote, the volume name and the backup name.
+type BackupPath = (String, String, String);
+
+/// Query parameters that identify a backup.
+#[derive(Clone, Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct OwnerParams {
+    /// The tenant that owns the backup. Needed only if several have one with these names.
+    #[param(required = false)]
+    tenant: Option<String>,
+}
+
+/// Query parameters of a request for a job on a backup.
+#[derive(Clone, Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct JobParams {
+    /// The tenant that owns the backup. Needed only if several have one with these names.
+    #[param(required = false)]
+    tenant: Option<String>,
+    /// Change nothing, and return a Plan of what would happen.
+    #[serde(default, deserialize_with = "flag")]
+    #[param(value_type = bool, required = false)]
+    dry_run: bool,
+}
+
+impl JobParams {
+    fn options(&self) -> Options {
+        Options {
+            dry_run: self.dry_run,
+            force: false,
+        }
+    }
+}
+
+fn address<'a>((remote, volume, name): &'a BackupPath, tenant: Option<&'a str>) -> Address<'a> {
+    Address {
+        remote,
+        volume,
+        name,
+        tenant,
+    }
+}
+
+fn respond(ctx: &Context, queued: Queued) -> axum::response::Response {
+    match queued {
+        Queued::Planned(planned) => plan(planned.steps, planned.placement),
+        Queued::Job(job, outcome) => {
+            let code = if outcome == Outcome::Unchanged {
+                StatusCode::OK
+            } else {
+                StatusCode::ACCEPTED
+            };
+            let job = status::backup::job(*job, &ctx.cluster().observed.snapshot(), ctx.tenant());
+            (code, Json(job)).into_response()
+        }
+    }
+}
+
+/// List the complete backups in a remote, including those of other clusters. A page has at most 100.
+#[utoipa::path(get, path = "/api/v1/remotes/{remote}/backups", operation_id = "backups_list", tag = "backups",
+    params(("remote" = String, Path), ListParams),
+    responses((status = 200, body = Page<Backup>), (status = "default", body = Problem)))]
+pub(super) async fn list(
+    Extension(ctx): Extension<Context>,
+    PathParams(remote): PathParams<String>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let query = Query {
+        limit: usize::try_from(list.limit()).unwrap_or(usize::MAX),
+        volume: list.volume,
+        name: None,
+        tenant: list.tenant,
+        after: list.after,
+    };
+    let listing = backup::list(&ctx, &remote, query).await?;
+    let items = listing
+        .entries
+        .into_iter()
+        .map(|entry| status::backup::backup(&remote, entry));
+    Ok(Json(Page {
+        items: items.collect(),
+        next: listing.next,
+    })
+    .into_response())
+}
+
+/// Start a job that backs up a snapshot. The snapshot is taken if it does not exist.
+#[utoipa::path(post, path = "/api/v1/remotes/{remote}/backups", operation_id = "backups_create", tag = "backups",
+    params(("remote" = String, Path), MutationOptions), request_body = BackupSpec,
+    responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
+        (status = "default", body = Problem)))]
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
+    PathParams(remote): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    Body(spec): Body<BackupSpec>,
+) -> HandlerResult {
+    Ok(respond(
+        &ctx,
+        backup::create(&ctx, &remote, &spec, options.into()).await?,
+    ))
+}
+
+/// Get a backup.
+#[utoipa::path(get, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}", operation_id = "backups_get",
+    tag = "backups", params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), OwnerParams),
+    responses((status = 200, body = Backup), (status = "default", body = Problem)))]
+pub(super) async fn get(
+    Extension(ctx): Extension<Context>,
+    PathParams(path): PathParams<BackupPath>,
+    Params(params): Params<OwnerParams>,
+) -> HandlerResult {
+    let entry = backup::find(&ctx, address(&path, params.tenant.as_deref())).await?;
+    Ok(Json(status::backup::backup(&path.0, entry)).into_response())
+}
+
+/// Start a job that deletes a backup, and the data that no other backup uses.
+#[utoipa::path(delete, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}", operation_id = "backups_delete",
+    tag = "backups", params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
+    responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
+        (status = "default", body = Problem)))]
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
+    PathParams(path): PathParams<BackupPath>,
+    Params(params): Params<JobParams>,
+) -> HandlerResult {
+    let address = address(&path, params.tenant.as_deref());
+    Ok(respond(
+        &ctx,
+        backup::delete(&ctx, address, params.options()).await?,
+    ))
+}
+
+/// Start a job that downloads a backup and checks every chunk. The job fails if one is damaged.
+#[utoipa::path(post, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}/verify", operation_id = "backups_verify",
+    tag = "backups", params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
+    responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
+        (status = "default", body = Problem)))]
+pub(super) async fn verify(
+    Extension(ctx): Extension<Context>,
+    PathParams(path): PathParams<BackupPath>,
+    Params(params): Params<JobParams>,
+) -> HandlerResult {
+    let address = address(&path, params.tenant.as_deref());
+    Ok(respond(
+        &ctx,
+        backup::verify(&ctx, address, params.options()).await?,
+    ))
+}
+
+/// Create a volume from a backup. The volume is `creating` until its job is done, and is deleted if the job fails.
+#[utoipa::path(post, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}/restore",
+    operation_id = "backups_restore", tag = "backups", request_body = RestoreSpec,
+    params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
+    responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
+        (status = "default", body = Problem)))]
+pub(super) async fn restore(
+    Extension(ctx): Extension<Context>,
+    PathParams(path): PathParams<BackupPath>,
+    Params(params): Params<JobParams>,
+    Body(spec): Body<RestoreSpec>,
+) -> HandlerResult {
+    let address = address(&path, params.tenant.as_deref());
+    Ok(respond(
+        &ctx,
+        backup::restore(&ctx, address, &spec, params.options()).await?,
+    ))
+}
+
+/// List the unfinished and the recent backup jobs, oldest first.
+#[utoipa::path(get, path = "/api/v1/backup-jobs", operation_id = "backups_jobs", tag = "backups", params(ListParams),
+    responses((status = 200, body = Page<BackupJob>), (status = "default", body = Problem)))]
+pub(super) async fn jobs(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let filter = (ctx.tenant().or(list.tenant.as_deref()), list.volume.as_deref());
+    let found = rows::jobs(view.rows(), filter, &list.after, list.limit() + 1).await?;
+    let items = found
+        .into_iter()
+        .map(|job| status::backup::job(job, &view.observations, ctx.tenant()));
+    Ok(page(items.collect(), &list, |job: &BackupJob| job.id.clone()))
+}
+
+async fn require_job(ctx: &Context, id: &str) -> Result<rows::Job, Failure> {
+    let missing = || Failure::not_found(Kind::BackupJob, id);
+    let mut view = ctx.read_view().await?;
+    let found = rows::job(view.rows(), id.parse().map_err(|_| missing())?).await?;
+    found
+        .filter(|job| view.may_see(job.backup.tenant.as_ref()))
+        .ok_or_else(missing)
+}
+
+async fn show_job(ctx: &Context, id: &str) -> HandlerResult {
+    Ok(respond(
+        ctx,
+        Queued::Job(Box::new(require_job(ctx, id).await?), Outcome::Unchanged),
+    ))
+}
+
+/// Get a backup job.
+#[utoipa::path(get, path = "/api/v1/backup-jobs/{job}", operation_id = "backups_job", tag = "backups",
+    params(("job" = String, Path)), responses((status = 200, body = BackupJob), (status = "default", body = Problem)))]
+pub(super) async fn job(
+    Extension(ctx): Extension<Context>,
+    PathParams(id): PathParams<String>,
+    _: Params<NoParams>,
+) -> HandlerResult {
+    show_job(&ctx, &id).await
+}
+
+/// Cancel a backup job. A cancelled restore deletes its volume. A finished job is returned unchanged.
+#[utoipa::path(delete, path = "/api/v1/backup-jobs/{job}", operation_id = "backups_cancel", tag = "backups",
+    params(("job" = String, Path), MutationOptions),
+    responses((status = 200, body = BackupJob), (status = "default", body = Problem)))]
+pub(super) async fn cancel(
+    Extension(ctx): Extension<Context>,
+    PathParams(id): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    let action = Action::CancelBackupJob {
+        id: require_job(&ctx, &id).await?.id,
+    };
+    change(&ctx, options, action, format!("cancel backup job {id}"), |_| {
+        show_job(&ctx, &id)
+    })
+    .await
+}

@@ -1,0 +1,269 @@
+//! The backup jobs of a storage node. The leader sends the complete list, and the node keeps it only in memory,
+//! because it contains credentials. Jobs continue while no controller is reachable.
+//!
+//! ```text
+//!   waiting for its pool ---> running on its own thread ---> ended; reported until it leaves the list
+//! ```
+
+pub(crate) mod request;
+mod restore_target;
+mod snapshot_source;
+mod worker;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use stor_backup::Throttle;
+use stor_backup::job::{Assignment, Task};
+use stor_proto::satellite::{self as proto, BackupJobState};
+use stor_replication::ids::{SnapshotId, VolumeId};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use crate::desired::snapshots::SnapshotAction;
+use crate::desired::{Desired, ReplicaAction};
+use crate::pool::backing::{Key, ReplicaStore};
+use restore_target::RestoreTarget;
+use snapshot_source::SnapshotLocation;
+use worker::{JobError, Outcome, STALL_TIMEOUT, Work, Worker};
+
+#[derive(Debug)]
+enum State {
+    /// The data that the job needs is not available on this node.
+    Waiting {
+        since: Instant,
+        reason: String,
+    },
+    Running(Worker),
+    Ended(Outcome),
+}
+
+#[derive(Debug)]
+struct Job {
+    assignment: Assignment,
+    state: State,
+    /// The replica that a restore has begun to fill.
+    replica: Option<Key>,
+}
+
+/// The jobs of this node.
+#[derive(Debug, Default)]
+pub(crate) struct BackupJobs {
+    jobs: BTreeMap<Uuid, Job>,
+    /// Jobs that have left the list and are stopping, each with the replica that it may still write to.
+    stopping: Vec<(Worker, Option<Key>)>,
+    /// The rate limiter of each remote.
+    throttles: BTreeMap<String, Arc<Throttle>>,
+}
+
+impl BackupJobs {
+    /// Replaces the list of jobs.
+    pub(crate) fn set(&mut self, list: &proto::BackupJobs) {
+        let mut old = std::mem::take(&mut self.jobs);
+        for encoded in &list.jobs {
+            // The error is not logged, because it may quote a secret.
+            let Ok(assignment) = serde_json::from_slice::<Assignment>(encoded) else {
+                tracing::error!("cannot decode a backup job from the controller; upgrade this satellite");
+                continue;
+            };
+            self.throttles
+                .entry(assignment.remote.clone())
+                .or_default()
+                .set(assignment.max_bytes_per_second);
+            let job = match old.remove(&assignment.id) {
+                Some(job) => {
+                    if let State::Running(worker) = &job.state {
+                        worker.set_settings(&assignment.settings);
+                    }
+                    Job { assignment, ..job }
+                }
+                None => Job {
+                    assignment,
+                    state: State::Waiting {
+                        since: Instant::now(),
+                        reason: String::new(),
+                    },
+                    replica: None,
+                },
+            };
+            self.jobs.insert(job.assignment.id, job);
+        }
+        for job in old.into_values() {
+            if let State::Running(worker) = job.state {
+                worker.stop();
+                self.stopping.push((worker, job.replica));
+            }
+        }
+        self.throttles
+            .retain(|remote, _| self.jobs.values().any(|job| job.assignment.remote == *remote));
+    }
+
+    /// Starts the jobs whose data is available and collects those that have ended. `stores` holds the open pools.
+    /// Returns whether a job has changed its state.
+    pub(crate) fn reconcile(&mut self, desired: &Desired, stores: &BTreeMap<String, ReplicaStore>) -> bool {
+        let stopping = self.stopping.len();
+        self.stopping.retain(|(worker, _)| !worker.has_exited());
+        let mut changed = self.stopping.len() < stopping;
+        for job in self.jobs.values_mut() {
+            // A replica that has moved to another pool of this node starts again.
+            if job.replica.is_some_and(|key| {
+                desired
+                    .replicas
+                    .get(&key)
+                    .is_none_or(|one| one.action == ReplicaAction::Delete)
+            }) {
+                let waiting = State::Waiting {
+                    since: Instant::now(),
+                    reason: String::new(),
+                };
+                let replica = job.replica.take();
+                if let State::Running(worker) = std::mem::replace(&mut job.state, waiting) {
+                    worker.stop();
+                    self.stopping.push((worker, replica));
+                }
+            }
+            let next = match &mut job.state {
+                State::Ended(_) => continue,
+                State::Running(worker) => {
+                    let Some(outcome) = worker.outcome() else { continue };
+                    State::Ended(outcome)
+                }
+                State::Waiting { since, reason } => match work(&job.assignment.task, desired, stores) {
+                    Ok(work)
+                        if self
+                            .stopping
+                            .iter()
+                            .any(|(_, key)| key.is_some() && *key == work.replica()) =>
+                    {
+                        continue;
+                    }
+                    Ok(work) => {
+                        job.replica = work.replica();
+                        let throttle =
+                            Arc::clone(self.throttles.entry(job.assignment.remote.clone()).or_default());
+                        match Worker::start(&job.assignment, work, throttle) {
+                            Ok(worker) => State::Running(worker),
+                            Err(error) => {
+                                State::Ended(Err(JobError::local(format!("cannot start a thread: {error}"))))
+                            }
+                        }
+                    }
+                    Err(missing) if since.elapsed() >= STALL_TIMEOUT => {
+                        State::Ended(Err(JobError::local(missing)))
+                    }
+                    Err(missing) => {
+                        *reason = missing;
+                        continue;
+                    }
+                },
+            };
+            if let State::Running(worker) = std::mem::replace(&mut job.state, next) {
+                // After a stall, blocked I/O can outlast the job.
+                self.stopping.push((worker, job.replica));
+            }
+            changed = true;
+        }
+        changed
+    }
+
+    /// Whether a restore has downloaded and flushed all data of a replica.
+    pub(crate) fn is_downloaded(&self, replica: Key) -> bool {
+        self.jobs
+            .values()
+            .any(|job| job.replica == Some(replica) && matches!(job.state, State::Ended(Ok(_))))
+    }
+
+    /// Whether a restore may still write to a replica, which must not be deleted during that time.
+    pub(crate) fn is_writing(&self, replica: Key) -> bool {
+        self.stopping.iter().any(|(_, key)| *key == Some(replica))
+            || self
+                .jobs
+                .values()
+                .any(|job| job.replica == Some(replica) && matches!(job.state, State::Running(_)))
+    }
+
+    /// Done and total bytes of the restore that fills a replica.
+    pub(crate) fn progress_of(&self, replica: Key) -> Option<(u64, u64)> {
+        match &self.jobs.values().find(|job| job.replica == Some(replica))?.state {
+            State::Running(worker) => Some(worker.progress()),
+            State::Waiting { .. } | State::Ended(_) => None,
+        }
+    }
+
+    /// The status of every job.
+    pub(crate) fn status(&self) -> Vec<proto::BackupJobStatus> {
+        self.jobs.values().map(Job::status).collect()
+    }
+}
+
+impl Job {
+    fn status(&self) -> proto::BackupJobStatus {
+        let mut status = proto::BackupJobStatus {
+            id: self.assignment.id.to_string(),
+            ..Default::default()
+        };
+        match &self.state {
+            State::Waiting { reason, .. } => status.error.clone_from(reason),
+            State::Running(worker) => {
+                (status.done_bytes, status.total_bytes) = worker.progress();
+                status.error = worker.last_error();
+            }
+            State::Ended(Ok(summary)) => {
+                status.set_state(BackupJobState::Done);
+                status.summary = serde_json::to_vec(summary).unwrap_or_default();
+            }
+            State::Ended(Err(error)) => {
+                status.set_state(if error.is_local {
+                    BackupJobState::FailedLocally
+                } else {
+                    BackupJobState::Failed
+                });
+                status.error.clone_from(&error.message);
+            }
+        }
+        status
+    }
+}
+
+/// Finds the local data of a task. The error says what is missing.
+fn work(task: &Task, desired: &Desired, stores: &BTreeMap<String, ReplicaStore>) -> Result<Work, String> {
+    let store = |pool: &String| {
+        stores
+            .get(pool)
+            .cloned()
+            .ok_or_else(|| format!("pool {pool} is not available"))
+    };
+    Ok(match task {
+        Task::Backup(description) => {
+            let (volume, snapshot) = (
+                VolumeId(description.volume_id),
+                SnapshotId(description.snapshot_id),
+            );
+            let kept = || {
+                let all = desired.snapshot_replicas.iter();
+                all.filter(|(key, one)| key.0 == volume && one.action == SnapshotAction::Keep)
+            };
+            let (key, replica) = kept()
+                .find(|(key, _)| key.1 == snapshot)
+                .ok_or("the node has no replica of the snapshot")?;
+            let bases = kept().filter(|(_, other)| other.pool == replica.pool);
+            let location = SnapshotLocation {
+                store: store(&replica.pool)?,
+                key: *key,
+                bases: bases.map(|(key, base)| (key.1.0, (*key, base.size))).collect(),
+            };
+            Work::Backup(description.clone(), location)
+        }
+        Task::Restore { record, target, .. } => {
+            let mut replicas = desired.replicas.iter();
+            let found = replicas.find(|(key, replica)| key.0 == VolumeId(*target) && replica.from_backup);
+            let (key, replica) = found.ok_or("the node has no replica of the new volume")?;
+            Work::Restore(
+                record.clone(),
+                RestoreTarget::new(store(&replica.pool)?, *key, replica.size),
+            )
+        }
+        Task::Verify(record) => Work::Verify(record.clone()),
+        Task::Delete(deletion) => Work::Delete(deletion.clone()),
+    })
+}

@@ -1,0 +1,81 @@
+//! A snapshot replica as the source of a backup.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
+
+use stor_replication::range::ByteRange;
+use uuid::Uuid;
+
+use crate::desired::snapshots::SnapshotReplicaKey;
+use crate::pool::backing::ReplicaStore;
+use crate::snapshot::changes::ChangeMap;
+use crate::snapshot::reader::SnapshotFile;
+
+/// Where a snapshot replica is.
+#[derive(Clone, Debug)]
+pub(super) struct SnapshotLocation {
+    pub(super) store: ReplicaStore,
+    pub(super) key: SnapshotReplicaKey,
+    /// The snapshot replicas of the same volume in the same pool and their sizes, by snapshot ID.
+    pub(super) bases: BTreeMap<Uuid, (SnapshotReplicaKey, u64)>,
+}
+
+/// An open snapshot replica.
+pub(super) struct SnapshotSource {
+    location: SnapshotLocation,
+    file: SnapshotFile,
+    /// The change map for each base that was asked for.
+    maps: Mutex<BTreeMap<Option<Uuid>, ChangeMap>>,
+}
+
+impl SnapshotSource {
+    /// Opens the replica of a snapshot of `size` bytes.
+    pub(super) fn open(location: SnapshotLocation, size: u64) -> Result<Self, String> {
+        let path = location.store.snapshot_path(location.key);
+        let file =
+            SnapshotFile::open(&path).map_err(|error| format!("cannot open {}: {error}", path.display()))?;
+        if file.size < size {
+            return Err(format!(
+                "{} has {} bytes, but the snapshot has {size}",
+                path.display(),
+                file.size
+            ));
+        }
+        let maps = Mutex::default();
+        Ok(Self { location, file, maps })
+    }
+
+    fn open_map(&self, base: Option<Uuid>) -> io::Result<ChangeMap> {
+        let SnapshotLocation { store, key, bases } = &self.location;
+        let Some(base) = base else {
+            return ChangeMap::open(store, *key, None);
+        };
+        let (base, size) = bases.get(&base).ok_or(io::ErrorKind::NotFound)?;
+        Ok(ChangeMap::open(store, *key, Some(*base))?.with_base_size(*size))
+    }
+}
+
+impl stor_backup::Source for SnapshotSource {
+    fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        self.file.read(ByteRange::new(offset, len as u64))
+    }
+
+    fn changes(&self, base: Option<Uuid>, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        let mut maps = self.maps.lock().unwrap_or_else(PoisonError::into_inner);
+        let map = maps.entry(base).or_insert_with(|| {
+            // The base may have been deleted since the job started.
+            self.open_map(base).unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot find the changed blocks; reading the whole snapshot");
+                ChangeMap::unknown()
+            })
+        });
+        let changed = map.ranges(ByteRange::new(range.start, range.end - range.start))?;
+        Ok(changed.iter().map(|part| part.offset..part.end()).collect())
+    }
+
+    fn has_base(&self, snapshot: Uuid) -> bool {
+        self.location.bases.contains_key(&snapshot)
+    }
+}

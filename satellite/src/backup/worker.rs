@@ -1,0 +1,297 @@
+//! The thread that runs one backup job. It has its own runtime and a low priority, so that compression and
+//! transfers delay neither the agent nor the replica server.
+//!
+//! A job retries while the remote is unavailable. It fails when it has made no progress for [`STALL_TIMEOUT`],
+//! whatever the cause.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use stor_backup::job::{Assignment, Deletion, Summary};
+use stor_backup::{Description, ErrorKind, Patience, Progress, Record, Repository, Settings, Throttle};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use super::restore_target::RestoreTarget;
+use super::snapshot_source::{SnapshotLocation, SnapshotSource};
+use crate::pool::backing::Key;
+
+/// A job fails after this time without progress.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(10);
+/// Interval between checks for a stall.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay before the first retry, and the limit up to which it doubles.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// The niceness of a job's threads.
+const NICENESS: i32 = 10;
+
+/// How a job ended.
+pub(super) type Outcome = Result<Summary, JobError>;
+
+/// The reason why a job or one of its attempts failed.
+#[derive(Clone, Debug)]
+pub(super) struct JobError {
+    pub(super) message: String,
+    /// The cause is on this node, so another node may succeed.
+    pub(super) is_local: bool,
+    is_temporary: bool,
+}
+
+impl JobError {
+    pub(super) fn local(message: impl std::fmt::Display) -> Self {
+        Self {
+            message: message.to_string(),
+            is_local: true,
+            is_temporary: false,
+        }
+    }
+}
+
+impl From<stor_backup::Error> for JobError {
+    fn from(error: stor_backup::Error) -> Self {
+        Self {
+            message: match error.remedy() {
+                "" => error.to_string(),
+                remedy => format!("{error}; {remedy}"),
+            },
+            // A directory may be unmounted on this node only.
+            is_local: matches!(error.kind(), ErrorKind::Local | ErrorKind::NoRepository),
+            is_temporary: error.kind() == ErrorKind::Unavailable,
+        }
+    }
+}
+
+/// A task together with its local data.
+#[derive(Debug)]
+pub(super) enum Work {
+    Backup(Description, SnapshotLocation),
+    Restore(Record, RestoreTarget),
+    Verify(Record),
+    Delete(Deletion),
+}
+
+impl Work {
+    /// The replica that the work writes to.
+    pub(super) fn replica(&self) -> Option<Key> {
+        match self {
+            Self::Restore(_, target) => Some(target.key),
+            Self::Backup(..) | Self::Verify(_) | Self::Delete(_) => None,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// The settings for the next attempt.
+    settings: Settings,
+    /// The progress of the current attempt.
+    progress: Arc<Progress>,
+    /// Why the previous attempt failed, and how far it had come.
+    last_failure: Option<(String, u64)>,
+    outcome: Option<Outcome>,
+}
+
+/// The handle of a job's thread.
+#[derive(Debug)]
+pub(super) struct Worker {
+    job: Arc<Job>,
+    thread: JoinHandle<()>,
+}
+
+#[derive(Debug)]
+struct Job {
+    id: Uuid,
+    work: Work,
+    throttle: Arc<Throttle>,
+    stop: Notify,
+    shared: Mutex<Shared>,
+}
+
+impl Worker {
+    pub(super) fn start(assignment: &Assignment, work: Work, throttle: Arc<Throttle>) -> io::Result<Self> {
+        let job = Arc::new(Job {
+            id: assignment.id,
+            work,
+            throttle,
+            stop: Notify::new(),
+            shared: Mutex::new(Shared {
+                settings: assignment.settings.clone(),
+                ..Shared::default()
+            }),
+        });
+        let own = Arc::clone(&job);
+        let thread = std::thread::Builder::new()
+            .name("backup".to_owned())
+            .spawn(move || own.run())?;
+        Ok(Self { job, thread })
+    }
+
+    /// Sets the credentials for the next attempt.
+    pub(super) fn set_settings(&self, settings: &Settings) {
+        self.job.shared().settings.clone_from(settings);
+    }
+
+    pub(super) fn stop(&self) {
+        self.job.stop.notify_one();
+    }
+
+    /// Whether the thread and all of its disk I/O have ended.
+    pub(super) fn has_exited(&self) -> bool {
+        self.thread.is_finished()
+    }
+
+    /// How the job ended. Success is reported only after the last write.
+    pub(super) fn outcome(&self) -> Option<Outcome> {
+        let has_exited = self.has_exited();
+        match self.job.shared().outcome.clone() {
+            None if has_exited => Some(Err(JobError::local("the job's thread ended unexpectedly"))),
+            outcome => outcome.filter(|outcome| outcome.is_err() || has_exited),
+        }
+    }
+
+    /// Done and total bytes.
+    pub(super) fn progress(&self) -> (u64, u64) {
+        let shared = self.job.shared();
+        (shared.progress.done_bytes(), shared.progress.total_bytes())
+    }
+
+    /// Why the job is retrying; empty once it has come further than before.
+    pub(super) fn last_error(&self) -> String {
+        let shared = self.job.shared();
+        let current = shared
+            .last_failure
+            .as_ref()
+            .filter(|(_, done)| shared.progress.done_bytes() <= *done);
+        current
+            .map(|(message, _)| format!("retrying: {message}"))
+            .unwrap_or_default()
+    }
+}
+
+impl Job {
+    fn shared(&self) -> MutexGuard<'_, Shared> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn run(self: Arc<Self>) {
+        // On Linux this applies to the calling thread and to the threads that it starts.
+        if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
+            tracing::debug!(%error, "cannot lower the priority of a backup job");
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .thread_name("backup")
+            .build();
+        let outcome = match &runtime {
+            Ok(runtime) => runtime.block_on(Box::pin(async {
+                tokio::select! {
+                    () = self.stop.notified() => Err(JobError::local("the job was stopped")),
+                    outcome = self.run_with_retries() => outcome,
+                }
+            })),
+            Err(error) => Err(JobError::local(format!("cannot start a runtime: {error}"))),
+        };
+        match &outcome {
+            Ok(summary) => {
+                tracing::info!(job = %self.id, summary.read_bytes, summary.uploaded_bytes, "backup job done");
+            }
+            Err(error) => tracing::warn!(job = %self.id, reason = error.message, "backup job failed"),
+        }
+        let mut shared = self.shared();
+        shared.progress.cancel();
+        shared.outcome = Some(outcome);
+        drop(shared);
+        // This waits for the blocking I/O of all attempts.
+        drop(runtime);
+    }
+
+    async fn run_with_retries(self: &Arc<Self>) -> Outcome {
+        let (mut delay, mut furthest, mut advanced) = (RETRY_DELAYS.0, 0, Instant::now());
+        loop {
+            let progress = Arc::new(Progress::default());
+            let settings = {
+                let mut shared = self.shared();
+                shared.progress = Arc::clone(&progress);
+                shared.settings.clone()
+            };
+            let error = tokio::select! {
+                outcome = Box::pin(self.attempt(&settings, &progress)) => match outcome {
+                    Ok(summary) => return Ok(summary),
+                    Err(error) => error,
+                },
+                () = stalled(&progress) => {
+                    let minutes = STALL_TIMEOUT.as_secs() / 60;
+                    return Err(JobError::local(format!("the pool or the remote has not responded for {minutes} minutes")));
+                }
+            };
+            progress.cancel();
+            if progress.done_bytes() > furthest {
+                (delay, furthest, advanced) = (RETRY_DELAYS.0, progress.done_bytes(), Instant::now());
+            }
+            // The old credentials may have been revoked during a rotation.
+            let may_retry = error.is_temporary || self.shared().settings != settings;
+            if !may_retry || advanced.elapsed() >= STALL_TIMEOUT {
+                return Err(error);
+            }
+            tracing::warn!(job = %self.id, reason = error.message, "backup job interrupted; retrying");
+            self.shared().last_failure = Some((error.message, furthest));
+            sleep(delay).await;
+            delay = (delay * 2).min(RETRY_DELAYS.1);
+        }
+    }
+
+    async fn attempt(self: &Arc<Self>, settings: &Settings, progress: &Arc<Progress>) -> Outcome {
+        let repository = Repository::open(settings, Patience::Background)
+            .await?
+            .throttled(Arc::clone(&self.throttle));
+        match &self.work {
+            Work::Backup(description, location) => {
+                let (location, size) = (location.clone(), description.size_bytes);
+                let source = blocking(move || SnapshotSource::open(location, size)).await?;
+                let record = repository.backup(description, Arc::new(source), progress).await?;
+                return Ok(Summary::of(&repository, &record).await?);
+            }
+            Work::Restore(record, target) => {
+                // Each replica has its own hold on the backup.
+                let reader = Uuid::from_u128(self.id.as_u128() ^ u128::from(target.key.1.0));
+                let target = target.clone();
+                if let Some(file) = blocking(move || target.open()).await?.map(Arc::new) {
+                    repository
+                        .restore(record, reader, Arc::clone(&file) as _, progress)
+                        .await?;
+                    blocking(move || file.flush()).await?;
+                }
+            }
+            Work::Verify(record) => repository.verify(record, progress).await?,
+            Work::Delete(deletion) => {
+                repository
+                    .delete(deletion.volume_id, &deletion.backups, progress)
+                    .await?;
+            }
+        }
+        Ok(Summary::default())
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, JobError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(JobError::local)?
+        .map_err(JobError::local)
+}
+
+/// Completes when there has been no activity for [`STALL_TIMEOUT`].
+async fn stalled(progress: &Progress) {
+    let (mut seen, mut since) = (progress.activity(), Instant::now());
+    while since.elapsed() < STALL_TIMEOUT {
+        sleep(STALL_CHECK_INTERVAL).await;
+        if progress.activity() != seen {
+            (seen, since) = (progress.activity(), Instant::now());
+        }
+    }
+}

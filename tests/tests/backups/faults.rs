@@ -1,0 +1,172 @@
+//! Backups and restores while processes are killed, backups are deleted and data is damaged.
+
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+
+use anyhow::{Context as _, ensure};
+use stor_api::client::BackupRef;
+use stor_api::objects::{BackupJob, BackupSpec, RestoreSpec, VolumeState};
+use stor_tests::cluster::{self, CLIENT, Cluster};
+use stor_tests::volume::{self, Volume};
+use stor_tests::wait;
+
+use super::{
+    MIB, Target, back_up, check_replicas, digest, files_below, fill, on_both_targets, refused, storctl,
+    wait_for_job, wait_until_done,
+};
+
+/// Creates `db1` with `mebibytes` of data, and returns its digest.
+fn prepare(cluster: &Cluster, target: &Target, mebibytes: u64) -> anyhow::Result<blake3::Hash> {
+    target.add_to(cluster)?;
+    let volume = Volume::create(cluster, "db1", 2 * mebibytes * MIB, &["s1", "s2"])?;
+    fill(volume, mebibytes, 1)?;
+    digest(&volume.files("s1")?.0)
+}
+
+fn set_limit(cluster: &Cluster, limit: &str) -> anyhow::Result<()> {
+    storctl(cluster, &format!("remote set r --bandwidth-limit {limit}")).map(drop)
+}
+
+/// Starts a slow restore of `db1@b`, and waits until it has made progress.
+fn start_restore(cluster: &Cluster, name: &str) -> anyhow::Result<BackupJob> {
+    set_limit(cluster, "2MiB")?;
+    let spec = RestoreSpec {
+        name: name.into(),
+        ..RestoreSpec::default()
+    };
+    let job = cluster.run(
+        cluster
+            .client()
+            .restore_backup(BackupRef::new("r", "db1", "b"), &spec),
+    )?;
+    wait_for_job(cluster, &job.id, |job| job.done_bytes > 0)
+}
+
+on_both_targets!(survive_kills: jobs_on_s3_survive_their_node_and_the_leader, jobs_on_a_directory_survive_their_node_and_the_leader);
+
+fn survive_kills(target: &Target) -> anyhow::Result<()> {
+    cluster::with_three_controllers(|cluster| {
+        let expected = prepare(cluster, target, 160)?;
+        set_limit(cluster, "2MiB")?;
+        let job = cluster.run(cluster.client().create_backup("r", &BackupSpec::new("db1", "b")))?;
+        let job = wait_for_job(cluster, &job.id, |job| job.done_bytes > 0)?;
+        ensure!(
+            storctl(cluster, "backup list --remote r -o name")?.is_empty(),
+            "a partial backup is listed"
+        );
+        let (node, leader) = (&job.nodes[0], cluster.leader()?);
+        cluster.kill(&[node, &leader])?;
+        wait_for_job(cluster, &job.id, |job| {
+            job.nodes.first().is_some_and(|other| other != node)
+        })?;
+        set_limit(cluster, "0")?;
+        wait_until_done(cluster, &job.id)?;
+        cluster.start_again(&[node, &leader])?;
+        cluster.wait_healthy()?;
+
+        let job = start_restore(cluster, "db2")?;
+        let attach = volume::attachment_spec(CLIENT, "socket", true);
+        ensure!(
+            cluster.run(cluster.client().attach("db2", &attach)).is_err(),
+            "a partial volume was attached"
+        );
+        let (node, leader) = (&job.nodes[0], cluster.leader()?);
+        cluster.kill(&[node, &leader])?;
+        cluster.start_again(&[node, &leader])?;
+        ensure!(Volume::of(cluster, "db2").get()?.state == VolumeState::Creating);
+        set_limit(cluster, "0")?;
+        wait_until_done(cluster, &job.id)?;
+        check_replicas(cluster, "db2", expected)
+    })
+}
+
+on_both_targets!(prune_during_restore: restore_from_s3_survives_pruning, restore_from_a_directory_survives_pruning);
+
+fn prune_during_restore(target: &Target) -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let expected = prepare(cluster, target, 96)?;
+        back_up(cluster, "db1@a")?;
+        back_up(cluster, "db1@b")?;
+        let job = start_restore(cluster, "db2")?;
+        // The catalogue does not know that this is the same location, so it acts like a second cluster.
+        storctl(cluster, &format!("remote create other {}", target.arguments()))?;
+        fill(Volume::of(cluster, "db1"), 8, 2)?;
+        storctl(cluster, "backup create db1@c --remote other")?;
+        for name in ["a", "b", "c"] {
+            storctl(cluster, &format!("backup delete db1@{name} --remote other --yes"))?;
+        }
+        ensure!(
+            !cluster
+                .run(cluster.client().backup_job(&job.id))?
+                .state
+                .is_finished(),
+            "the restore ended too soon"
+        );
+        set_limit(cluster, "0")?;
+        wait_until_done(cluster, &job.id)?;
+        check_replicas(cluster, "db2", expected)
+    })
+}
+
+#[test]
+fn cancelled_restore_leaves_no_volume() -> anyhow::Result<()> {
+    let target = Target::directory()?;
+    cluster::with(|cluster| {
+        prepare(cluster, &target, 64)?;
+        back_up(cluster, "db1@b")?;
+        let job = start_restore(cluster, "db2")?;
+        cluster.run(cluster.client().cancel_backup_job(&job.id))?;
+        wait_until_gone(cluster, "db2")?;
+        cluster.check_no_orphans()
+    })
+}
+
+fn wait_until_gone(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    wait::until(wait::LONG, "the deletion of the volume", || {
+        Ok(matches!(
+            cluster.run(cluster.client().volume(name)),
+            Err(stor_api::client::Error::NotFound { .. })
+        ))
+    })
+}
+
+on_both_targets!(repair: damaged_chunk_in_s3_is_found_and_repaired, damaged_chunk_in_a_directory_is_found_and_repaired);
+
+fn repair(target: &Target) -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let expected = prepare(cluster, target, 32)?;
+        back_up(cluster, "db1@b")?;
+        let root = target
+            .minio
+            .as_ref()
+            .map_or(target.path(), |minio| minio.data_dir().to_owned());
+        let mut files = files_below(&root)?;
+        files.retain(|path| path.to_string_lossy().contains("/packs/"));
+        let pack = files
+            .into_iter()
+            .max_by_key(|path| fs::metadata(path).unwrap().len())
+            .context("no pack")?;
+        if target.minio.is_some() {
+            // MinIO detects a changed byte itself, and then cannot serve the object.
+            fs::remove_dir_all(pack.ancestors().nth(2).context("no object")?)?;
+        } else {
+            fs::OpenOptions::new()
+                .write(true)
+                .open(pack)?
+                .write_all_at(b"damage", MIB)?;
+        }
+        refused(cluster, "backup verify db1@b --remote r", "damaged")?;
+        refused(cluster, "backup restore db1@b --remote r --as db2", "damaged")?;
+        wait_until_gone(cluster, "db2")?;
+        back_up(cluster, "db1@next")?;
+        for name in ["b", "next"] {
+            storctl(cluster, &format!("backup verify db1@{name} --remote r"))?;
+            storctl(
+                cluster,
+                &format!("backup restore db1@{name} --remote r --as {name}"),
+            )?;
+            check_replicas(cluster, name, expected)?;
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,65 @@
+//! What tenants may do with remotes and backups.
+
+use anyhow::ensure;
+use stor_tests::cluster::{self, Cluster};
+
+use super::{Target, storctl};
+
+/// Creates a tenant with one volume, and returns the path of its token.
+fn tenant(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
+    let file = cluster.scratch().join(name);
+    storctl(cluster, &format!("tenant create {name}"))?;
+    storctl(
+        cluster,
+        &format!(
+            "token create {name} --role tenant --tenant {name} --file {}",
+            file.display()
+        ),
+    )?;
+    storctl(
+        cluster,
+        &format!("volume create {name}-db 16MiB --token-file {}", file.display()),
+    )?;
+    Ok(file.display().to_string())
+}
+
+#[test]
+fn tenants_see_only_their_own_backups() -> anyhow::Result<()> {
+    let target = Target::directory()?;
+    cluster::with(|cluster| {
+        target.add_to(cluster)?;
+        let (a, b) = (tenant(cluster, "a")?, tenant(cluster, "b")?);
+        let run = |token: &str, line: &str| storctl(cluster, &format!("{line} --token-file {token}"));
+        let refused = |token: &str, line: &str, expected| {
+            super::refused(cluster, &format!("{line} --token-file {token}"), expected)
+        };
+        refused(
+            &a,
+            &format!("remote create own {}", target.arguments()),
+            "permission denied",
+        )?;
+        refused(&a, "backup create a-db@x --remote r", "remote r not found")?;
+        storctl(cluster, "remote grant r a b")?;
+        ensure!(!run(&a, "remote list -o json")?.contains("file://"));
+        run(&a, "backup create a-db@x --remote r")?;
+        run(&b, "backup create b-db@x --remote r")?;
+        ensure!(run(&b, "backup list --remote r -o name")? == "b-db@x\n");
+        ensure!(run(&b, "backup list --remote r --tenant a -o name")?.is_empty());
+        ensure!(!run(&b, "backup jobs -o json")?.contains("a-db"));
+        for command in [
+            "describe",
+            "verify",
+            "delete --yes",
+            "restore --as stolen",
+            "restore --as stolen --tenant a",
+            "create",
+        ] {
+            refused(&b, &format!("backup {command} a-db@x --remote r"), "not found")?;
+        }
+        run(&a, "backup restore a-db@x --remote r --as again")?;
+        ensure!(run(&a, "volume list -o name")? == "a-db\nagain\n");
+        ensure!(storctl(cluster, "backup list --remote r -o name")? == "a-db@x\nb-db@x\n");
+        storctl(cluster, "remote revoke r a")?;
+        refused(&a, "backup list --remote r", "remote r not found")
+    })
+}

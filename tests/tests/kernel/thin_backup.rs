@@ -1,0 +1,49 @@
+//! Backups of a volume in an LVM thin pool, and a restore into that pool.
+
+use anyhow::ensure;
+use stor_tests::cluster::Cluster;
+use stor_tests::volume::Volume;
+
+use super::thin::{self, FIRST, POOL};
+use crate::backups::incremental::check_cost_of_small_changes;
+use crate::backups::{MIB, Target, back_up, fill, noise, storctl};
+
+#[test]
+fn small_change_is_cheap_and_backup_is_restored() -> anyhow::Result<()> {
+    let body = |cluster: &mut Cluster| {
+        thin::create_pool(cluster, FIRST)?;
+        let target = Target::directory()?;
+        target.add_to(cluster)?;
+        let create = |name, size| {
+            storctl(
+                cluster,
+                &format!("volume create {name} {size} --pool {POOL} --replicas 1"),
+            )?;
+            anyhow::Ok(Volume::of(cluster, name))
+        };
+        fill(create("small", "33Mi")?, 16, 0)?;
+        back_up(cluster, "small@b")?;
+        storctl(
+            cluster,
+            &format!("backup restore small@b --remote r --as restored --pool {POOL}"),
+        )?;
+        let mut restored = Volume::of(cluster, "restored").attach_socket()?.open()?;
+        for at in 0..33 {
+            let mut actual = noise(99, MIB);
+            restored.read(at * MIB, &mut actual)?;
+            let is_equal = if at < 16 {
+                actual == noise(at, MIB)
+            } else {
+                actual.iter().all(|byte| *byte == 0)
+            };
+            ensure!(is_equal, "the restored volume differs at {at} MiB");
+        }
+        check_cost_of_small_changes(cluster, create("db1", "3Gi")?)
+    };
+    thin::with(
+        "thin_backup::small_change_is_cheap_and_backup_is_restored",
+        &[4 << 30],
+        || Ok(()),
+        body,
+    )
+}
