@@ -12,7 +12,7 @@ fn tenant(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
     storctl(
         cluster,
         &format!(
-            "token create {name} --role tenant --tenant {name} --file {}",
+            "tenant token {name} --file {}",
             file.display()
         ),
     )?;
