@@ -20,6 +20,8 @@ mod bytes;
 mod credentials;
 #[cfg(feature = "daemons")]
 mod daemons;
+#[cfg(feature = "daemons")]
+mod encryption;
 mod engine;
 mod kernel;
 mod mountinfo;
@@ -101,6 +103,8 @@ pub const ENTRIES: &[Entry] = &[
     entry("backup-objects", stor_backup::fuzzing::objects, 256, 512 << 10),
     #[cfg(feature = "daemons")]
     entry("backup-settings", stor_backup::fuzzing::settings, 256, 64 << 10),
+    #[cfg(feature = "daemons")]
+    entry("wrapped-key", encryption::wrapped_key, 16, 8 << 10),
 ];
 
 #[cfg(test)]

@@ -1,0 +1,55 @@
+//! The key that encrypts the sectors of a volume.
+
+use std::fmt;
+
+use ring::rand::{SecureRandom as _, SystemRandom};
+use zeroize::Zeroizing;
+
+use crate::{Error, Passphrase, Result, WrappedKey, hex};
+
+pub(crate) const DATA_KEY_BYTES: usize = 64;
+
+/// The two AES-256 keys of XTS: first the one for the data, then the one for the tweak. It is erased from
+/// memory when dropped.
+#[derive(Clone, PartialEq, Eq)]
+pub struct DataKey(pub(crate) Zeroizing<[u8; DATA_KEY_BYTES]>);
+
+impl DataKey {
+    /// Returns a new random key.
+    pub fn generate() -> Result<Self> {
+        random().map(|bytes| Self(Zeroizing::new(bytes)))
+    }
+
+    /// Returns the text that the catalogue stores. Blocks for the key derivation, about 0.1 s.
+    pub fn wrap(&self, passphrase: &Passphrase) -> Result<String> {
+        Ok(WrappedKey::seal(self, passphrase)?.to_string())
+    }
+
+    /// Reverses [`Self::wrap`], and blocks as long. Fails with [`Error::WrongKey`] for another passphrase.
+    pub fn unwrap(wrapped: &str, passphrase: &Passphrase) -> Result<Self> {
+        wrapped.parse::<WrappedKey>()?.open(passphrase)
+    }
+
+    /// Returns the unprotected key as text, for a private file or socket on the node that uses the volume.
+    pub fn expose(&self) -> Zeroizing<String> {
+        Zeroizing::new(hex::encode(self.0.as_slice()))
+    }
+
+    /// Reverses [`Self::expose`].
+    pub fn from_exposed(text: &str) -> Result<Self> {
+        let bytes = hex::decode(text).ok_or(Error::Malformed)?;
+        Ok(Self(Zeroizing::new(bytes)))
+    }
+}
+
+impl fmt::Debug for DataKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("[redacted]")
+    }
+}
+
+pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| Error::Crypto)?;
+    Ok(bytes)
+}
