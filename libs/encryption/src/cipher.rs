@@ -4,15 +4,16 @@ use std::fmt;
 
 use aes::Aes256;
 use aes::cipher::consts::{U32, U64};
-use aes::cipher::{Array, KeyInit as _};
-use xts_mode::{Xts128, get_tweak_default};
+use aes::cipher::{Array, BlockCipherDecrypt as _, BlockCipherEncrypt as _, KeyInit as _};
 
 use crate::DataKey;
+use crate::backend::Sectors;
 
 /// The cipher of one volume. The XTS data unit is a sector, and the tweak is the sector's number.
 pub struct Cipher {
-    /// Boxed because the expanded keys take 2 KiB.
-    xts: Box<Xts128<Aes256>>,
+    /// Boxed because an expanded key takes 1 KiB.
+    data: Box<Aes256>,
+    tweak: Box<Aes256>,
     sector_size: u32,
 }
 
@@ -22,7 +23,8 @@ impl Cipher {
         assert!(sector_size >= 512, "sector size {sector_size} is too small");
         let (data, tweak) = <&Array<u8, U64>>::from(&*key.0).split_ref::<U32>();
         Self {
-            xts: Box::new(Xts128::new(Aes256::new(data), Aes256::new(tweak))),
+            data: Box::new(Aes256::new(data)),
+            tweak: Box::new(Aes256::new(tweak)),
             sector_size,
         }
     }
@@ -33,19 +35,20 @@ impl Cipher {
     ///
     /// If `offset` or the length of `data` is not a multiple of the sector size.
     pub fn encrypt(&self, offset: u64, data: &mut [u8]) {
-        for (number, sector) in self.sectors(offset, data) {
-            self.xts.encrypt_sector(sector, get_tweak_default(number.into()));
-        }
+        self.data.encrypt_with_backend(Sectors {
+            tweak_cipher: &self.tweak,
+            sectors: self.sectors(offset, data),
+        });
     }
 
     /// Reverses [`Self::encrypt`], and panics in the same cases. A sector of zeroes stays as it is: it was
     /// never written, or it was discarded or zeroed.
     pub fn decrypt(&self, offset: u64, data: &mut [u8]) {
-        for (number, sector) in self.sectors(offset, data) {
-            if sector.as_chunks().0.iter().any(|block| *block != [0; 16]) {
-                self.xts.decrypt_sector(sector, get_tweak_default(number.into()));
-            }
-        }
+        let has_data = |sector: &[u8]| sector.as_chunks().0.iter().any(|block| *block != [0; 16]);
+        self.data.decrypt_with_backend(Sectors {
+            tweak_cipher: &self.tweak,
+            sectors: self.sectors(offset, data).filter(|(_, sector)| has_data(sector)),
+        });
     }
 
     fn sectors<'a>(&self, offset: u64, data: &'a mut [u8]) -> impl Iterator<Item = (u64, &'a mut [u8])> {

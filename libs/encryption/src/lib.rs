@@ -5,6 +5,7 @@
 //!
 //! The public items are not generic, so the cipher is compiled with this crate's optimization level.
 
+mod backend;
 mod cipher;
 mod data_key;
 mod hex;
