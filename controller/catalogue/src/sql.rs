@@ -513,7 +513,9 @@ statements! {
         target, schedule, tenant, created) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
     ASSIGN_BACKUP_JOB = "UPDATE backup_jobs SET node = ?, task = ? WHERE id = ?";
     END_BACKUP_JOB = "UPDATE backup_jobs SET result = ?, ended = ? WHERE id = ?";
-    TRIM_BACKUP_JOBS = "DELETE FROM backup_jobs WHERE ended <= (SELECT ended FROM backup_jobs \
+    /// A restore stays as long as its volume, so that a repeated request is recognised.
+    TRIM_BACKUP_JOBS = "DELETE FROM backup_jobs AS j WHERE NOT EXISTS (SELECT 1 FROM volumes WHERE id = j.target) \
+        AND ended <= (SELECT ended FROM backup_jobs \
         WHERE ended IS NOT NULL ORDER BY ended DESC LIMIT 1 OFFSET ?)";
 
     INSERT_EVENT = "INSERT INTO events (seq, time, severity, kind, object, message) \

@@ -1,9 +1,14 @@
 //! The work that the leader gives to storage nodes. The catalogue stores tasks, and sessions carry all of these types,
 //! as JSON. A field may be added with `#[serde(default)]`.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::error::{Error, ErrorKind};
+use crate::progress::Progress;
+use crate::repository::Repository;
 use crate::record::{BackupName, Description, Listing, Query, Record, Run};
 use crate::settings::Settings;
 
@@ -37,6 +42,33 @@ pub struct Deletion {
     pub backups: Vec<(BackupName, Uuid)>,
     /// The run after which a schedule prunes.
     pub run: Option<Run>,
+    /// Delete only what unfinished attempts have left, and keep a backup that is complete.
+    #[serde(default)]
+    pub only_unfinished: bool,
+}
+
+impl Deletion {
+    /// The deletion of what a failed or cancelled backup has uploaded.
+    pub fn of_unfinished(description: &Description) -> Self {
+        Self {
+            volume_id: description.volume_id,
+            backups: vec![(description.backup.clone(), description.snapshot_id)],
+            run: None,
+            only_unfinished: true,
+        }
+    }
+
+    /// Performs the deletion.
+    pub async fn perform(&self, repository: &Repository, progress: &Arc<Progress>) -> Result<(), Error> {
+        for (backup, snapshot) in self.backups.iter().filter(|_| self.only_unfinished) {
+            match repository.record(backup).await {
+                Ok(record) if record.description.snapshot_id == *snapshot => return Ok(()),
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        repository.delete(self.volume_id, &self.backups, progress).await
+    }
 }
 
 impl Task {
@@ -106,8 +138,8 @@ pub struct Failure {
     pub remedy: String,
 }
 
-impl From<crate::Error> for Failure {
-    fn from(error: crate::Error) -> Self {
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
         Self {
             message: error.to_string(),
             remedy: error.remedy().to_owned(),
@@ -139,7 +171,7 @@ pub struct Summary {
 
 impl Summary {
     /// Summarizes a new backup. For a scheduled one, lists the backups to which retention applies.
-    pub async fn of(repository: &crate::Repository, record: &Record) -> Result<Self, crate::Error> {
+    pub async fn of(repository: &Repository, record: &Record) -> Result<Self, Error> {
         let new = &record.description;
         let mut summary = Self {
             read_bytes: record.read_bytes,

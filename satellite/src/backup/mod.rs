@@ -219,6 +219,7 @@ impl Job {
                     BackupJobState::Failed
                 });
                 status.error.clone_from(&error.message);
+                status.is_temporary = error.is_temporary;
             }
         }
         status

@@ -37,7 +37,8 @@ pub(super) struct JobError {
     pub(super) message: String,
     /// The cause is on this node, so another node may succeed.
     pub(super) is_local: bool,
-    is_temporary: bool,
+    /// The remote is unavailable.
+    pub(super) is_temporary: bool,
 }
 
 impl JobError {
@@ -267,8 +268,7 @@ impl Job {
             }
             Work::Verify(record) => repository.verify(record, progress).await?,
             Work::Delete(deletion) => {
-                repository
-                    .delete(deletion.volume_id, &deletion.backups, progress)
+                deletion.perform(&repository, progress)
                     .await?;
             }
         }

@@ -121,6 +121,22 @@ fn cancelled_restore_leaves_no_volume() -> anyhow::Result<()> {
     })
 }
 
+#[test]
+fn cancelled_backup_leaves_nothing_in_the_remote() -> anyhow::Result<()> {
+    let target = Target::directory()?;
+    cluster::with(|cluster| {
+        prepare(cluster, &target, 64)?;
+        set_limit(cluster, "4MiB")?;
+        let job = cluster.run(cluster.client().create_backup("r", &BackupSpec::new("db1", "b")))?;
+        let has_packs = || files_below(&target.path()).is_ok_and(|files| files.iter().any(|path| path.to_string_lossy().contains("/packs/")));
+        wait::until(wait::LONG, "the upload of a pack", || Ok(has_packs()))?;
+        cluster.run(cluster.client().cancel_backup_job(&job.id))?;
+        wait::until(wait::LONG, "only the repository file remains", || {
+            Ok(files_below(&target.path()).is_ok_and(|files| files.len() == 1))
+        })
+    })
+}
+
 fn wait_until_gone(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     wait::until(wait::LONG, "the deletion of the volume", || {
         Ok(matches!(

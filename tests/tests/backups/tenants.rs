@@ -59,7 +59,11 @@ fn tenants_see_only_their_own_backups() -> anyhow::Result<()> {
         run(&a, "backup restore a-db@x --remote r --as again")?;
         ensure!(run(&a, "volume list -o name")? == "a-db\nagain\n");
         ensure!(storctl(cluster, "backup list --remote r -o name")? == "a-db@x\nb-db@x\n");
+        let schedule = ["schedule", "create", "n", "--cron", "0 0 1 1 *", "--keep=1", "--remote=r", "--volume=b-db"];
+        ensure!(cluster.storctl(&schedule)?.0 == 0);
         storctl(cluster, "remote revoke r a")?;
+        run(&b, "volume set b-db --property stor/schedule=n")?;
+        refused(&a, "volume set a-db --property stor/schedule=n", "not granted")?;
         refused(&a, "backup list --remote r", "remote r not found")
     })
 }

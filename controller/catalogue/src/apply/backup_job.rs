@@ -1,7 +1,7 @@
 //! The assignment and the end of backup jobs, and what an end means for a volume, its snapshots and its schedule.
 
 use stor_api::objects::SCHEDULE_PROPERTY;
-use stor_backup::job::Task;
+use stor_backup::job::{Deletion, Task};
 use stor_backup::{Description, Run};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
@@ -13,6 +13,7 @@ use crate::feature_version::BACKUPS;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
+use crate::schedule::Content;
 use crate::{load, schedule, sql};
 
 /// Number of finished jobs that are kept.
@@ -69,6 +70,9 @@ impl Apply<'_> {
     pub(super) async fn finish_backup_job(&mut self, end: &JobEnd) -> ApplyResult {
         let job = self.job_on(end.id, end.node.as_deref()).await?;
         self.conclude(&job, &end.result).await?;
+        if end.discard {
+            self.discard_upload(&job).await?;
+        }
         // A deleted schedule prunes nothing.
         if let Some(prune) = end.prune.as_ref().filter(|_| !self.dry_run)
             && self.schedule_exists(job.task.run()).await?
@@ -86,7 +90,21 @@ impl Apply<'_> {
         }
         self.conclude(&job, &JobResult::failed("the job was cancelled"))
             .await?;
+        self.discard_upload(&job).await?;
         Ok(Outcome::Changed)
+    }
+
+    /// Queues the deletion of what a backup has uploaded. Nothing else would free that space in a full remote.
+    async fn discard_upload(&mut self, job: &Job) -> ApplyResult<()> {
+        match &job.task {
+            // The catalogue's backups have no snapshot.
+            Task::Backup(description) if !self.dry_run && !description.snapshot_id.is_nil() => {
+                // The last bits of an ID are random, so this one is unused.
+                let id = Uuid::from_u128(job.id.as_u128() ^ 1 << 16);
+                self.insert_backup_job((id, &job.remote), &Task::Delete(Deletion::of_unfinished(description))).await
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Ends a job. A restore can only fail in this way, and its volume is deleted with it.
@@ -158,6 +176,7 @@ impl Apply<'_> {
             Task::Backup(_) => ("backup-created", "created"),
             Task::Restore { .. } => ("backup-restored", "restored"),
             Task::Verify(_) => ("backup-verified", "verified"),
+            Task::Delete(deletion) if deletion.only_unfinished => return Ok(()),
             Task::Delete(_) => ("backup-deleted", "deleted"),
         };
         let (severity, kind, message) = match &result.error {
@@ -221,11 +240,16 @@ impl Apply<'_> {
     /// Keeps only the snapshot of the schedule's latest successful backup, against which the next one finds the
     /// changed blocks. A deleted volume has no next backup.
     async fn release_snapshots(&mut self, backup: &Description, succeeded: bool) -> ApplyResult<()> {
+        if load::must_retain(self.conn).await? {
+            return Ok(());
+        }
         let latest = SnapshotId(backup.snapshot_id);
         let volume = load::volume(self.conn, VolumeId(backup.volume_id)).await?;
         let is_deleted = volume.is_some_and(|volume| volume.deletion_deferred);
         for snapshot in schedule::series_of(self.conn, latest).await? {
-            if is_deleted || (snapshot.id == latest) != succeeded {
+            // After a catalogue restore, a snapshot that is marked as failed may be complete.
+            let is_useless = snapshot.id == latest && !succeeded && snapshot.content != Content::Uncertain;
+            if is_deleted || is_useless || succeeded && snapshot.id != latest {
                 self.delete_snapshot_if_unused(snapshot.id).await?;
             }
         }

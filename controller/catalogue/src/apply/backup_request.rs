@@ -53,7 +53,8 @@ impl Apply<'_> {
 
     async fn is_queued(&mut self, remote: &str, kind: BackupJobKind, name: &BackupName) -> ApplyResult<bool> {
         let latest = backup::latest_job(self.conn, remote, kind, name).await?;
-        Ok(latest.is_some_and(|job| job.result.is_none()))
+        let is_cleanup = |task: &Task| matches!(task, Task::Delete(deletion) if deletion.only_unfinished);
+        Ok(latest.is_some_and(|job| job.result.is_none() && !is_cleanup(&job.task)))
     }
 
     /// Rejects access to another tenant's backup.

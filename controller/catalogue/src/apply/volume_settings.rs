@@ -13,13 +13,13 @@ use stor_replication::ids::{Epoch, SnapshotId, VolumeId};
 use super::recovery::ensure_verified;
 use super::replica::ensure_available;
 use super::{Apply, ApplyResult, Severity, expect_revision, json};
-use crate::command::{Attach, Purpose, RateLimits, Target};
+use crate::command::{Attach, Purpose, RateLimits};
 use crate::feature_version::BACKUPS;
 use crate::outcome::{Kind, Object, Outcome, Rejected};
 use crate::query::integer;
 use crate::row::Volume;
 use crate::sql;
-use crate::{load, schedule};
+use crate::load;
 
 /// Whether this attach marks an unformatted volume as initialized, because the client may write to it
 /// immediately.
@@ -99,15 +99,10 @@ impl Apply<'_> {
         if properties == volume.properties {
             return Ok(Outcome::Unchanged);
         }
-        // A volume must not appear to be protected by a schedule that does not exist.
         if let Some(schedule) = changes.get(SCHEDULE_PROPERTY).filter(|name| !name.is_empty())
             && self.feature_version >= BACKUPS
-            && schedule::named(self.conn, schedule)
-                .await?
-                .is_none_or(|one| one.spec.target == Target::Catalogue)
         {
-            let object = Object::new(Kind::Schedule, schedule);
-            return Err(Rejected::NotFound { object }.into());
+            self.require_joinable_schedule(schedule, volume.spec.tenant.as_deref()).await?;
         }
         stor_api::name::check_properties(&properties).map_err(|error| Rejected::State {
             object: object.clone(),

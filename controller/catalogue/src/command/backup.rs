@@ -80,4 +80,7 @@ pub struct JobEnd {
     pub result: JobResult,
     /// After a scheduled backup: the job that deletes the expired backups.
     pub prune: Option<NewJob<Deletion>>,
+    /// After a failed backup: delete what it has uploaded, instead of keeping that for the next one.
+    #[serde(default)]
+    pub discard: bool,
 }

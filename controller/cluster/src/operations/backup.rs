@@ -249,6 +249,7 @@ pub fn delete<'a>(ctx: &'a Context, address: Address<'a>, options: Options) -> B
             volume_id: description.volume_id,
             backups: vec![(backup.clone(), description.snapshot_id)],
             run: None,
+            only_unfinished: false,
         };
         let step = format!("delete backup {backup} from remote {remote}");
         let action = Action::DeleteBackup(new_job(remote, deletion));

@@ -15,7 +15,7 @@ use stor_catalogue::row::ReplicaPhase;
 use stor_catalogue::schedule::{self, Content, OwnedSnapshot};
 use stor_catalogue::snapshot::{self, SnapshotPhase, SnapshotReplicaPhase};
 use stor_catalogue::{Action, load};
-use stor_proto::satellite::BackupJobState;
+use stor_proto::satellite::{BackupJobState, ReplicaState};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
@@ -30,6 +30,8 @@ const MAX_JOBS_PER_NODE: usize = 2;
 const REASSIGN_AFTER: Duration = Duration::from_secs(10);
 /// A job fails when the nodes that it needs have been silent for this long.
 const NODE_TIMEOUT: Duration = Duration::from_mins(30);
+/// A restore fails when one of its replicas has been unusable for this long.
+const BLOCKED_TIMEOUT: Duration = Duration::from_mins(10);
 /// Number of queued jobs that one pass examines. The next pass continues after them.
 const QUEUE_PAGE: u64 = 128;
 /// Minimum time between passes while that many jobs are queued.
@@ -40,6 +42,8 @@ const LONG_QUEUE_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct Dispatcher {
     /// For each unfinished job, the nodes on which it has failed for a local reason, with that reason.
     failed_on: BTreeMap<Uuid, BTreeMap<String, String>>,
+    /// The restores that have an unusable replica, each with the time when that was first seen.
+    blocked: BTreeMap<Uuid, Instant>,
     /// The job after which the examination of the queue continues.
     cursor: String,
     /// When a pass last found a long queue.
@@ -60,7 +64,7 @@ impl Dispatcher {
         let mut view = cluster.local_read_view().await?;
         let observed = view.observations.clone();
         let conn = view.rows();
-        let (mut actions, catalogue_job) = self.decide(conn, &observed).await?;
+        let (mut actions, catalogue_job) = self.decide(conn, &observed, Instant::now()).await?;
         if let Some(upload) = &mut self.upload {
             match backup::job(conn, upload.job)
                 .await?
@@ -92,18 +96,30 @@ impl Dispatcher {
         &mut self,
         conn: &mut SqliteConnection,
         observed: &Observations,
+        now: Instant,
     ) -> sqlx::Result<(Vec<Action>, Option<Job>)> {
         let mut actions = Vec::new();
-        let mut jobs_on = BTreeMap::<String, usize>::new();
+        let (mut jobs_on, mut blocked) = (BTreeMap::<String, usize>::new(), BTreeMap::new());
         for job in backup::running_jobs(conn).await? {
             actions.extend(match &job.node {
                 Some(node) => {
                     *jobs_on.entry(node.clone()).or_default() += 1;
                     self.check_running(conn, &job, node, observed).await?
                 }
-                None => check_restore(conn, &job, observed).await?,
+                None => match restore_obstacle(conn, &job, observed).await? {
+                    Some((reason, is_final)) => {
+                        let since = *blocked.entry(job.id).or_insert(self.blocked.get(&job.id).copied().unwrap_or(now));
+                        if is_final || now.duration_since(since) >= BLOCKED_TIMEOUT {
+                            Some(finish(conn, &job, Err(reason)).await?)
+                        } else {
+                            None
+                        }
+                    }
+                    None => None,
+                },
             });
         }
+        self.blocked = blocked;
         for id in self.failed_on.keys().copied().collect::<Vec<_>>() {
             if backup::job(conn, id)
                 .await?
@@ -115,7 +131,7 @@ impl Dispatcher {
         let queued = backup::ready_jobs(conn, &self.cursor, QUEUE_PAGE).await?;
         let last = queued.last().filter(|_| queued.len() as u64 == QUEUE_PAGE);
         self.cursor = last.map(|job| job.id.to_string()).unwrap_or_default();
-        self.long_queue = last.map(|_| Instant::now());
+        self.long_queue = last.map(|_| now);
         let (mut started, mut catalogue_job) = (BTreeSet::new(), None);
         for job in queued {
             if matches!(job.task, Task::Backup(_)) && job.backup.volume == CATALOGUE_VOLUME {
@@ -162,7 +178,15 @@ impl Dispatcher {
                     .insert(node.to_owned(), status.error.clone());
                 return Ok(Some(assign(job, None)));
             }
-            BackupJobState::Failed => Err(status.error.clone()),
+            BackupJobState::Failed => {
+                return Ok(Some(Action::FinishBackupJob(Box::new(JobEnd {
+                    id: job.id,
+                    node: job.node.clone(),
+                    result: JobResult::failed(&status.error),
+                    prune: None,
+                    discard: !status.is_temporary,
+                }))));
+            }
             BackupJobState::Done => serde_json::from_slice(&status.summary)
                 .map_err(|error| format!("node {node} reported an invalid result: {error}")),
         };
@@ -232,41 +256,29 @@ async fn candidates(
     })
 }
 
-/// Fails a restore if the download of a replica has failed, or its node is gone.
-async fn check_restore(
-    conn: &mut SqliteConnection,
-    job: &Job,
-    observed: &Observations,
-) -> sqlx::Result<Option<Action>> {
+/// Returns what keeps a restore from completing, and whether that is final.
+async fn restore_obstacle(conn: &mut SqliteConnection, job: &Job, observed: &Observations) -> sqlx::Result<Option<(String, bool)>> {
     let Task::Restore { target, .. } = &job.task else {
         return Ok(None);
     };
-    let Some(volume) = load::volume(conn, VolumeId(*target))
-        .await?
-        .filter(|volume| !volume.unverified)
-    else {
+    let Some(volume) = load::volume(conn, VolumeId(*target)).await?.filter(|volume| !volume.unverified) else {
         return Ok(None);
     };
-    let failure = volume.row.in_sync().find_map(|id| {
-        volume
-            .locations
-            .get(&id)
-            .filter(|location| location.phase == ReplicaPhase::Creating)?;
+    let obstacles = volume.row.in_sync().filter_map(|id| {
+        volume.locations.get(&id).filter(|location| location.phase == ReplicaPhase::Creating)?;
         let node = &volume.row.replicas.get(&id)?.node;
         if observed.silence(node) >= NODE_TIMEOUT {
-            return Some(format!("node {node} is offline"));
+            return Some((format!("node {node} is offline"), true));
         }
         let status = observed.node(node)?.backup_jobs.get(&job.id)?;
-        matches!(
-            status.state(),
-            BackupJobState::Failed | BackupJobState::FailedLocally
-        )
-        .then(|| status.error.clone())
+        if matches!(status.state(), BackupJobState::Failed | BackupJobState::FailedLocally) {
+            return Some((status.error.clone(), true));
+        }
+        let replica = observed.replica(node, volume.row.volume, id)?;
+        matches!(replica.state(), ReplicaState::Failed | ReplicaState::Missing)
+            .then(|| (format!("node {node} cannot create its replica: {}", replica.error), false))
     });
-    match failure {
-        Some(reason) => finish(conn, job, Err(reason)).await.map(Some),
-        None => Ok(None),
-    }
+    Ok(obstacles.max_by_key(|(_, is_final)| *is_final))
 }
 
 fn assign(job: &Job, to: Option<String>) -> Action {
@@ -298,6 +310,7 @@ async fn finish(
         node: job.node.clone(),
         result,
         prune,
+        discard: false,
     })))
 }
 
@@ -343,6 +356,7 @@ async fn prune(
                 .map(|backup| (named(backup.name), backup.snapshot_id))
                 .collect(),
             run: Some(run.clone()),
+            only_unfinished: false,
         },
     }))
 }

@@ -68,6 +68,7 @@ fn status(id: Uuid, state: BackupJobState, summary: &Summary) -> BackupJobStatus
         id: id.to_string(),
         state: state.into(),
         error: "disk error".into(),
+        is_temporary: true,
         summary: serde_json::to_vec(summary).unwrap(),
         ..BackupJobStatus::default()
     }
@@ -75,7 +76,7 @@ fn status(id: Uuid, state: BackupJobState, summary: &Summary) -> BackupJobStatus
 
 /// Makes one pass. A deposed leader repeats each command, which must be rejected.
 async fn pass(c: &mut Catalogue, dispatcher: &mut Dispatcher, observed: &Observations) {
-    for action in dispatcher.decide(&mut c.conn, observed).await.unwrap().0 {
+    for action in dispatcher.decide(&mut c.conn, observed, Instant::now()).await.unwrap().0 {
         c.run(action.clone()).await.unwrap();
         c.run(action).await.unwrap_err();
     }
@@ -183,6 +184,7 @@ async fn restore_ends_with_its_last_replica_and_delays_the_deletion_of_its_backu
         volume_id: Uuid::nil(),
         backups: vec![(job(&mut c, JOB).await.backup, Uuid::nil())],
         run: None,
+        only_unfinished: false,
     };
     let delete = Uuid::from_u128(78);
     c.run(Action::DeleteBackup(new_job(delete, deletion)))
@@ -223,6 +225,46 @@ async fn restore_and_its_volume_end_together() {
         }
         assert_eq!(c.volume("v1").await.phase, VolumePhase::Deleting);
         assert!(job(&mut c, JOB).await.result.unwrap().error.is_some());
+    }
+}
+
+#[tokio::test]
+async fn upload_is_discarded_unless_the_remote_was_only_unavailable() {
+    for (is_cancelled, is_temporary) in [(true, false), (false, false), (false, true)] {
+        let (mut c, dispatcher) = (queued_backup().await, &mut Dispatcher::default());
+        pass(&mut c, dispatcher, &both(&[])).await;
+        if is_cancelled {
+            c.run(Action::CancelBackupJob { id: JOB }).await.unwrap();
+        } else {
+            let failed = status(JOB, BackupJobState::Failed, &Summary::default());
+            pass(&mut c, dispatcher, &both(&[BackupJobStatus { is_temporary, ..failed }])).await;
+        }
+        let queued = backup::ready_jobs(&mut c.conn, "", 9).await.unwrap();
+        let is_cleanup = |job: &&Job| matches!(&job.task, Task::Delete(deletion) if deletion.only_unfinished);
+        assert_eq!(queued.iter().filter(is_cleanup).count(), usize::from(!is_temporary));
+    }
+}
+
+#[tokio::test]
+async fn restore_fails_if_a_downloaded_replica_stays_unusable() {
+    let (mut c, dispatcher) = (with_remote(cluster().await).await, &mut Dispatcher::default());
+    c.run(restore()).await.unwrap();
+    let replica = stor_proto::satellite::ReplicaStatus {
+        volume_id: id(1).to_string(),
+        state: stor_proto::satellite::ReplicaState::Failed.into(),
+        ..Default::default()
+    };
+    let status = Status {
+        backup_jobs: vec![status(JOB, BackupJobState::Done, &Summary::default())],
+        replicas: vec![replica],
+        ..Status::default()
+    };
+    let now = Instant::now();
+    let report = Arc::new(NodeReport::new(status, now, String::new()));
+    let observed = Observations::new([("s1".to_owned(), report)].into(), now).with_leader_uptime(Duration::ZERO);
+    for (minutes, commands) in [(0, 0), (9, 0), (10, 1)] {
+        let decided = dispatcher.decide(&mut c.conn, &observed, now + Duration::from_mins(minutes)).await;
+        assert_eq!(decided.unwrap().0.len(), commands);
     }
 }
 
@@ -313,7 +355,7 @@ async fn schedule_keeps_one_snapshot_and_prunes_only_after_a_success() {
     let jobs = backup::jobs(&mut c.conn, (None, None), "", 100).await.unwrap();
     let pruned: Vec<_> = jobs
         .iter()
-        .filter(|job| matches!(job.task, Task::Delete(_)))
+        .filter(|job| matches!(&job.task, Task::Delete(deletion) if !deletion.only_unfinished))
         .map(|job| &job.backup.name)
         .collect();
     assert_eq!(pruned, ["n-20260101-0200"]);

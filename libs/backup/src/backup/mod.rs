@@ -111,7 +111,7 @@ async fn start(
         };
         if let Some(parent) = unless_damaged(volume.read_manifest(name).await)?.flatten() {
             let (description, shared) = (description.clone(), Arc::clone(source));
-            let manifest = blocking(move || Ok(inherit(parent, &description, &*shared))).await?;
+            let manifest = blocking(move || Ok(inherit(parent, name.role, &description, &*shared))).await?;
             let mut attempt = Attempt::new(volume, source, tuning, manifest);
             if attempt.begin(Some(name)).await? {
                 return Ok(attempt);
@@ -138,17 +138,23 @@ fn choose_parent(
     resumed
         .or_else(|| complete.find(|name| source.has_base(name.snapshot)))
         .or(newest)
+        // A first backup that failed still saves the upload of the chunks that have not changed since.
+        .or_else(|| names.iter().find(|name| name.role != Role::Hold))
         .copied()
 }
 
 /// Turns the manifest of a parent into the first checkpoint.
-fn inherit(parent: Manifest, description: &Description, source: &dyn Source) -> Manifest {
+fn inherit(parent: Manifest, role: Role, description: &Description, source: &dyn Source) -> Manifest {
     let mut manifest = Manifest {
         compaction_cursor: parent.compaction_cursor,
         packs: parent.packs,
         pages: parent.pages,
         ..empty_manifest(description)
     };
+    if parent.snapshot != manifest.snapshot && role != Role::Complete {
+        // The checkpoint does not hold all of its snapshot, so that snapshot is no base.
+        return manifest;
+    }
     if parent.snapshot != manifest.snapshot {
         manifest.base = parent.snapshot;
         manifest.base_end = if parent.size == manifest.size {
@@ -207,7 +213,8 @@ async fn conclude(volume: &Volume, description: &Description, has_garbage: bool)
     }
     let tidy = async {
         let backups = [(backup.clone(), description.snapshot_id)];
-        if delete_manifests(volume, &listed, &backups, Some(name)).await? || has_garbage {
+        let has_expired = listed.iter().any(|(name, is_expired)| *is_expired && name.role != Role::Complete);
+        if delete_manifests(volume, &listed, &backups, Some(name)).await? || has_garbage || has_expired {
             collect(volume).await?;
         }
         Ok(())
